@@ -292,6 +292,12 @@ impl Replica {
         }
     }
 
+    /// The last entry that a durable checkpoint holds.
+    #[must_use]
+    pub const fn checkpointed(&self) -> LogId {
+        self.checkpointed
+    }
+
     /// The store as far as this member has applied the log.
     #[must_use]
     pub const fn store(&self) -> &Store {

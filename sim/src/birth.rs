@@ -405,8 +405,11 @@ impl Founding {
     /// Nobody serves with a record that some disk in it never held, and no two with different
     /// records that share a disk: unless an old disk was put back, which nobody can know (P8).
     fn is_sound(&self) -> Verdict {
-        let born = |member: &Member| member.born.clone();
-        let born: BTreeSet<_> = self.members.iter().filter_map(born).collect();
+        let born: BTreeSet<_> = self
+            .members
+            .iter()
+            .flat_map(|member| &member.born)
+            .collect();
         for record in &born {
             let hash = record.hash();
             let never_held = |founder: &&Founder| !self.held.contains(&(founder.disk, hash));

@@ -215,9 +215,9 @@ impl Clock {
     }
 
     fn exact(&self, now: Time) -> u64 {
-        let passed = now.since(self.since).as_nanos();
-        let span = passed * u128::from(self.rate) / u128::from(MILLION);
-        self.reading + u64::try_from(span).expect("runs are shorter than centuries")
+        // In two parts, so that 64 bits do: this is asked several times a step.
+        let passed = now.0.saturating_sub(self.since.0);
+        self.reading + passed / MILLION * self.rate + passed % MILLION * self.rate / MILLION
     }
 }
 

@@ -92,7 +92,8 @@ impl Ledger {
 /// The hash of the log through `entry`, given that of the log before it.
 #[must_use]
 pub fn chained(before: u128, entry: &Entry) -> u128 {
-    let bytes = postcard::to_allocvec(entry).expect("an entry encodes");
+    let bytes = Vec::with_capacity(entry.weight());
+    let bytes = postcard::to_extend(entry, bytes).expect("an entry encodes");
     let seed = xxhash_rust::xxh3::xxh3_64(&before.to_le_bytes());
     xxhash_rust::xxh3::xxh3_128_with_seed(&bytes, seed)
 }

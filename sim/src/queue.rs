@@ -1,6 +1,6 @@
 //! What is due when: one heap for the whole world.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::clock::Time;
@@ -9,7 +9,11 @@ use crate::clock::Time;
 /// replay equally (SIMULATION.md §1.4).
 #[derive(Debug)]
 pub struct Queue<E> {
-    heap: BinaryHeap<Reverse<Due<E>>>,
+    heap: BinaryHeap<Reverse<Due>>,
+    /// Events are large, and stay where they are while the heap moves.
+    slots: Vec<Option<E>>,
+    /// The slots that are empty.
+    free: Vec<usize>,
     inserted: u64,
 }
 
@@ -19,10 +23,12 @@ pub trait Ranked {
     fn rank(&self) -> (u8, u8);
 }
 
-#[derive(Debug)]
-struct Due<E> {
-    key: (Time, (u8, u8), u64),
-    event: E,
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Due {
+    time: Time,
+    /// Kind, node and insertion number, from the highest bits down.
+    tie: u64,
+    slot: usize,
 }
 
 impl<E: Ranked> Queue<E> {
@@ -31,6 +37,8 @@ impl<E: Ranked> Queue<E> {
     pub fn new() -> Self {
         Self {
             heap: BinaryHeap::new(),
+            slots: Vec::new(),
+            free: Vec::new(),
             inserted: 0,
         }
     }
@@ -45,42 +53,30 @@ impl<E: Ranked> Queue<E> {
         self.push_ranked(time, (0, 0), event);
     }
 
-    fn push_ranked(&mut self, time: Time, rank: (u8, u8), event: E) {
+    fn push_ranked(&mut self, time: Time, (kind, node): (u8, u8), event: E) {
         self.inserted += 1;
-        let key = (time, rank, self.inserted);
-        self.heap.push(Reverse(Due { key, event }));
+        assert!(self.inserted < 1 << 48, "more events than any run has");
+        let tie = u64::from(kind) << 56 | u64::from(node) << 48 | self.inserted;
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        self.slots[slot] = Some(event);
+        self.heap.push(Reverse(Due { time, tie, slot }));
     }
 
     /// Takes what is due next.
     pub fn pop(&mut self) -> Option<(Time, E)> {
         let Reverse(due) = self.heap.pop()?;
-        Some((due.key.0, due.event))
+        self.free.push(due.slot);
+        let event = self.slots[due.slot].take().expect("what is due has a slot");
+        Some((due.time, event))
     }
 }
 
 impl<E: Ranked> Default for Queue<E> {
     fn default() -> Self {
         Self::new()
-    }
-}
-
-impl<E> PartialEq for Due<E> {
-    fn eq(&self, other: &Self) -> bool {
-        self.key == other.key
-    }
-}
-
-impl<E> Eq for Due<E> {}
-
-impl<E> PartialOrd for Due<E> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<E> Ord for Due<E> {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.key.cmp(&other.key)
     }
 }
 

@@ -471,7 +471,7 @@ impl Checks {
             queues::slices(seat, reading, self.config.cold_slices_max)?;
         }
         if std::mem::take(&mut self.seats[seat].saved) {
-            let checkpointed = replica.status().checkpointed.index;
+            let checkpointed = replica.checkpointed().index;
             let through = self.model.revision_at(checkpointed).unwrap_or_default();
             let saved = replica.store().slices();
             let saved = saved.take_while(|slice| slice.last_index.0 <= through);

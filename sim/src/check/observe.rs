@@ -97,7 +97,7 @@ impl Checks {
             self.seats[seat].marks = marks;
             let marks = Marks {
                 first: start.index.next(),
-                checkpointed: replica.status().checkpointed.index,
+                checkpointed: replica.checkpointed().index,
                 applied: applied.index,
                 committed,
                 last: raft.last().index,

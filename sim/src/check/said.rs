@@ -400,8 +400,8 @@ fn untouched(replica: &Replica) -> Untouched {
         matched: raft.matched(),
         pending: (
             raft.reads(),
-            replica.status().pending.0,
-            replica.status().pending.1,
+            replica.queues().writes,
+            replica.queues().reads,
         ),
         deadline: replica.deadline().map(|deadline| Instant(deadline.0)),
     }

@@ -169,8 +169,7 @@ impl Media {
                     platter
                         .volatile
                         .retain(|sector, _| dropped.contains(sector));
-                    let durable = std::mem::take(&mut platter.unsynced);
-                    platter.records.extend(durable);
+                    platter.records.append(&mut platter.unsynced);
                     platter.synced_len = platter.bytes.len();
                 }
             }
