@@ -1,9 +1,15 @@
-//! What is on the disks: R8, R10, R11.
+//! What is on the disks: R8, R10, R11; and of who is asked to lead: M8.
 
 use quorate_core::raft::{AppendOutcome, Entry, MessageBody};
 use quorate_core::{HardState, Index, LogId, Term, Write};
 
-use super::{Verdict, ensure};
+use super::rule::{Rules, Sent};
+use super::{Checks, Verdict, ensure};
+
+pub(super) const RULES: Rules = Rules {
+    send: &[claims_are_durable],
+    ..Rules::NONE
+};
 
 /// The durable part of one node: what a recovery would find after a power cut that loses all it
 /// may.
@@ -326,6 +332,26 @@ pub fn all_synced(seat: usize, volatile: Option<String>) -> Verdict {
     ensure(volatile.is_none(), "R10", &[seat], || {
         format!("n{seat} rests, and has never synced {volatile:?}")
     })
+}
+
+fn claims_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    let (seat, body) = (sent.seat, &sent.message.body);
+    if vouches(body) {
+        checks.durability.vouches(seat)?;
+    }
+    let MessageBody::AppendReply { outcome, .. } = body else {
+        return Ok(());
+    };
+    let (AppendOutcome::Matched { through } | AppendOutcome::Repairing { through }) = *outcome
+    else {
+        return Ok(());
+    };
+    let raft = sent.replica.raft();
+    let id = raft.entry(through).map(|entry| entry.id);
+    // What a snapshot that is being installed replaces was committed.
+    let known = checks.ledger.get(through).map(|entry| entry.id);
+    let known = known.filter(|_| through <= raft.log_start().index);
+    checks.durability.acknowledges(seat, through, id.or(known))
 }
 
 #[cfg(test)]

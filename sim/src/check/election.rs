@@ -1,11 +1,19 @@
-//! One leader a term, one vote a term, terms that never fall: R1, R2, R3, R16.
+//! One leader a term, one vote a term, terms that never fall: R1, R2, R3, R16; who may campaign:
+//! V2, M8.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::raft::{Message, MessageBody, Role};
 use quorate_core::{HardState, Index, Instant, LogId, NodeId, Term};
 
-use super::{Verdict, ensure};
+use super::rule::{Rules, Sent, Step};
+use super::{Checks, Verdict, ensure};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[terms_rise, one_leads_a_term],
+    send: &[votes_are_durable],
+    ..Rules::NONE
+};
 
 /// Who led, who voted for whom, over the whole run, dead nodes included.
 #[derive(Clone, Debug)]
@@ -206,6 +214,45 @@ impl Election {
             format!("n{seat} was {before:?} and, after a message it is to ignore, is {after:?}")
         })
     }
+}
+
+fn terms_rise(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (seat, raft) = (step.seat, step.replica.raft());
+    let term = raft.hard_state().term;
+    checks.election.term(seat, term)?;
+    if raft.role() == Role::Candidate {
+        Election::campaigns(seat, term, checks.seats[seat].stops_in)?;
+    }
+    Ok(())
+}
+
+fn one_leads_a_term(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    match step.elected() {
+        Some(term) => checks.election.leads(step.seat, term),
+        None => Ok(()),
+    }
+}
+
+fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    let (seat, term, body) = (sent.seat, sent.message.term, &sent.message.body);
+    if let MessageBody::PreVote { .. } | MessageBody::PreVoteReply { .. } = body {
+        // Their term is one that would be; they promise nothing in it.
+        return Ok(());
+    }
+    let (election, durable) = (
+        &mut checks.election,
+        checks.durability.image(seat).hard_state(),
+    );
+    if let MessageBody::Vote { transfer, .. } = body {
+        if checks.counts && !transfer {
+            election.asks(seat, term)?;
+        }
+        election.votes(seat, term, sent.replica.raft().id(), durable)?;
+    }
+    if let MessageBody::VoteReply { granted: true } = body {
+        election.votes(seat, term, sent.to, durable)?;
+    }
+    election.promises(seat, term, durable.term)
 }
 
 #[cfg(test)]

@@ -6,11 +6,18 @@ use std::sync::Arc;
 
 use quorate_core::raft::Payload;
 use quorate_core::store::{Action, Event, Operation, Path};
-use quorate_core::{ClusterTime, Index};
+use quorate_core::{ClusterTime, Index, Revision};
 
-use super::{Verdict, Violation, ensure};
+use super::rule::{Apply, Rules};
+use super::state::Origin;
+use super::{Checks, Verdict, Violation, ensure};
 use crate::ledger::Ledger;
 use crate::model::{Model, below};
+
+pub(super) const RULES: Rules = Rules {
+    apply: &[events_are_the_models],
+    ..Rules::NONE
+};
 
 /// All events of a run.
 #[derive(Clone, Debug, Default)]
@@ -178,6 +185,31 @@ fn rank(event: &Event) -> Option<(ClusterTime, u64, &Path)> {
 
 fn place(index: u64) -> usize {
     usize::try_from(index).expect("runs are short")
+}
+
+fn events_are_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (seat, store) = (apply.seat, apply.replica.store());
+    let counter = store.revision();
+    let before = std::mem::replace(&mut checks.seats[seat].counter, counter);
+    if apply.origin != Origin::Log {
+        return Ok(());
+    }
+    // What is below the floor already was applied and dropped in one step.
+    let first = before.next().max(store.oldest());
+    for index in first.0..=counter.0 {
+        let event = store.event(Revision(index));
+        let (ledger, model) = (&checks.ledger, &checks.model);
+        checks.events.shows(seat, index, event, ledger, model)?;
+        if let Some(event) = event
+            && event.action == Action::Expire
+            && event.node.is_directory()
+        {
+            let mut gone = model.gone_below(apply.index, &event.path);
+            let left = gone.find(|path| store.get(path, false).is_ok());
+            gone_with(seat, &event.path, left)?;
+        }
+    }
+    Events::ends(seat, counter.0, store.event(counter.next()))
 }
 
 #[cfg(test)]

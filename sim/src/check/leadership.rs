@@ -1,4 +1,5 @@
-//! Who leads without a quorum, or without a disk, does not lead for long: V8.
+//! Who leads without a quorum, or without a disk, does not lead for long: V8; and members know how
+//! old their word is: L6, V3.
 
 use std::time::Duration;
 

@@ -18,9 +18,15 @@ use quorate_core::store::{
 use quorate_core::{Index, RequestError};
 
 use super::names::drawn;
-use super::{Verdict, Violation, ensure};
+use super::rule::{Commit, Rules};
+use super::{Checks, Verdict, Violation, ensure};
 use crate::ledger::Ledger;
 use crate::model::{Answer, Model};
+
+pub(super) const RULES: Rules = Rules {
+    commit: &[commands_were_asked_for],
+    ..Rules::NONE
+};
 
 /// What a client asks for.
 #[derive(Clone, Debug)]
@@ -420,6 +426,16 @@ fn place(number: u64) -> usize {
 
 fn encoded(command: &Command) -> Vec<u8> {
     postcard::to_allocvec(command).expect("a command encodes")
+}
+
+fn commands_were_asked_for(checks: &mut Checks, commit: &Commit) -> Verdict {
+    let payload = &commit.entry(&checks.ledger).payload;
+    let done = checks.model.is_done(commit.index);
+    checks.witness.commits(payload, done)?;
+    if checks.model.is_late(commit.index) {
+        checks.witness.expires(payload);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

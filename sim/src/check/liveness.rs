@@ -1,14 +1,21 @@
-//! What must get done, most of it by a healed core (SIMULATION.md §7): V1 to V6, V8, V9 and M8.
+//! What must get done, most of it by a healed core (SIMULATION.md §7): V1 to V6, V8, V9 and M8;
+//! who stops has told everybody: L3, W5.
 //!
-//! Everything takes what the cluster shows at one moment; when it is asked is decided in
-//! [`heal`](crate::heal). What an election timeout is for the model, is `unit` here: the longest
-//! one, E.
+//! Everything takes what the cluster shows at one moment; most of it is asked by the stages of
+//! [`heal`](crate::heal). `unit` is the longest election timeout, E.
 
 use std::time::Duration;
 
 use quorate_core::{Index, LogId, RequestId, Revision, Term, WatchId};
 
-use super::{Verdict, Violation, ensure};
+use super::rule::{Rest, Rules, Step};
+use super::{Checks, Verdict, Violation, ensure};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[snapshots_leave_nobody_waiting, closed_logs_do_not_grow],
+    rest: &[repairs_end, nobody_waits_in_vain],
+    ..Rules::NONE
+};
 
 /// Who leads, and in which term.
 pub type Leader = (Term, usize);
@@ -241,6 +248,16 @@ pub fn rests(seat: usize, before: Index, last: Index) -> Verdict {
     })
 }
 
+/// `seat` stops, takes in nothing more and does not lead; so many `writes` wait there.
+///
+/// # Errors
+/// V5: any. It will never learn what became of them, and would wait as long as their clients do.
+pub fn gave_up(seat: usize, writes: usize) -> Verdict {
+    ensure(writes == 0, "V5", &[seat], || {
+        format!("n{seat} stops and hears nobody any more, and {writes} writes wait there")
+    })
+}
+
 /// `seat` has stopped in order, and `leads` others to the last, each of whom could have taken over.
 ///
 /// # Errors
@@ -298,6 +315,36 @@ pub fn handed_over(
     Ok(false)
 }
 
+fn snapshots_leave_nobody_waiting(_: &mut Checks, step: &Step<'_>) -> Verdict {
+    if !step.installs {
+        return Ok(());
+    }
+    let start = step.replica.raft().log_start();
+    can_come(step.seat, step.replica.first_awaited(), start)
+}
+
+fn closed_logs_do_not_grow(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let state = &mut checks.seats[step.seat];
+    let was_closed = std::mem::replace(&mut state.closed, step.replica.is_closed());
+    if was_closed && step.leads.is_none() {
+        rests(step.seat, state.last, step.replica.raft().last().index)?;
+    }
+    Ok(())
+}
+
+fn repairs_end(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    let raft = rest.replica.raft();
+    whole(rest.seat, raft.repairing(), raft.persisted_index())
+}
+
+fn nobody_waits_in_vain(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    let (seat, replica) = (rest.seat, rest.replica);
+    if replica.is_closed() && !replica.raft().is_leader() {
+        gave_up(seat, replica.queues().writes)?;
+    }
+    can_come(seat, replica.first_awaited(), replica.store().applied())
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::id_of;
@@ -353,6 +400,12 @@ mod tests {
     fn v5_a_member_that_stops_and_goes_on() {
         assert_eq!(rests(0, Index(7), Index(5)), Ok(()), "some was cut off");
         assert_eq!(id_of(&rests(0, Index(7), Index(8))), "V5");
+    }
+
+    #[test]
+    fn v5_a_member_that_stops_and_waits_for_what_it_cannot_learn() {
+        assert_eq!(gave_up(0, 0), Ok(()));
+        assert_eq!(id_of(&gave_up(0, 1)), "V5");
     }
 
     #[test]

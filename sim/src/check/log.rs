@@ -5,9 +5,19 @@ use std::collections::BTreeMap;
 use quorate_core::raft::{Configuration, Entry, Payload};
 use quorate_core::{Index, LogId, Term};
 
-use super::{Verdict, ensure};
+use super::rule::{Rules, Step};
+use super::{Checks, Verdict, ensure};
 use crate::clock::Time;
 use crate::ledger::{Committed, Ledger, chained};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[
+        beginnings_are_of_the_ledger,
+        logs_match,
+        leaders_are_complete,
+    ],
+    ..Rules::NONE
+};
 
 /// The logs of all nodes, by their hashes.
 #[derive(Clone, Debug)]
@@ -364,6 +374,41 @@ impl Mirror {
             None => Some(self.base.1),
             Some(place) => Some(self.entries.get(usize::try_from(place).ok()?)?.1),
         }
+    }
+}
+
+fn beginnings_are_of_the_ledger(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (seat, raft) = (step.seat, step.replica.raft());
+    let (shown, founders, ledger) = (raft.configuration(), &checks.founders, &checks.ledger);
+    if step.installs {
+        checks.logs.installs(seat, raft.log_start(), ledger)?;
+        in_force(seat, shown, founders, raft.log_start(), ledger)?;
+    }
+    if checks.seats[seat].loaded {
+        in_force(seat, shown, founders, raft.last(), ledger)?;
+    }
+    Ok(())
+}
+
+fn logs_match(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let raft = step.replica.raft();
+    let (start, last, leads) = (raft.log_start(), raft.last(), step.still_leads());
+    let term_at = |index| {
+        if index == start.index {
+            return Some(start.term);
+        }
+        raft.entry(index).map(|entry| entry.id.term)
+    };
+    let entry = |index| raft.entry(index).expect("new entries are in memory");
+    checks
+        .logs
+        .observe(step.now, step.seat, leads, start, last, term_at, entry)
+}
+
+fn leaders_are_complete(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    match step.elected() {
+        Some(term) => checks.logs.elected(step.seat, term, &checks.ledger),
+        None => Ok(()),
     }
 }
 

@@ -1,82 +1,29 @@
 //! What must hold (SIMULATION.md §6), each property under its id.
 //!
-//! The checkers take plain data, so that each can be shown a history that breaks it. They see what
-//! no node sees: true time, all disks, and the one ledger. [`Checks`] feeds them from the replicas,
-//! after every step, with what is new on the node that stepped. Where several see a failure, the
-//! one that tells most looks first: an expiry in the wrong order is T7 before it is E5.
-//! [`blackbox`] is apart from them: it sees only what clients see, and judges once, when a run is
-//! over.
+//! A family of properties is a file, whose first sentence names their ids. It has three parts:
 //!
-//! | id | what breaks it is seen by |
+//! * **Checkers** take plain data, and say under an id what contradicts what.
+//! * **Rules** feed them with what no node sees: true time, all disks, the one ledger. The table
+//!   `RULES` at the top says when each runs: after a step, a commit, an apply, a message, or at
+//!   rest (`rule.rs`).
+//! * **Tests** show each checker a history that breaks it, and one that is just legal.
+//!
+//! So a new property is a checker, a rule and a test in one file; [`liveness::gave_up`] is a small
+//! one to go by. What it must remember goes into the state of its family, which [`Checks`] holds.
+//! Where only the world knows the moment, the world calls the checker: for answers and watches by
+//! `said.rs`, for disks by `stored.rs`, and from the stages of [`heal`](crate::heal).
+//!
+//! [`blackbox`] is apart from all that: it sees only what clients see, and judges L1 and L2 once,
+//! when a run is over. These ids are in no family:
+//!
+//! | id | where it is looked at |
 //! |---|---|
-//! | X1 | [`determinism::equal`], of two runs of a seed |
-//! | X2, X3, X4 | nothing in one run: builds, processes and machines are compared from outside |
-//! | X5 | the test `looking_changes_nothing` |
-//! | R1 | [`election::Election::leads`] |
-//! | R2 | [`election::Election::votes`] |
-//! | R3 | [`election::Election`]: `term`, `promises`, `restarted`, `learns` |
-//! | R4 | [`log::Logs`]: `observe`, `restarted` |
-//! | R5 | [`log::Logs::observe`] |
-//! | R6 | [`log::Logs::elected`] |
-//! | R7 | [`log::Logs`]: `commits`, `restarted` |
-//! | R8 | [`durability::Durability::commits`] |
-//! | R9 | [`log::Logs::progress`] |
-//! | R10 | [`durability::Durability`]: `acknowledges`, `vouches`; [`durability::all_synced`] |
-//! | R11 | [`durability`]: `survives`, `misses_its_end`, `comes_back`; `world/forks` |
-//! | R12 | [`log::in_force`], on snapshots and starts: no run changes the configuration yet |
-//! | R13 | not yet: no run changes the configuration |
-//! | R14 | [`log::Logs`]: `observe`, `overwrites` |
-//! | R15 | [`state::States::receives`], [`log::Logs::installs`]; `world/snapshots` |
-//! | R16 | [`election::Election::ignored`] |
-//! | R17 | [`linearizability::Witness::answers`] |
+//! | X2, X3, X5 | builds, processes and ways of looking are compared in `sim/tests` |
+//! | X4 | by nothing here: compare `run --hash` on two kinds of processor |
+//! | R13, V7 | not yet: no run changes the configuration |
 //! | R18 | not yet: there are no lease reads |
-//! | E1 | [`state::States::shows`] |
-//! | E2 | [`state::States::restored`] |
-//! | E3 | [`events::Events`]: `shows`, `ends` |
-//! | E4 | [`state::States::shows`], of a store that was just loaded; [`Checks::saves`] |
-//! | E5 | [`events::Events::shows`], [`state::States`]: `shows`, `holds`, `keeps`, `permits`, … |
-//! | L1, L2, L7 | [`linearizability::Witness::answers`]; L1, L2 by [`blackbox::judge`], too |
-//! | L3 | [`linearizability::Witness::answers`]; [`liveness::leaves`]; `world/requests` |
-//! | L4 | [`linearizability::Witness`]: `answers`, `commits`; [`names::Names`] |
-//! | L5 | [`linearizability::Witness`]: `refuses`, `drops`, `commits`, `answers` |
-//! | L6 | [`linearizability::Witness::answers`], of local reads; [`leadership`]: `aged`, … |
-//! | L8 | [`events::Events::shows`] |
-//! | T1 | [`ttl::expired`] |
-//! | T2 | [`ttl::overdue`], in a healed core; [`ttl::runs`] under one leader |
-//! | T3 | [`ttl::immune`], by the test `wall_clocks_may_jump` |
-//! | T4 | [`ttl::churned`], in the profile `leader-killer` |
-//! | T5 | [`ttl::kept`], [`ttl::renewed`], [`ttl::stamps`]; [`ttl::keeps_time`], in a healed core |
-//! | T6, T7 | [`events::Events::shows`] |
-//! | T8 | [`ttl::Reported::shows`] |
-//! | T9 | [`ttl`]: `stamps`, `anchored` |
-//! | T10 | [`events::Events::shows`], [`events::gone_with`] |
-//! | W1, W2, W4, W7, W8, W9, W12 | [`watch::Streams::delivers`] |
-//! | W3 | [`watch::Streams`]: `delivers`, `meet` |
-//! | W5 | [`watch::Streams::ends`], W1 of one that is over; [`liveness::leaves`] |
-//! | W6 | [`watch`]: `ends`, `lost`; [`state`]; [`upkeep::closes`]; as E1 where replicas differ |
-//! | W10 | [`watch::Streams`], after `installs` |
-//! | W11 | [`watch::Streams`]: `delivers` without credit, `ends` when cleared; V6 for the others |
-//! | W13 | [`watch::Streams::marks`]; W5 and W6 for whoever goes on from one |
-//! | B1 | [`queues`]: `within`, `waiting`, `takes_on`, `took_in` |
-//! | B2 | [`space`]: `retained`, `forgotten`, `counted`, `sent_all`, …; [`upkeep::Upkeep`] |
-//! | B3 | [`space`]: `disk`, `snapshots`; [`upkeep::Upkeep::saves`]; [`state`]: tombstones |
-//! | B4 | [`queues`]: `within`, `answers`, `refused`, `watches`, `hot`, `slices`; [`names`] |
-//! | B5 | [`traffic`]: `Windows`, `Orders`, `weighs`; [`names::Names::repeats`] |
-//! | B6 | [`traffic::quiet`], in a healed core; [`ttl::together`] |
-//! | V1 | [`liveness::elected`]; `world`, of a run that does not end |
-//! | V2 | [`liveness`]: `steady`, `still_led`, `stays_apart`; [`election::Election::asks`] |
-//! | V3 | [`liveness`]: `served`, `prompt`, …; [`leadership::fresh`]; [`questions`]; [`names`] |
-//! | V4 | [`liveness::converged`] |
-//! | V5 | [`liveness`]: `answered`, `can_come`, `stopped`, `rests`; T2 for keys that are due |
-//! | V6 | [`liveness::told`], [`watch`]: `meet`, `gets_on` |
-//! | V7 | not yet: no run changes the configuration |
-//! | V8 | [`leadership`]: `deposed`, `stalled`; [`liveness`]: `copes`, `told_at_once` |
-//! | V9 | [`liveness`]: `converged`, `repaired`, `whole` |
-//! | D9, D12 | [`upkeep::Upkeep::rests`]; [`queues::takes_in`] |
-//! | D14, N13, P7 | [`spoiled`] |
 //! | birth | the founding of a cluster, in [`birth`](crate::birth) |
 //! | codec, wal, peer-fault, panic | no property: the product refuses what it made itself |
-//! | M8 | [`durability`]: `hands_over`; [`election`]: `campaigns`; [`liveness`], when all is well |
 
 pub mod blackbox;
 pub mod determinism;
@@ -91,6 +38,7 @@ pub mod names;
 mod observe;
 pub mod questions;
 pub mod queues;
+mod rule;
 mod said;
 pub mod space;
 pub mod spoiled;
@@ -105,7 +53,7 @@ pub mod watch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::raft::{Configuration, Entry};
+use quorate_core::raft::{Configuration, Entry, Raft};
 use quorate_core::{
     ClusterTime, Config, HardState, Index, Input, LogId, NodeId, Queues, Replica, RequestId,
     Revision, Term,
@@ -191,8 +139,12 @@ pub struct Checks {
 struct Seat {
     /// The term in which it leads, if it does.
     leads: Option<Term>,
-    /// Before its log's first entry, applied, committed and last index when it was looked at.
-    marks: (Index, Index, Index, Index),
+    /// The index before its log's first entry when it was looked at.
+    start: Index,
+    /// What it knew to be committed then.
+    committed: Index,
+    /// Its last index then.
+    last: Index,
     /// The last entry applied when its store was looked at.
     applied: Index,
     /// Its store was just loaded, and has not been compared yet.
@@ -202,7 +154,7 @@ struct Seat {
     /// It has ever come as a snapshot: what was read for the one before may still arrive.
     replaced: bool,
     /// When its whole store was last compared with the model.
-    deep: u64,
+    audited: Index,
     /// What history it kept then.
     kept: Kept,
     /// What was handed to its disk, durable or not.
@@ -242,6 +194,14 @@ struct Seat {
     full: bool,
     /// A snapshot is taking the place of its tables.
     switching: bool,
+}
+
+impl Seat {
+    /// What its log has got beyond where it ended when it was looked at.
+    fn new_entries<'a>(&self, raft: &'a Raft) -> impl Iterator<Item = &'a Entry> {
+        let known = self.last.max(raft.log_start().index);
+        (known.0 + 1..=raft.last().index.0).filter_map(|index| raft.entry(Index(index)))
+    }
 }
 
 /// What the checks remember of a node over all of its processes.
@@ -445,66 +405,6 @@ impl Checks {
             | Input::SnapshotReceived { .. }
             | Input::Transfer { .. } => {}
         }
-    }
-
-    /// A node has nothing left to do now; so many snapshots are beside its tables, and so many
-    /// slices of history are being read.
-    ///
-    /// # Errors
-    /// V3, V5, V6, V9, B2, B3, B4, D9.
-    pub fn rests(
-        &mut self,
-        now: Time,
-        seat: usize,
-        replica: &Replica,
-        (snapshots, reading): (usize, usize),
-    ) -> Verdict {
-        if !self.on {
-            return Ok(());
-        }
-        let queues = replica.queues();
-        if !replica.watches().has_work() {
-            watch::gets_on(seat, queues.slices, reading)?;
-            queues::watches(seat, &queues)?;
-        }
-        if !self.seats[seat].replaced {
-            queues::slices(seat, reading, self.config.cold_slices_max)?;
-        }
-        if std::mem::take(&mut self.seats[seat].saved) {
-            let checkpointed = replica.checkpointed().index;
-            let through = self.model.revision_at(checkpointed).unwrap_or_default();
-            let saved = replica.store().slices();
-            let saved = saved.take_while(|slice| slice.last_index.0 <= through);
-            let (mut held, mut longest) = (0, 0);
-            for slice in saved {
-                longest = longest.max(slice.bytes);
-                if replica.store().event(slice.last_index).is_some() {
-                    held += slice.bytes;
-                }
-            }
-            // One may be the last to leave, one may have been closed since.
-            let most = self.config.history_hot_bytes as u64 + 2 * longest;
-            queues::hot(seat, held, most)?;
-        }
-        let raft = replica.raft();
-        liveness::whole(seat, raft.repairing(), raft.persisted_index())?;
-        if !replica.is_closed() {
-            self.questions.rests(seat, raft)?;
-        }
-        let applied = replica.store().applied();
-        liveness::can_come(seat, replica.first_awaited(), applied)?;
-        if queues.forwarded_bytes > 0 && raft.leader_to_ask().is_some() {
-            let term = raft.hard_state().term;
-            let patience = self.config.heartbeat_interval + self.grain;
-            self.names.has_asked(now, seat, term, patience)?;
-        }
-        if self.drifts {
-            return Ok(());
-        }
-        space::snapshots(seat, snapshots)?;
-        let blocks = snapshots > 0 || replica.raft().is_installing();
-        let (upkeep, steady) = (&mut self.seats[seat].upkeep, self.suspended);
-        upkeep.rests(seat, now, steady, blocks, &self.config)
     }
 
     /// Under leaders that were killed every 2 E, nothing that was granted `least` or more has

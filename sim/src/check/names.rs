@@ -1,4 +1,4 @@
-//! What members pass on, and the names that they give it: L4, B4, B5.
+//! What members pass on, and the names that they give it: L4, B4, B5, V3.
 //!
 //! A member that passes on a write without a request id names it itself, so that it may pass it on
 //! again. With each name it tells which answers the store need not keep for it: of what it still
@@ -7,12 +7,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::raft::{Forwarded, Payload};
+use quorate_core::raft::{Forwarded, MessageBody, Payload};
 use quorate_core::store::{ClientRequest, Command};
 use quorate_core::{RequestId, Term};
 
-use super::{Verdict, Violation, ensure};
+use super::rule::{Commit, Rest, Rules, Sent};
+use super::{Checks, Verdict, Violation, ensure};
 use crate::clock::Time;
+
+pub(super) const RULES: Rules = Rules {
+    commit: &[committed_names_are_sound],
+    send: &[repeats_are_named_and_paced],
+    rest: &[writes_are_passed_on],
+    ..Rules::NONE
+};
 
 /// Numbered sessions from here on are drawn by members; those of clients are small.
 pub const DRAWN: u64 = 1 << 32;
@@ -192,6 +200,36 @@ impl Names {
         );
         Err(Violation::new("L4", &[*seat], what))
     }
+}
+
+fn committed_names_are_sound(checks: &mut Checks, commit: &Commit) -> Verdict {
+    checks.names.commits(&commit.entry(&checks.ledger).payload)
+}
+
+fn repeats_are_named_and_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    if let MessageBody::Propose { requests } = &sent.message.body
+        && checks.counts
+    {
+        let names = &mut checks.names;
+        names.passes_on(sent.seat, requests)?;
+        let pause = match checks.drifts {
+            true => Duration::ZERO,
+            false => (checks.config.heartbeat_interval / 4).min(Duration::from_millis(2)),
+        };
+        let pause = pause.saturating_sub(checks.grain);
+        names.repeats(sent.now, sent.seat, sent.message.term, requests, pause)?;
+    }
+    Ok(())
+}
+
+fn writes_are_passed_on(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    let raft = rest.replica.raft();
+    if rest.replica.queues().forwarded_bytes == 0 || raft.leader_to_ask().is_none() {
+        return Ok(());
+    }
+    let term = raft.hard_state().term;
+    let patience = checks.config.heartbeat_interval + checks.grain;
+    checks.names.has_asked(rest.now, rest.seat, term, patience)
 }
 
 #[cfg(test)]

@@ -6,10 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::raft::{Raft, Role};
+use quorate_core::raft::{MessageBody, Raft, Role};
 use quorate_core::{NodeId, Term};
 
-use super::{Verdict, ensure};
+use super::rule::{Rest, Rules, Sent};
+use super::{Checks, Verdict, ensure};
+
+pub(super) const RULES: Rules = Rules {
+    send: &[answers_are_noted],
+    rest: &[no_question_is_forgotten],
+    ..Rules::NONE
+};
 
 /// What each member was asked as a leader, and heard of as a follower.
 #[derive(Clone, Debug)]
@@ -126,6 +133,27 @@ impl Seat {
         }
         (self.term == term).then_some(self)
     }
+}
+
+fn answers_are_noted(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    if !checks.counts {
+        return Ok(());
+    }
+    let (seat, term) = (sent.seat, sent.message.term);
+    if let MessageBody::AppendReply { round, .. } = sent.message.body {
+        checks.questions.vouches(seat, term, round);
+    }
+    if let MessageBody::ReadIndexReply { .. } = sent.message.body {
+        checks.questions.answers(seat, term, sent.to);
+    }
+    Ok(())
+}
+
+fn no_question_is_forgotten(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    if rest.replica.is_closed() {
+        return Ok(());
+    }
+    checks.questions.rests(rest.seat, rest.replica.raft())
 }
 
 #[cfg(test)]

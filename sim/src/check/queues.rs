@@ -1,11 +1,19 @@
-//! What waits in a member, and what it remembers: B1, B4. The limits are those of [`Config`] and of
-//! [`Settings`].
+//! What waits in a member, and what it remembers: B1, B4; what it takes in without room: D12. The
+//! limits are those of [`Config`] and of [`Settings`].
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Settings;
 use quorate_core::{Config, Index, Queues};
 
-use super::{Verdict, ensure};
+use super::rule::{Apply, Rest, Rules, Step};
+use super::{Checks, Verdict, ensure};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[full_leaders_refuse, queues_are_bounded],
+    apply: &[answers_are_bounded],
+    rest: &[watches_are_bounded, saved_history_leaves_memory],
+    ..Rules::NONE
+};
 
 /// Messages that may wait for a disk, for each peer. No limit names them, but they are all
 /// different: a pre-vote, a vote, two answers to each, and two to appends, proposals and questions.
@@ -187,6 +195,72 @@ pub fn answers(
     ensure(kept as u64 <= most, "B4", &[seat], || {
         format!("n{seat} keeps {kept} answers, {entries} entries after it was told: {settings:?}")
     })
+}
+
+fn full_leaders_refuse(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (raft, state) = (step.replica.raft(), &checks.seats[step.seat]);
+    if !step.still_leads() || !state.full {
+        return Ok(());
+    }
+    state
+        .new_entries(raft)
+        .try_for_each(|entry| takes_in(step.seat, entry))
+}
+
+fn queues_are_bounded(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (seat, raft, queues) = (step.seat, step.replica.raft(), step.replica.queues());
+    let (state, config) = (&mut checks.seats[seat], &checks.config);
+    if let Some(before) = state.passed_on.take() {
+        let most = config.uncommitted_bytes_max;
+        takes_on(seat, before, queues.forwarded_bytes, most)?;
+    }
+    if step.elected().is_some() {
+        state.led_with = queues.uncommitted_bytes;
+    }
+    if queues == state.queues {
+        return Ok(());
+    }
+    state.queues = queues;
+    let last = raft.entry(raft.last().index).map_or(0, Entry::weight);
+    let peers = checks.founders.voters.len() - 1;
+    within(seat, queues, (state.led_with, last), peers, config)
+}
+
+fn answers_are_bounded(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (configured, settings) = (checks.model.configured(), checks.model.settings());
+    if apply.index < configured {
+        return Ok(());
+    }
+    let count = apply.replica.store().answer_count();
+    answers(apply.seat, count, configured, apply.index, settings)
+}
+
+fn watches_are_bounded(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    if !rest.replica.watches().has_work() {
+        watches(rest.seat, &rest.replica.queues())?;
+    }
+    if checks.seats[rest.seat].replaced {
+        return Ok(());
+    }
+    slices(rest.seat, rest.reading, checks.config.cold_slices_max)
+}
+
+fn saved_history_leaves_memory(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    if !std::mem::take(&mut checks.seats[rest.seat].saved) {
+        return Ok(());
+    }
+    let (store, checkpointed) = (rest.replica.store(), rest.replica.checkpointed().index);
+    let through = checks.model.revision_at(checkpointed).unwrap_or_default();
+    let (mut held, mut longest) = (0, 0);
+    for slice in store.slices().take_while(|it| it.last_index.0 <= through) {
+        longest = longest.max(slice.bytes);
+        if store.event(slice.last_index).is_some() {
+            held += slice.bytes;
+        }
+    }
+    // One may be the last to leave, one may have been closed since.
+    let most = checks.config.history_hot_bytes as u64 + 2 * longest;
+    hot(rest.seat, held, most)
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! What nodes say: to each other, to clients, and to who watches.
 
-use std::time::Duration;
-
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
 use quorate_core::store::{Body, Event, NodeState, Path, Response, Tree};
 use quorate_core::{
@@ -10,8 +8,9 @@ use quorate_core::{
 
 use super::election::{self, Election, Untouched};
 use super::linearizability::Asked;
+use super::rule::{Sent, enforce};
 use super::traffic::{self, Quiet, Traffic};
-use super::{Checks, Verdict, durability, queues, spoiled, watch};
+use super::{Checks, Verdict, queues, spoiled, watch};
 use crate::clock::Time;
 
 impl Checks {
@@ -155,67 +154,15 @@ impl Checks {
             return Ok(());
         }
         self.machines[seat].messages += u64::from(self.counts);
-        let raft = replica.raft();
-        let durable = self.durability.image(seat).hard_state();
-        if durability::vouches(&message.body) {
-            self.durability.vouches(seat)?;
-        }
-        match &message.body {
-            // Their term is one that would be; they promise nothing in it.
-            MessageBody::PreVote { .. } | MessageBody::PreVoteReply { .. } => return Ok(()),
-            MessageBody::Vote { transfer, .. } => {
-                if self.counts && !transfer {
-                    self.election.asks(seat, message.term)?;
-                }
-                self.election
-                    .votes(seat, message.term, raft.id(), durable)?;
-            }
-            MessageBody::VoteReply { granted: true } => {
-                self.election.votes(seat, message.term, to, durable)?;
-            }
-            MessageBody::AppendReply { outcome, round } => {
-                if self.counts {
-                    self.questions.vouches(seat, message.term, *round);
-                }
-                if let AppendOutcome::Matched { through } | AppendOutcome::Repairing { through } =
-                    *outcome
-                {
-                    let id = raft.entry(through).map(|entry| entry.id);
-                    let start = raft.log_start();
-                    // What a snapshot that is being installed replaces was committed.
-                    let known = self.ledger.get(through).map(|entry| entry.id);
-                    let known = known.filter(|_| through <= start.index);
-                    let id = id.or(known);
-                    self.durability.acknowledges(seat, through, id)?;
-                }
-            }
-            MessageBody::Append { entries, .. } if self.counts => {
-                let config = &self.config;
-                self.windows
-                    .sends(seat, to, message.term, entries, config)?;
-            }
-            MessageBody::Propose { requests } if self.counts => {
-                self.names.passes_on(seat, requests)?;
-                let pause = match self.drifts {
-                    true => Duration::ZERO,
-                    false => (self.config.heartbeat_interval / 4).min(Duration::from_millis(2)),
-                };
-                let pause = pause.saturating_sub(self.grain);
-                self.names
-                    .repeats(now, seat, message.term, requests, pause)?;
-            }
-            MessageBody::ReadIndexReply { .. } if self.counts => {
-                self.questions.answers(seat, message.term, to);
-            }
-            MessageBody::VoteReply { granted: false }
-            | MessageBody::Append { .. }
-            | MessageBody::TimeoutNow
-            | MessageBody::Propose { .. }
-            | MessageBody::ProposeRefused { .. }
-            | MessageBody::ReadIndex { .. }
-            | MessageBody::ReadIndexReply { .. } => {}
-        }
-        self.election.promises(seat, message.term, durable.term)
+        let sent = Sent {
+            now,
+            seat,
+            replica,
+            to,
+            message,
+        };
+        enforce!(self, send, &sent);
+        Ok(())
     }
 
     /// `seat`, whose log ends at `last`, asks `to` to take the lead.

@@ -5,10 +5,18 @@ use std::collections::{BTreeSet, VecDeque};
 use quorate_core::raft::Entry;
 use quorate_core::store::SliceId;
 use quorate_core::wal::slice;
-use quorate_core::{Index, Write};
+use quorate_core::{Index, NodeId, Write};
 
-use super::{Verdict, ensure};
+use super::rule::{Apply, Rest, Rules, Step};
+use super::{Checks, Verdict, ensure};
 use crate::disk::is_segment;
+
+pub(super) const RULES: Rules = Rules {
+    step: &[needless_log_goes, needed_log_stays],
+    audit: &[logs_know_their_weight],
+    rest: &[snapshots_do_not_pile_up],
+    ..Rules::NONE
+};
 
 /// What a record of the log takes besides what its entries weigh: its frame and header, what each
 /// batch repeats, and filling.
@@ -185,6 +193,68 @@ pub fn snapshots(seat: usize, waiting: usize) -> Verdict {
     ensure(waiting <= 2, "B3", &[seat], || {
         format!("n{seat} keeps {waiting} snapshots that it was sent")
     })
+}
+
+fn needless_log_goes(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (raft, state) = (step.replica.raft(), &mut checks.seats[step.seat]);
+    let Some(needless) = state.needless.take_if(|_| !raft.is_trimming()) else {
+        return Ok(());
+    };
+    let own = needless.min(raft.persisted_index()).next();
+    // What came after it had forgotten enough, it may keep until it looks again.
+    let new: usize = state.new_entries(raft).map(Entry::weight).sum();
+    let is_followed = !state.sending.is_empty() || !raft.sending().is_empty();
+    let times = if is_followed { 2 } else { 1 };
+    let most = checks.config.log_bytes_max.saturating_mul(times);
+    let bytes = raft.log_bytes() - new;
+    retained(step.seat, raft.log_start().index, own, bytes, most)
+}
+
+fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (seat, raft) = (step.seat, step.replica.raft());
+    if step.elected().is_some() {
+        checks.heard.retain(|(of, _), _| *of != seat);
+    }
+    let (state, start) = (&checks.seats[seat], raft.log_start().index);
+    let has_trimmed = state.start != start && !state.loaded && !state.installed;
+    if !has_trimmed || step.leads != step.led || checks.founders.voters.len() == 1 {
+        return Ok(());
+    }
+    // Who does not lead does not know what others have, and who is silent may be gone for ever.
+    let is_heard = |peer: &NodeId| {
+        let heard = checks.heard.get(&(seat, *peer));
+        heard.is_some_and(|&heard| step.now.since(heard) < checks.config.election_timeout / 2)
+    };
+    let peers = raft.matched().into_iter();
+    let heard = peers.filter_map(|(peer, matched)| is_heard(&peer).then_some(matched));
+    let Some(lowest) = heard.min().filter(|lowest| *lowest < start) else {
+        return Ok(());
+    };
+    let gone = (lowest.max(state.start).0 + 1..=start.0).map(Index);
+    let gone = gone.filter_map(|index| checks.ledger.get(index));
+    let gone = gone.map(|entry| entry.entry().weight()).sum();
+    // What follows a snapshot on its way is worth more.
+    let is_followed = raft.sending().values().any(|last| last.next() >= start);
+    let most = checks.config.log_bytes_max;
+    let least = match is_followed {
+        true => most.saturating_add(most / 8),
+        false => most / 16 * 7,
+    };
+    forgotten(seat, gone, raft.log_bytes(), least)
+}
+
+fn logs_know_their_weight(_: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let raft = apply.replica.raft();
+    let kept = raft.log_start().index.0 + 1..=raft.last().index.0;
+    let kept = kept.filter_map(|index| raft.entry(Index(index)));
+    counted(apply.seat, raft.log_bytes(), kept.map(Entry::weight).sum())
+}
+
+fn snapshots_do_not_pile_up(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    if checks.drifts {
+        return Ok(());
+    }
+    snapshots(rest.seat, rest.snapshots)
 }
 
 #[cfg(test)]

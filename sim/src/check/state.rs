@@ -3,13 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::store::{Auth, Member, Row, RowKey, Settings, SliceInfo, Store, Tree};
+use quorate_core::store::{Auth, Member, Path, Row, RowKey, Settings, SliceInfo, Store, Tree};
 use quorate_core::{ClusterTime, Index, LogId, NodeId, Revision};
 
-use super::{Verdict, Violation, ensure};
+use super::rule::{Apply, Rules};
+use super::{Checks, Verdict, Violation, ensure};
 use crate::ledger::Ledger;
 use crate::model::{Model, Tally};
 use crate::tables::Rows;
+
+pub(super) const RULES: Rules = Rules {
+    apply: &[stores_agree, statistics_count_all, the_past_is_the_models],
+    audit: &[history_keeps_its_limits, tables_are_the_models],
+    ..Rules::NONE
+};
 
 /// A store at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -260,7 +267,7 @@ impl States {
         seat: usize,
         applied: Index,
         tree: Option<&Tree>,
-        path: &quorate_core::store::Path,
+        path: &Path,
         model: &Model,
     ) -> Verdict {
         let expected = model.get(applied, path, true);
@@ -340,6 +347,65 @@ impl States {
             format!("at index {applied}, n{seat} has {auth:?}; the model {expected:?}")
         })
     }
+}
+
+fn stores_agree(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let shown = Shown::of(apply.replica.store());
+    checks
+        .states
+        .shows(apply.seat, shown, apply.origin, &checks.model)
+}
+
+fn statistics_count_all(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (seat, store) = (apply.seat, apply.replica.store());
+    let tally = Tally::of(store.stats());
+    let before = std::mem::replace(&mut checks.seats[seat].tally, tally);
+    let goes_on = apply.origin == Origin::Disk || tally.covers(&before);
+    ensure(goes_on, "E5", &[seat], || {
+        format!("n{seat} counted {before:?}, and now {tally:?}")
+    })?;
+    let uncounted = States::uncounted(store, &checks.model);
+    let before = std::mem::replace(&mut checks.seats[seat].uncounted, uncounted);
+    let keeps_up = apply.origin != Origin::Log || before == uncounted;
+    ensure(keeps_up, "E5", &[seat], || {
+        format!(
+            "n{seat} counts to {}: {:?}",
+            store.revision(),
+            store.stats()
+        )
+    })
+}
+
+fn the_past_is_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let store = apply.replica.store();
+    States::keeps(apply.seat, apply.index, store.answer_count(), &checks.model)?;
+    States::reaches(apply.seat, apply.index, store.oldest(), &checks.model)
+}
+
+fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (model, state) = (&checks.model, &mut checks.seats[apply.seat]);
+    if apply.index >= model.configured()
+        && let Some(by_count) = model.counted(apply.index)
+        && let Some(seen) = model.revision_at(Index(apply.index.0.saturating_sub(1)))
+    {
+        if apply.since < model.configured() {
+            // What other limits dropped since tells nothing of these.
+            state.kept = Kept::default();
+        }
+        let kept = Kept::of(apply.replica.store());
+        kept.is_due(apply.seat, &state.kept, model.settings(), (by_count, seen))?;
+        state.kept = kept;
+    }
+    Ok(())
+}
+
+fn tables_are_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (seat, at, store) = (apply.seat, apply.index, apply.replica.store());
+    States::knows(seat, at, store.members(), &checks.model)?;
+    States::permits(seat, at, store.auth(), &checks.model)?;
+    let root = Path::root();
+    let tree = store.get(&root, true).ok();
+    States::holds(seat, at, tree.as_ref(), &root, &checks.model)
 }
 
 #[cfg(test)]

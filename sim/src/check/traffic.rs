@@ -6,8 +6,14 @@ use std::time::Duration;
 use quorate_core::raft::{Entry, MessageBody};
 use quorate_core::{Config, Index, LogId, NodeId, Term};
 
-use super::{Verdict, ensure};
+use super::rule::{Rules, Sent};
+use super::{Checks, Verdict, ensure};
 use crate::clock::{RATE_ERROR_PPM, Time};
+
+pub(super) const RULES: Rules = Rules {
+    send: &[appends_keep_their_window],
+    ..Rules::NONE
+};
 
 /// What an entry of a message takes besides what it weighs, at most, and the message itself.
 const ENCODED_BYTES: (usize, usize) = (32, 256);
@@ -168,6 +174,16 @@ pub fn quiet(core: &[usize], members: usize, traffic: Traffic, config: &Config) 
     ensure(messages <= most, "B6", core, || {
         format!("{messages} messages in {span:?} for {entries} entries; {most} would do")
     })
+}
+
+fn appends_keep_their_window(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    if let MessageBody::Append { entries, .. } = &sent.message.body
+        && checks.counts
+    {
+        let (windows, term) = (&mut checks.windows, sent.message.term);
+        windows.sends(sent.seat, sent.to, term, entries, &checks.config)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

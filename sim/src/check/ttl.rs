@@ -1,16 +1,31 @@
-//! Nothing expires early, nothing stays for ever: T1 to T5, T8, T9. What one event shows of T6, T7
-//! and T10 is with the [events](super::events).
+//! Nothing expires early, nothing stays for ever: T1 to T5, T8, T9; what is due together goes
+//! together: B6. What one event shows of T6, T7 and T10 is with the [events](super::events).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::store::{Lease as Shown, Path, Tree};
-use quorate_core::{ClusterTime, Index, LogId};
+use quorate_core::raft::Payload;
+use quorate_core::store::{Action, Lease as Shown, Path, Tree};
+use quorate_core::{ClusterTime, Index, Instant, LogId};
 
-use super::{Verdict, ensure};
+use super::rule::{Apply, Commit, Rules, Step};
+use super::state::Origin;
+use super::{Checks, Verdict, ensure};
 use crate::clock::{RATE_ERROR_PPM, Time};
 use crate::ledger::{Committed, Ledger};
 use crate::model::{Found, Lease, Model};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[snapshots_set_the_clock],
+    commit: &[
+        stamps_follow_true_time,
+        only_the_young_are_renewed,
+        expiries_share_entries,
+        nothing_expires_early,
+    ],
+    apply: &[deadlines_outlive_restarts],
+    ..Rules::NONE
+};
 
 /// The stamps of two neighbours in the ledger. No clock has steps longer than `grain` (C6), and
 /// none can measure what is shorter. During `outages` nobody ran, and so nobody measured.
@@ -395,6 +410,99 @@ fn least_shown(span: Duration) -> Duration {
 fn scale(span: Duration, times: u128, by: u128) -> Duration {
     let nanos = span.as_nanos() * times / by;
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
+}
+
+/// All that has a time to live.
+pub(super) fn leases(model: &Model) -> BTreeMap<Path, Lease> {
+    model
+        .leased()
+        .map(|(path, _, lease)| (path.clone(), lease))
+        .collect()
+}
+
+fn snapshots_set_the_clock(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    if !step.installs {
+        return Ok(());
+    }
+    let raft = step.replica.raft();
+    let start = checks.ledger.get(raft.log_start().index);
+    let last = raft.entry(raft.last().index).map(|entry| entry.stamp);
+    let clock = raft.cluster_time(Instant::default());
+    anchored(step.seat, clock, last.or(start.map(|entry| entry.stamp)))
+}
+
+fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
+    if checks.drifts {
+        return Ok(());
+    }
+    let (before, entry) = (commit.before(&checks.ledger), commit.entry(&checks.ledger));
+    stamps(before, entry, checks.grain, &checks.outages)?;
+    if let Some(before) = before
+        && before.id.term == entry.id.term
+        && checks.suspended <= before.stamped
+    {
+        runs(before, entry, checks.grain)?;
+    }
+    Ok(())
+}
+
+fn only_the_young_are_renewed(checks: &mut Checks, commit: &Commit) -> Verdict {
+    let (Some(before), Some(last)) = (&commit.renewed, commit.before(&checks.ledger)) else {
+        return Ok(());
+    };
+    // Looser than core, so that a harmless change raises no alarm.
+    renewed(
+        last.stamp,
+        before,
+        &leases(&checks.model),
+        2 * checks.window,
+    )
+}
+
+fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
+    let entry = commit.entry(&checks.ledger);
+    if let Payload::Expire { limit, .. } = entry.payload
+        && !checks.drifts
+    {
+        // Looser than core, so that a harmless change raises no alarm.
+        let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.grain);
+        together(checks.expired, (entry.id, entry.stamp), interval)?;
+        let gone = checks.model.changes().len() - commit.changes;
+        checks.expired = (entry.id, entry.stamp, gone >= limit as usize);
+    }
+    Ok(())
+}
+
+fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
+    if checks.drifts {
+        return Ok(());
+    }
+    let (ledger, grain, window) = (&checks.ledger, checks.grain, checks.window);
+    let entry = commit.entry(ledger);
+    let changes = checks.model.changes()[commit.changes..].iter();
+    for change in changes.filter(|change| change.action == Action::Expire) {
+        let lease = change.previous.as_ref().and_then(|node| node.lease);
+        let lease = lease.expect("only what has a lease expires in the model");
+        let told = |begun: &Committed| {
+            let leader = checks.election.leader(begun.id.term)?;
+            // C5: a leader whose clock stood still took longer than it knows.
+            let is_known = checks.suspended <= begun.stamped;
+            let told = checks.answers.elsewhere(lease.by, leader);
+            told.filter(|_| is_known)
+        };
+        expired(&change.path, lease, ledger, entry, told, grain, window)?;
+    }
+    Ok(())
+}
+
+fn deadlines_outlive_restarts(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    if apply.origin == Origin::Disk
+        && let Ok(tree) = apply.replica.store().get(&Path::root(), true)
+        && let Ok(found) = checks.model.get(apply.index, &Path::root(), true)
+    {
+        kept(apply.seat, &tree, &found)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

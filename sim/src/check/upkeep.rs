@@ -1,13 +1,21 @@
-//! What a member does unasked: it saves what it has applied (B2), and seals its log when that rests
-//! (D9: or its last record could be lost, and nobody would miss it).
+//! What a member does unasked: it saves what it has applied (B2, B3, W6), and seals its log when
+//! that rests (D9: or its last record could be lost, and nobody would miss it).
 
 use std::time::Duration;
 
 use quorate_core::store::{ClosedSlice, Row, RowKey};
-use quorate_core::{Config, HardState, Write};
+use quorate_core::{Config, HardState, Index, Write};
 
-use super::{Verdict, ensure};
+use super::rule::{Apply, Rest, Rules};
+use super::state::Origin;
+use super::{Checks, Verdict, ensure};
 use crate::clock::Time;
+
+pub(super) const RULES: Rules = Rules {
+    apply: &[unsaved_entries_are_noted],
+    rest: &[nothing_is_put_off],
+    ..Rules::NONE
+};
 
 /// A checkpoint that failed is tried again after some seconds; where it fails again and again,
 /// after twice as long each time, so many times.
@@ -200,6 +208,28 @@ fn is_itself(closed: &ClosedSlice) -> bool {
     info.describes(events)
         && info.bytes == bytes.sum::<u64>()
         && events.last().is_some_and(|last| last.at == info.at)
+}
+
+fn unsaved_entries_are_noted(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let upkeep = &mut checks.seats[apply.seat].upkeep;
+    if apply.origin != Origin::Log {
+        upkeep.installs();
+        return Ok(());
+    }
+    for index in (apply.since.0 + 1..=apply.index.0).map(Index) {
+        let entry = checks.ledger.get(index).expect("what is applied is in it");
+        upkeep.applies(apply.now, entry.entry().weight());
+    }
+    Ok(())
+}
+
+fn nothing_is_put_off(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    if checks.drifts {
+        return Ok(());
+    }
+    let blocks = rest.snapshots > 0 || rest.replica.raft().is_installing();
+    let (upkeep, steady) = (&mut checks.seats[rest.seat].upkeep, checks.suspended);
+    upkeep.rests(rest.seat, rest.now, steady, blocks, &checks.config)
 }
 
 #[cfg(test)]

@@ -1,13 +1,20 @@
-//! Streams that miss nothing and repeat nothing: W1 to W5, W7 to W9, W11 to W13, what follows for
-//! W6, and that snapshots change nothing about it: W10.
+//! Streams that miss nothing and repeat nothing, also across snapshots: W1 to W13; and that get
+//! on: V6.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::store::{Event, Filter};
 use quorate_core::{EndReason, Revision, WatchId};
 
-use super::{Verdict, Violation, ensure};
+use super::rule::{Rest, Rules, Step};
+use super::{Checks, Verdict, Violation, ensure};
 use crate::model::{Change, Model};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[streams_cross_snapshots],
+    rest: &[history_is_asked_for],
+    ..Rules::NONE
+};
 
 /// All watches of a run; a watch resumed at another node goes on as the same stream (W5).
 #[derive(Clone, Debug, Default)]
@@ -439,6 +446,20 @@ fn gap(
 fn change_at(model: &Model, index: u64) -> Option<&Change> {
     let place = usize::try_from(index.checked_sub(1)?).ok()?;
     model.changes().get(place)
+}
+
+fn streams_cross_snapshots(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    if step.installs {
+        checks.streams.installs(step.seat);
+    }
+    Ok(())
+}
+
+fn history_is_asked_for(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    if rest.replica.watches().has_work() {
+        return Ok(());
+    }
+    gets_on(rest.seat, rest.replica.queues().slices, rest.reading)
 }
 
 #[cfg(test)]

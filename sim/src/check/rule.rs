@@ -1,0 +1,134 @@
+//! When a property is looked at, and what there is to see then.
+//!
+//! A rule is a function that takes from a moment what a checker needs. It stands in the file of its
+//! family, in the table `RULES` at the top. Rules only run where checks are on.
+
+use std::collections::BTreeMap;
+
+use quorate_core::raft::Message;
+use quorate_core::store::Path;
+use quorate_core::{Index, NodeId, Replica, Term};
+
+use super::state::Origin;
+use super::{Checks, Verdict};
+use crate::clock::Time;
+use crate::ledger::{Committed, Ledger};
+use crate::model::Lease;
+
+/// The rules of one family, by the moment at which they look.
+pub(super) struct Rules {
+    pub step: &'static [fn(&mut Checks, &Step<'_>) -> Verdict],
+    pub commit: &'static [fn(&mut Checks, &Commit) -> Verdict],
+    pub apply: &'static [fn(&mut Checks, &Apply<'_>) -> Verdict],
+    /// As `apply`, but only now and then: for what costs the whole store or log.
+    pub audit: &'static [fn(&mut Checks, &Apply<'_>) -> Verdict],
+    pub send: &'static [fn(&mut Checks, &Sent<'_>) -> Verdict],
+    pub rest: &'static [fn(&mut Checks, &Rest<'_>) -> Verdict],
+}
+
+impl Rules {
+    pub(super) const NONE: Self = Self {
+        step: &[],
+        commit: &[],
+        apply: &[],
+        audit: &[],
+        send: &[],
+        rest: &[],
+    };
+}
+
+/// Runs the rules of all families for one moment, and returns from the caller with the first
+/// violation. Where several families would see one, the one that tells most comes first: an expiry
+/// in the wrong order is T7 before it is E5.
+///
+/// A macro, so that each call is a direct one: they are made several times an event.
+macro_rules! enforce {
+    ($checks:expr, $moment:ident, $seen:expr) => {
+        enforce!($checks, $moment, $seen;
+            durability election log events ttl watch queues state space traffic
+            linearizability liveness questions names upkeep)
+    };
+    ($checks:expr, $moment:ident, $seen:expr; $($family:ident)*) => {{
+        let seen = $seen;
+        $(for rule in $crate::check::$family::RULES.$moment {
+            rule($checks, seen)?;
+        })*
+    }};
+}
+pub(super) use enforce;
+
+/// A node has absorbed an input, or given an output. Its [`Seat`](super::Seat) still tells where
+/// its log stood before.
+pub(super) struct Step<'a> {
+    pub now: Time,
+    pub seat: usize,
+    pub replica: &'a Replica,
+    /// The term in which it led before, if it did.
+    pub led: Option<Term>,
+    /// The term in which it leads now, if it does.
+    pub leads: Option<Term>,
+    /// A snapshot has taken the place of its log.
+    pub installs: bool,
+}
+
+impl Step<'_> {
+    pub(super) fn still_leads(&self) -> bool {
+        self.leads.is_some() && self.leads == self.led
+    }
+
+    /// The term in which it has begun to lead just now.
+    pub(super) fn elected(&self) -> Option<Term> {
+        self.leads.filter(|_| self.leads != self.led)
+    }
+}
+
+/// An entry is new in the ledger, and the model has applied it.
+pub(super) struct Commit {
+    pub index: Index,
+    /// How many changes the model had made before.
+    pub changes: usize,
+    /// What had a time to live before, where the entry grants these anew.
+    pub renewed: Option<BTreeMap<Path, Lease>>,
+}
+
+impl Commit {
+    pub(super) fn entry<'a>(&self, ledger: &'a Ledger) -> &'a Committed {
+        ledger.get(self.index).expect("just committed")
+    }
+
+    pub(super) fn before<'a>(&self, ledger: &'a Ledger) -> Option<&'a Committed> {
+        ledger.get(Index(self.index.0 - 1))
+    }
+}
+
+/// The store of a node is at another entry than it was, or was just loaded.
+pub(super) struct Apply<'a> {
+    pub now: Time,
+    pub seat: usize,
+    pub replica: &'a Replica,
+    pub origin: Origin,
+    /// The last entry applied when the same rules looked before.
+    pub since: Index,
+    /// The last entry applied now.
+    pub index: Index,
+}
+
+/// A message leaves a node.
+pub(super) struct Sent<'a> {
+    pub now: Time,
+    pub seat: usize,
+    pub replica: &'a Replica,
+    pub to: NodeId,
+    pub message: &'a Message,
+}
+
+/// A node has nothing left to do for now.
+pub(super) struct Rest<'a> {
+    pub now: Time,
+    pub seat: usize,
+    pub replica: &'a Replica,
+    /// So many snapshots are beside its tables.
+    pub snapshots: usize,
+    /// So many slices of history are being read.
+    pub reading: usize,
+}
