@@ -128,23 +128,38 @@ fn kept_plans_hold() {
     }
 }
 
+/// Whether `program`, a simulator, runs `name` as this process does.
+fn alike(program: &mut Command, name: Run) -> Result<(), String> {
+    program.args(["run", &name.to_string(), "--hash"]);
+    let said = program.output().expect("it runs");
+    let here = format!("{:032x}\n", run(name, Look::default()).hash);
+    if said.status.success() && said.stdout.ends_with(here.as_bytes()) {
+        return Ok(());
+    }
+    Err(format!(
+        "{name} has the hash {here} here, and there: {said:?}"
+    ))
+}
+
+/// X2.
+#[test]
+#[ignore = "builds the simulator once more, which takes minutes; .ci/run asks for it"]
+fn an_optimised_build_runs_alike() {
+    each(&swarm(1..65), |name| {
+        let mut program = Command::new(env!("CARGO"));
+        program.args("run --quiet --locked --profile ci -p quorate-sim --".split(' '));
+        alike(&mut program, name)
+    });
+}
+
 /// X3: neither the process nor the directory nor the environment make a difference.
 #[test]
 fn another_process_runs_alike() {
-    for name in swarm(210..214) {
+    each(&swarm(210..214), |name| {
         let mut program = Command::new(env!("CARGO_BIN_EXE_quorate-sim"));
-        program.args(["run", &name.to_string(), "--hash"]);
         program.env_clear().env("LC_ALL", "tr_TR.UTF-8");
-        let said = program.current_dir("/").output().expect("it runs");
-        assert!(said.status.success(), "{said:?}");
-        let said = String::from_utf8(said.stdout).expect("text");
-        let here = run(name, Look::default()).hash;
-        assert_eq!(
-            said.lines().last(),
-            Some(format!("{here:032x}").as_str()),
-            "{name}"
-        );
-    }
+        alike(program.current_dir("/"), name)
+    });
 }
 
 /// X5.
