@@ -77,35 +77,31 @@ impl Config {
     /// Where a limit is zero, or the heartbeat is not well below the election timeout: the caller
     /// checks what an operator typed before it comes here.
     pub fn check(&self) {
-        assert!(
-            !self.heartbeat_interval.is_zero(),
-            "heartbeat_interval is zero"
-        );
-        assert!(
-            self.election_timeout >= 2 * self.heartbeat_interval,
-            "election_timeout {:?} is below two heartbeats of {:?}",
-            self.election_timeout,
-            self.heartbeat_interval,
-        );
-        assert!(
-            self.batch_bytes_max > 0 && self.batch_entries_max > 0,
-            "empty batches"
-        );
-        assert!(
-            self.proposals_max > 0 && self.uncommitted_bytes_max > 0,
-            "no proposals"
-        );
-        assert!(
-            self.reads_max > 0 && self.watches_max > 0,
-            "no reads or watches"
-        );
-        assert!(
-            self.watch_scan_max > 0 && self.cold_slices_max > 0 && self.expiry_batch_max > 0,
-            "no progress"
-        );
-        assert!(
-            !self.expiry_interval.is_zero() && !self.seal_after.is_zero(),
-            "idle timers spin"
-        );
+        assert_eq!(self.too_low(), None, "a limit is too low in {self:?}");
+    }
+
+    /// The name of a limit that no member can work with: zero, or an election timeout below two
+    /// heartbeats.
+    #[must_use]
+    pub fn too_low(&self) -> Option<&'static str> {
+        let is_hasty = self.election_timeout / 2 < self.heartbeat_interval;
+        let limits = [
+            ("heartbeat_interval", self.heartbeat_interval.is_zero()),
+            ("election_timeout", is_hasty),
+            ("batch_bytes_max", self.batch_bytes_max == 0),
+            ("batch_entries_max", self.batch_entries_max == 0),
+            ("proposals_max", self.proposals_max == 0),
+            ("uncommitted_bytes_max", self.uncommitted_bytes_max == 0),
+            ("reads_max", self.reads_max == 0),
+            ("watches_max", self.watches_max == 0),
+            ("watch_scan_max", self.watch_scan_max == 0),
+            ("cold_slices_max", self.cold_slices_max == 0),
+            ("expiry_batch_max", self.expiry_batch_max == 0),
+            ("expiry_interval", self.expiry_interval.is_zero()),
+            ("seal_after", self.seal_after.is_zero()),
+        ];
+        limits
+            .into_iter()
+            .find_map(|(name, is_low)| is_low.then_some(name))
     }
 }

@@ -4,12 +4,13 @@
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, value_parser};
 use quorate_sim::check::determinism;
 use quorate_sim::clock::Time;
 use quorate_sim::exhaust::{Budget, Operations, search};
@@ -83,7 +84,7 @@ enum Command {
         output: Option<PathBuf>,
         /// How long it may take.
         #[arg(long, default_value_t = 60)]
-        seconds: u64,
+        seconds: u32,
         /// Take a rare situation for the failure, as `sweep` names it: how does it come about?
         #[arg(long)]
         mark: Option<Mark>,
@@ -108,7 +109,7 @@ enum Command {
     /// Runs many seeds on all processors.
     Sweep {
         /// How many.
-        #[arg(long, default_value_t = 1_000)]
+        #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u64).range(1..))]
         seeds: u64,
         /// The first.
         #[arg(long, default_value_t = 0)]
@@ -144,8 +145,8 @@ enum Command {
         #[arg(long, default_value = "wr")]
         operations: Operations,
         /// Entries in one append and in one write.
-        #[arg(long, default_value_t = 1)]
-        batch: usize,
+        #[arg(long, default_value = "1")]
+        batch: NonZeroUsize,
         /// Give up after so many states, of somewhat less than a kilobyte each.
         #[arg(long, default_value_t = 10_000_000)]
         states: usize,
@@ -193,7 +194,7 @@ fn command(out: &mut impl Write, command: Command) -> io::Result<bool> {
             seconds,
             mark,
         } => {
-            let limit = Duration::from_secs(seconds);
+            let limit = Duration::from_secs(seconds.into());
             shrink(out, &what.read()?, output.as_deref(), mark, limit)
         }
         Command::Show {
@@ -208,6 +209,9 @@ fn command(out: &mut impl Write, command: Command) -> io::Result<bool> {
                 from: from.unwrap_or(all.from),
                 to: to.unwrap_or(all.to),
             };
+            if span.to < span.from {
+                return Err(io::Error::other("--to is before --from"));
+            }
             let look = Look {
                 until,
                 scene: Some(span),
@@ -240,7 +244,7 @@ fn command(out: &mut impl Write, command: Command) -> io::Result<bool> {
                 snapshots,
                 late,
                 operations,
-                batch,
+                batch: batch.get(),
                 states,
             };
             exhaust(out, budget)
@@ -312,8 +316,12 @@ impl Subject {
 fn write_plan(out: &mut impl Write, plan: &Plan, output: Option<&Path>) -> io::Result<()> {
     match output {
         None => write!(out, "{plan}"),
-        Some(path) => fs::write(path, plan.to_string()),
+        Some(path) => write_file(path, &plan.to_string()),
     }
+}
+
+fn write_file(path: &Path, text: &str) -> io::Result<()> {
+    fs::write(path, text).map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
 }
 
 fn read_plan(path: &Path) -> io::Result<Plan> {
@@ -374,7 +382,12 @@ fn run_one(
     hash: bool,
     node: Option<usize>,
 ) -> io::Result<bool> {
-    writeln!(out, "{}", subject.options())?;
+    let options = subject.options();
+    if let Some(node) = node.filter(|&node| node >= options.members) {
+        let what = format!("there is no n{node}: the last is n{}", options.members - 1);
+        return Err(io::Error::other(what));
+    }
+    writeln!(out, "{options}")?;
     let begun = Instant::now();
     let report = subject.run(look);
     let real = begun.elapsed();
@@ -411,10 +424,8 @@ fn show(
 ) -> io::Result<bool> {
     let report = subject.run(look);
     let path = output.unwrap_or_else(|| subject.page());
-    fs::write(
-        &path,
-        picture::page(&subject.options(), &report, &subject.replay()),
-    )?;
+    let page = picture::page(&subject.options(), &report, &subject.replay());
+    write_file(&path, &page)?;
     match &report.failure {
         None => writeln!(out, "{} shows no failure", report.run)?,
         Some(failure) => writeln!(
@@ -514,6 +525,10 @@ fn run_many(
     seeds: u64,
     fail_fast: bool,
 ) -> io::Result<bool> {
+    if from.checked_add(seeds).is_none() {
+        let what = format!("there are no {seeds} seeds from {from} on: they have 64 bits");
+        return Err(io::Error::other(what));
+    }
     let progress = Progress::new(seeds);
     let failed = |failure: &Failure| {
         progress.clear();
@@ -526,10 +541,11 @@ fn run_many(
     writeln!(out, "faults injected: {}", totals.counters)?;
     writeln!(out, "{}", totals.tally)?;
     speed(out, &totals)?;
+    let (passed, failed, took) = (totals.passed, totals.failed, progress.begun.elapsed());
+    let rate = (passed + failed) as f64 / took.as_secs_f64();
     writeln!(
         out,
-        "{} seeds passed, {} failed",
-        totals.passed, totals.failed
+        "{passed} seeds passed, {failed} failed in {took:.1?}: {rate:.1} seeds/s"
     )?;
     writeln!(out, "{}", totals.marks)?;
     writeln!(out, "faults that cannot happen yet: {}", NOT_YET.join(" "))?;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::Wanted;
 use crate::clock::Time;
+use crate::disk::SECTOR;
 use crate::fates::{Occasion, Place};
 use crate::fault::{Dials, Fault};
 use crate::options::{Options, Run};
@@ -175,9 +176,7 @@ impl Plan {
             return Err(format!("it has format {}, not {FORMAT}", plan.format));
         }
         let members = plan.knobs.members;
-        if !(1..=7).contains(&members) {
-            return Err(format!("{members} members; there can be one to seven"));
-        }
+        plan.knobs.check()?;
         for operation in &plan.operations {
             let PlannedOperation { client, wanted, .. } = operation;
             if *client >= plan.knobs.clients || wanted.seat >= members {
@@ -195,6 +194,24 @@ impl Plan {
             }
         }
         Ok(plan)
+    }
+}
+
+impl Knobs {
+    /// Plans are edited by hand: a slip there is no finding.
+    fn check(&self) -> Result<(), String> {
+        let (members, segment) = (self.members, self.segment_bytes);
+        if !(1..=7).contains(&members) {
+            return Err(format!("{members} members; there can be one to seven"));
+        }
+        if segment == 0 || !segment.is_multiple_of(SECTOR as u64) {
+            return Err(format!("segment_bytes must be whole sectors of {SECTOR}"));
+        }
+        let is_restless = self.config.checkpoint_interval.is_zero();
+        let low = self.config.too_low();
+        let low = low.or(is_restless.then_some("checkpoint_interval"));
+        let low = low.or(self.patience.is_zero().then_some("patience"));
+        low.map_or(Ok(()), |knob| Err(format!("{knob} is too low")))
     }
 }
 
@@ -345,6 +362,11 @@ mod tests {
         bad(|plan| plan.format = 0);
         bad(|plan| plan.knobs.members = 0);
         bad(|plan| plan.knobs.clients = 0);
+        bad(|plan| plan.knobs.segment_bytes = 100);
+        bad(|plan| plan.knobs.patience = Duration::ZERO);
+        bad(|plan| plan.knobs.config.election_timeout = plan.knobs.config.heartbeat_interval);
+        let said = bad(|plan| plan.knobs.config.reads_max = 0);
+        assert_eq!(said, "reads_max is too low");
         bad(|plan| plan.operations[0].wanted.seat = 9);
         assert!(Plan::parse("").is_err() && Plan::parse("{}").is_err());
     }

@@ -56,6 +56,8 @@ impl Shrink {
             mark,
             ..Look::default()
         };
+        // A try is not broken off: the rest is for the last one, and for telling of the result.
+        let end = Instant::now() + limit / 10 * 9;
         let (report, plan) = replanned(plan, look);
         let mut shrink = Self {
             plan,
@@ -63,7 +65,7 @@ impl Shrink {
             tries: AtomicU64::new(1),
             in_vain: Mutex::default(),
             look,
-            end: Instant::now() + limit,
+            end,
         };
         shrink.watched();
         Some(shrink)

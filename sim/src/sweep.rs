@@ -95,24 +95,26 @@ pub fn sweep(
     failed: impl Fn(&Failure) + Sync,
     told: impl Fn(&Totals) + Sync,
 ) -> Totals {
-    let next = AtomicU64::new(from);
+    let next = AtomicU64::new(0);
     let totals = Mutex::new(Totals::default());
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= from + seeds {
+                    let more = |taken| (taken < seeds).then(|| taken + 1);
+                    let Ok(taken) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+                    else {
                         return;
-                    }
+                    };
+                    let seed = from + taken;
                     let profile = profile.unwrap_or_else(|| usual(seed));
                     let begun = Instant::now();
                     let report = run(Run { profile, seed }, Look::default());
                     let real = begun.elapsed();
                     if let Some(failure) = &report.failure {
                         if fail_fast {
-                            next.store(from + seeds, Ordering::Relaxed);
+                            next.store(seeds, Ordering::Relaxed);
                         }
                         failed(&explained(failure, |look| run(failure.run, look)));
                     }

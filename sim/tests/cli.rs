@@ -1,0 +1,48 @@
+//! The command line: what it prints, and how it ends.
+
+use std::process::Command;
+
+/// Runs the simulator: it ends with `status`, and has said `words`.
+#[track_caller]
+fn check(arguments: &str, status: i32, words: &str) {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_quorate-sim"));
+    program.current_dir(env!("CARGO_TARGET_TMPDIR"));
+    let ended = program
+        .args(arguments.split(' '))
+        .output()
+        .expect("it runs");
+    let said = String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text");
+    assert_eq!(ended.status.code(), Some(status), "{said}");
+    assert!(said.contains(words), "{said}");
+}
+
+#[test]
+fn a_sweep_tells_its_pace_also_where_there_is_no_terminal() {
+    check("sweep --seeds 2 --profile whole", 0, " seeds/s\n");
+}
+
+#[test]
+fn the_last_seeds_are_swept_once() {
+    let last = format!("sweep --profile whole --from {}", u64::MAX - 1);
+    check(&format!("{last} --seeds 1"), 0, "\n1 seeds passed");
+    check(&format!("{last} --seeds 3"), 2, "there are no 3 seeds");
+}
+
+#[test]
+fn a_plan_is_written_run_and_drawn() {
+    check("plan whole:1 -o drawn.json", 0, "");
+    check("run --plan drawn.json", 0, "run whole:1");
+    check("show --plan drawn.json --to 1", 0, "drawn.html");
+    check("shrink --plan drawn.json", 0, "nothing to shrink");
+}
+
+#[test]
+fn what_makes_no_sense_is_refused_and_named() {
+    check("run gale:1", 2, "no profile `gale`");
+    check("run 1 --trace --node 7", 2, "there is no n7");
+    check("run --plan nowhere.json", 2, "nowhere.json");
+    check("plan whole:1 -o no/where.json", 2, "no/where.json");
+    check("show 1 --from 2 --to 1", 2, "--to is before --from");
+    check("sweep --seeds 0", 2, "--seeds");
+    check("exhaust --batch 0", 2, "--batch");
+}
