@@ -1,6 +1,48 @@
 //! A whole cluster in one thread, from one seed: its disks, clocks, network and clients, run much
 //! faster than real time, with every promise of the product checked while it runs.
 //!
+//! # From a sweep to a bug
+//!
+//! Each of these follows `cargo run --release -p quorate-sim --`:
+//!
+//! ```text
+//! sweep --seeds 2000 --from 1       many seeds, on all processors; names each one that fails
+//! run swarm:17 --trace --node 2     one of them again, with a line for each event of n2
+//! shrink swarm:17 -o small.json     the least that fails by the same property, as a plan
+//! show --plan small.json            its picture, small.html
+//! ```
+//!
+//! In a picture time runs down, with a lane for each node and client. Arrows are messages, dashed
+//! where lost; striped bands are faults; a wide blue bar is a leader. It opens at the failing step,
+//! in red: read the head, then «What led here». Once the bug is mended, its seed goes into
+//! `testdata/seeds.txt` and its plan into `testdata/plans`, where `cargo test` runs them.
+//!
+//! The same from a program:
+//!
+//! ```
+//! use quorate_sim::run::{Look, run};
+//!
+//! let seed = "swarm:17".parse().expect("a profile and a seed");
+//! let report = run(seed, Look::default());
+//! assert!(report.failure.is_none());
+//! assert_eq!(report.hash, run(seed, Look::default()).hash);
+//! ```
+//!
+//! # Faults
+//!
+//! No answer is wrong under any of them. README.md, *Testing by simulation*, has the promises kind
+//! by kind.
+//!
+//! | family | the cluster serves |
+//! |---|---|
+//! | [`network::FAULTS`] | whoever reaches a majority |
+//! | [`disk::FAULTS`] | while a majority is whole; writes, while it has room |
+//! | [`clock::FAULTS`] | always; times to live are kept while clocks are right within 0.1 % |
+//! | [`process::FAULTS`] | while a majority runs |
+//! | [`client::FAULTS`] | always; an outcome that nobody knows is called so |
+//!
+//! # Map
+//!
 //! | what | where |
 //! |---|---|
 //! | the loop | [`world`]: virtual time, one heap of events; [`event`], [`queue`]; [`heal`] |
@@ -13,7 +55,6 @@
 //! | what must hold | [`check`], over [`ledger`], [`model`]; [`check::blackbox`] |
 //! | what must have been seen | [`mark`]: rare situations, told by `world/marking` |
 //! | a run | [`options`]: all knobs; [`rng`]; [`trace`]: its hash; [`log`]; [`run`], [`sweep`] |
-//! | how to run one | README.md, *Testing by simulation* |
 //! | what happens to it | [`fates`], [`fault`]: by chance, or by a [`plan`], which [`shrink`]s |
 //! | small cases, whole | [`exhaust`]: all orders of a little, instead of one of much |
 //! | a run as a picture | [`scene`]: what is seen, told by `world/seen`; [`picture`], [`words`] |

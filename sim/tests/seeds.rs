@@ -145,11 +145,13 @@ fn alike(program: &mut Command, name: Run) -> Result<(), String> {
 #[test]
 #[ignore = "builds the simulator once more, which takes minutes; .ci/run asks for it"]
 fn an_optimised_build_runs_alike() {
-    each(&swarm(1..65), |name| {
-        let mut program = Command::new(env!("CARGO"));
-        program.args("run --quiet --locked --profile ci -p quorate-sim --".split(' '));
-        alike(&mut program, name)
-    });
+    let cargo = |verb| {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args([verb, "--locked", "--profile=ci", "--package=quorate-sim"]);
+        cargo
+    };
+    assert!(cargo("build").status().expect("cargo runs").success());
+    each(&swarm(1..65), |name| alike(cargo("run").arg("--"), name));
 }
 
 /// X3: neither the process nor the directory nor the environment make a difference.

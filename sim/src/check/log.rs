@@ -476,6 +476,20 @@ mod tests {
     }
 
     #[test]
+    fn r4_r7_a_start_from_what_never_was() {
+        let (written, other) = ([entry(1, 1, 5)], [entry(1, 1, 6)]);
+        let (mut logs, ledger) = (Logs::new(1), Ledger::default());
+        assert_eq!(observe(&mut logs, 0, true, &written), Ok(()));
+        let mut starts = |start, log: &[Entry], applied| {
+            id_of(&logs.restarted(Time(2), 0, start, log, Index(applied), &ledger))
+        };
+        assert_eq!(starts(LogId::ZERO, &written, 0), "holds");
+        assert_eq!(starts(LogId::ZERO, &other, 0), "R4");
+        assert_eq!(starts(written[0].id, &[], 0), "R4", "trimmed before commit");
+        assert_eq!(starts(LogId::ZERO, &written, 1), "R7");
+    }
+
+    #[test]
     fn r4_one_id_for_two_entries() {
         let mut logs = Logs::new(2);
         assert_eq!(observe(&mut logs, 0, true, &[entry(1, 1, 5)]), Ok(()));

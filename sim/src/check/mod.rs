@@ -1,17 +1,21 @@
 //! What must hold (SIMULATION.md §6), each property under its id.
 //!
-//! A family of properties is a file, whose first sentence names their ids. It has three parts:
+//! A family of properties is a file, whose first sentence names their ids. It holds:
 //!
-//! * **Checkers** take plain data, and say under an id what contradicts what.
-//! * **Rules** feed them with what no node sees: true time, all disks, the one ledger. The table
-//!   `RULES` at the top says when each runs: after a step, a commit, an apply, a message, or at
-//!   rest (`rule.rs`).
-//! * **Tests** show each checker a history that breaks it, and one that is just legal.
+//! * **Checkers**, which take plain data, and say under an id what contradicts what.
+//! * **Rules**, which feed them with what no node sees: true time, all disks, the one ledger. The
+//!   table `RULES` at the top says at which moment each runs; `rule.rs` has the moments, and the
+//!   order of the families.
+//! * **Tests**, which show a checker a history that breaks it, and one that is just legal.
 //!
 //! So a new property is a checker, a rule and a test in one file; [`liveness::gave_up`] is a small
-//! one to go by. What it must remember goes into the state of its family, which [`Checks`] holds.
-//! Where only the world knows the moment, the world calls the checker: for answers and watches by
-//! `said.rs`, for disks by `stored.rs`, and from the stages of [`heal`](crate::heal).
+//! one to go by. What is remembered between two moments is in [`Checks`].
+//!
+//! Some checkers need no rule. Those that build the ledger (R7 to R9) are called by `observe.rs`.
+//! Where only the [`world`](crate::world) knows the moment, it calls them: for answers and watches
+//! by `said.rs`, for disks by `stored.rs`, and from the stages of [`heal`](crate::heal). It also
+//! reports by itself what keeps it from going on, such as a member that cannot start (R11), a
+//! snapshot that cannot be loaded (R15), or a run without end (V1).
 //!
 //! [`blackbox`] is apart from all that: it sees only what clients see, and judges L1 and L2 once,
 //! when a run is over. These ids are in no family:

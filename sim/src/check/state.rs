@@ -349,6 +349,20 @@ impl States {
     }
 }
 
+/// E5: within one process, statistics never fall.
+fn counts_on(seat: usize, before: &Tally, now: &Tally) -> Verdict {
+    ensure(now.covers(before), "E5", &[seat], || {
+        format!("n{seat} counted {before:?}, and now {now:?}")
+    })
+}
+
+/// E5: what they lack of the model's, since they began later, stays the same.
+fn counts_all(seat: usize, lacked: Option<Tally>, lacks: Option<Tally>) -> Verdict {
+    ensure(lacked == lacks, "E5", &[seat], || {
+        format!("the statistics of n{seat} lacked {lacked:?}, and now {lacks:?}")
+    })
+}
+
 fn stores_agree(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let shown = Shown::of(apply.replica.store());
     checks
@@ -360,20 +374,15 @@ fn statistics_count_all(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (seat, store) = (apply.seat, apply.replica.store());
     let tally = Tally::of(store.stats());
     let before = std::mem::replace(&mut checks.seats[seat].tally, tally);
-    let goes_on = apply.origin == Origin::Disk || tally.covers(&before);
-    ensure(goes_on, "E5", &[seat], || {
-        format!("n{seat} counted {before:?}, and now {tally:?}")
-    })?;
+    if apply.origin != Origin::Disk {
+        counts_on(seat, &before, &tally)?;
+    }
     let uncounted = States::uncounted(store, &checks.model);
     let before = std::mem::replace(&mut checks.seats[seat].uncounted, uncounted);
-    let keeps_up = apply.origin != Origin::Log || before == uncounted;
-    ensure(keeps_up, "E5", &[seat], || {
-        format!(
-            "n{seat} counts to {}: {:?}",
-            store.revision(),
-            store.stats()
-        )
-    })
+    if apply.origin == Origin::Log {
+        counts_all(seat, before, uncounted)?;
+    }
+    Ok(())
 }
 
 fn the_past_is_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
@@ -438,6 +447,19 @@ mod tests {
         let mut model = Model::new();
         model.apply(ClusterTime::ZERO, &Payload::Empty);
         model
+    }
+
+    #[test]
+    fn e5_statistics_that_fall_or_miss_something() {
+        let stats = quorate_core::store::StoreStats {
+            expired: 1,
+            ..Default::default()
+        };
+        let (none, one) = (Tally::default(), Tally::of(&stats));
+        assert_eq!(counts_on(0, &one, &one), Ok(()));
+        assert_eq!(id_of(&counts_on(0, &one, &none)), "E5");
+        assert_eq!(counts_all(0, Some(one), Some(one)), Ok(()));
+        assert_eq!(id_of(&counts_all(0, Some(none), Some(one))), "E5");
     }
 
     #[test]
