@@ -61,7 +61,9 @@ impl Raft {
                     .map_or(previous.index, |entry| entry.id.index);
                 following.matched = following.matched.max(through);
                 // What is new is acknowledged when it is on disk; a round cannot wait for that.
-                if !is_news || round > following.round {
+                // One that came under repair is still to be vouched for.
+                let is_owed = self.held.is_none() && round > following.vouched;
+                if !is_news || round > following.round || is_owed {
                     following.answer = Some(Answer::Matched);
                 }
             }
@@ -119,6 +121,7 @@ impl Raft {
         };
         // One that may have forgotten a vote cannot vouch for a leader either (DESIGN.md §6).
         let round = if is_repairing { 0 } else { following.round };
+        following.vouched = round;
         Some((
             following.leader,
             MessageBody::AppendReply { outcome, round },

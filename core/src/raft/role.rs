@@ -37,6 +37,8 @@ pub(super) struct Following {
     pub(super) acknowledged: Index,
     /// The newest round heard of.
     pub(super) round: u64,
+    /// The newest round that the leader was told of: none while the log is under repair.
+    pub(super) vouched: u64,
     /// What the last append asks to be answered, if that is not yet done.
     pub(super) answer: Option<Answer>,
 }
@@ -104,6 +106,7 @@ impl Following {
             matched: committed,
             acknowledged: persisted,
             round: 0,
+            vouched: 0,
             answer: None,
         }
     }

@@ -926,6 +926,36 @@ fn design_6_a_damaged_member_neither_votes_nor_counts() {
 }
 
 #[test]
+fn design_6_a_round_heard_under_repair_waits_for_no_disk_afterwards() {
+    let config = Config {
+        batch_entries_max: 1,
+        ..Config::default()
+    };
+    let mut cluster = Cluster::with(config, 3, 0);
+    cluster.members.clear();
+    let mut damaged = disk(3, &[1]);
+    damaged.held = Some(Index(3));
+    cluster.insert(NodeId(1), damaged);
+    let round_1 = |entries: &[_]| MessageBody::Append {
+        previous: id(1, 1),
+        entries: entries.into(),
+        committed: Index::ZERO,
+        round: 1,
+    };
+    // What makes it whole is of the leader before, so this one is not told of it.
+    cluster.inject(2, 1, 4, append(id(1, 1), &[entry(2, 4), entry(3, 4)], 0));
+    cluster.inject(3, 1, 5, round_1(&[]));
+    cluster.settle();
+    assert_eq!(cluster.raft(1).repairing(), None);
+
+    cluster.network.clear();
+    cluster.inject(3, 1, 5, round_1(&[entry(2, 5)]));
+    cluster.poll_all();
+    let vouches = reply(AppendOutcome::Matched { through: Index(1) }, 1);
+    assert_eq!(cluster.sent(1, 3), [vouches]);
+}
+
+#[test]
 fn design_6_a_leader_does_not_count_a_member_under_repair() {
     let mut cluster = leader_of_three(3, &[1]);
     cluster.persist(NodeId(1));
