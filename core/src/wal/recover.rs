@@ -83,7 +83,7 @@ pub(super) struct Replayed {
     /// How things stand there; after damage, by the newest write that is known of.
     pub(super) position: Position,
     pub(super) seals: Seals,
-    /// Whether the list names segments that are not there.
+    /// Whether the list names segments as ready that are not whole.
     pub(super) stale: bool,
 }
 
@@ -117,10 +117,10 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
         let image = Image::read(files, listed)?;
         known.search(&image, 0, log.position)?;
         known.skip(listed.cut);
-        if image.missing || image.short {
-            stale = true;
-        } else {
+        if image.is_whole() {
             ready.push(*listed);
+        } else {
+            stale = true;
         }
     }
     if list.segments[passed - 1..].iter().any(|s| s.cut.is_some()) {

@@ -133,6 +133,11 @@ impl Image {
             .any(|at| frame::begins(&self.bytes, self.generation, at))
     }
 
+    /// Whether all of it is there and can be read.
+    pub(super) const fn is_whole(&self) -> bool {
+        !self.missing && !self.short && self.unread.is_empty()
+    }
+
     /// Where the first byte is that cannot be read of what may be a record at `at`.
     pub(super) fn unread_at(&self, at: usize) -> Option<usize> {
         let end = frame::claimed_end(&self.bytes, self.generation, at);

@@ -118,6 +118,21 @@ fn an_unreadable_sector_is_no_torn_tail() {
     }
 }
 
+/// D10: nobody knows what is in a place that cannot be read, and it may be read again one day. So a
+/// segment that stands ready with one is replaced before the log gets there.
+#[test]
+fn a_ready_segment_that_cannot_be_read_is_replaced() {
+    let (wal, states) = written(1, 1, false);
+    let mut files = wal.into_files();
+    let ready = "wal.0000000002";
+    files.set_unreadable(ready, 0..512);
+    let (mut wal, recovered) = Wal::recover(files, TINY).unwrap();
+    assert!(states.last().unwrap().matches(&recovered));
+    wal.prepare().unwrap();
+    assert!(wal.files().len(ready).is_err(), "it still stands ready");
+    assert_eq!(reopen(wal).1, recovered);
+}
+
 /// D10: a file with a place that cannot be read is not used again, or a log that happened to end
 /// there could not be told from one that is lost. Not even by a start after one that was cut short
 /// when it had given the damage up.
