@@ -7,8 +7,8 @@
 //!
 //! ```text
 //! sweep --seeds 2000 --from 1       many seeds, on all processors; names each one that fails
-//! run swarm:17 --trace --node 2     one of them again, with a line for each event of n2
-//! shrink swarm:17 -o small.json     the least that fails by the same property, as a plan
+//! run swarm:7 --trace --node 2      one of them again, with a line for each event of n2
+//! shrink swarm:7 -o small.json      the least that fails by the same property, as a plan
 //! show --plan small.json            its picture, small.html
 //! ```
 //!
@@ -22,7 +22,7 @@
 //! ```
 //! use quorate_sim::run::{Look, run};
 //!
-//! let seed = "swarm:17".parse().expect("a profile and a seed");
+//! let seed = "swarm:7".parse().expect("a profile and a seed");
 //! let report = run(seed, Look::default());
 //! assert!(report.failure.is_none());
 //! assert_eq!(report.hash, run(seed, Look::default()).hash);
@@ -30,8 +30,7 @@
 //!
 //! # Faults
 //!
-//! No answer is wrong under any of them. README.md, *Testing by simulation*, has the promises kind
-//! by kind.
+//! README.md, *Testing by simulation*, has the promises and their limits kind by kind.
 //!
 //! | family | the cluster serves |
 //! |---|---|
