@@ -33,7 +33,7 @@ macro_rules! number {
 
 number! {
     /// A member of the cluster. Derived from the birth record, or drawn when a member is added
-    /// (DESIGN.md §4); never chosen on a command line. Shown in lower-case hexadecimal.
+    ///; never chosen on a command line. Shown in lower-case hexadecimal.
     NodeId, "{:x}"
 }
 number! {
@@ -51,7 +51,7 @@ number! {
 }
 number! {
     /// The store's counter: the v2 index, and the revision of the v3 API to come. It moves by one
-    /// for each v2-visible event (DESIGN.md §5). The first change is 1.
+    /// for each v2-visible event. The first change is 1.
     Revision, "{}"
 }
 number! {
@@ -111,7 +111,7 @@ impl fmt::Display for LogId {
 /// One change of the store: the revision of the command that made it, and its number within it.
 ///
 /// The first subs of a command are its v2 events, so `revision + sub` is their v2 index; the
-/// records of what went away with a directory follow, and are no v2 events (DESIGN.md §5).
+/// records of what went away with a directory follow, and are no v2 events.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -144,7 +144,7 @@ impl fmt::Display for ChangeId {
 }
 
 /// A formatted data directory, drawn at random when it is made. A wiped disk is another member,
-/// whatever its flags say (DESIGN.md §4).
+/// whatever its flags say.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

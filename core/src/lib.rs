@@ -24,6 +24,8 @@
 //! * All state of the product is a function of the log: expiry, floors and request ids included.
 //! * No message of a peer and no byte of a disk can make it panic; its own invariants are asserted.
 //!
+//! Comments name faults and properties by ID (D11, R3); docs/simulation.md lists them.
+//!
 //! # The driver
 //!
 //! Every driver, the real one and the simulated one, is this loop, with a clock beside it: once

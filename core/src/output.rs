@@ -16,7 +16,7 @@ use crate::store::{Changes, Event, Header, Response, SliceId, StoreError};
 pub enum Output {
     /// Put this on disk, then say [`Input::Persisted`](crate::Input::Persisted). In `seq` order,
     /// one at a time: what arrives meanwhile is the next. A failure is not an input: the driver
-    /// drops the replica, since a failed sync must not be tried again (SIMULATION.md D11).
+    /// drops the replica, since a failed sync must not be tried again (fault D11).
     Persist(Write),
     /// Send this. Safe to send at once; may be lost.
     Send {
@@ -108,7 +108,7 @@ pub struct Write {
     /// from that index on is overwritten. Empty in a write that only seals the one before it.
     pub entries: Entries,
     /// The received snapshot of the store as of this entry takes the place of the tables, and the
-    /// log begins anew after it (DESIGN.md §6): the tables first, so that a crash between the two
+    /// log begins anew after it: the tables first, so that a crash between the two
     /// leaves a log that is older than its tables. Such a write has no entries.
     pub install: Option<LogId>,
 }

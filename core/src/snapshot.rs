@@ -1,5 +1,5 @@
 //! A snapshot on its way from one member to another: what it consists of, in which order, and where
-//! to go on after a break (DESIGN.md §6).
+//! to go on after a break.
 //!
 //! ```text
 //! sender    Header                    Slice … Slice  Rows … Rows  End

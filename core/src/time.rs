@@ -44,7 +44,7 @@ impl fmt::Display for Instant {
 /// A moment in cluster time, in nanoseconds since the cluster's birth: part of the replicated
 /// state.
 ///
-/// The leader stamps every entry (SIMULATION.md §6, TTL contract), so what has expired is a
+/// The leader stamps every entry (TTLs in docs/guarantees.md), so what has expired is a
 /// function of the log. It never runs ahead of true time.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -96,7 +96,7 @@ impl fmt::Display for ClusterTime {
 pub const RATE_ERROR_PER_MILLE: u64 = 1;
 
 /// What `elapsed` on a monotonic clock is certain to have been in true time: `elapsed / (1 + ρ)`,
-/// rounded down (SIMULATION.md §6, TTL contract).
+/// rounded down (TTLs in docs/guarantees.md).
 #[must_use]
 pub fn certain(elapsed: Duration) -> Duration {
     let scaled = elapsed.as_nanos() * 1000 / (1000 + u128::from(RATE_ERROR_PER_MILLE));

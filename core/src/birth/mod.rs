@@ -1,4 +1,4 @@
-//! The birth of a static cluster (DESIGN.md §4): every listed disk must confirm the same record
+//! The birth of a static cluster: every listed disk must confirm the same record
 //! before any of them campaigns, votes or serves.
 //!
 //! A majority would not be enough: two majorities of different records may share a name whose disk

@@ -6,7 +6,7 @@ use crate::time::{ClusterTime, Instant, certain, until_certain};
 /// arrived here. After a truncation or a restart: the stamp of what remains, and that moment.
 ///
 /// Not the highest stamp ever seen: an entry that was truncated may be stamped far ahead of one
-/// that takes its place, and would expire a key early (SIMULATION.md §6, TTL contract).
+/// that takes its place, and would expire a key early (TTLs in docs/guarantees.md).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Anchor {
     /// The stamp.

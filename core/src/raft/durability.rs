@@ -24,7 +24,7 @@ pub(super) struct Durability {
     persisted: Index,
     /// A snapshot took the log's place, and no write has told the disk yet.
     install: Option<LogId>,
-    /// Nothing was written since the last seal: the last batch is checkable (DESIGN.md §6).
+    /// Nothing was written since the last seal: the last batch is checkable.
     sealed: bool,
     /// What is to be said in this term, and speaks for the hard state.
     messages: VecDeque<HeldMessage>,

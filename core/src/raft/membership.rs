@@ -134,7 +134,7 @@ mod tests {
         Arc::new(Configuration::of([NodeId(id)]))
     }
 
-    /// SIMULATION.md R12: in force on append, and again after a truncation, also of two.
+    /// Property R12: in force on append, and again after a truncation, also of two.
     #[test]
     fn the_last_one_in_the_log_is_in_force() {
         let mut configurations = Configurations::new(Configuration::of([NodeId(1)]));

@@ -11,7 +11,7 @@ use crate::raft::entry::{Entries, Entry, Payload};
 use crate::store::Command;
 
 /// What travels between members. Dropped on receipt unless the birth record and both disks are the
-/// ones the receiver knows (DESIGN.md §4): a wiped disk is another member.
+/// ones the receiver knows: a wiped disk is another member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Message {
@@ -130,7 +130,7 @@ pub enum AppendOutcome {
         hint: LogId,
     },
     /// As `Matched`, from a member that lost synced entries and is being repaired: it goes on from
-    /// here, but does not count towards a quorum until its log is whole (DESIGN.md §6).
+    /// here, but does not count towards a quorum until its log is whole.
     Repairing {
         /// Through here.
         through: Index,

@@ -251,7 +251,7 @@ impl Raft {
     pub fn read_index_question(&self, nonce: u64) -> MessageBody {
         MessageBody::ReadIndex {
             nonce,
-            // One that may have forgotten a vote cannot vouch for a leader (DESIGN.md §6).
+            // One that may have forgotten a vote cannot vouch for a leader.
             counts: self.held.is_none(),
         }
     }
@@ -285,7 +285,7 @@ impl Raft {
             .held
             .is_some_and(|held| self.durability.persisted() >= held)
         {
-            // Whole again: everything this member ever acknowledged is back (DESIGN.md §6).
+            // Whole again: everything this member ever acknowledged is back.
             self.held = None;
         }
         match &self.role {
@@ -342,7 +342,7 @@ impl Raft {
             .or_else(|| self.outputs.pop_front())
     }
 
-    /// The best estimate of cluster time: never ahead of true time (SIMULATION.md §6).
+    /// The best estimate of cluster time: never ahead of true time.
     #[must_use]
     pub fn cluster_time(&self, now: Instant) -> ClusterTime {
         self.anchor.estimate(now)
@@ -453,7 +453,7 @@ impl Raft {
             return Err(PeerFault::NotAMember);
         };
         let own = self.disks.get(&self.id).copied();
-        // A wiped disk is another member, whatever it calls itself (DESIGN.md §4).
+        // A wiped disk is another member, whatever it calls itself.
         if from == self.id
             || message.birth != self.birth
             || message.from_disk != disk

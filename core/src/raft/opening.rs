@@ -40,7 +40,7 @@ pub struct RaftOpening {
     pub applied: LogId,
     /// The last write on disk.
     pub persisted: WriteSeq,
-    /// After damage: the highest index the log had held (DESIGN.md §6).
+    /// After damage: the highest index the log had held.
     pub held: Option<Index>,
     /// The whole future of its election timeouts.
     pub seed: u64,

@@ -16,7 +16,7 @@ pub(super) struct Progress {
     state: State,
     /// The last entry of a snapshot that has reached it, until it was sent all that followed.
     catching_up: Option<Index>,
-    /// The peer lost synced entries: what it has does not count until it is whole (DESIGN.md §6).
+    /// The peer lost synced entries: what it has does not count until it is whole.
     repairing: bool,
     /// When it was last heard from, in this term.
     heard: Instant,

@@ -119,7 +119,7 @@ impl Raft {
                 }
             }
         };
-        // One that may have forgotten a vote cannot vouch for a leader either (DESIGN.md §6).
+        // One that may have forgotten a vote cannot vouch for a leader either.
         let round = if is_repairing { 0 } else { following.round };
         following.vouched = round;
         Some((
@@ -248,7 +248,7 @@ impl Raft {
     }
 
     /// The entry a leader would append now. Its stamp never falls: it grows from that of the last
-    /// entry (SIMULATION.md §6, TTL contract).
+    /// entry (TTLs in docs/guarantees.md).
     pub(super) fn next_entry(&self, now: Instant, payload: Payload) -> Entry {
         let id = LogId {
             term: self.hard_state.term,

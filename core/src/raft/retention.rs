@@ -1,4 +1,4 @@
-//! How much of the log stays in memory (DESIGN.md §6).
+//! How much of the log stays in memory.
 
 use crate::ids::Index;
 use crate::raft::Raft;

@@ -14,7 +14,7 @@ pub(super) enum Timer {
     Heartbeat,
     /// Of a leader: the transfer took too long, or it is time to try another (thesis §3.10).
     Transfer,
-    /// The log is idle: seal its last batch (DESIGN.md §6).
+    /// The log is idle: seal its last batch.
     Seal,
 }
 

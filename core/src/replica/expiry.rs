@@ -1,5 +1,4 @@
-//! When the leader asks the log to remove what is due, and to tell the time for what is not yet
-//! (DESIGN.md §3).
+//! When the leader asks the log to remove what is due, and to tell the time for what is not yet.
 
 use alloc::collections::BTreeMap;
 

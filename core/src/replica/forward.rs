@@ -2,7 +2,7 @@
 //!
 //! A write that is passed on carries a request id, so it may be passed on again whenever its fate
 //! is in doubt: to the next leader, or to the same one after a while. It is answered when this
-//! member applies the first entry with that id, whoever put it into the log (DESIGN.md §4, §5).
+//! member applies the first entry with that id, whoever put it into the log.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;

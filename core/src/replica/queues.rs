@@ -4,7 +4,7 @@ use super::Replica;
 use crate::ids::LogId;
 
 /// How much waits in a member at one moment, beside the limits of [`Config`](crate::Config): for
-/// the simulator's checks (SIMULATION.md B1, B4). Reading it changes nothing and walks nothing.
+/// the simulator's checks (properties B1, B4). Reading it changes nothing and walks nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queues {
     /// Writes without an answer, passed on or in the log: at most `proposals_max`.

@@ -1,4 +1,4 @@
-//! Users and roles, and what they may do to keys (api/v2.md §15).
+//! Users and roles, and what they may do to keys.
 //!
 //! Whoever serves clients looks here first, and puts into the log at which state it looked
 //! ([`Command::admitted`](super::Command::admitted)): what the log says is done under the
@@ -159,7 +159,7 @@ impl Auth {
     }
 
     /// Whether `who` may do this: a user by name, or a guest. Guests are not asked whether all
-    /// below a key is meant (api/v2.md, surprise 22).
+    /// below a key is meant.
     #[must_use]
     pub fn allows(&self, who: Option<&str>, access: Access<'_>) -> bool {
         if !self.head.enabled {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Bytes shared by the log, the tables, history and every answer: copied once, when they arrive.
 ///
 /// One allocation of exactly the right size, and a handle of two words; a slice of a larger buffer
-/// would pin the buffer (PERFORMANCE.md, «What pays» 5).
+/// would pin the buffer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value(Arc<[u8]>);
 

@@ -1,4 +1,4 @@
-//! What a checkpoint must write (DESIGN.md §6): the rows that changed since the last one, and the
+//! What a checkpoint must write: the rows that changed since the last one, and the
 //! slices of history that were closed.
 
 use alloc::collections::BTreeMap;

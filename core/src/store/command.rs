@@ -1,7 +1,7 @@
 //! What the log can ask of the store.
 //!
 //! The options are explicit here; which combination of HTTP parameters means which operation, with
-//! all of etcd's quirks, is the v2 layer's business (api/v2.md §7.1).
+//! all of etcd's quirks, is the v2 layer's business.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -117,7 +117,7 @@ impl<'de> Deserialize<'de> for Command {
     }
 }
 
-/// How a client names a request so that a retry is not a second request (DESIGN.md §5).
+/// How a client names a request so that a retry is not a second request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum ClientRequest {

@@ -111,7 +111,7 @@ pub struct Lease {
     pub deadline: ClusterTime,
 }
 
-/// One line, the same in traces, golden scripts and logs (STYLE.md §3.12).
+/// One line, the same in traces, golden scripts and logs.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.id, self.action, self.path)?;

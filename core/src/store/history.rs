@@ -1,4 +1,4 @@
-//! Table `hist`: one change log in slices, with a floor (DESIGN.md §5).
+//! Table `hist`: one change log in slices, with a floor.
 //!
 //! A slice is closed, between two entries of the log, once its canonical encoding reaches
 //! [`Settings::slice_bytes`], or an eighth of what is kept. By age and bytes the floor moves by

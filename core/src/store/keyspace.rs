@@ -1,4 +1,4 @@
-//! Tables `cur` and `dir`: keys and directories (DESIGN.md §5).
+//! Tables `cur` and `dir`: keys and directories.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -379,7 +379,7 @@ impl Keyspace {
             assert!(!self.keys.contains_key(&*ancestor), "a key is in the way");
             let existing = self.directories.get(&*ancestor);
             let is_new = existing.is_none();
-            // An implied parent: of this very change, and without an event (api/v2.md §7.3).
+            // An implied parent: of this very change, and without an event.
             let mut row = existing.cloned().unwrap_or(DirectoryRow {
                 changed: Changed::new(id, id),
                 children: 0,

@@ -1,4 +1,4 @@
-//! Table `lease`: what limits the life of a node, in cluster time (DESIGN.md §3, §5).
+//! Table `lease`: what limits the life of a node, in cluster time.
 //!
 //! A v2 TTL is a lease of its own for one node, from a reserved range of ids. Nothing here reads a
 //! clock: a lease whose deadline has passed stays until an entry of the log ends it.
@@ -31,7 +31,7 @@ type Due = (ClusterTime, ChangeId, Path, LeaseId);
 /// All leases.
 ///
 /// Invariant: `due` holds each lease once, as (deadline, creation of the node, path, lease): the
-/// order in which nodes expire (SIMULATION.md T7).
+/// order in which nodes expire (property T7).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
     rows: BTreeMap<LeaseId, LeaseRow>,

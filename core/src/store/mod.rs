@@ -1,4 +1,4 @@
-//! The store: one deterministic `apply` over the tables of DESIGN.md §5.
+//! The store: one deterministic `apply` over keys, leases, history and request records.
 //!
 //! | table | file |
 //! |---|---|

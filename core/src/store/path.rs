@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use super::bytes::Value;
 
 /// A clean v2 path, as key bytes: `/`, or `/name/name…` with no empty, `.` or `..` name and no
-/// slash at the end (api/v2.md §3). Names are any bytes but the slash. At most
+/// slash at the end. Names are any bytes but the slash. At most
 /// [`NAMES_MAX`](Self::NAMES_MAX) of them, in at most [`BYTES_MAX`](Self::BYTES_MAX): trees are
 /// walked and dropped level by level, and the tables on disk have a limit on the length of a key.
 /// Each directory on the way has a path of its own, so the two together are limited by
@@ -140,7 +140,7 @@ const fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
 }
 
-/// Whether any of the `/`-separated `names` is hidden: begins with `_` (api/v2.md §11).
+/// Whether any of the `/`-separated `names` is hidden: begins with `_`.
 #[must_use]
 pub fn hidden(names: &[u8]) -> bool {
     names

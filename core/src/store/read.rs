@@ -1,4 +1,4 @@
-//! Reading: a node and what is below it (api/v2.md §8, §11).
+//! Reading: a node and what is below it.
 
 use alloc::vec::Vec;
 
@@ -42,7 +42,7 @@ impl Store {
         }
     }
 
-    /// Adds what is below a directory, hidden names excepted (api/v2.md §11).
+    /// Adds what is below a directory, hidden names excepted.
     fn grow(&self, tree: &mut Tree, recursive: bool) {
         if !tree.node.is_directory() {
             return;

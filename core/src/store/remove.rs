@@ -1,7 +1,7 @@
 //! Removing keys and directories, because a client asks or because their time is over.
 //!
 //! What goes away with a directory makes no v2 event, but a record each: with them a watch knows
-//! whether its own node went away, and the v3 API will show them (DESIGN.md §5).
+//! whether its own node went away, and the v3 API will show them.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -59,7 +59,7 @@ impl Store {
                 return Err(Refusal::NotEmpty(path.clone()));
             }
             (Found::Directory(_), Scope::Key | Scope::Matches(_)) => {
-                // etcd gives no cause for a compareAndDelete of the root (api/v2.md §7.3).
+                // etcd gives no cause for a compareAndDelete of the root.
                 return Err(Refusal::NotAKey((!path.is_root()).then(|| path.clone())));
             }
         }
@@ -72,7 +72,7 @@ impl Store {
     }
 
     /// Removes up to `limit` nodes that are due. A directory takes what is in it along, due or not,
-    /// so that nothing of it is due afterwards (SIMULATION.md T10).
+    /// so that nothing of it is due afterwards (property T10).
     pub(super) fn remove_due(&mut self, until: ClusterTime, limit: u32) -> u32 {
         let mut tops = Vec::new();
         let mut removed = 0;

@@ -1,5 +1,5 @@
 //! Table `req`: the first answer to each request that carries an id, so that a retry changes
-//! nothing (DESIGN.md §5).
+//! nothing.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -189,7 +189,7 @@ pub enum Row {
     Forgotten(Index),
 }
 
-// A million keys: see PERFORMANCE.md on resident memory.
+// The size of a row determines resident memory in a large store.
 const _: () = assert!(size_of::<KeyRow>() <= 56 && size_of::<Row>() <= 64);
 
 impl Row {

@@ -1,4 +1,4 @@
-//! What the statistics endpoint counts (api/v2.md §13): of this member, since its start, not
+//! What the statistics endpoint counts: of this member, since its start, not
 //! replicated. A refused write counts as failed.
 
 use super::command::{Operation, Scope, When};

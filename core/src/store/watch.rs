@@ -1,4 +1,4 @@
-//! What a watch wants, and what it is told (api/v2.md §10).
+//! What a watch wants, and what it is told.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -22,7 +22,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Whether the watch is to see this change (api/v2.md §10), live or from history.
+    /// Whether the watch is to see this change, live or from history.
     #[must_use]
     pub fn matches(&self, change: &Change<'_>) -> bool {
         let event = change.event;

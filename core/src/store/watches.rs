@@ -1,4 +1,4 @@
-//! All watches of a member as cursors (DESIGN.md §5).
+//! All watches of a member as cursors.
 //!
 //! A watch is a filter, the next v2 index it has to look at, and credit. Events leave only against
 //! credit; a slow reader costs a cursor. Those that have seen everything and have credit are

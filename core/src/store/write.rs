@@ -1,4 +1,4 @@
-//! Writing keys and directories: every operation that leaves a node behind (api/v2.md §7).
+//! Writing keys and directories: every operation that leaves a node behind.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -36,7 +36,7 @@ impl Store {
             When::Missing => {
                 let value = match &put.content {
                     Content::Value(value) => Some(value.clone()),
-                    // There is nothing to refresh: an ordinary create (api/v2.md §7.5).
+                    // There is nothing to refresh: an ordinary create.
                     Content::Kept => Some(Value::default()),
                     Content::Directory => None,
                 };
@@ -197,7 +197,7 @@ impl Store {
     }
 
     /// A new TTL for a directory. It is shown as changed by this, and stays as it was changed
-    /// before (api/v2.md §7.2).
+    /// before.
     fn renew(&mut self, put: &Put) -> Arc<Event> {
         let id = self.next_change();
         let Ok(Found::Directory(old)) = self.keyspace.find(&put.path) else {

@@ -6,7 +6,7 @@ use super::error::WalError;
 use super::files::{FileError, Files};
 
 /// [`Files`] that fail once and for all: after a write or a sync that failed it is unknown what is
-/// durable, and a second try may lie (SIMULATION.md D11).
+/// durable, and a second try may lie (fault D11).
 #[derive(Debug)]
 pub(super) struct Disk<F> {
     pub(super) files: F,

@@ -12,7 +12,7 @@ pub enum WalError {
     /// the driver says so to the replica and tries again when there is room.
     Full,
     /// The file system failed. After a write or a sync nothing may be tried again: the driver drops
-    /// the replica (SIMULATION.md D11).
+    /// the replica (fault D11).
     File {
         /// Which file; empty for the directory itself.
         file: String,

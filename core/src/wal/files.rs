@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 /// One directory, and the files in it, by name. Blocking, and small on purpose: the simulator
-/// implements it sector by sector (SIMULATION.md §2), the runtime on real files.
+/// implements it sector by sector, the runtime on real files.
 ///
 /// What is durable when:
 /// - what is in a file, and its length: after [`sync`](Self::sync) of that file;
@@ -49,7 +49,7 @@ pub trait Files {
     /// Makes what was written into the file durable (fdatasync).
     ///
     /// # Errors
-    /// After any error it is unknown what is durable, and a second try may lie (SIMULATION.md D11).
+    /// After any error it is unknown what is durable, and a second try may lie (fault D11).
     fn sync(&mut self, name: &str) -> Result<(), FileError>;
 
     /// Makes creations, renames and removals durable (fsync of the directory).

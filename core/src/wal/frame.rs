@@ -7,7 +7,7 @@
 //!
 //! Numbers are little-endian. The checksum covers the owner (a segment's generation, a file's name)
 //! and the offset in the file as well: recycled bytes, and a write that went to the wrong place,
-//! never pass (SIMULATION.md D8).
+//! never pass (fault D8).
 
 use alloc::vec::Vec;
 use core::ops::Range;

@@ -254,7 +254,7 @@ impl Files for MemoryFiles {
     }
 
     /// One that fails forgets what it should have written, as systems do: it can be read until the
-    /// power is cut, and no later sync writes it (SIMULATION.md D11).
+    /// power is cut, and no later sync writes it (fault D11).
     fn sync(&mut self, name: &str) -> Result<(), FileError> {
         self.content(name)?;
         let changed = self.change();

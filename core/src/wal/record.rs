@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Every record repeats the whole state of the log after it but for the entries: any one of them
-//! that is left tells term, vote and how far the log had come (DESIGN.md §6).
+//! that is left tells term, vote and how far the log had come.
 
 use alloc::vec::Vec;
 
@@ -40,7 +40,7 @@ pub(super) struct Position {
     pub(super) hard_state: HardState,
     /// The last entry of the log as it stood here.
     pub(super) last: LogId,
-    /// A hash over all batches up to here: a batch missing in the middle shows (SIMULATION.md D9).
+    /// A hash over all batches up to here: a batch missing in the middle shows (fault D9).
     pub(super) chain: u64,
 }
 

@@ -3,7 +3,7 @@
 //! Records are taken in order as long as each is whole and chains to the one before it. Where that
 //! ends, everything after is searched: a whole record of a later write proves that what is missing
 //! was durable once, so it is *damage*; without one it is the torn tail of a write that nobody was
-//! told of (DESIGN.md §6). Where the disk does not say what is there, the log cannot be trusted.
+//! told of. Where the disk does not say what is there, the log cannot be trusted.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -30,7 +30,7 @@ pub struct Recovered {
     /// The last write that is known of.
     pub persisted: WriteSeq,
     /// After damage, now or before an earlier start: the log must be repaired through here before
-    /// this member votes, campaigns or acknowledges (DESIGN.md §6). `entries` end below it.
+    /// this member votes, campaigns or acknowledges. `entries` end below it.
     pub held: Option<Index>,
     /// What was durable and is not what it was.
     pub damage: Option<Damage>,

@@ -150,7 +150,7 @@ impl Image {
     }
 }
 
-/// One sector that cannot be read is not the whole segment (SIMULATION.md D10). Returns where those
+/// One sector that cannot be read is not the whole segment (fault D10). Returns where those
 /// begin.
 fn read_pieces<F: Files>(files: &F, name: &str, bytes: &mut [u8]) -> Vec<usize> {
     let mut unread = Vec::new();

@@ -1,7 +1,7 @@
 //! Slices of history: immutable files of records that mean nothing here.
 //!
 //! One frame that names the slice, one for each record, and one with a hash over all of them. The
-//! store fills them (DESIGN.md §6); they are written before the checkpoint that lists them.
+//! store fills them; they are written before the checkpoint that lists them.
 
 use alloc::format;
 use alloc::string::String;

@@ -18,7 +18,7 @@ use super::frame;
 pub const BYTES_MAX: usize = 16 << 20;
 
 /// Replaces the file `name` by one that says `body`, or makes it. When this returns it is durable;
-/// a crash before leaves the old one or the new one (SIMULATION.md D13).
+/// a crash before leaves the old one or the new one (fault D13).
 ///
 /// # Errors
 /// `Full`: nothing has changed. `File`: the directory cannot be trusted to keep anything.
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(load(&files, "version"), Err(WalError::Missing { file }));
     }
 
-    /// SIMULATION.md D13: the old one or the new one, never neither.
+    /// Fault D13: the old one or the new one, never neither.
     #[test]
     fn a_crash_leaves_the_old_or_the_new() {
         let mut found = [0; 2];

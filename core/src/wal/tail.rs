@@ -17,7 +17,7 @@ pub struct Tail {
     pub start: LogId,
     /// The entries, contiguous.
     pub entries: Vec<Entry>,
-    /// Through here the log must be repaired before this member counts again (DESIGN.md §6).
+    /// Through here the log must be repaired before this member counts again.
     pub held: Option<Index>,
     /// Nothing of the log that was read counts any more.
     pub superseded: bool,

@@ -334,7 +334,7 @@ impl Chaos {
         }
     }
 
-    /// What must hold of what a member says, when it says it (SIMULATION.md R2, R3, R8, R10, R17).
+    /// What must hold of what a member says, when it says it (properties R2, R3, R8, R10, R17).
     fn check_output(&mut self, node: NodeId, output: &RaftOutput) {
         match output {
             RaftOutput::Send { message, .. } => self.check_message(node, message),

@@ -152,7 +152,7 @@ fn who_loses_patience_learns_whether_it_may_have_been_done() {
     assert_eq!(outcomes(&world), [(1, not_done), (2, unknown)]);
 }
 
-/// Nothing of a term is said before the disk holds the term (SIMULATION.md R3).
+/// Nothing of a term is said before the disk holds the term (property R3).
 #[test]
 fn nothing_is_passed_on_in_a_term_that_may_be_forgotten() {
     let mut world = follower();

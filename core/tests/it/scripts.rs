@@ -1,4 +1,4 @@
-//! Golden scripts: conversations between Rafts in text (STYLE.md §3.11). A file of
+//! Golden scripts: conversations between Rafts in text. A file of
 //! `testdata/raft` is a list of blocks: commands, a line `---`, and what they led to.
 //! `UPDATE_EXPECT=1 cargo test -p quorate-core` writes what they lead to now.
 

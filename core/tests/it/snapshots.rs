@@ -194,7 +194,7 @@ fn a_snapshot_waits_for_the_checkpoint_in_flight() {
     assert_eq!(world.replica.status().applied, id(9, 1));
 }
 
-/// SIMULATION.md W10: a watch goes on with what the snapshot's history holds for it.
+/// Property W10: a watch goes on with what the snapshot's history holds for it.
 #[test]
 fn watches_go_on_with_the_history_of_the_snapshot() {
     let mut world = follower();

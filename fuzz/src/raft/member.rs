@@ -495,7 +495,7 @@ impl Disk {
         }
     }
 
-    /// As recovery does where the tables are ahead of the log, or beside it (DESIGN.md §6).
+    /// As recovery does where the tables are ahead of the log, or beside it.
     fn fit(&mut self) {
         let applied = self.checkpointed;
         let is_there = self.start == applied || self.entries.iter().any(|e| e.id == applied);

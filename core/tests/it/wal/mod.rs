@@ -1,4 +1,4 @@
-//! The log on disk against a model of it, on a disk with bad habits (SIMULATION.md §3, D1–D14).
+//! The log on disk against a model of it, on a disk with bad habits (faults D1–D14).
 
 mod crashes;
 mod damage;
