@@ -62,7 +62,7 @@ pub enum DecodeError {
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Truncated => write!(f, "ends too early"),
+            Self::Truncated => write!(f, "is truncated"),
             Self::TooLong => write!(f, "is too long"),
             Self::Checksum => write!(f, "fails its checksum"),
             Self::Version { found } => write!(f, "has version {found}, not {VERSION}"),

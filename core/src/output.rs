@@ -177,11 +177,11 @@ impl fmt::Display for RequestError {
         match self {
             Self::NotLeader {
                 leader: Some(leader),
-            } => write!(f, "not the leader: ask {leader}"),
+            } => write!(f, "not the leader; the leader is {leader}"),
             Self::NotLeader { leader: None } => write!(f, "no leader is known"),
             Self::Busy => write!(f, "too busy"),
             Self::DiskFull => write!(f, "the disk is full"),
-            Self::Dropped => write!(f, "no answer in time: the outcome is unknown"),
+            Self::Dropped => write!(f, "request timed out; the outcome is unknown"),
             Self::Stopping => write!(f, "shutting down"),
             Self::Store { error, .. } => write!(f, "{error}"),
         }
@@ -228,10 +228,10 @@ pub enum PeerFault {
 impl fmt::Display for PeerFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::WrongIdentity => write!(f, "another cluster or disk than this member knows"),
+            Self::WrongIdentity => write!(f, "cluster ID or disk ID mismatch"),
             Self::TwoLeaders { term } => write!(f, "a second leader of term {term}"),
             Self::Malformed { what } => write!(f, "{what}"),
-            Self::NotAMember => write!(f, "no member"),
+            Self::NotAMember => write!(f, "sender is not a cluster member"),
         }
     }
 }

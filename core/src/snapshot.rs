@@ -230,7 +230,7 @@ impl Assembly {
                     Ok(Part::End)
                 }
                 Cursor::Rows { .. } | Cursor::Slice { .. } | Cursor::End => {
-                    Err("an end before everything is here")
+                    Err("snapshot ended before it was complete")
                 }
             },
         }
@@ -244,7 +244,7 @@ impl Assembly {
     ) -> Result<Part, &'static str> {
         let next = Cursor::Slice { place, offset };
         if self.cursor != next || bytes.is_empty() {
-            return Err("not the piece of a slice that comes next");
+            return Err("history chunk out of order");
         }
         let at = usize::try_from(place).map_err(|_| "no such slice")?;
         let SliceFile { id, bytes: length } = self.header.slices[at];
@@ -263,7 +263,7 @@ impl Assembly {
 
     fn accept_rows(&mut self, rows: Vec<(Value, Value)>) -> Result<Part, &'static str> {
         let Cursor::Rows { after, count } = &mut self.cursor else {
-            return Err("rows where something else comes next");
+            return Err("unexpected rows frame");
         };
         let keys = rows.iter().map(|(key, _)| Some(key));
         let before = core::iter::once(after.as_ref()).chain(keys.clone());

@@ -202,7 +202,7 @@ impl AppendOutcome {
                 check_number(refused.0)?;
                 check_id(hint)?;
                 if hint.index >= refused {
-                    return Err("a hint that is no step back");
+                    return Err("rejection hint is not below the rejected index");
                 }
                 Ok(())
             }
@@ -223,7 +223,7 @@ fn check_id(id: LogId) -> Result<(), &'static str> {
     if (id.index.0 == 0) == (id.term.0 == 0) {
         Ok(())
     } else {
-        Err("only the place before the first entry has no term")
+        Err("term 0 is valid only at index 0")
     }
 }
 
@@ -238,10 +238,10 @@ fn check_entries(previous: LogId, entries: &[Entry]) -> Result<(), &'static str>
             return Err("entries with a gap");
         }
         if entry.id.term < last.term {
-            return Err("entries whose terms fall");
+            return Err("entry terms decrease");
         }
         if stamp > Some(entry.stamp) {
-            return Err("entries whose stamps fall");
+            return Err("entry timestamps decrease");
         }
         match &entry.payload {
             Payload::Configuration(configuration) if configuration.voters.is_empty() => {

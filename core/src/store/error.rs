@@ -43,7 +43,7 @@ pub enum Refusal {
     /// A numbered request below what was acknowledged or forgotten: its answer is gone, and it will
     /// not be done again.
     Expired,
-    /// A child of this directory would have too long a path.
+    /// A child of this directory would have path is too long.
     TooLong(Path),
     /// Users and roles are no longer those that allowed this. Not kept as an answer.
     AuthChanged,
@@ -72,12 +72,12 @@ impl fmt::Display for Refusal {
             Self::NotAKey(Some(path)) => write!(f, "not a key: {path}"),
             Self::NotAKey(None) => write!(f, "not a key"),
             Self::NotADirectory(path) => write!(f, "not a directory: {path}"),
-            Self::Exists(path) => write!(f, "exists already: {path}"),
+            Self::Exists(path) => write!(f, "already exists: {path}"),
             Self::RootIsReadOnly => write!(f, "the root is read-only"),
             Self::NotEmpty(path) => write!(f, "directory not empty: {path}"),
-            Self::Expired => write!(f, "the answer to this request is no longer kept"),
-            Self::TooLong(_) => write!(f, "too long a path"),
-            Self::AuthChanged => write!(f, "users or roles have changed meanwhile"),
+            Self::Expired => write!(f, "the stored response to this request has expired"),
+            Self::TooLong(_) => write!(f, "path is too long"),
+            Self::AuthChanged => write!(f, "users or roles changed during the request"),
         }
     }
 }

@@ -367,7 +367,7 @@ impl Keyspace {
         }
         for (key, row) in &self.directories {
             if counts.get(&**key).copied().unwrap_or_default() != row.children {
-                return Err((key.clone(), "its children do not add up"));
+                return Err((key.clone(), "child count mismatch"));
             }
         }
         Ok(())

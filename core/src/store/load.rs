@@ -65,7 +65,7 @@ pub enum LoadError {
 impl fmt::Display for LoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Key { key } => write!(f, "no row is called {key}"),
+            Self::Key { key } => write!(f, "unknown row key {key}"),
             Self::Row { key } => write!(f, "the row {key} cannot be read"),
             Self::NoHead => write!(f, "the head row is missing"),
             Self::Format { found } => {
@@ -203,7 +203,7 @@ impl Saved {
             .max(head.applied.term.0)
             .max(head.revision.0);
         if largest > COUNTER_MAX || head.oldest.0 > COUNTER_MAX {
-            return Err(inconsistent("head", "a counter is beyond all reason"));
+            return Err(inconsistent("head", "a counter is out of range"));
         }
         self.slices.sort_by_key(|info| info.id);
         self.events.sort_by_key(|event| event.id);
@@ -251,7 +251,7 @@ impl Store {
         for (id, row) in leases {
             let found = self.keyspace.find(&row.path).ok();
             let Some(node) = found.filter(|node| node.lease() == Some(id)) else {
-                return Err(inconsistent(&row.path, "its lease is not its own"));
+                return Err(inconsistent(&row.path, "lease belongs to another key"));
             };
             let created = node.changed().created();
             if id < LeaseId::PRIVATE || !self.leases.restore(id, row, created) {

@@ -67,7 +67,7 @@ impl Path {
     #[must_use]
     pub fn child(&self, name: &[u8]) -> Self {
         self.try_child(name)
-            .expect("a name, and not too long a path")
+            .expect("a name, and not path is too long")
     }
 
     /// Whether this is `/`.

@@ -72,16 +72,16 @@ impl WalError {
 impl fmt::Display for WalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Full => write!(f, "no room left on the disk for the log"),
+            Self::Full => write!(f, "no disk space left for the WAL"),
             Self::File { file, error } if file.is_empty() => write!(f, "directory: {error}"),
             Self::File { file, error } => write!(f, "{file}: {error}"),
-            Self::Failed => write!(f, "the log failed before"),
+            Self::Failed => write!(f, "the WAL is unusable after an earlier I/O error"),
             Self::Missing { file } => write!(f, "{file}: is missing"),
             Self::Damaged { file, offset, what } => {
-                write!(f, "{file}: damaged at byte {offset}: {what}")
+                write!(f, "{file}: corrupt at byte {offset}: {what}")
             }
             Self::Version { file, found } => write!(f, "{file}: has unknown version {found}"),
-            Self::Exists => write!(f, "there is a log already"),
+            Self::Exists => write!(f, "a WAL already exists"),
         }
     }
 }

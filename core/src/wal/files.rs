@@ -124,7 +124,7 @@ impl fmt::Display for FileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotFound => write!(f, "no such file"),
-            Self::Full => write!(f, "no room left on the disk"),
+            Self::Full => write!(f, "no disk space left"),
             Self::Other(text) => write!(f, "{text}"),
         }
     }

@@ -30,7 +30,7 @@ pub(super) struct List {
 impl List {
     pub(super) fn load<F: Files>(files: &F) -> Result<Self, WalError> {
         let bytes = small::load(files, LIST)?;
-        let malformed = || WalError::damaged(LIST, 0, "it does not make sense");
+        let malformed = || WalError::damaged(LIST, 0, "malformed segment list");
         let (version, body) = bytes.split_first_chunk().ok_or_else(malformed)?;
         let found = u16::from_le_bytes(*version);
         if found != VERSION {

@@ -188,7 +188,7 @@ impl<'a> Record<'a> {
         if rest.is_empty() {
             Ok(entries)
         } else {
-            Err("record with more in it than its entries")
+            Err("trailing bytes in a record")
         }
     }
 }

@@ -132,7 +132,7 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
         return Err(if image.missing {
             WalError::Missing { file: image.name }
         } else {
-            image.damaged(image.bytes.len(), "it was cut here")
+            image.damaged(image.bytes.len(), "file is truncated")
         });
     }
     // Where the log may have gone on, "nothing" is not to be believed: it was not read. Nor does a
@@ -228,7 +228,7 @@ impl Known {
         }
         if let Some(end) = end {
             let unread = image.unread_at(end).filter(|_| !self.moved_on);
-            self.unread = unread.map(|at| image.damaged(at, "it cannot be read here"));
+            self.unread = unread.map(|at| image.damaged(at, "read error"));
         }
         Ok(())
     }
@@ -358,16 +358,16 @@ impl Log {
     /// What cannot follow what was read so far, though checksum and chain are right.
     fn absorb(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
         if record.after.seq <= self.position.seq {
-            return Err("a write that was there before");
+            return Err("duplicate write sequence number");
         }
         if record.after.hard_state.term < self.position.hard_state.term {
-            return Err("a term that falls");
+            return Err("term decreases");
         }
         for entry in record.entries()? {
             self.push(entry)?;
         }
         if record.after.last != self.last() {
-            return Err("entries that are not those it names");
+            return Err("entries do not match the record header");
         }
         self.position = record.after;
         self.heal();
@@ -389,7 +389,7 @@ impl Log {
         }
         self.truncate(Index(index.0 - 1));
         if entry.id.term < self.last().term {
-            return Err("an entry of a term that is over");
+            return Err("entry from an outdated term");
         }
         self.entries.push(entry);
         Ok(())
@@ -590,13 +590,13 @@ mod tests {
         let gap = second(|chain| position(2, 3, id(3, 4), chain), &[id(3, 4)]);
         assert_eq!(what(gap), "a gap between entries");
         let last = second(|chain| position(2, 3, id(3, 4), chain), &[id(3, 3)]);
-        assert_eq!(what(last), "entries that are not those it names");
+        assert_eq!(what(last), "entries do not match the record header");
         let term = second(|chain| position(2, 3, id(1, 3), chain), &[id(1, 3)]);
-        assert_eq!(what(term), "an entry of a term that is over");
+        assert_eq!(what(term), "entry from an outdated term");
         let falls = second(|chain| position(2, 1, id(2, 2), chain), &[]);
-        assert_eq!(what(falls), "a term that falls");
+        assert_eq!(what(falls), "term decreases");
         let again = second(|chain| position(1, 2, id(2, 2), chain), &[]);
-        assert_eq!(what(again), "a write that was there before");
+        assert_eq!(what(again), "duplicate write sequence number");
         let far = second(
             |chain| position(2, 2, id(2, u64::MAX), chain),
             &[id(2, u64::MAX)],
@@ -628,7 +628,7 @@ mod tests {
         };
         assert_eq!(broken(0, 9), "record of an unknown kind");
         assert_eq!(broken(2, 2), "record of an unknown version");
-        assert_eq!(broken(4, 0), "record with more in it than its entries");
+        assert_eq!(broken(4, 0), "trailing bytes in a record");
         assert_eq!(broken(7, 255), "entry that is malformed");
         assert_eq!(broken(good.len() - 1, 77), "entry that is malformed");
         assert_eq!(what(recover(&[vec![1; 20]])), "short record");

@@ -81,7 +81,7 @@ pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError>
     let bytes = small::read(files, &name, BYTES_MAX)?;
     let damaged = |at: usize, what| WalError::damaged(&name, at as u64, what);
     let frame_at =
-        |at| frame::parse(&bytes, owner(id), at).ok_or_else(|| damaged(at, "its checksum fails"));
+        |at| frame::parse(&bytes, owner(id), at).ok_or_else(|| damaged(at, "checksum mismatch"));
 
     let header = frame_at(0)?;
     let count = check_header(&name, id, header.body)?;
@@ -95,10 +95,10 @@ pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError>
     }
     let footer = frame_at(at)?;
     if footer.body != xxh3_128(&bytes[..at]).to_le_bytes() {
-        return Err(damaged(at, "the hash over all of it does not match"));
+        return Err(damaged(at, "file hash mismatch"));
     }
     if footer.end != bytes.len() {
-        return Err(damaged(footer.end, "something follows its end"));
+        return Err(damaged(footer.end, "trailing bytes"));
     }
     Ok(SliceRecords { bytes, spans })
 }
@@ -131,7 +131,7 @@ fn check_header(name: &str, id: ChangeId, header: &[u8]) -> Result<u64, WalError
         });
     }
     if header[4..8] != id.sub.to_le_bytes() || header[8..16] != id.revision.0.to_le_bytes() {
-        return Err(damaged("it is another slice"));
+        return Err(damaged("slice ID mismatch"));
     }
     let count = header[16..].try_into().expect("eight bytes are left");
     Ok(u64::from_le_bytes(count))

@@ -37,11 +37,7 @@ pub fn load<F: Files>(files: &F, name: &str) -> Result<Vec<u8>, WalError> {
     let bytes = read(files, name, BYTES_MAX)?;
     match frame::parse(&bytes, owner(name), 0) {
         Some(frame) if frame.end == bytes.len() => Ok(frame.body.to_vec()),
-        Some(frame) => Err(WalError::damaged(
-            name,
-            frame.end as u64,
-            "something follows its end",
-        )),
+        Some(frame) => Err(WalError::damaged(name, frame.end as u64, "trailing bytes")),
         None => Err(WalError::damaged(name, 0, "its checksum does not match")),
     }
 }
@@ -119,7 +115,7 @@ mod tests {
         }
         let mut longer = files.clone();
         longer.cut("identity", length + 1);
-        let error = WalError::damaged("identity", length as u64, "something follows its end");
+        let error = WalError::damaged("identity", length as u64, "trailing bytes");
         assert_eq!(load(&longer, "identity"), Err(error));
     }
 
