@@ -19,5 +19,6 @@ mod scripts;
 mod snapshots;
 mod store;
 mod store_against_model;
+mod structure;
 mod tidy;
 mod wal;

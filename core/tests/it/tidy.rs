@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("core is in the project")
@@ -12,7 +12,7 @@ fn root() -> PathBuf {
 }
 
 /// All tracked files; all files outside `target` where there is no git.
-fn files() -> Vec<PathBuf> {
+pub(crate) fn files() -> Vec<PathBuf> {
     let listed = Command::new("git")
         .args(["ls-files"])
         .current_dir(root())
@@ -49,7 +49,7 @@ fn walk(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn sources() -> impl Iterator<Item = (PathBuf, String)> {
+pub(crate) fn sources() -> impl Iterator<Item = (PathBuf, String)> {
     let rust = files()
         .into_iter()
         .filter(|path| path.extension().is_some_and(|e| e == "rs"));
