@@ -1,4 +1,4 @@
-//! What the caller decides about one member.
+//! Options for starting a member.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,12 +1,10 @@
-//! What goes wrong outside core, by whose turn it is.
+//! Errors that prevent a member from starting, or stop a running one.
 
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
-
-use crate::files::is_full;
 
 /// Why a member did not start. Nothing in its directory was changed.
 #[derive(Debug, Error)]
@@ -149,6 +147,11 @@ impl StartError {
     }
 }
 
+/// Whether the disk is full or the user's disk quota is exhausted.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&error.kind())
+}
+
 /// A file that is not what this member wrote.
 #[derive(Debug, Error)]
 #[error("{}{}: {what}. {advice}", .path.display(), at(*.offset))]
@@ -194,7 +197,7 @@ fn at(offset: Option<u64>) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Fatal {
     /// The disk failed a write or a sync of the log. It must not be tried again: nobody knows what
-    /// of it is on disk (SIMULATION.md D11).
+    /// of it is on disk.
     #[error("the log could not be written, so this member stops: {0}")]
     Log(String),
     /// A thread panicked: a bug. The member stops rather than to go on with half of its parts.

@@ -1,4 +1,4 @@
-//! Who a member is, and where its randomness comes from.
+//! A member's disk ID and signing key, and random seeds.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::{Deserialize, Serialize};
 
-/// Who this member is: made once, with the directory (DESIGN.md §4).
+/// A member's identity, generated when its data directory is formatted.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
     /// Names the directory.

@@ -1,5 +1,5 @@
-//! The part of quorate that touches the world: threads, files, clocks. It carries bytes and decides
-//! nothing; what decides is `quorate-core`, and is simulated.
+//! Runs a quorate member on real threads, files, sockets and clocks. Decisions are made in
+//! `quorate-core`, where the simulator tests them; this crate performs the I/O.
 //!
 //! ```text
 //!   Node ── mail ──▶ inbox ──▶ driver thread, which owns the Replica
@@ -9,87 +9,69 @@
 //!                                  │ wal/               │ tables.N/ history/  │ history/
 //! ```
 //!
-//! Start with [`start`]; talk through [`Node`]; end with [`Running`].
+//! [`start`] starts a member, [`Node`] sends it requests, and [`Running`] stops it.
 //!
 //! Invariants:
-//! - One thread owns the replica; nothing else sees it. Everything that happens is an item in its
-//!   inbox; clients' items are bounded ([`Options::inbox_max`]), answers of the disk are not
-//!   refused.
-//! - Nothing is said to a client that core has not said; core says it only after `Persisted`.
-//! - A failed write or sync of the log is never tried again: the member stops ([`Fatal`]).
-//! - A failed checkpoint costs nothing but log: the changes go back to core, the store is reopened.
-//! - The table store opens only after each of its files has been compared with the sums it keeps
-//!   (`tables/verify.rs`), and what it gives is believed only once the set hash matches.
-//! - Nothing runs before the member is born: the replica is made from the birth record. A member
-//!   that is alone is born without a word, and opens no UDP socket: nobody may talk to it yet.
-//! - Nothing in a data directory is changed before everything in it has been verified; a refusal
-//!   ([`StartError`]) names the file and says what to do. A member never starts empty by accident.
+//! - Only the driver thread touches the replica. Every event reaches it through its inbox. Client
+//!   requests are bounded ([`Options::inbox_max`]); disk completions are never refused.
+//! - Clients receive only responses that core produced, and core responds only after `Persisted`.
+//! - A failed WAL write or sync is never retried: the member stops ([`Fatal`]).
+//! - A failed checkpoint loses nothing: its changes return to core and the tables are reopened.
+//! - The tables are opened only after their checksums are verified, and their rows are trusted
+//!   only if the state hash matches.
+//! - The replica starts only after the member is initialized. The only member of a cluster opens
+//!   no UDP socket.
+//! - A data directory is verified before anything in it changes. A [`StartError`] names the file
+//!   and the fix. A member never starts empty by accident.
 //!
-//! | file | what |
+//! Modules import only from rows below their own:
+//!
+//! | Module | Job |
 //! |---|---|
-//! | `node.rs`, `watcher.rs`, `view.rs` | the handle: propose, read, watch, look |
-//! | `driver.rs`, `callers.rs`, `streams.rs` | the loop, who waits for answers, open watches |
-//! | `inbox.rs`, `clock.rs` | the queue between threads, the monotonic clock |
-//! | `wal.rs`, `reserve.rs` | the log thread, room for a full disk |
-//! | `checkpoint.rs`, `tables/` | the checkpoint thread, the table store and its verification |
-//! | `history.rs` | closed slices of history: written, verified, read back |
-//! | `snapshot/` | the last checkpoint on its way to another member, and one that arrives |
-//! | `directory.rs`, `identity.rs` | the data directory, its lock and version; disk id and key |
-//! | `files.rs` | real files under core's log, slices and small files |
-//! | `recover.rs` | from a directory to the state a replica opens with |
-//! | `birth.rs` | a member among its peers: born with them, telling those who still ask |
-//! | `traffic.rs` | appends between members, counted |
-//! | `shutdown.rs` | starting the threads and ending them in order |
-//! | `transport/` | what members say to each other, over QUIC |
-//! | `tls/` | PEM files that may change, and whose a certificate is: for peers and for clients |
-//! | `metrics/`, `news.rs` | counters; what is worth a line in the log |
-//! | `names.rs` | where names lead, however slow the name service is |
-//! | `config.rs`, `error.rs` | options, errors by whose turn it is |
+//! | `lifecycle` | Startup and shutdown |
+//! | `node`, `driver` | The public handle; the event loop that owns the replica |
+//! | `cluster`, `workers` | Bootstrap and peers; the WAL, checkpoint and history threads |
+//! | `snapshot` | Snapshot transfer between members |
+//! | `mailbox` | Queues and the messages between threads |
+//! | `storage`, `status` | The data directory; status reports |
+//! | `config` | Options |
+//! | `transport` | QUIC connections to peers |
+//! | `tls`, `metrics`, `identity`, `error`, `util` | Shared building blocks |
 #![forbid(unsafe_code)]
 
-mod background;
-mod birth;
-mod callers;
-mod checkpoint;
-mod clock;
+mod cluster;
+mod compat;
 mod config;
-mod directory;
 mod driver;
 mod error;
-mod files;
-mod history;
 mod identity;
-mod inbox;
+mod lifecycle;
+mod mailbox;
 mod metrics;
-mod names;
-mod news;
 mod node;
-mod recover;
-mod reserve;
-mod shutdown;
 mod snapshot;
-mod streams;
-mod tables;
+mod status;
+mod storage;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
 pub mod tls;
-mod traffic;
 mod transport;
-mod view;
-mod wal;
-mod watcher;
+mod util;
+mod workers;
 
+#[doc(hidden)]
+pub use compat::{Names, News, is_born};
 pub use config::Options;
-pub use directory::{disk_id, is_born, is_formatted};
 pub use error::{Damage, Fatal, StartError};
+pub use lifecycle::{Running, start};
+pub use mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
 pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
-pub use names::Names;
-pub use news::News;
 pub use node::{Node, WatchError};
-pub use shutdown::{Running, start};
-pub use traffic::{Follower, Latency, Rate, Traffic};
+pub use status::traffic::{Follower, Latency, Rate, Traffic};
+pub use status::view::View;
+pub use storage::directory::{disk_id, is_formatted, is_initialized};
 pub use transport::PeerTls;
-pub use view::View;
-pub use watcher::{Notice, WatchEnd, WatchItem, Watcher};
+pub use util::dns_cache::DnsCache;
+pub use util::log_throttle::LogThrottle;

@@ -1,4 +1,4 @@
-//! The handle through which the rest of the program talks to its member.
+//! The public handle for sending requests to a member.
 
 use std::sync::Arc;
 
@@ -6,12 +6,11 @@ use quorate_core::store::{Auth, Command, Consistency, Filter, Header, Path, Quer
 use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision};
 use tokio::sync::oneshot;
 
-use crate::callers::Reply;
-use crate::driver::{Mail, Shared};
-use crate::inbox::Refused;
+use crate::mailbox::inbox::Refused;
+use crate::mailbox::watcher::{WatchEnd, Watcher};
+use crate::mailbox::{Mail, Reply, Shared};
 use crate::metrics::Metrics;
-use crate::view::View;
-use crate::watcher::{WatchEnd, Watcher};
+use crate::status::view::View;
 
 /// A member, to be asked. Cheap to clone; outliving the member it only gets
 /// [`RequestError::Stopping`].

@@ -1,4 +1,4 @@
-//! What tests of this crate share: scratch directories, and ways to damage a file.
+//! Test helpers: scratch directories and file corruption.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -84,13 +84,13 @@ const SMALL_BYTES: u64 = 256;
 
 /// One thing done to one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Damages {
+pub(crate) enum Corruption {
     Flip { at: u64, mask: u8 },
     Cut { to: u64 },
     Delete,
 }
 
-impl Damages {
+impl Corruption {
     /// Flips of every byte of a small file and of about `sampled` bytes of a big one, cuts, and
     /// deletion.
     pub(crate) fn of(file: &Path, sampled: u64) -> Vec<Self> {

@@ -1,7 +1,7 @@
-//! Counters and gauges of one member: a registry of its own, no globals.
+//! The Prometheus metrics of one member, in a registry of its own.
 //!
-//! Where the meaning is etcd's, the name is etcd's. What core knows is copied from its status when
-//! somebody asks; what only this crate sees is counted as it happens.
+//! A metric with etcd's meaning has etcd's name. Values that core tracks are copied from its status
+//! at each scrape; the others are updated as events happen.
 
 mod groups;
 mod peers;

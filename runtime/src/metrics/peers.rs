@@ -1,8 +1,7 @@
-//! What the transport counts, and how a leader sees its followers.
+//! Per-peer transport and replication metrics.
 //!
-//! Peers have a name from the first moment on, but an id only once the cluster is born. So what
-//! etcd labels by ids is kept by names, and shown by both: whoever reads it wants to know who it
-//! is.
+//! Peers have no IDs before bootstrap, so the transport counts by name. etcd's metrics are exported
+//! with both the ID and the name.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

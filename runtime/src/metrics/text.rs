@@ -1,4 +1,4 @@
-//! Text format 0.0.4 of Prometheus, which etcd's users scrape; the registry writes `OpenMetrics`.
+//! Converts the registry's `OpenMetrics` output to Prometheus text format 0.0.4, as etcd serves.
 
 use prometheus_client::encoding::text;
 use prometheus_client::registry::Registry;

@@ -1,4 +1,4 @@
-//! New tables from a snapshot, beside those in use. On a thread that may block.
+//! Builds and verifies new tables from a snapshot, on a blocking thread.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -11,21 +11,21 @@ use quorate_core::store::{SliceId, SliceInfo, SliceSum, Store, Value};
 use quorate_core::wal::slice;
 use tokio::sync::mpsc;
 
-use crate::files::{Directory, OWNER_ONLY, Room, make_directory, sync_directory};
-use crate::history;
-use crate::recover::load;
-use crate::tables::{Tables, TablesError};
+use crate::storage::files::{Directory, DiskSpace, OWNER_ONLY, make_directory, sync_directory};
+use crate::storage::history;
+use crate::storage::recovery::load;
+use crate::storage::tables::{Tables, TablesError};
 
 /// Where things go.
 #[derive(Clone, Debug)]
-pub(super) struct Places {
+pub(super) struct BuildPaths {
     /// The new tables.
     pub(super) tables: PathBuf,
     /// The slices that arrive.
     pub(super) incoming: PathBuf,
     /// The slices of this member.
     pub(super) history: PathBuf,
-    pub(super) room: Room,
+    pub(super) space: DiskSpace,
 }
 
 /// A snapshot that has proved itself, and is not in use yet.
@@ -44,7 +44,7 @@ pub(super) struct BuildError {
     pub(super) what: String,
 }
 
-impl Places {
+impl BuildPaths {
     /// Builds the snapshot `header` from its parts, as they come.
     ///
     /// # Errors
@@ -74,7 +74,7 @@ impl Places {
     }
 
     fn prepare(&self) -> io::Result<()> {
-        self.room.check()?;
+        self.space.check()?;
         for directory in [&self.tables, &self.incoming] {
             match fs::remove_dir_all(directory) {
                 Ok(()) => {}
@@ -174,7 +174,7 @@ impl Places {
         } else {
             &self.history
         };
-        let files = Directory::new(directory.to_owned(), self.room.clone());
+        let files = Directory::new(directory.to_owned(), self.space.clone());
         let records = slice::read(&files, info.id);
         let records = records.map_err(|error| damaged(error.to_string()))?;
         let sum = SliceSum::of(records.iter());

@@ -1,4 +1,4 @@
-//! Frames on a stream: whole ones, checked.
+//! Reads and writes checksummed snapshot frames on a stream.
 
 use quorate_core::codec::{self, DecodeError, HEADER_BYTES};
 use quorate_core::snapshot::{SnapshotFrame, SnapshotReply};

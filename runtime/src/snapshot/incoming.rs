@@ -1,4 +1,4 @@
-//! A snapshot that arrives. One at a time; its stream may break off, and another go on.
+//! Receives one snapshot at a time, resuming it if its stream breaks.
 
 use std::fmt;
 use std::fs;
@@ -19,16 +19,16 @@ use tokio::task;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use super::build::{BuildError, Built, Places};
+use super::build::{BuildError, BuildPaths, Built};
 use super::frames::{FrameError, read_frame, write_reply};
-use super::source::Summary;
-use crate::background;
-use crate::directory::Layout;
-use crate::driver::Mail;
 use crate::error::StartError;
-use crate::files::sync_directory;
-use crate::inbox::Inbox;
-use crate::tables::Tables;
+use crate::mailbox::Mail;
+use crate::mailbox::inbox::Inbox;
+use crate::storage::directory::Layout;
+use crate::storage::files::sync_directory;
+use crate::storage::snapshot_source::Summary;
+use crate::storage::tables::Tables;
+use crate::util::background;
 
 /// Parts that wait for the disk.
 const PARTS_AHEAD: usize = 4;
@@ -202,7 +202,7 @@ impl Incoming {
     }
 
     fn begin(&self, state: &State, header: SnapshotHeader, have: Vec<u32>) -> Result<Job, Ended> {
-        let places = self.places(state.generation + 1);
+        let paths = self.paths(state.generation + 1);
         let have = match state.is_trusting {
             true => have,
             false => Vec::new(),
@@ -221,8 +221,8 @@ impl Incoming {
                 return;
             }
             // Whoever waited may be gone: then nobody knows of what was built.
-            if let Err(Ok(_)) = done.send(places.build(&header, receiver)) {
-                places.clear();
+            if let Err(Ok(_)) = done.send(paths.build(&header, receiver)) {
+                paths.clear();
             }
         });
         building.map_err(|error| Ended::Refused(SnapshotRefusal::Busy, error.to_string()))?;
@@ -317,8 +317,8 @@ impl Incoming {
         };
         assert_eq!(whole.last, last, "another snapshot arrived");
         let generation = before + 1;
-        let places = self.places(generation);
-        let switched = self.switch(&places, &whole.slices, generation);
+        let paths = self.paths(generation);
+        let switched = self.switch(&paths, &whole.slices, generation);
         let mut state = self.lock();
         if let Err(error) = switched {
             state.stage = Stage::Whole(whole);
@@ -330,35 +330,35 @@ impl Incoming {
         state.is_trusting = true;
         Ok(Installed {
             tables: whole.tables,
-            directory: places.tables,
+            directory: paths.tables,
             summary: whole.summary,
             superseded: self.layout.tables(before),
         })
     }
 
-    fn switch(&self, places: &Places, slices: &[String], to: u64) -> Result<(), StartError> {
-        let moved = move_slices(places, slices);
-        moved.map_err(|error| StartError::io("move slices to", &places.history, error))?;
+    fn switch(&self, paths: &BuildPaths, slices: &[String], to: u64) -> Result<(), StartError> {
+        let moved = move_slices(paths, slices);
+        moved.map_err(|error| StartError::io("move slices to", &paths.history, error))?;
         self.layout.set_generation(to)?;
         // What stays is removed before the next snapshot, or at the next start.
-        let _ = fs::remove_dir_all(&places.incoming);
+        let _ = fs::remove_dir_all(&paths.incoming);
         Ok(())
     }
 
     /// The snapshot as of `last` is of no use. Blocks.
     pub(crate) fn discard(&self, last: LogId) {
-        let (places, whole) = {
+        let (paths, whole) = {
             let mut state = self.lock();
             if !matches!(&state.stage, Stage::Whole(whole) if whole.last == last) {
                 return;
             }
             let whole = std::mem::replace(&mut state.stage, Stage::Closing);
-            (self.places(state.generation + 1), whole)
+            (self.paths(state.generation + 1), whole)
         };
         info!(%last, "a snapshot is of no use");
         // Closes its tables.
         drop(whole);
-        places.clear();
+        paths.clear();
         self.lock().stage = Stage::Idle;
     }
 
@@ -385,12 +385,12 @@ impl Incoming {
         }
     }
 
-    fn places(&self, generation: u64) -> Places {
-        Places {
+    fn paths(&self, generation: u64) -> BuildPaths {
+        BuildPaths {
             tables: self.layout.tables(generation),
             incoming: self.layout.incoming(),
             history: self.layout.history().path().to_owned(),
-            room: self.layout.room(),
+            space: self.layout.space(),
         }
     }
 
@@ -460,15 +460,15 @@ fn slices_here(history: &Path, header: &SnapshotHeader) -> Vec<u32> {
 
 /// Moves slices that arrived to those of this member. A second time, those already there are passed
 /// over.
-fn move_slices(places: &Places, slices: &[String]) -> io::Result<()> {
+fn move_slices(paths: &BuildPaths, slices: &[String]) -> io::Result<()> {
     for name in slices {
-        let moved = fs::rename(places.incoming.join(name), places.history.join(name));
+        let moved = fs::rename(paths.incoming.join(name), paths.history.join(name));
         match moved {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                fs::metadata(places.history.join(name))?;
+                fs::metadata(paths.history.join(name))?;
             }
             moved => moved?,
         }
     }
-    sync_directory(&places.history)
+    sync_directory(&paths.history)
 }

@@ -1,23 +1,14 @@
-//! Snapshots between members: the last checkpoint of one becomes the tables of another (DESIGN.md
-//! §6).
+//! Snapshot transfer: copies the leader's last checkpoint to a lagging follower.
 //!
-//! | file | what |
-//! |---|---|
-//! | `source.rs` | a checkpoint held still, cut into frames |
-//! | `send.rs` | the frames on their way, paced, and again after a break |
-//! | `incoming.rs` | a snapshot that arrives: streams that break off and go on, one at a time |
-//! | `build.rs` | new tables beside the old ones, verified before anybody hears of them |
-//! | `frames.rs` | frames on a stream |
-//!
-//! Invariants: nobody holds a snapshot in memory, only a few frames; what arrives counts for
-//! nothing before all of it has proved itself; the tables in use are untouched until the log's
-//! thread switches to the new ones, in one step.
+//! Invariants:
+//! - Only a few frames of a snapshot are buffered at a time.
+//! - A received snapshot is used only after all of it is verified.
+//! - The live tables are untouched until the WAL thread atomically switches to the new ones.
 
 mod build;
 mod frames;
 mod incoming;
 mod send;
-mod source;
 #[cfg(test)]
 mod tests;
 
@@ -25,14 +16,14 @@ use std::sync::Arc;
 
 pub(crate) use incoming::{Incoming, Installed};
 use quorate_core::{Input, NodeId};
-pub(crate) use send::Streams;
-pub(crate) use source::{Source, Summary};
+use send::Streams;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
-use crate::driver::Mail;
-use crate::inbox::Inbox;
+use crate::mailbox::Mail;
+use crate::mailbox::inbox::Inbox;
+use crate::storage::snapshot_source::SnapshotSource;
 
 /// The snapshots under way to and from a member. Dropped, it ends them.
 #[derive(Debug)]
@@ -58,7 +49,7 @@ impl Snapshots {
         &mut self,
         to: NodeId,
         name: String,
-        source: Source,
+        source: SnapshotSource,
         streams: impl Streams + 'static,
     ) {
         let inbox = Arc::clone(&self.inbox);

@@ -1,4 +1,4 @@
-//! A snapshot on its way to a peer: at a pace that leaves room for others, and again after a break.
+//! Sends a snapshot at a limited rate, resuming it if its stream breaks.
 
 use std::future::Future;
 use std::pin::pin;
@@ -13,8 +13,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::frames::read_reply;
-use super::source::Source;
-use crate::background;
+use crate::storage::snapshot_source::SnapshotSource;
+use crate::transport::SnapshotStreams;
+use crate::util::background;
 
 /// Frames read ahead of the stream.
 const FRAMES_AHEAD: usize = 4;
@@ -52,6 +53,15 @@ pub(crate) trait Streams: Send + Sync {
     fn open(&self) -> impl Future<Output = Result<(Self::Read, Self::Write), String>> + Send;
 }
 
+impl Streams for SnapshotStreams {
+    type Read = quinn::RecvStream;
+    type Write = quinn::SendStream;
+
+    async fn open(&self) -> Result<(Self::Read, Self::Write), String> {
+        self.open_stream().await
+    }
+}
+
 /// How an attempt ended.
 enum Ended {
     Delivered,
@@ -66,7 +76,7 @@ enum Ended {
 }
 
 /// Sends `source`, as often as it takes. Whether the receiver has it all, and it was whole.
-pub(crate) async fn send(source: Arc<Source>, streams: &impl Streams, peer: &str) -> bool {
+pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, peer: &str) -> bool {
     let last = source.header().last;
     let begun = Instant::now();
     let mut fruitless = 0;
@@ -106,7 +116,7 @@ fn pause_after(reason: SnapshotRefusal) -> Duration {
 }
 
 async fn attempt(
-    source: &Arc<Source>,
+    source: &Arc<SnapshotSource>,
     streams: &impl Streams,
     reached: &mut Option<Cursor>,
 ) -> Ended {
@@ -118,7 +128,7 @@ async fn attempt(
 }
 
 async fn stream(
-    source: &Arc<Source>,
+    source: &Arc<SnapshotSource>,
     streams: &impl Streams,
     reached: &mut Option<Cursor>,
     got_on: &mut bool,
@@ -169,7 +179,7 @@ fn ended(reply: SnapshotReply) -> Result<Ended, String> {
 
 /// The encoded frames, read on a thread that may block.
 fn read_ahead(
-    source: Arc<Source>,
+    source: Arc<SnapshotSource>,
     cursor: Cursor,
     have: Vec<u32>,
 ) -> mpsc::Receiver<Result<Vec<u8>, String>> {

@@ -1,4 +1,4 @@
-//! One member sends, another receives, over streams that break off, lie and cut corners.
+//! Snapshot transfers over streams that break, corrupt data or end early.
 
 use std::io;
 use std::pin::Pin;
@@ -18,11 +18,12 @@ use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use super::frames::read_reply;
 use super::*;
 use crate::config::Options;
-use crate::directory::Home;
-use crate::files::Room;
-use crate::history;
-use crate::recover::load;
-use crate::tables::Tables;
+use crate::storage::directory::DataDir;
+use crate::storage::files::DiskSpace;
+use crate::storage::history;
+use crate::storage::recovery::load;
+use crate::storage::snapshot_source::Summary;
+use crate::storage::tables::Tables;
 use crate::testing::{Scratch, files_below};
 
 fn at(index: u64) -> LogId {
@@ -35,7 +36,7 @@ fn at(index: u64) -> LogId {
 /// A member with a checkpoint of many keys, and closed slices of history.
 struct Sender {
     _scratch: Scratch,
-    home: Home,
+    data_dir: DataDir,
     tables: Tables,
     summary: Summary,
     store: Store,
@@ -44,7 +45,8 @@ struct Sender {
 impl Sender {
     fn new(keys: u64) -> Self {
         let scratch = Scratch::new();
-        let home = Home::open(&Options::new(scratch.path()), Room::default()).expect("made");
+        let data_dir =
+            DataDir::open(&Options::new(scratch.path()), DiskSpace::default()).expect("made");
         let mut store = Store::new();
         let settings = Settings {
             slice_bytes: 20_000,
@@ -61,19 +63,20 @@ impl Sender {
             apply(&mut store, key + 2, Operation::Put(put));
         }
         let changes = store.take_changes();
-        let tables = write(&home, &changes);
+        let tables = write(&data_dir, &changes);
         let summary = Summary::from(&changes);
         Self {
             _scratch: scratch,
-            home,
+            data_dir,
             tables,
             summary,
             store,
         }
     }
 
-    fn source(&self) -> Source {
-        let source = Source::open(&self.summary, self.tables.view(), &self.home.history());
+    fn source(&self) -> SnapshotSource {
+        let source =
+            SnapshotSource::open(&self.summary, self.tables.view(), &self.data_dir.history());
         source.expect("all files are there")
     }
 }
@@ -88,11 +91,11 @@ fn apply(store: &mut Store, index: u64, operation: Operation) {
     applied.expect("nothing is refused");
 }
 
-fn write(home: &Home, changes: &Changes) -> Tables {
+fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     for closed in &changes.closed {
-        history::write(&mut home.history(), closed).expect("written");
+        history::write(&mut data_dir.history(), closed).expect("written");
     }
-    let tables = Tables::open(&home.tables(1)).expect("opens");
+    let tables = Tables::open(&data_dir.tables(1)).expect("opens");
     tables.ingest(changes.encode()).expect("ingested");
     tables
 }
@@ -100,8 +103,8 @@ fn write(home: &Home, changes: &Changes) -> Tables {
 /// A member that has nothing yet.
 struct Receiver {
     _scratch: Scratch,
-    home: Home,
-    room: Room,
+    data_dir: DataDir,
+    space: DiskSpace,
     incoming: Arc<Incoming>,
     inbox: Arc<Inbox<Mail>>,
 }
@@ -109,14 +112,14 @@ struct Receiver {
 impl Receiver {
     fn new() -> Self {
         let scratch = Scratch::new();
-        let room = Room::default();
-        let home = Home::open(&Options::new(scratch.path()), room.clone()).expect("made");
+        let space = DiskSpace::default();
+        let data_dir = DataDir::open(&Options::new(scratch.path()), space.clone()).expect("made");
         let inbox = Arc::new(Inbox::new(100));
-        let incoming = Incoming::new((*home).clone(), 1, Arc::clone(&inbox));
+        let incoming = Incoming::new((*data_dir).clone(), 1, Arc::clone(&inbox));
         Self {
             _scratch: scratch,
-            home,
-            room,
+            data_dir,
+            space,
             incoming: Arc::new(incoming),
             inbox,
         }
@@ -124,8 +127,12 @@ impl Receiver {
 
     /// As after a restart of its process.
     fn restart(&mut self) {
-        let generation = self.home.generation().expect("there");
-        let incoming = Incoming::new((*self.home).clone(), generation, Arc::clone(&self.inbox));
+        let generation = self.data_dir.generation().expect("there");
+        let incoming = Incoming::new(
+            (*self.data_dir).clone(),
+            generation,
+            Arc::clone(&self.inbox),
+        );
         self.incoming = Arc::new(incoming);
     }
 
@@ -215,8 +222,8 @@ impl AsyncWrite for Cutting {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let room = usize::try_from(self.left).unwrap_or(usize::MAX);
-        let bytes = &bytes[..bytes.len().min(room)];
+        let space = usize::try_from(self.left).unwrap_or(usize::MAX);
+        let bytes = &bytes[..bytes.len().min(space)];
         if bytes.is_empty() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
@@ -258,21 +265,21 @@ fn a_snapshot_arrives_whole_and_becomes_the_state() {
         (at(601), sender.store.hash())
     );
 
-    assert_eq!(receiver.home.generation().expect("there"), 1, "not yet");
+    assert_eq!(receiver.data_dir.generation().expect("there"), 1, "not yet");
     let installed = receiver.incoming.install(at(601)).expect("installed");
-    assert_eq!(receiver.home.generation().expect("there"), 2);
+    assert_eq!(receiver.data_dir.generation().expect("there"), 2);
     assert_eq!(installed.summary.last(), at(601));
     let loaded = load(&installed.tables).expect("sound");
     assert_eq!(loaded.hash(), sender.store.hash());
-    let survey = history::survey(&receiver.home.history()).expect("readable");
-    history::verify(&receiver.home.history(), survey, loaded.slices()).expect("all slices");
+    let survey = history::survey(&receiver.data_dir.history()).expect("readable");
+    history::verify(&receiver.data_dir.history(), survey, loaded.slices()).expect("all slices");
 }
 
 /// An operator has decided to go on without a slice, and left its damaged file where it was.
 #[test]
 fn a_slice_that_may_be_lost_keeps_no_snapshot_from_arriving() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
-    let history = sender.home.history().path().to_owned();
+    let history = sender.data_dir.history().path().to_owned();
     let name = slice::file_name(sender.source().header().slices[1].id);
     let mut bytes = std::fs::read(history.join(&name)).expect("a slice");
     let middle = bytes.len() / 2;
@@ -295,7 +302,7 @@ fn a_snapshot_on_its_way_makes_room_for_tables_that_open_anew() {
     assert!(matches!(frames.next(), Some(Err(_))));
     assert!(frames.next().is_none());
     drop(source);
-    Tables::open(&sender.home.tables(1)).expect("nobody reads them");
+    Tables::open(&sender.data_dir.tables(1)).expect("nobody reads them");
 }
 
 #[test]
@@ -347,7 +354,11 @@ fn slices_that_are_here_are_not_sent_again() {
     // One of them is not what it should be: after that none is trusted.
     receiver.incoming.discard(at(601));
     let id = sender.source().header().slices[0].id;
-    let path = receiver.home.history().path().join(slice::file_name(id));
+    let path = receiver
+        .data_dir
+        .history()
+        .path()
+        .join(slice::file_name(id));
     let mut bytes = std::fs::read(&path).expect("there");
     bytes[100] ^= 1;
     std::fs::write(&path, bytes).expect("written");
@@ -392,7 +403,7 @@ fn what_is_of_no_use_leaves_nothing_behind() {
 #[test]
 fn a_full_disk_refuses_and_a_new_start_sweeps() {
     let (sender, mut receiver) = (Sender::new(100), Receiver::new());
-    receiver.room.set(false);
+    receiver.space.set(false);
     let runtime = runtime();
     let source = sender.source();
     let start = source.header().next(0, &[]);
@@ -404,12 +415,12 @@ fn a_full_disk_refuses_and_a_new_start_sweeps() {
     let refused = SnapshotReply::Refused(SnapshotRefusal::Disk);
     assert_eq!(replies.last(), Some(&refused));
     assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
-    receiver.room.set(true);
+    receiver.space.set(true);
     assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
     // The process that has them open is gone.
     drop(runtime);
     receiver.incoming = Receiver::new().incoming;
-    receiver.home.remove_other_tables(1).expect("swept");
+    receiver.data_dir.remove_other_tables(1).expect("swept");
     assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
 }
 

@@ -1,4 +1,4 @@
-//! Which directories are taken, which are refused, and in which words.
+//! Which data directories are accepted or refused, and with which message.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use quorate_core::wal::small;
 
 use super::*;
-use crate::files::Directory;
+use crate::storage::files::Directory;
 use crate::testing::{Scratch, files_below};
 
 async fn refusal(directory: &FilePath) -> StartError {
@@ -39,7 +39,9 @@ async fn empty_directories_are_formatted_if_that_is_wanted() {
         }
         let mut existing = options(&directory);
         existing.format = false;
-        let error = open_with(existing.clone(), Room::default()).await.map(drop);
+        let error = open_with(existing.clone(), DiskSpace::default())
+            .await
+            .map(drop);
         assert!(
             matches!(error, Err(StartError::Unformatted { .. })),
             "{error:?}"
@@ -47,7 +49,7 @@ async fn empty_directories_are_formatted_if_that_is_wanted() {
         let (node, running) = open(&directory).await;
         let id = node.id();
         running.stop().await.expect("an orderly end");
-        let (node, running) = open_with(existing, Room::default())
+        let (node, running) = open_with(existing, DiskSpace::default())
             .await
             .expect("it is one now");
         assert_eq!(node.id(), id);
@@ -78,7 +80,7 @@ async fn another_version_is_refused() {
     let scratch = Scratch::new();
     let (_node, running) = open(scratch.path()).await;
     running.stop().await.expect("an orderly end");
-    let mut root = Directory::new(scratch.path().to_owned(), Room::default());
+    let mut root = Directory::new(scratch.path().to_owned(), DiskSpace::default());
     small::store(&mut root, "version", &[99]).expect("written");
     let error = refusal(scratch.path()).await;
     assert!(matches!(error, StartError::OtherVersion { .. }), "{error}");

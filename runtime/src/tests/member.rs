@@ -1,4 +1,4 @@
-//! A member does what it says, and what it said survives.
+//! Requests, watches and restarts on a single member.
 
 use std::task::{Context, Poll, Waker};
 

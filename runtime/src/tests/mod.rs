@@ -1,10 +1,9 @@
-//! Whole members in scratch directories: started, used, stopped, killed, damaged, and started
-//! again.
+//! Tests that run whole members in scratch directories.
 
 mod cluster;
-mod damage;
+mod corruption;
 mod directory;
-mod full;
+mod disk_full;
 mod member;
 
 use std::collections::BTreeMap;
@@ -17,10 +16,10 @@ use quorate_core::store::{
 use quorate_core::wal::WalLimits;
 use quorate_core::{Config, Duration, RequestError, Revision};
 
-use crate::files::Room;
+use crate::lifecycle::{Running, start_in};
+use crate::mailbox::watcher::WatchItem;
 use crate::node::Node;
-use crate::shutdown::{Running, start_in};
-use crate::watcher::WatchItem;
+use crate::storage::files::DiskSpace;
 use crate::{Options, StartError};
 
 /// Small and quick: segments of 32 KiB, an election in no time, checkpoints by the kilobyte.
@@ -51,11 +50,11 @@ async fn open(directory: &FilePath) -> (Node, Running) {
 }
 
 async fn try_open(directory: &FilePath) -> Result<(Node, Running), StartError> {
-    open_with(options(directory), Room::default()).await
+    open_with(options(directory), DiskSpace::default()).await
 }
 
-async fn open_with(options: Options, room: Room) -> Result<(Node, Running), StartError> {
-    let (node, running) = start_in(options, room).await?;
+async fn open_with(options: Options, space: DiskSpace) -> Result<(Node, Running), StartError> {
+    let (node, running) = start_in(options, space).await?;
     loop {
         match get(&node, "/").await {
             Ok(_) => return Ok((node, running)),

@@ -1,17 +1,16 @@
-//! What TLS between members and TLS towards clients have in common: files in PEM, which are read
-//! again when they change, and whose a certificate must be.
+//! TLS code shared by peer and client connections: PEM files, reloading and verification.
 
 mod pem;
-mod renewed;
-mod whose;
+mod reload;
+mod verify;
 
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 
 pub use pem::PemFile;
-pub use renewed::{Renewed, Source};
-pub use whose::{Checked, Whose, common_name};
+pub use reload::{Renewed, Source};
+pub use verify::{Checked, Whose, common_name};
 
 /// The cryptography of all of it. Always named: there may be another in the same program.
 #[must_use]

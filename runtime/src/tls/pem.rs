@@ -1,4 +1,4 @@
-//! Files in PEM: certificates, keys, and lists of certificates that were revoked.
+//! Reads certificates, keys and revocation lists from PEM files.
 
 use std::fmt;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Dialing one peer, again and again, whenever there is no connection with it.
+//! Dials a peer, with backoff, whenever it is not connected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::refusal::{About, CODE_DUPLICATE, Failure, Reason};
 use crate::identity;
 
 /// Lives as long as the transport.
-pub(super) async fn dial_for_ever(network: Arc<Network>, peer: Arc<Peer>) {
+pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     let (min, max) = (network.limits.dial_pause_min, network.limits.dial_pause_max);
     let mut pause = min;
     loop {
@@ -62,15 +62,15 @@ async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>>
                     debug!(peer = %peer.name, %address, %failure, "a dial failed");
                     failures.push(format!("{url} at {address}: {failure}"));
                     let about = About::Peer(peer.name.clone());
-                    network.complaints.hear(about, &failure);
+                    network.refusals.hear(about, &failure);
                 }
             }
         }
     }
     if !peer.is_connected() && !is_taken {
         peer.counts.dials_failed.inc();
-        let complaints = &network.complaints;
-        complaints.unreachable(&peer.name, &failures.join("; "));
+        let refusals = &network.refusals;
+        refusals.unreachable(&peer.name, &failures.join("; "));
         network.unreachable(peer);
     }
     None
@@ -102,7 +102,7 @@ pub(super) async fn dial(
         let hello = timeout(network.limits.hello_timeout, hello).await;
         let hello =
             hello.map_err(|_| Failure::refused(Reason::HelloTimeout, "no hello came"))??;
-        let peer = network.judge(&hello, challenge, Some(&peer.name))?;
+        let peer = network.check_hello(&hello, challenge, Some(&peer.name))?;
         network.register(connection.clone(), peer, &hello, &own, challenge, true)
     };
     let result = result.await;

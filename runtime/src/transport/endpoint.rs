@@ -1,4 +1,4 @@
-//! The sockets, their settings, and whoever comes in by them.
+//! UDP sockets, QUIC settings, and accepting connections.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -132,7 +132,7 @@ pub(super) fn listening(
 }
 
 /// Takes in whoever dials. Lives as long as the transport.
-pub(super) async fn accept_for_ever(network: Arc<Network>, endpoint: Endpoint) {
+pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
     let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
@@ -189,7 +189,7 @@ async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphore
         Ok(link) => link.run().await,
         Err(failure) => {
             debug!(%about, %failure, "a connection came to nothing");
-            network.complaints.hear(about, &failure);
+            network.refusals.hear(about, &failure);
         }
     }
 }
@@ -200,11 +200,11 @@ async fn greet(
     challenge: u64,
 ) -> Result<Arc<Link>, Failure> {
     let connection = connecting.await?;
-    let mut guard = Unheard(Some(connection.clone()));
+    let mut guard = HelloTimeoutGuard(Some(connection.clone()));
     let result = async {
         let own = network.hello(None);
         let hello = hello::exchange(&connection, Role::Acceptor, &own, &network.identity).await?;
-        let peer = network.judge(&hello, challenge, None)?;
+        let peer = network.check_hello(&hello, challenge, None)?;
         network.register(connection.clone(), peer, &hello, &own, challenge, false)
     };
     let result = result.await;
@@ -216,9 +216,9 @@ async fn greet(
 }
 
 /// A connection whose hello does not come in time is dropped by its task: the peer is told why.
-struct Unheard(Option<quinn::Connection>);
+struct HelloTimeoutGuard(Option<quinn::Connection>);
 
-impl Drop for Unheard {
+impl Drop for HelloTimeoutGuard {
     fn drop(&mut self) {
         if let Some(connection) = self.0.take() {
             let words = "no hello came in time";
@@ -228,7 +228,7 @@ impl Drop for Unheard {
 }
 
 /// Looks at the TLS files again and again. Lives as long as the transport.
-pub(super) async fn refresh_for_ever(network: Arc<Network>, endpoints: Vec<Endpoint>) {
+pub(super) async fn reload_tls_loop(network: Arc<Network>, endpoints: Vec<Endpoint>) {
     let mut ticks = interval(network.limits.files_poll);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

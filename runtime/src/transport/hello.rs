@@ -1,4 +1,4 @@
-//! The first words on a connection: each side proves who it is.
+//! The handshake in which each side of a connection proves its identity.
 //!
 //! ```text
 //! stream kind: u8 | length of the hello: u32 | hello: postcard | signature: 64 bytes

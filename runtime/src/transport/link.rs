@@ -1,4 +1,4 @@
-//! One connection with one peer: what is written to it, and what is read.
+//! The streams of one authenticated connection.
 //!
 //! | first byte | stream | what |
 //! |---|---|---|
@@ -141,7 +141,7 @@ pub(super) struct Link {
 }
 
 /// What a [`Link`] is made of.
-pub(super) struct Proved {
+pub(super) struct Authenticated {
     pub(super) peer: Arc<Peer>,
     pub(super) connection: Connection,
     pub(super) disk: DiskId,
@@ -153,7 +153,7 @@ pub(super) struct Proved {
 }
 
 impl Link {
-    pub(super) fn new(network: Arc<Network>, proved: Proved) -> Self {
+    pub(super) fn new(network: Arc<Network>, proved: Authenticated) -> Self {
         let limits = &network.limits;
         let (items, bytes) = (limits.queue_messages, limits.queue_bytes);
         // Who proved nothing was not worth more.
@@ -236,7 +236,7 @@ impl Link {
             Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_) => {}
         }
         let about = About::Peer(self.peer.name.clone());
-        self.network.complaints.hear(about, &failure);
+        self.network.refusals.hear(about, &failure);
         self.network.unregister(&self, &failure);
     }
 

@@ -1,22 +1,14 @@
-//! What members say to each other: one QUIC connection for each pair (DESIGN.md §7).
+//! The peer transport: one QUIC connection per pair of members.
 //!
-//! - TLS proves that the network may be the cluster's; the hello, signed with the identity key over
-//!   the TLS exporter, proves which member speaks.
-//! - Both members of a pair dial. Of two connections made at once the one dialed from the lower
-//!   disk id stays; a peer that was restarted replaces its old one.
-//! - Messages go only between members born into one cluster, with a disk and a key of its record.
-//!   Anybody else with the token may confirm and ask (DESIGN.md §4), no more. The token is no
-//!   secret: it keeps clusters apart that meet by mistake.
-//! - Nothing here waits for a peer: queues are bounded and drop the newest, readers stop reading,
-//!   and each connection has tasks of its own. No byte that arrives can panic.
-//!
-//! | file | what |
-//! |---|---|
-//! | `options.rs`, `tls.rs` | limits; certificates, made or read again and again |
-//! | `endpoint.rs`, `dial.rs` | sockets and who comes in; dialing with back-off |
-//! | `hello.rs`, `refusal.rs` | the proof of who it is; why not, in words and numbers |
-//! | `network.rs`, `peer.rs` | which connections count; what is known of one peer |
-//! | `link.rs`, `queue.rs` | the streams of one connection; what waits for it |
+//! - TLS admits a host. The hello, signed with the identity key over the TLS exporter, identifies
+//!   the member.
+//! - Both members dial. Of two simultaneous connections, the one dialed from the lower disk ID
+//!   stays. A restarted peer replaces its old connection.
+//! - Raft messages pass only between members of one cluster whose disk IDs and keys are known.
+//!   Other peers can only take part in bootstrap. The cluster token is no secret: it separates
+//!   clusters that meet by mistake.
+//! - Nothing waits for a peer: send queues are bounded and drop the newest message, readers apply
+//!   backpressure, and each connection has its own tasks. No received byte can cause a panic.
 
 mod dial;
 mod endpoint;
@@ -47,7 +39,6 @@ use tracing::warn;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::metrics::PeerMetrics;
-use crate::snapshot::Streams;
 use network::Network;
 pub use options::PeerTls;
 pub(crate) use options::TransportOptions;
@@ -208,7 +199,7 @@ impl Transport {
     /// call counts.
     pub(crate) fn born(&self, record: &BirthRecord) {
         for peer in self.network.born(record) {
-            self.spawn(dial::dial_for_ever(Arc::clone(&self.network), peer));
+            self.spawn(dial::dial_loop(Arc::clone(&self.network), peer));
         }
     }
 
@@ -238,16 +229,13 @@ impl Transport {
     fn spawn_all(&self) {
         let network = &self.network;
         for endpoint in &self.endpoints {
-            self.spawn(endpoint::accept_for_ever(
-                Arc::clone(network),
-                endpoint.clone(),
-            ));
+            self.spawn(endpoint::accept_loop(Arc::clone(network), endpoint.clone()));
         }
         for peer in network.all_peers() {
-            self.spawn(dial::dial_for_ever(Arc::clone(network), peer));
+            self.spawn(dial::dial_loop(Arc::clone(network), peer));
         }
         if network.credentials.are_files() {
-            self.spawn(endpoint::refresh_for_ever(
+            self.spawn(endpoint::reload_tls_loop(
                 Arc::clone(network),
                 self.endpoints.clone(),
             ));
@@ -302,11 +290,9 @@ pub(crate) struct SnapshotStreams {
     to: NodeId,
 }
 
-impl Streams for SnapshotStreams {
-    type Read = RecvStream;
-    type Write = SendStream;
-
-    async fn open(&self) -> Result<(RecvStream, SendStream), String> {
+impl SnapshotStreams {
+    /// Opens a stream on the current connection.
+    pub(crate) async fn open_stream(&self) -> Result<(RecvStream, SendStream), String> {
         let link = self.network.link_to(self.to);
         link.ok_or("it is not connected")?.open_snapshot().await
     }

@@ -1,4 +1,4 @@
-//! What all tasks of the transport have in common: who the others are, and which connections count.
+//! State shared by the transport's tasks: the known peers and their connections.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,15 +13,15 @@ use tokio::sync::Semaphore;
 use tracing::{debug, info};
 
 use super::hello::{Hello, Versions};
-use super::link::{Control, Link, Proved};
+use super::link::{Authenticated, Control, Link};
 use super::options::{Limits, TransportOptions};
-use super::peer::{Peer, Places};
-use super::refusal::{About, CODE_DUPLICATE, Complaints, Failure, Reason, Refusal};
+use super::peer::{Peer, Slots};
+use super::refusal::{About, CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog};
 use super::tls::Credentials;
 use super::{Arrival, Receiver};
 use crate::identity::{self, Identity};
 use crate::metrics::{DropLabel, PeerMetrics};
-use crate::names::Names;
+use crate::util::dns_cache::DnsCache;
 
 /// The middle of the transport.
 pub(super) struct Network {
@@ -29,9 +29,9 @@ pub(super) struct Network {
     pub(super) identity: Arc<Identity>,
     pub(super) receiver: Arc<dyn Receiver>,
     pub(super) metrics: Arc<PeerMetrics>,
-    pub(super) complaints: Complaints,
+    pub(super) refusals: RefusalLog,
     pub(super) credentials: Credentials,
-    pub(super) names: Names,
+    pub(super) names: DnsCache,
     /// Connections nothing is proved of yet.
     pub(super) handshakes: Arc<Semaphore>,
     /// What this member dials from: by IPv4 and by IPv6, where the system has them.
@@ -76,10 +76,10 @@ impl Network {
             limits,
             identity,
             receiver,
-            complaints: Complaints::new(Arc::clone(&metrics)),
+            refusals: RefusalLog::new(Arc::clone(&metrics)),
             metrics,
             credentials,
-            names: Names::default(),
+            names: DnsCache::default(),
             dialing,
             token: options.token,
             me: options.me,
@@ -137,7 +137,7 @@ impl Network {
         let Some(peer) = peer else {
             return self.count_drop("control", "unknown");
         };
-        for link in peer.places().links() {
+        for link in peer.slots().links() {
             link.control(Control::Confirm(confirmation.clone()));
         }
     }
@@ -174,7 +174,7 @@ impl Network {
         // Connections made from now on know it; the others are told.
         for peer in self.all_peers() {
             self.sort(&peer);
-            for link in peer.places().links() {
+            for link in peer.slots().links() {
                 link.control(Control::Born { cluster: hash });
                 if let Err(failure) = self.check_cluster(link.cluster.get().copied()) {
                     link.refuse(&failure);
@@ -187,7 +187,7 @@ impl Network {
 
     /// Judges a hello that is proved. What it says of its sender is told to the receiver, even
     /// where the connection is refused for its identity: the receiver may know more to tell.
-    pub(super) fn judge(
+    pub(super) fn check_hello(
         &self,
         hello: &Hello,
         challenge: u64,
@@ -275,7 +275,7 @@ impl Network {
         challenge: u64,
         dialed: bool,
     ) -> Result<Arc<Link>, Failure> {
-        let proved = Proved {
+        let proved = Authenticated {
             peer: Arc::clone(&peer),
             connection,
             disk: hello.founder.disk,
@@ -289,14 +289,14 @@ impl Network {
         let may_be_member;
         let mut takes_place = false;
         {
-            let mut places = peer.places();
+            let mut slots = peer.slots();
             self.check_cluster(hello.cluster)?;
             // Under the lock: a birth sorts the places.
             may_be_member = self.may_be_member(&link);
             let place = if may_be_member {
-                &mut places.member
+                &mut slots.member
             } else {
-                &mut places.stranger
+                &mut slots.stranger
             };
             if let Some(old) = place {
                 if !self.is_better(&link, old) {
@@ -333,12 +333,12 @@ impl Network {
             place.is_some_and(|held| Arc::ptr_eq(held, link))
         };
         let was_member = {
-            let mut places = peer.places();
-            let was_member = is_it(&places.member);
+            let mut slots = peer.slots();
+            let was_member = is_it(&slots.member);
             if was_member {
-                places.member = None;
-            } else if is_it(&places.stranger) {
-                places.stranger = None;
+                slots.member = None;
+            } else if is_it(&slots.stranger) {
+                slots.stranger = None;
             } else {
                 debug!(peer = %peer.name, "a connection that was replaced is over");
                 return;
@@ -382,7 +382,7 @@ impl Network {
     /// Lets go of all connections, which hold this in turn.
     pub(super) fn forget(&self) {
         for peer in self.all_peers() {
-            *peer.places() = Places::default();
+            *peer.slots() = Slots::default();
         }
         self.show_connected();
     }
@@ -408,10 +408,10 @@ impl Network {
 
     /// Moves a connection that is not the member's, as turns out at birth, out of its place.
     fn sort(&self, peer: &Peer) {
-        let mut places = peer.places();
-        let strange = places.member.take_if(|link| !self.may_be_member(link));
+        let mut slots = peer.slots();
+        let strange = slots.member.take_if(|link| !self.may_be_member(link));
         if strange.is_some() {
-            places.stranger = strange;
+            slots.stranger = strange;
             // The member may have to be dialed now.
             peer.lost.notify_one();
         }
@@ -451,7 +451,7 @@ impl Link {
         };
         refusal.close(&self.connection);
         let about = About::Peer(self.peer.name.clone());
-        self.network.complaints.hear(about, failure);
+        self.network.refusals.hear(about, failure);
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the caller decides about the transport.
+//! Transport options, limits and timeouts.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_core::Founder;
 
 /// How members prove to each other that a network may be theirs. Which member speaks is proved by
-/// its identity key in any case (DESIGN.md §7).
+/// its identity key in any case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerTls {
     /// A certificate made at start, which nobody checks: for `http` peer URLs and

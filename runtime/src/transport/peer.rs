@@ -1,4 +1,4 @@
-//! One of the others: where it is dialed, and the connections it has with this member.
+//! One peer's URLs, connections and receive budgets.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -20,7 +20,7 @@ use crate::metrics::{PeerLabel, PeerMetrics};
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) urls: Vec<String>,
-    places: Mutex<Places>,
+    slots: Mutex<Slots>,
     /// A connection is gone: there may be something to dial. Only the dialing task waits here.
     pub(super) lost: Notify,
     /// Room, in bytes, for what waits for the driver.
@@ -34,7 +34,7 @@ pub(super) struct Peer {
 
 /// At most one connection of each kind.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct Slots {
     pub(super) member: Option<Arc<Link>>,
     pub(super) stranger: Option<Arc<Link>>,
 }
@@ -62,7 +62,7 @@ impl Peer {
         let label = PeerLabel { peer: name.clone() };
         Self {
             urls,
-            places: Mutex::new(Places::default()),
+            slots: Mutex::new(Slots::default()),
             lost: Notify::new(),
             waiting: Arc::new(Semaphore::new(limits.waiting_bytes)),
             waiting_forwards: Arc::new(Semaphore::new(limits.waiting_bytes)),
@@ -83,14 +83,14 @@ impl Peer {
 
     /// The connection with the member, if there is one.
     pub(super) fn member(&self) -> Option<Arc<Link>> {
-        self.places().member.clone()
+        self.slots().member.clone()
     }
 
     /// Whether there is nobody to dial: the member is there, or whoever has its address.
     pub(super) fn is_connected(&self) -> bool {
-        let places = self.places();
-        let stranger = places.stranger.as_ref();
-        places.member.is_some() || stranger.is_some_and(|link| link.dialed)
+        let slots = self.slots();
+        let stranger = slots.stranger.as_ref();
+        slots.member.is_some() || stranger.is_some_and(|link| link.dialed)
     }
 
     /// Returns once there is no connection.
@@ -101,12 +101,12 @@ impl Peer {
     }
 
     /// A panic elsewhere leaves two places that are whole.
-    pub(super) fn places(&self) -> MutexGuard<'_, Places> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn slots(&self) -> MutexGuard<'_, Slots> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Places {
+impl Slots {
     pub(super) fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.member.iter().chain(&self.stranger)
     }

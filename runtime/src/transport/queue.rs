@@ -1,4 +1,4 @@
-//! What waits for one peer: bounded, and taken by the handful.
+//! A bounded send queue that is drained in batches.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! Why a connection is refused: in words for whoever must act, and in numbers.
+//! Reasons for refusing a connection, with their close codes, metrics and log messages.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use quinn::{ConnectionError, ReadError, ReadExactError, TransportErrorCode, VarI
 use tracing::warn;
 
 use crate::metrics::{PeerMetrics, RefusalLabel};
-use crate::news::News;
+use crate::util::log_throttle::LogThrottle;
 
 /// The code of a connection closed since its member ends.
 pub(super) const CODE_BYE: VarInt = VarInt::from_u32(0);
@@ -279,12 +279,12 @@ impl fmt::Display for Failure {
 
 /// Counts refusals, and tells each once a minute.
 #[derive(Debug)]
-pub(super) struct Complaints {
+pub(super) struct RefusalLog {
     metrics: Arc<PeerMetrics>,
-    news: News<Subject>,
+    throttle: LogThrottle<Subject>,
 }
 
-impl Complaints {
+impl RefusalLog {
     pub(super) fn new(metrics: Arc<PeerMetrics>) -> Self {
         // Prometheus sees an increase only of what was there before.
         for reason in Reason::ALL.map(Reason::label) {
@@ -296,7 +296,7 @@ impl Complaints {
         }
         Self {
             metrics,
-            news: News::default(),
+            throttle: LogThrottle::default(),
         }
     }
 
@@ -310,7 +310,7 @@ impl Complaints {
         let reason = refusal.reason.label();
         let label = RefusalLabel { reason, by };
         self.metrics.refused.get_or_create(&label).inc();
-        if !self.news.is_news((about.clone(), by, reason)) {
+        if !self.throttle.allow((about.clone(), by, reason)) {
             return;
         }
         let peer = about;
@@ -325,7 +325,7 @@ impl Complaints {
     /// A peer cannot be reached, for all that was tried.
     pub(super) fn unreachable(&self, peer: &str, words: &str) {
         let about = About::Peer(peer.to_owned());
-        if self.news.is_news((about, "dial", "unreachable")) {
+        if self.throttle.allow((about, "dial", "unreachable")) {
             warn!(peer, "cannot reach a peer: {words}");
         }
     }

@@ -1,7 +1,7 @@
-//! Certificates between members: made at start, or read from files again and again.
+//! TLS configuration for peers: self-signed at startup, or loaded from files and reloaded.
 //!
-//! They prove that a network may be the cluster's, never which member speaks: that is the hello's
-//! part. Sessions are never resumed, so a certificate that was replaced is not believed once more.
+//! A certificate admits a host to the cluster's network; the hello identifies the member. Sessions
+//! are never resumed, so a replaced certificate is not trusted again.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Two or three members in one process, over real sockets of the loopback.
 
-mod refuse;
-mod talk;
+mod delivery;
+mod refusals;
 mod tls;
 
 use std::net::{SocketAddr, UdpSocket};

@@ -1,3 +1,5 @@
+//! Verification and reloading of peer certificates.
+
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -293,7 +295,7 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
                 // Let in still, since the files are being read; it is let go.
                 Ok(let_in) => {
                     let_in.connection.close(0_u32.into(), b"");
-                    *peer.places() = Default::default();
+                    *peer.slots() = Default::default();
                 }
                 Err(Failure::Refused(refusal)) => return refusal.words,
                 Err(Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_)) => {}

@@ -1,0 +1,412 @@
+//! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
+
+mod pending;
+mod watches;
+
+use std::sync::Arc;
+
+use quorate_core::{
+    Duration, Input, Instant, LogId, NodeId, Output, PeerFault, Replica, RequestError,
+};
+use tracing::{error, info, warn};
+
+use crate::cluster::Peers;
+use crate::config::Options;
+use crate::error::Fatal;
+use crate::mailbox::watcher::WatchEnd;
+use crate::mailbox::{Mail, Shared};
+use crate::snapshot::Snapshots;
+use crate::status::traffic::Traffic;
+use crate::status::view::View;
+use crate::storage::snapshot_source::SnapshotSource;
+use crate::transport::{Arrival, Transport};
+use crate::util::clock::Clock;
+use crate::util::log_throttle::LogThrottle;
+use crate::workers::Workers;
+use crate::workers::wal::LogMail;
+use pending::PendingRequests;
+use watches::WatchStreams;
+
+/// Outputs handled before the inbox is looked at again: a long list of lagging watchers does not
+/// keep a write waiting.
+const OUTPUTS_PER_ROUND: usize = 1024;
+
+/// How long a member may take to stop. What is missing then is the last checkpoint, and the log has
+/// what it would have held.
+const STOP_MAX: Duration = Duration::from_secs(120);
+
+/// Minimum interval between warnings about invalid peer messages.
+const FAULT_PAUSE: Duration = Duration::from_secs(10);
+
+/// Owns the replica. Lives on a thread of its own: an answer then takes one wake-up each at the
+/// driver, the log and the driver again, whatever the async threads are busy with.
+pub(crate) struct Driver {
+    replica: Replica,
+    clock: Clock,
+    shared: Arc<Shared>,
+    workers: Workers,
+    pending: PendingRequests,
+    streams: WatchStreams,
+    /// When the checkpoint in flight began, and when somebody is told that it takes long.
+    checkpoint: Option<(Instant, Instant)>,
+    checkpoint_patience: Duration,
+    /// After so long the clock is read again, whatever there is to do: many listings of a large
+    /// tree together may take longer than peers wait for a heartbeat.
+    round_max: Duration,
+    peers: Peers,
+    snapshots: Snapshots,
+    traffic: Traffic,
+    fault_log: LogThrottle,
+    /// Who leads, and since when that is known.
+    leader: (Option<NodeId>, Instant),
+    /// When it was asked to stop: since then core finishes what is begun.
+    stop: Option<Instant>,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        replica: Replica,
+        clock: Clock,
+        shared: Arc<Shared>,
+        workers: Workers,
+        peers: Peers,
+        snapshots: Snapshots,
+        options: &Options,
+    ) -> Self {
+        Self {
+            peers,
+            snapshots,
+            traffic: Traffic::default(),
+            fault_log: LogThrottle::new(1, FAULT_PAUSE),
+            leader: (None, clock.now()),
+            replica,
+            clock,
+            pending: PendingRequests::new(options.request_timeout),
+            streams: WatchStreams::new(Arc::clone(&shared)),
+            shared,
+            workers,
+            checkpoint: None,
+            checkpoint_patience: options.checkpoint_patience,
+            round_max: options.core.heartbeat_interval / 2,
+            stop: None,
+        }
+    }
+
+    /// Runs until the replica has shut down. Its last messages may still be on their way then: in
+    /// the transport, which is to be closed.
+    ///
+    /// # Errors
+    /// What stopped it before. The replica is dropped then: what it has not said it never says.
+    pub(crate) fn run(mut self) -> Result<Option<Transport>, Fatal> {
+        let mut batch = Vec::new();
+        let mut more = true;
+        loop {
+            let until = if more {
+                Some(self.clock.now())
+            } else {
+                self.deadline()
+            };
+            let until = until.and_then(|at| self.clock.moment(at));
+            self.shared.inbox.receive(&mut batch, until);
+
+            let now = self.clock.now();
+            for mail in batch.drain(..) {
+                self.take(now, mail)?;
+            }
+            if self.replica.deadline().is_some_and(|at| at <= now) {
+                self.replica.step(now, Input::Deadline);
+            }
+            for request in self.pending.time_out(now) {
+                self.replica.step(now, Input::Cancel { request });
+            }
+            more = self.handle_outputs(now);
+            self.watch_leader(now);
+            self.watch_checkpoint(now);
+            self.shared.metrics.paused(self.clock.now().since(now));
+            if self.is_over(now)? {
+                return Ok(self.peers.into_transport());
+            }
+        }
+    }
+
+    /// When to go on though nothing arrives.
+    fn deadline(&self) -> Option<Instant> {
+        let checkpoint = self.checkpoint.map(|(_, complain)| complain);
+        let stop = self.stop.map(|since| since + STOP_MAX);
+        let replica = self.replica.deadline();
+        [replica, self.pending.deadline(), checkpoint, stop]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    fn take(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
+        let input = match mail {
+            Mail::Propose { command, reply } => Input::Propose {
+                request: self.pending.add(now, reply, false),
+                command,
+            },
+            Mail::Read { query, reply } => Input::Read {
+                request: self.pending.add(now, reply, true),
+                query,
+            },
+            Mail::Watch {
+                filter,
+                since,
+                credit,
+                started,
+            } => {
+                self.shared.metrics.store.watch_requests.inc();
+                Input::Watch {
+                    watch: self.streams.add(credit, started),
+                    filter,
+                    since,
+                    credit,
+                }
+            }
+            Mail::Credit { watch, events } => Input::Credit { watch, events },
+            Mail::Progress { watch } => Input::Progress { watch },
+            Mail::Unwatch { watch } => {
+                self.streams.remove(watch);
+                Input::Unwatch { watch }
+            }
+            Mail::View { reply } => {
+                let _ = reply.send(self.view(now));
+                return Ok(());
+            }
+            Mail::Arrival(arrival) => {
+                self.arrive(now, arrival);
+                return Ok(());
+            }
+            Mail::Held { to, source } => self.send_snapshot(to, source),
+            Mail::Transfer { to } => Input::Transfer { to },
+            Mail::Input(input) => {
+                if let Input::SnapshotSent { to, delivered, .. } = &input {
+                    let (name, peers) = (self.name_of(*to), &self.shared.metrics.peers);
+                    peers.snapshot_ended(*to, &name, *delivered);
+                }
+                let over = matches!(
+                    input,
+                    Input::Checkpointed { .. } | Input::CheckpointFailed { .. }
+                );
+                self.checkpoint = self.checkpoint.filter(|_| !over);
+                input
+            }
+            Mail::Fatal(fatal) => return Err(fatal),
+            Mail::Shutdown => {
+                self.stop.get_or_insert(now);
+                Input::Shutdown
+            }
+        };
+        self.replica.step(now, input);
+        Ok(())
+    }
+
+    fn arrive(&mut self, now: Instant, arrival: Arrival) {
+        match arrival {
+            Arrival::Message {
+                from,
+                message,
+                permit,
+            } => {
+                self.traffic.on_receive(now, from, &message);
+                self.replica.step(now, Input::Receive { from, message });
+                // Only now is there room for the next one.
+                drop(permit);
+            }
+            Arrival::Unreachable { peer } => {
+                self.traffic.on_unreachable(peer);
+                self.replica.step(now, Input::Unreachable { peer });
+            }
+            Arrival::Snapshot { from, read, write } => {
+                let name = self.name_of(from);
+                self.snapshots.receive(name, read, write);
+            }
+            Arrival::Handshake { .. } | Arrival::Confirmation { .. } => {
+                self.peers.take(arrival);
+                self.peers.answer(now);
+            }
+        }
+    }
+
+    /// Has a snapshot sent; what comes of it is told when it has.
+    fn send_snapshot(&mut self, to: NodeId, source: Result<SnapshotSource, String>) -> Input {
+        let prepared = source.and_then(|source| {
+            let streams = self.peers.snapshot_streams(to);
+            Ok((source, streams.ok_or("there is no way to it")?))
+        });
+        let name = self.name_of(to);
+        match prepared {
+            Ok((source, streams)) => {
+                let last = source.header().last;
+                info!(%to, name, %last, "a snapshot is sent");
+                self.shared.metrics.peers.snapshot_begun(to, &name);
+                self.snapshots.send(to, name, source, streams);
+                Input::SnapshotStarted { to, last }
+            }
+            Err(what) => {
+                warn!(%to, name, what, "no snapshot can be sent");
+                Input::SnapshotSent {
+                    to,
+                    last: LogId::ZERO,
+                    delivered: false,
+                }
+            }
+        }
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        let founder = self.shared.birth.founder(node);
+        founder.map_or_else(|| "a stranger".to_owned(), |founder| founder.name.clone())
+    }
+
+    /// Whether there may be more to do at once.
+    fn handle_outputs(&mut self, now: Instant) -> bool {
+        for _ in 0..OUTPUTS_PER_ROUND {
+            let output = self.replica.poll(now);
+            self.show_auth();
+            let Some(output) = output else {
+                return false;
+            };
+            self.handle(now, output);
+            if self.clock.now().since(now) > self.round_max {
+                break;
+            }
+        }
+        true
+    }
+
+    /// Before anybody is told of a change of users and roles, it holds for all who ask next.
+    fn show_auth(&self) {
+        let auth = self.replica.store().auth();
+        if !Arc::ptr_eq(auth, &self.shared.auth.load()) {
+            self.shared.auth.store(Arc::clone(auth));
+        }
+    }
+
+    fn handle(&mut self, now: Instant, output: Output) {
+        match output {
+            Output::Persist(write) => self.workers.write(LogMail::Write(write)),
+            Output::TrimLog { below } => self.workers.write(LogMail::Trim(below)),
+            Output::Checkpoint(changes) => {
+                assert!(self.checkpoint.is_none(), "two checkpoints in flight");
+                self.checkpoint = Some((now, now + self.checkpoint_patience));
+                self.workers.checkpoint(changes);
+            }
+            Output::SendSnapshot { to } => self.workers.hold(to),
+            Output::DropSnapshot { last } => self.workers.discard(last),
+            Output::ReadHistory { slice } => self.workers.read(slice),
+            Output::Reply { request, result } => {
+                if matches!(&result, Err(error) if !matches!(error, RequestError::Store { .. })) {
+                    let metrics = &self.shared.metrics.raft;
+                    if self.pending.is_read(request) {
+                        metrics.reads_failed.inc();
+                    } else {
+                        metrics.failed.inc();
+                    }
+                }
+                let age = || self.replica.raft().age(now);
+                self.pending.answer(request, result, age);
+            }
+            Output::Watching { watch, header } => self.streams.begin(watch, header),
+            Output::Notify { watches, event } => self.streams.notify(&watches, event),
+            Output::Progress { watch, next } => self.streams.mark(watch, next),
+            Output::WatchEnd {
+                watch,
+                reason,
+                resume,
+                header,
+            } => {
+                let end = WatchEnd {
+                    reason,
+                    resume,
+                    header,
+                };
+                self.streams.end(watch, end);
+            }
+            Output::Send { to, message } => {
+                self.traffic.on_send(now, to, &message);
+                self.peers.send(to, message);
+            }
+            Output::Fault { peer, fault } => self.on_fault(peer, &fault),
+        }
+    }
+
+    fn on_fault(&self, peer: NodeId, fault: &PeerFault) {
+        self.shared.metrics.raft.faults.inc();
+        if let Some(suppressed) = self.fault_log.admit(std::time::Instant::now()) {
+            let name = self.name_of(peer);
+            warn!(%peer, name, %fault, suppressed, "ignored an invalid Raft message from a peer");
+        }
+    }
+
+    /// Counts changes of the leader as they happen, not when somebody asks.
+    fn watch_leader(&mut self, now: Instant) {
+        let leader = self.replica.raft().leader();
+        if leader == self.leader.0 {
+            return;
+        }
+        self.leader = (leader, now);
+        self.traffic.on_leader_change();
+        let term = self.replica.raft().hard_state().term;
+        match leader {
+            Some(leader) => {
+                self.shared.metrics.raft.leader_changes.inc();
+                let name = self.name_of(leader);
+                info!(%leader, name, %term, "there is a leader");
+            }
+            None => info!(%term, "there is no leader"),
+        }
+    }
+
+    /// This member as it is; its metrics show the same from now on.
+    fn view(&self, now: Instant) -> View {
+        let (_, since) = self.leader;
+        let metrics = &self.shared.metrics;
+        let is_full = metrics.log.full.get() != 0;
+        let view = View::of(&self.replica, now, since, is_full, &self.traffic);
+        let status = &view.status;
+        metrics.raft.show(status, self.shared.inbox.len());
+        let (keys, _, _) = view.counts;
+        let watchers = self.streams.len();
+        metrics
+            .store
+            .show(&view.stats, keys, status.revision, watchers);
+        metrics.peers.show(&self.shared.birth, status.id);
+        let matched = status.matched.iter();
+        let matched = matched.map(|(&node, &index)| (self.name_of(node), index));
+        metrics
+            .peers
+            .show_lag(status.last.index, &matched.collect());
+        view
+    }
+
+    /// A stuck checkpoint cannot be helped, only told: the log grows meanwhile.
+    fn watch_checkpoint(&mut self, now: Instant) {
+        if let Some((since, complain)) = self.checkpoint
+            && complain <= now
+        {
+            let seconds = now.since(since).as_secs();
+            error!(
+                seconds,
+                "the checkpoint in flight does not end: is the disk well?"
+            );
+            self.checkpoint = Some((since, now + self.checkpoint_patience));
+        }
+    }
+
+    /// Whether everything that was begun is done.
+    fn is_over(&self, now: Instant) -> Result<bool, Fatal> {
+        let Some(since) = self.stop else {
+            return Ok(false);
+        };
+        let seconds = now.since(since).as_secs();
+        if self.replica.is_finished() {
+            Ok(true)
+        } else if now.since(since) < STOP_MAX {
+            Ok(false)
+        } else {
+            Err(Fatal::Stuck { seconds })
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Messages to the driver thread and the queues that carry them.
+//!
+//! Workers and client handles depend on this module, so they need not import the driver.
+
+pub(crate) mod inbox;
+pub(crate) mod watcher;
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use quorate_core::store::{Auth, Command, Filter, Header, Query, Response};
+use quorate_core::{BirthRecord, Duration, Input, NodeId, RequestError, Revision, WatchId};
+use tokio::sync::oneshot;
+
+use crate::error::Fatal;
+use crate::metrics::Metrics;
+use crate::status::view::View;
+use crate::storage::snapshot_source::SnapshotSource;
+use crate::transport::Arrival;
+use inbox::Inbox;
+use watcher::{WatchEnd, Watcher};
+
+/// What the driver and all handles have in common.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) inbox: Arc<Inbox<Mail>>,
+    pub(crate) id: NodeId,
+    pub(crate) birth: BirthRecord,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) watch_credit: u32,
+    /// Users and roles as far as this member has applied the log.
+    pub(crate) auth: ArcSwap<Auth>,
+}
+
+/// What a watch begins with, or how it ended before that.
+pub(crate) type Started = oneshot::Sender<Result<(Header, Watcher), WatchEnd>>;
+
+/// What can come to the driver.
+pub(crate) enum Mail {
+    /// From a client.
+    Propose { command: Command, reply: Reply },
+    /// From a client.
+    Read { query: Query, reply: Reply },
+    /// From a client.
+    Watch {
+        filter: Filter,
+        since: Option<Revision>,
+        credit: u32,
+        started: Started,
+    },
+    /// A watcher has read on.
+    Credit { watch: WatchId, events: u32 },
+    /// A watcher asks how far it is.
+    Progress { watch: WatchId },
+    /// A watcher is gone.
+    Unwatch { watch: WatchId },
+    /// Somebody wants to see the member as it is.
+    View { reply: oneshot::Sender<View> },
+    /// An operator asks the leader to hand over.
+    Transfer { to: NodeId },
+    /// From the transport.
+    Arrival(Arrival),
+    /// The checkpoint to be sent to this member, or why there is none.
+    Held {
+        to: NodeId,
+        source: Result<SnapshotSource, String>,
+    },
+    /// From another thread of this member, already in core's words.
+    Input(Input),
+    /// Another thread of this member is dead.
+    Fatal(Fatal),
+    /// Finish and end.
+    Shutdown,
+}
+
+/// Where the answer to a request goes.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    /// As it is.
+    Plain(oneshot::Sender<Result<Response, RequestError>>),
+    /// With what [`Raft::age`](quorate_core::raft::Raft::age) says when it is given.
+    Aged(oneshot::Sender<Result<(Response, Option<Duration>), RequestError>>),
+}
+
+impl Reply {
+    /// Gives the answer. The client may have gone away meanwhile.
+    pub(crate) fn send(
+        self,
+        result: Result<Response, RequestError>,
+        age: impl FnOnce() -> Option<Duration>,
+    ) {
+        match self {
+            Self::Plain(reply) => {
+                let _ = reply.send(result);
+            }
+            Self::Aged(reply) => {
+                let _ = reply.send(result.map(|response| (response, age())));
+            }
+        }
+    }
+}

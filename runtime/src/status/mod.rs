@@ -1,0 +1,4 @@
+//! Point-in-time reports about a member, for statistics and health endpoints.
+
+pub(crate) mod traffic;
+pub(crate) mod view;

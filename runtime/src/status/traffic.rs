@@ -1,0 +1,195 @@
+//! Append counts, rates and latencies for the v2 statistics endpoints.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_core::raft::{Entry, Message, MessageBody};
+use quorate_core::{Duration, Instant, NodeId};
+
+/// Appends since the start, and what the followers of a leader made of them since it leads.
+#[derive(Clone, Debug, Default)]
+pub struct Traffic {
+    /// Appends received.
+    pub received: u64,
+    /// Appends sent.
+    pub sent: u64,
+    pub(crate) receiving: Flow,
+    pub(crate) sending: Flow,
+    /// Of a leader: its followers. Those that nothing was sent to are missing.
+    pub followers: BTreeMap<NodeId, Follower>,
+}
+
+/// One follower, as its leader sees it.
+#[derive(Clone, Debug, Default)]
+pub struct Follower {
+    /// Appends answered.
+    pub answered: u64,
+    /// How often it could not be reached.
+    pub failed: u64,
+    /// The time from the first append without an answer to that answer, in milliseconds.
+    pub latency: Latency,
+    asked: Option<Instant>,
+}
+
+/// The last appends of one direction: when they passed, and about how many bytes they had.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Flow(VecDeque<(Instant, usize)>);
+
+/// How fast appends pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Rate {
+    /// Appends a second.
+    pub messages: f64,
+    /// About so many bytes a second.
+    pub bytes: f64,
+}
+
+/// Times, in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Latency {
+    /// The last one.
+    pub current: f64,
+    /// The shortest.
+    pub minimum: f64,
+    /// The longest.
+    pub maximum: f64,
+    count: f64,
+    sum: f64,
+    squares: f64,
+}
+
+impl Traffic {
+    /// A message leaves.
+    pub(crate) fn on_send(&mut self, now: Instant, to: NodeId, message: &Message) {
+        if let MessageBody::Append { entries, .. } = &message.body {
+            self.sent += 1;
+            self.sending.add(now, entries);
+            let follower = self.followers.entry(to).or_default();
+            follower.asked.get_or_insert(now);
+        }
+    }
+
+    /// A message of a member came.
+    pub(crate) fn on_receive(&mut self, now: Instant, from: NodeId, message: &Message) {
+        if let MessageBody::Append { entries, .. } = &message.body {
+            self.received += 1;
+            self.receiving.add(now, entries);
+        }
+        if matches!(message.body, MessageBody::AppendReply { .. })
+            && let Some(follower) = self.followers.get_mut(&from)
+        {
+            follower.answered += 1;
+            if let Some(asked) = follower.asked.take() {
+                follower.latency.add(now.since(asked));
+            }
+        }
+    }
+
+    /// A member cannot be reached.
+    pub(crate) fn on_unreachable(&mut self, peer: NodeId) {
+        if let Some(follower) = self.followers.get_mut(&peer) {
+            follower.failed += 1;
+            follower.asked = None;
+        }
+    }
+
+    /// Another one leads, or nobody.
+    pub(crate) fn on_leader_change(&mut self) {
+        self.followers.clear();
+    }
+}
+
+impl Flow {
+    /// As many as etcd looks at.
+    const MOST: usize = 200;
+
+    /// What is neither entry nor payload.
+    const FIXED_BYTES: usize = 48;
+
+    fn add(&mut self, now: Instant, entries: &[Entry]) {
+        if self.0.len() == Self::MOST {
+            self.0.pop_front();
+        }
+        let bytes = entries.iter().map(Entry::weight).sum::<usize>();
+        self.0.push_back((now, Self::FIXED_BYTES + bytes));
+    }
+
+    /// Over all of them; none where there was nothing for a second.
+    pub(crate) fn rate(&self, now: Instant) -> Rate {
+        let (Some((first, _)), Some((last, _))) = (self.0.front(), self.0.back()) else {
+            return Rate::default();
+        };
+        let seconds = last.since(*first).as_secs_f64();
+        if seconds == 0.0 || now.since(*last) > Duration::from_secs(1) {
+            return Rate::default();
+        }
+        let bytes: usize = self.0.iter().map(|(_, bytes)| bytes).sum();
+        Rate {
+            messages: self.0.len() as f64 / seconds,
+            bytes: bytes as f64 / seconds,
+        }
+    }
+}
+
+impl Latency {
+    /// The mean; 0 where there is none.
+    #[must_use]
+    pub fn average(&self) -> f64 {
+        self.sum / self.count.max(1.0)
+    }
+
+    /// The standard deviation; 0 where there is none.
+    #[must_use]
+    pub fn deviation(&self) -> f64 {
+        let variance = self.squares / self.count.max(1.0) - self.average().powi(2);
+        variance.max(0.0).sqrt()
+    }
+
+    fn add(&mut self, took: Duration) {
+        let millis = took.as_secs_f64() * 1000.0;
+        let is_first = self.count == 0.0;
+        self.current = millis;
+        self.minimum = if is_first {
+            millis
+        } else {
+            self.minimum.min(millis)
+        };
+        self.maximum = self.maximum.max(millis);
+        self.count += 1.0;
+        self.sum += millis;
+        self.squares += millis * millis;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_that_of_the_last_ones() {
+        let mut flow = Flow::default();
+        let at = |millis: u64| Instant(millis * 1_000_000);
+        assert_eq!(flow.rate(at(0)), Rate::default());
+        flow.add(at(0), &[]);
+        assert_eq!(flow.rate(at(0)), Rate::default(), "one is no rate");
+        for count in 1..=300 {
+            flow.add(at(count * 10), &[]);
+        }
+        let rate = flow.rate(at(3_500));
+        assert!((100.0..101.0).contains(&rate.messages), "{rate:?}");
+        assert!((4_800.0..4_848.0).contains(&rate.bytes), "{rate:?}");
+        assert_eq!(flow.rate(at(4_001)), Rate::default(), "it is over");
+    }
+
+    #[test]
+    fn times_are_summed_up() {
+        let mut latency = Latency::default();
+        assert_eq!((latency.average(), latency.deviation()), (0.0, 0.0));
+        for millis in [2, 4, 6] {
+            latency.add(Duration::from_millis(millis));
+        }
+        assert_eq!(latency.current, 6.0);
+        assert_eq!((latency.minimum, latency.maximum), (2.0, 6.0));
+        assert!((latency.average() - 4.0).abs() < 1e-9);
+        assert!((latency.deviation() - (8.0_f64 / 3.0).sqrt()).abs() < 1e-9);
+    }
+}

@@ -1,0 +1,159 @@
+//! Writes, verifies, reads and removes history slices, which are immutable files.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::store::{
+    ClosedSlice, Event, Row, RowKey, SliceEvents, SliceId, SliceInfo, SliceSum,
+};
+use quorate_core::wal::{FileError, Files, WalError, slice};
+use tracing::warn;
+
+use crate::error::{Damage, StartError};
+use crate::storage::directory::wal_error;
+use crate::storage::files::Directory;
+
+/// What an operator can do about a slice beyond restoring it.
+const LOST: &str = "Nothing was changed. Restore this file from a backup; or, to go on without \
+    this part of history (watches that ask for it will be told so; no key is lost), create an \
+    empty file of the same name with .lost at its end";
+
+/// Writes a closed slice, durably. Says how many bytes it has.
+pub(crate) fn write(files: &mut Directory, closed: &ClosedSlice) -> Result<u64, WalError> {
+    let records: Vec<Vec<u8>> = closed
+        .events
+        .iter()
+        .map(|event| Row::Event(Arc::clone(event)).encode())
+        .collect();
+    slice::write(files, closed.info.id, &records)?;
+    files.close(&slice::file_name(closed.info.id));
+    Ok(records.iter().map(|record| record.len() as u64).sum())
+}
+
+/// Removes slices that are not in `kept`: dropped from history, or never listed by a checkpoint.
+/// One that cannot be removed costs no more than its room, until this is tried again.
+pub(crate) fn remove_others<'a>(
+    files: &mut Directory,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) {
+    if let Err(error) = try_remove_others(files, kept) {
+        warn!(%error, "old slices of history stay for now");
+    }
+}
+
+/// # Errors
+/// The first of those there were; all others are removed.
+fn try_remove_others<'a>(
+    files: &mut Directory,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) -> Result<(), WalError> {
+    let kept: Vec<String> = kept
+        .into_iter()
+        .map(|info| slice::file_name(info.id))
+        .collect();
+    let mut result = Ok(());
+    let mut is_changed = false;
+    for name in files.list().map_err(|e| failed("", e))? {
+        // What is no slice at all is not ours to remove, but for what a cut-off write left behind.
+        let stem = name.strip_suffix(".new").or(name.strip_suffix(".lost"));
+        let is_slice = slice::id_of(stem.unwrap_or(&name)).is_some();
+        let is_kept = kept.iter().any(|kept| *kept == name || name == lost(kept));
+        if is_slice && !is_kept {
+            let removed = files.remove(&name).map_err(|e| failed(&name, e));
+            is_changed |= removed.is_ok();
+            result = result.and(removed);
+        }
+    }
+    if is_changed {
+        result = result.and(files.sync_dir().map_err(|e| failed("", e)));
+    }
+    result
+}
+
+/// What each slice file adds up to (`None`: to nothing), or why it cannot be read.
+pub(crate) type Survey = BTreeMap<SliceId, Result<Option<SliceSum>, WalError>>;
+
+/// Reads every slice there is, whether or not it counts: the tables, which tell, are read
+/// meanwhile.
+///
+/// # Errors
+/// The directory cannot be read.
+pub(crate) fn survey(files: &Directory) -> Result<Survey, StartError> {
+    let names = files.list();
+    let names = names.map_err(|error| wal_error(files.path(), failed("", error)))?;
+    let ids = names.iter().filter_map(|name| slice::id_of(name));
+    let sum = |id| slice::read(files, id).map(|records| SliceSum::of(records.iter()));
+    Ok(ids.map(|id| (id, sum(id))).collect())
+}
+
+/// Checks that every slice of `kept` is there and is what the tables say.
+///
+/// # Errors
+/// `Damaged`, unless an operator has said that the slice may be lost.
+pub(crate) fn verify<'a>(
+    files: &Directory,
+    mut survey: Survey,
+    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
+) -> Result<(), StartError> {
+    for info in kept {
+        let name = slice::file_name(info.id);
+        if files.len(&lost(&name)).is_ok() {
+            warn!(slice = %info.id, "this slice of history is lost, as somebody has decided");
+            continue;
+        }
+        let path = files.path().join(&name);
+        let mut error = match survey.remove(&info.id) {
+            Some(Ok(Some(sum))) if info.adds_up_to(&sum) => continue,
+            Some(Ok(_)) => Damage::new(&path, None, "not the slice that the tables list").into(),
+            Some(Err(error)) => wal_error(files.path(), error),
+            None => Damage::missing(&path).into(),
+        };
+        if let StartError::Damaged(damage) = &mut error {
+            damage.advice = LOST;
+        }
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Reads and decodes one slice.
+pub(crate) fn read(files: &Directory, id: SliceId) -> Result<SliceEvents, String> {
+    let records = slice::read(files, id).map_err(|error| error.to_string())?;
+    let events = decode(&records).ok_or("a record in it is no event")?;
+    Ok(events.into())
+}
+
+fn decode(records: &slice::SliceRecords) -> Option<Vec<Arc<Event>>> {
+    let decode = |record| match Row::decode(&RowKey::Event(SliceId::ZERO), record)? {
+        Row::Event(event) => Some(event),
+        // A key of an event decodes to an event.
+        Row::Head(_)
+        | Row::Settings(_)
+        | Row::Configuration(_)
+        | Row::Member(_)
+        | Row::Key(_)
+        | Row::Tombstone(_)
+        | Row::Directory(_)
+        | Row::Lease(_)
+        | Row::Answer(_)
+        | Row::Session(_)
+        | Row::Slice(_)
+        | Row::Auth(_)
+        | Row::User(_)
+        | Row::Role(_)
+        | Row::Forgotten(_) => None,
+    };
+    records.iter().map(decode).collect()
+}
+
+fn failed(file: &str, error: FileError) -> WalError {
+    WalError::File {
+        file: file.to_owned(),
+        error,
+    }
+}
+
+/// The file that says that somebody has decided to go on without this slice.
+pub(crate) fn lost(name: &str) -> String {
+    format!("{name}.lost")
+}

@@ -1,0 +1,9 @@
+//! The data directory and the files in it. Everything here blocks on disk I/O.
+
+pub(crate) mod directory;
+pub(crate) mod files;
+pub(crate) mod history;
+pub(crate) mod recovery;
+pub(crate) mod reserve;
+pub(crate) mod snapshot_source;
+pub(crate) mod tables;

@@ -1,0 +1,208 @@
+//! Verifies a data directory at startup and loads the replica's state from it.
+
+use std::path::Path;
+use std::thread;
+
+use quorate_core::store::Store;
+use quorate_core::wal::{self, Misfit, Recovered, Tail, Wal, WalError};
+use quorate_core::{BirthRecord, LogId, NodeId, Opening};
+use tracing::{info, warn};
+
+use crate::config::Options;
+use crate::error::{Damage, RESTORE, StartError};
+use crate::identity::seed;
+use crate::storage::directory::{DataDir, wal_error};
+use crate::storage::files::{Directory, make_directory};
+use crate::storage::history;
+use crate::storage::tables::{Tables, verify};
+
+/// What a member starts with.
+pub(crate) struct RecoveredState {
+    pub(crate) opening: Opening,
+    pub(crate) log: Wal<Directory>,
+    pub(crate) tables: Tables,
+    pub(crate) generation: u64,
+}
+
+/// Reads, checks and, where that loses nothing, repairs.
+///
+/// # Errors
+/// Whatever cannot be trusted, by name; nothing that counts is changed then.
+pub(crate) fn recover(
+    data_dir: &DataDir,
+    birth: BirthRecord,
+    node: NodeId,
+    options: &Options,
+) -> Result<RecoveredState, StartError> {
+    let generation = data_dir.generation()?;
+    let directory = data_dir.tables(generation);
+
+    // The tables take longest; log and history are read meanwhile.
+    let (tables, log, survey) = thread::scope(|scope| {
+        let log = scope.spawn(|| Wal::recover(data_dir.wal(), options.wal));
+        let survey = scope.spawn(|| history::survey(&data_dir.history()));
+        let tables = open_tables(&directory);
+        (
+            tables,
+            log.join().expect("recovery of the log does not panic"),
+            survey.join().expect("reading history does not panic"),
+        )
+    });
+    let (mut log, recovered) = log.map_err(|e| wal_error(data_dir.wal().path(), e))?;
+
+    let (store, tables, generation) = match tables {
+        Ok((store, tables)) => (store, tables, generation),
+        Err(StartError::Damaged(damage)) => rebuild(data_dir, generation, &recovered, damage)?,
+        Err(error) => return Err(error),
+    };
+    history::verify(&data_dir.history(), survey?, store.slices())?;
+    let applied = store.applied();
+    let hard_state = recovered.hard_state;
+    let tail = beside(data_dir, &birth, applied, recovered)?;
+
+    // From here on files change.
+    log.resume_with(&tail)
+        .map_err(|error: WalError| wal_error(data_dir.wal().path(), error))?;
+    data_dir.remove_other_tables(generation)?;
+    history::remove_others(&mut data_dir.history(), store.slices());
+
+    info!(
+        %node,
+        %applied,
+        entries = tail.entries.len(),
+        hash = format_args!("{:032x}", store.hash()),
+        "recovered"
+    );
+    let opening = Opening {
+        birth,
+        node,
+        hard_state,
+        store,
+        entries: tail.entries,
+        log_start: tail.start,
+        persisted: log.persisted(),
+        held: tail.held,
+        seed: seed(),
+    };
+    Ok(RecoveredState {
+        opening,
+        log,
+        tables,
+        generation,
+    })
+}
+
+/// The store in the tables, checked before and after they are opened.
+fn open_tables(directory: &Path) -> Result<(Store, Tables), StartError> {
+    verify(directory)?;
+    let refused = |what: String| StartError::Tables {
+        path: directory.to_owned(),
+        what,
+    };
+    let tables = Tables::open(directory).map_err(|error| refused(error.what))?;
+    let store = load(&tables).map_err(|what| Damage::new(directory, None, what))?;
+    Ok((store, tables))
+}
+
+/// The store in the tables, or what is wrong with them.
+pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
+    let mut broken = None;
+    let rows = tables.rows().map_while(|row| match row {
+        Ok(row) => Some(row),
+        Err(error) => {
+            broken = Some(error.what);
+            None
+        }
+    });
+    let mut rows = rows.peekable();
+    // Before the first checkpoint there are no rows, and the log reaches back to the beginning.
+    let loaded = if rows.peek().is_none() {
+        Ok(Store::new())
+    } else {
+        Store::load(rows)
+    };
+    match broken {
+        Some(what) => Err(what),
+        None => loaded.map_err(|error| error.to_string()),
+    }
+}
+
+/// Without tables the log alone can tell everything, if it reaches back to the beginning.
+fn rebuild(
+    data_dir: &DataDir,
+    generation: u64,
+    recovered: &Recovered,
+    damage: Damage,
+) -> Result<(Store, Tables, u64), StartError> {
+    let whole = recovered.start == LogId::ZERO
+        && recovered.damage.is_none()
+        && recovered.held.is_none()
+        && !recovered.entries.is_empty();
+    if !whole {
+        return Err(damage.into());
+    }
+    warn!(%damage, "the tables are made anew: the log reaches back to the beginning");
+    // An earlier try that was cut off may have left some behind.
+    data_dir.remove_other_tables(generation)?;
+    let next = generation + 1;
+    let directory = data_dir.tables(next);
+    make_directory(&directory)
+        .map_err(|source| StartError::io("make the directory of new tables", &directory, source))?;
+    let tables = Tables::open(&directory).map_err(|error| StartError::Tables {
+        path: directory,
+        what: error.what,
+    })?;
+    data_dir.set_generation(next)?;
+    data_dir.set_aside(generation)?;
+    Ok((Store::new(), tables, next))
+}
+
+/// What counts of the log beside tables that end with `applied`.
+fn beside(
+    data_dir: &DataDir,
+    birth: &BirthRecord,
+    applied: LogId,
+    recovered: Recovered,
+) -> Result<Tail, StartError> {
+    if let Some(torn) = &recovered.torn {
+        info!(
+            file = torn.file,
+            offset = torn.offset,
+            "the log ends in a write that was cut short"
+        );
+    }
+    let damage = recovered.damage.clone();
+    let tail = recovered
+        .beside(applied, birth.founders.len() == 1)
+        .map_err(|misfit| unfit(data_dir, misfit, damage.as_ref()))?;
+    if let Some(damage) = damage {
+        warn!(
+            file = damage.file,
+            offset = damage.offset,
+            what = damage.what,
+            "damage in the log: {}",
+            match tail.held {
+                Some(_) => "this member counts again once a leader has repaired it",
+                None => "nothing is lost",
+            }
+        );
+    }
+    Ok(tail)
+}
+
+/// Log and tables do not go together, perhaps for `damage` in the log.
+fn unfit(data_dir: &DataDir, misfit: Misfit, damage: Option<&wal::Damage>) -> Damage {
+    let wal = data_dir.wal();
+    let path = wal.path();
+    match (misfit, damage) {
+        (Misfit::Lost { .. }, Some(damage)) => Damage {
+            path: path.join(&damage.file),
+            offset: Some(damage.offset),
+            what: format!("{}: {misfit}", damage.what),
+            advice: RESTORE,
+        },
+        (Misfit::Lost { .. } | Misfit::Apart { .. }, _) => {
+            Damage::new(path, None, misfit.to_string())
+        }
+    }
+}

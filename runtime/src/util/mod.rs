@@ -1,0 +1,6 @@
+//! Small helpers that know nothing about the rest of the crate.
+
+pub(crate) mod background;
+pub(crate) mod clock;
+pub(crate) mod dns_cache;
+pub(crate) mod log_throttle;

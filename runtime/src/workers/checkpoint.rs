@@ -1,0 +1,255 @@
+//! The thread that writes checkpoints to the table store.
+
+use std::fs;
+use std::mem;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use quorate_core::store::Changes;
+use quorate_core::wal::WalError;
+use quorate_core::{Input, LogId, NodeId};
+use tracing::{debug, error, warn};
+
+use crate::error::Fatal;
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::{Mail, Shared};
+use crate::metrics::gauge;
+use crate::snapshot::{Incoming, Installed};
+use crate::storage::files::{Directory, DiskSpace};
+use crate::storage::history;
+use crate::storage::snapshot_source::{SnapshotSource, Summary};
+use crate::storage::tables::{Tables, TablesError};
+use crate::workers::wal::LogMail;
+
+/// What the checkpoint thread is asked to do.
+#[derive(Debug)]
+pub(crate) enum CheckpointMail {
+    /// Put these into the tables.
+    Write(Box<Changes>),
+    /// Hold the last checkpoint still, to be sent to this member.
+    Hold(NodeId),
+    /// A snapshot was installed: these are the tables now.
+    Replace(Box<Installed>),
+    /// A snapshot that was received, as of this entry, is of no use.
+    Discard(LogId),
+}
+
+/// Owns the table store.
+pub(crate) struct Checkpointer {
+    /// `None` after it could not be opened anew: tried again when it is needed next.
+    tables: Option<Tables>,
+    directory: PathBuf,
+    /// What is in the tables.
+    summary: Summary,
+    history: Directory,
+    space: DiskSpace,
+    incoming: Arc<Incoming>,
+    inbox: Arc<Inbox<CheckpointMail>>,
+    log: Arc<Inbox<LogMail>>,
+    driver: Arc<Shared>,
+    /// The log's thread was told that there is no room for one.
+    is_short: bool,
+}
+
+/// Why there is no checkpoint.
+#[derive(Debug)]
+struct Failure {
+    full: bool,
+    what: String,
+}
+
+impl Checkpointer {
+    pub(crate) fn new(
+        tables: Tables,
+        directory: PathBuf,
+        summary: Summary,
+        history: Directory,
+        space: DiskSpace,
+        incoming: Arc<Incoming>,
+        inbox: Arc<Inbox<CheckpointMail>>,
+        log: Arc<Inbox<LogMail>>,
+        driver: Arc<Shared>,
+    ) -> Self {
+        Self {
+            tables: Some(tables),
+            directory,
+            summary,
+            history,
+            space,
+            incoming,
+            inbox,
+            log,
+            driver,
+            is_short: false,
+        }
+    }
+
+    /// Runs until the inbox is closed and everything in it is done. No failure here is fatal: the
+    /// log has it all.
+    pub(crate) fn run(mut self) -> Result<(), Fatal> {
+        self.show();
+        let mut batch = Vec::new();
+        while self.inbox.receive(&mut batch, None) {
+            for mail in batch.drain(..) {
+                match mail {
+                    CheckpointMail::Write(changes) => self.checkpoint(*changes),
+                    CheckpointMail::Hold(to) => {
+                        let source = self.hold();
+                        let _ = self.driver.inbox.send(Mail::Held { to, source });
+                    }
+                    CheckpointMail::Replace(installed) => self.replace(*installed),
+                    CheckpointMail::Discard(last) => self.incoming.discard(last),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn checkpoint(&mut self, changes: Changes) {
+        let input = match self.write(&changes) {
+            Ok(()) => {
+                self.has_room();
+                self.summary = Summary::from(&changes);
+                Input::Checkpointed {
+                    applied: changes.applied,
+                }
+            }
+            Err(failure) => {
+                self.recover(&failure);
+                Input::CheckpointFailed { changes }
+            }
+        };
+        let _ = self.driver.inbox.send(Mail::Input(input));
+    }
+
+    /// The last checkpoint, as it is now.
+    fn hold(&mut self) -> Result<SnapshotSource, String> {
+        if self.summary.last() == LogId::ZERO {
+            return Err("there is no checkpoint yet".to_owned());
+        }
+        let view = self.tables().map_err(|error| error.what)?.view();
+        SnapshotSource::open(&self.summary, view, &self.history)
+    }
+
+    /// The tables, opened anew where that failed before.
+    fn tables(&mut self) -> Result<&mut Tables, TablesError> {
+        let tables = match self.tables.take() {
+            Some(tables) => tables,
+            None => Tables::open(&self.directory)?,
+        };
+        Ok(self.tables.insert(tables))
+    }
+
+    /// The tables of a snapshot take the place of those before, which are removed.
+    fn replace(&mut self, installed: Installed) {
+        let Installed {
+            tables,
+            directory,
+            summary,
+            superseded,
+        } = installed;
+        // Closes those before.
+        self.tables = Some(tables);
+        self.directory = directory;
+        self.summary = summary;
+        self.has_room();
+        self.show();
+        if let Err(error) = fs::remove_dir_all(&superseded) {
+            // The next start removes them.
+            warn!(path = %superseded.display(), %error, "old tables stay for now");
+        }
+    }
+
+    /// Slices first, durably; then the rows that list them, in one step; then what they no longer
+    /// list goes.
+    fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
+        let begun = Instant::now();
+        self.space.check_for_checkpoint().map_err(|error| Failure {
+            full: true,
+            what: error.to_string(),
+        })?;
+        let driver = Arc::clone(&self.driver);
+        let metrics = &driver.metrics.checkpoint;
+        for closed in &changes.closed {
+            metrics
+                .slice_bytes
+                .inc_by(history::write(&mut self.history, closed)?);
+        }
+        // Kept also after an error: it is opened anew then, which wants the old one closed.
+        let tables = self.tables()?;
+        let bytes = tables.ingest(changes.encode())?;
+        let (is_choked, level0) = (tables.is_choked(), tables.level0());
+        history::remove_others(&mut self.history, &changes.slices);
+
+        let took = begun.elapsed();
+        metrics.count(bytes, took);
+        debug!(applied = %changes.applied, bytes, ?took, "checkpoint");
+        self.show();
+        if is_choked {
+            warn!(level0, "compaction is behind: the tables are opened anew");
+            self.reopen();
+        }
+        Ok(())
+    }
+
+    /// Shows how large the tables are, and how well kept.
+    fn show(&self) {
+        if let Some(tables) = &self.tables {
+            let metrics = &self.driver.metrics.checkpoint;
+            metrics.table_bytes.set(gauge(tables.bytes()));
+            metrics.level0.set(gauge(tables.level0()));
+            metrics.compactions.set(gauge(tables.compactions()));
+        }
+    }
+
+    /// After any error the handle is done for: its compaction never runs again.
+    fn recover(&mut self, failure: &Failure) {
+        error!(
+            what = failure.what,
+            "a checkpoint failed; the log keeps what it would have held"
+        );
+        self.driver.metrics.checkpoint.failed.inc();
+        if failure.full {
+            self.is_short = true;
+            let _ = self.log.send(LogMail::CheckpointOutOfSpace);
+        }
+        self.reopen();
+    }
+
+    /// What is in the tables is as it should be: no more room is needed for now.
+    fn has_room(&mut self) {
+        if mem::take(&mut self.is_short) {
+            let _ = self.log.send(LogMail::CheckpointSucceeded);
+        }
+    }
+
+    fn reopen(&mut self) {
+        self.driver.metrics.checkpoint.reopened.inc();
+        let Some(tables) = self.tables.take() else {
+            return;
+        };
+        match tables.reopen() {
+            Ok(tables) => self.tables = Some(tables),
+            Err(error) => error!(what = error.what, "the tables do not open"),
+        }
+    }
+}
+
+impl From<TablesError> for Failure {
+    fn from(error: TablesError) -> Self {
+        Self {
+            full: error.full,
+            what: error.what,
+        }
+    }
+}
+
+impl From<WalError> for Failure {
+    fn from(error: WalError) -> Self {
+        Self {
+            full: error == WalError::Full,
+            what: error.to_string(),
+        }
+    }
+}

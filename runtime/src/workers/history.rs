@@ -1,0 +1,47 @@
+//! The thread that reads history slices from disk for lagging watches.
+
+use std::sync::Arc;
+
+use quorate_core::Input;
+use quorate_core::store::{HistoryLost, SliceId};
+use tracing::error;
+
+use crate::error::Fatal;
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::{Mail, Shared};
+use crate::storage::files::Directory;
+use crate::storage::history::read;
+
+/// Reads slices for watches that lag, apart from the checkpoint thread: a long checkpoint must not
+/// hold up a reader.
+pub(crate) struct HistoryReader {
+    files: Directory,
+    inbox: Arc<Inbox<SliceId>>,
+    driver: Arc<Shared>,
+}
+
+impl HistoryReader {
+    pub(crate) fn new(files: Directory, inbox: Arc<Inbox<SliceId>>, driver: Arc<Shared>) -> Self {
+        Self {
+            files,
+            inbox,
+            driver,
+        }
+    }
+
+    /// Runs until the inbox is closed. A slice that cannot be read costs the watches that need it.
+    pub(crate) fn run(self) -> Result<(), Fatal> {
+        let mut batch = Vec::new();
+        while self.inbox.receive(&mut batch, None) {
+            for slice in batch.drain(..) {
+                let events = read(&self.files, slice).map_err(|what| {
+                    error!(%slice, what, "a slice of history is lost");
+                    HistoryLost
+                });
+                let input = Input::HistoryRead { slice, events };
+                let _ = self.driver.inbox.send(Mail::Input(input));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,46 @@
+//! The threads that do the driver's disk I/O, and the queues into them.
+
+pub(crate) mod checkpoint;
+pub(crate) mod history;
+pub(crate) mod wal;
+
+use std::sync::Arc;
+
+use quorate_core::store::{Changes, SliceId};
+use quorate_core::{LogId, NodeId};
+
+use crate::mailbox::inbox::Inbox;
+use checkpoint::CheckpointMail;
+use wal::LogMail;
+
+/// The threads the driver hands work to.
+#[derive(Clone)]
+pub(crate) struct Workers {
+    pub(crate) log: Arc<Inbox<LogMail>>,
+    pub(crate) checkpoints: Arc<Inbox<CheckpointMail>>,
+    pub(crate) history: Arc<Inbox<SliceId>>,
+}
+
+/// A worker that takes nothing more is dead; its last words are in the driver's inbox.
+impl Workers {
+    pub(crate) fn write(&self, mail: LogMail) {
+        let _ = self.log.send(mail);
+    }
+
+    pub(crate) fn checkpoint(&self, changes: Changes) {
+        let mail = CheckpointMail::Write(Box::new(changes));
+        let _ = self.checkpoints.send(mail);
+    }
+
+    pub(crate) fn hold(&self, to: NodeId) {
+        let _ = self.checkpoints.send(CheckpointMail::Hold(to));
+    }
+
+    pub(crate) fn discard(&self, last: LogId) {
+        let _ = self.checkpoints.send(CheckpointMail::Discard(last));
+    }
+
+    pub(crate) fn read(&self, slice: SliceId) {
+        let _ = self.history.send(slice);
+    }
+}
