@@ -78,8 +78,11 @@ impl Options {
     pub fn check(&self) {
         self.core.check();
         self.wal.check();
-        assert!(self.inbox_max > 0, "no requests");
-        assert!(self.watch_credit > 0, "watchers that see nothing");
-        assert!(!self.request_timeout.is_zero(), "no time for an answer");
+        assert!(self.inbox_max > 0, "inbox_max must be positive");
+        assert!(self.watch_credit > 0, "watch_credit must be positive");
+        assert!(
+            !self.request_timeout.is_zero(),
+            "request_timeout must be positive"
+        );
     }
 }

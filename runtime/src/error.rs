@@ -33,7 +33,7 @@ pub enum StartError {
     },
     /// A proxy had the directory. The operator names another one.
     #[error(
-        "{} is the data directory of a proxy: choose another --data-dir for a member, or say \
+        "{} is the data directory of a proxy: choose another --data-dir for a member, or pass \
          --proxy on",
         .path.display()
     )]
@@ -80,9 +80,9 @@ pub enum StartError {
     /// The others founded the cluster with another disk in this member's place: this one was wiped
     /// or replaced meanwhile. The operator removes the old member and adds this one.
     #[error(
-        "the cluster was founded without the disk that {member} has now: its data directory was \
-         wiped or replaced. Its place is not given back with the name: use `member remove` for the \
-         old {member}, then `member add`"
+        "member {member} has already been bootstrapped with another data directory; this one was \
+         wiped or replaced. Run `member remove` for the old {member}, then `member add`, and \
+         start with --initial-cluster-state existing"
     )]
     NotFounded {
         /// What this member is called.
@@ -124,7 +124,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The certificates for peers are not as they should be. The operator mends the files.
-    #[error("TLS between peers: {what}")]
+    #[error("invalid peer TLS configuration: {what}")]
     PeerTls {
         /// Which file, and what is wrong with it.
         what: String,
@@ -198,10 +198,10 @@ fn at(offset: Option<u64>) -> String {
 pub enum Fatal {
     /// The disk failed a write or a sync of the log. It must not be tried again: nobody knows what
     /// of it is on disk.
-    #[error("the log could not be written, so this member stops: {0}")]
+    #[error("cannot write the WAL: {0}")]
     Log(String),
     /// A thread panicked: a bug. The member stops rather than to go on with half of its parts.
-    #[error("the {thread} thread panicked, so this member stops: {message}")]
+    #[error("the {thread} thread panicked: {message}")]
     Panic {
         /// Which.
         thread: &'static str,
@@ -209,7 +209,7 @@ pub enum Fatal {
         message: String,
     },
     /// The last checkpoint did not end in time. Nothing is lost: the log has it all.
-    #[error("the last checkpoint did not end within {seconds} s; the log holds what it would have")]
+    #[error("the final checkpoint timed out after {seconds} s; its changes remain in the WAL")]
     Stuck {
         /// How long it was waited for.
         seconds: u64,

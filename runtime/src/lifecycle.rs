@@ -73,7 +73,7 @@ pub(crate) async fn start_in(
         move || {
             let result = live(&options, space, &inbox, &runtime, started);
             if let Err(fatal) = &result {
-                error!(%fatal, "this member stops");
+                error!(%fatal, "member is stopping");
             }
             let _ = ended.send(result);
         }
@@ -109,7 +109,7 @@ impl Running {
         (&mut self.end).await.unwrap_or_else(|_| {
             Err(Fatal::Panic {
                 thread: "quorate",
-                message: "it is gone without a word".to_owned(),
+                message: "it exited without a result".to_owned(),
             })
         })
     }
@@ -158,7 +158,7 @@ fn live(
     let (data_dir, start, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
         Ok(None) => {
-            info!("stopped before this member was born");
+            info!("stopped before this member was initialized");
             return Ok(());
         }
         Err(error) => {
@@ -310,7 +310,7 @@ fn run(
         }
         drop(data_dir);
     } else {
-        error!("a disk does not answer: a thread of this member is left behind");
+        error!("a storage thread did not stop in time; check the disk");
         // It may still write, so nobody else may have the directory before the process is gone.
         mem::forget(data_dir);
     }
@@ -373,7 +373,7 @@ fn caught(thread: &'static str, body: impl FnOnce() -> Result<(), Fatal>) -> Res
 fn words(panic: &(dyn Any + Send)) -> String {
     let words = panic.downcast_ref::<String>().map(String::as_str);
     let words = words.or_else(|| panic.downcast_ref::<&str>().copied());
-    words.unwrap_or("no words").to_owned()
+    words.unwrap_or("no panic message").to_owned()
 }
 
 #[cfg(test)]

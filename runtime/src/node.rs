@@ -202,7 +202,7 @@ pub enum WatchError {
     #[error(transparent)]
     Refused(RequestError),
     /// It ended before it began.
-    #[error("the watch could not begin: {:?}", .0.reason)]
+    #[error("cannot start the watch: {:?}", .0.reason)]
     Ended(WatchEnd),
 }
 

@@ -101,7 +101,7 @@ impl Peers {
                 info!(
                     members = record.founders.len(),
                     cluster = format_args!("{:x}", record.cluster_id()),
-                    "born: all members have confirmed who founds the cluster"
+                    "cluster bootstrapped: all initial members confirmed"
                 );
                 if let Some(transport) = &self.transport {
                     transport.born(&record);
@@ -111,7 +111,7 @@ impl Peers {
             if tell_at <= now {
                 tell_at = now + TELL_INTERVAL;
                 info!(
-                    "a new cluster begins when all its members have met: waiting for {}",
+                    "bootstrap needs all initial members: waiting for {}",
                     self.birth.waiting_for().join(", ")
                 );
             }
@@ -287,7 +287,7 @@ fn listen(
         context.runtime.clone(),
     )?;
     for address in transport.local_addresses() {
-        info!(peers = %address, "hearing peers (UDP)");
+        info!(peers = %address, "listening for peers (UDP)");
     }
     Ok(transport)
 }

@@ -233,19 +233,19 @@ impl Driver {
     fn send_snapshot(&mut self, to: NodeId, source: Result<SnapshotSource, String>) -> Input {
         let prepared = source.and_then(|source| {
             let streams = self.peers.snapshot_streams(to);
-            Ok((source, streams.ok_or("there is no way to it")?))
+            Ok((source, streams.ok_or("the peer transport is not running")?))
         });
         let name = self.name_of(to);
         match prepared {
             Ok((source, streams)) => {
                 let last = source.header().last;
-                info!(%to, name, %last, "a snapshot is sent");
+                info!(%to, name, %last, "sending snapshot");
                 self.shared.metrics.peers.snapshot_begun(to, &name);
                 self.snapshots.send(to, name, source, streams);
                 Input::SnapshotStarted { to, last }
             }
             Err(what) => {
-                warn!(%to, name, what, "no snapshot can be sent");
+                warn!(%to, name, what, "cannot send snapshot");
                 Input::SnapshotSent {
                     to,
                     last: LogId::ZERO,
@@ -257,7 +257,7 @@ impl Driver {
 
     fn name_of(&self, node: NodeId) -> String {
         let founder = self.shared.birth.founder(node);
-        founder.map_or_else(|| "a stranger".to_owned(), |founder| founder.name.clone())
+        founder.map_or_else(|| "unknown".to_owned(), |founder| founder.name.clone())
     }
 
     /// Whether there may be more to do at once.
@@ -353,9 +353,9 @@ impl Driver {
             Some(leader) => {
                 self.shared.metrics.raft.leader_changes.inc();
                 let name = self.name_of(leader);
-                info!(%leader, name, %term, "there is a leader");
+                info!(%leader, name, %term, "leader elected");
             }
-            None => info!(%term, "there is no leader"),
+            None => info!(%term, "leader lost"),
         }
     }
 
@@ -387,10 +387,7 @@ impl Driver {
             && complain <= now
         {
             let seconds = now.since(since).as_secs();
-            error!(
-                seconds,
-                "the checkpoint in flight does not end: is the disk well?"
-            );
+            error!(seconds, "checkpoint is taking too long; check the disk");
             self.checkpoint = Some((since, now + self.checkpoint_patience));
         }
     }

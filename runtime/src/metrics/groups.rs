@@ -93,39 +93,39 @@ impl RaftMetrics {
             ),
             (
                 "etcd_server_is_leader",
-                "Whether this member leads: 1 or 0",
+                "Whether this member is the leader: 1 or 0",
                 &all.is_leader,
             ),
             (
                 "etcd_server_is_learner",
-                "Whether this member has no vote: 1 or 0",
+                "Whether this member is a learner: 1 or 0",
                 &all.is_learner,
             ),
             // etcd's names end in _total though they are gauges.
             (
                 "etcd_server_proposals_committed_total",
-                "The last index known to be committed",
+                "Raft commit index",
                 &all.committed,
             ),
             (
                 "etcd_server_proposals_applied_total",
-                "The last index applied",
+                "Raft applied index",
                 &all.applied,
             ),
             (
                 "etcd_server_proposals_pending",
-                "Writes without an answer",
+                "Proposals waiting to be committed",
                 &all.pending,
             ),
-            ("quorate_term", "The term", &all.term),
+            ("quorate_term", "Current Raft term", &all.term),
             (
                 "quorate_state_hash",
-                "The low 53 bits of the hash of all tables: equal on all members at one index",
+                "Low 53 bits of the state hash; equal on all members at the same applied index",
                 &all.state_hash,
             ),
             (
                 "quorate_inbox",
-                "Requests that wait for the driver",
+                "Requests queued for the event loop",
                 &all.inbox,
             ),
         ];
@@ -135,27 +135,27 @@ impl RaftMetrics {
         let counters = [
             (
                 "etcd_server_leader_changes_seen",
-                "How often another leader was seen",
+                "Leader changes seen",
                 &all.leader_changes,
             ),
             (
                 "etcd_server_proposals_failed",
-                "Writes refused or dropped, not by the store",
+                "Writes refused or dropped before they reached the store",
                 &all.failed,
             ),
             (
                 "etcd_server_read_indexes_failed",
-                "Reads refused or dropped, not by the store",
+                "Reads refused or dropped before they reached the store",
                 &all.reads_failed,
             ),
             (
                 "quorate_peer_faults",
-                "Messages that no honest member can have sent",
+                "Peer messages that violated the Raft protocol",
                 &all.faults,
             ),
             (
                 "quorate_busy",
-                "Requests refused since too many waited",
+                "Requests refused because the queue was full",
                 &all.busy,
             ),
         ];
@@ -164,7 +164,7 @@ impl RaftMetrics {
         }
         registry.register(
             "etcd_server_id",
-            "This member's id, as a label",
+            "This member's ID, as a label",
             all.id.clone(),
         );
         all
@@ -195,12 +195,12 @@ impl StoreMetrics {
         let families = [
             (
                 "etcd_debugging_store_writes",
-                "Writes done, by action",
+                "Successful writes, by action",
                 &all.writes,
             ),
             (
                 "etcd_debugging_store_writes_failed",
-                "Writes the store refused, by action",
+                "Failed writes, by action",
                 &all.writes_failed,
             ),
         ];
@@ -214,12 +214,12 @@ impl StoreMetrics {
         );
         registry.register(
             "etcd_debugging_store_watch_requests",
-            "Watches asked for",
+            "Watch requests received",
             all.watch_requests.clone(),
         );
         registry.register(
             "etcd_debugging_store_watchers",
-            "Watches that are open",
+            "Open watches",
             all.watchers.clone(),
         );
         // There is one store here, and v3 will be served from it too.
@@ -230,7 +230,7 @@ impl StoreMetrics {
         );
         registry.register(
             "etcd_debugging_mvcc_current_revision",
-            "The counter of the store: the v2 index",
+            "Current store revision (the v2 index)",
             all.revision.clone(),
         );
         all
@@ -278,27 +278,27 @@ impl LogMetrics {
         };
         registry.register(
             "etcd_disk_wal_fsync_duration_seconds",
-            "How long a batch of the log took to write and sync",
+            "Latency of writing and syncing one WAL batch",
             all.sync_seconds.clone(),
         );
         registry.register(
             "quorate_wal_batch_entries",
-            "Entries written by one sync of the log",
+            "Entries per WAL sync",
             all.batch_entries.clone(),
         );
         registry.register(
             "etcd_disk_wal_write_bytes_total",
-            "Bytes written to the log",
+            "Bytes written to the WAL",
             all.written_bytes.clone(),
         );
         registry.register(
             "quorate_wal_disk_bytes",
-            "Bytes of the segments the log is in or has ready",
+            "Disk space used by WAL segments, including preallocated ones",
             all.disk_bytes.clone(),
         );
         registry.register(
             "quorate_disk_full",
-            "Whether there is no room: 1 or 0",
+            "Whether the disk is full: 1 or 0",
             all.full.clone(),
         );
         all
@@ -321,7 +321,7 @@ impl CheckpointMetrics {
             compactions: Gauge::default(),
         };
         let counters = [
-            ("quorate_checkpoints", "Checkpoints done", &all.done),
+            ("quorate_checkpoints", "Completed checkpoints", &all.done),
             (
                 "quorate_checkpoints_failed",
                 "Checkpoints that failed",
@@ -329,7 +329,7 @@ impl CheckpointMetrics {
             ),
             (
                 "quorate_tables_reopened",
-                "How often the tables were opened anew",
+                "Times the table store was reopened after an error or a stalled compaction",
                 &all.reopened,
             ),
             (
@@ -348,12 +348,12 @@ impl CheckpointMetrics {
         }
         registry.register(
             "quorate_checkpoint_seconds",
-            "How long a checkpoint took",
+            "Checkpoint duration",
             all.seconds.clone(),
         );
         registry.register(
             "quorate_checkpoint_seconds_max",
-            "How long the longest checkpoint took",
+            "Longest checkpoint duration",
             all.seconds_max.clone(),
         );
         registry.register(
@@ -363,12 +363,12 @@ impl CheckpointMetrics {
         );
         registry.register(
             "quorate_table_level0",
-            "Tables that no compaction has touched yet",
+            "Level 0 tables waiting for compaction",
             all.level0.clone(),
         );
         registry.register(
             "quorate_table_compactions",
-            "Compactions that ended since the tables were opened",
+            "Compactions completed since the table store was opened",
             all.compactions.clone(),
         );
         all

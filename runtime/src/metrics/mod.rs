@@ -46,7 +46,7 @@ impl Metrics {
         let longest_pause_gauge = Gauge::<f64, AtomicU64>::default();
         registry.register(
             "quorate_driver_pause_seconds_max",
-            "The longest time the driver took for one round",
+            "Longest iteration of the event loop",
             longest_pause_gauge.clone(),
         );
         Self {

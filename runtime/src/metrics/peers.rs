@@ -88,17 +88,17 @@ impl PeerMetrics {
         let families = [
             (
                 "quorate_peer_messages_sent",
-                "Messages handed to the connection",
+                "Raft messages sent to the peer",
                 &all.sent,
             ),
             (
                 "quorate_peer_messages_received",
-                "Messages handed to the driver",
+                "Raft messages received from the peer",
                 &all.received,
             ),
             (
                 "quorate_peer_dials_failed",
-                "Dials that no connection came of",
+                "Failed attempts to connect to the peer",
                 &all.dials_failed,
             ),
         ];
@@ -112,7 +112,7 @@ impl PeerMetrics {
         );
         registry.register(
             "quorate_peer_refused",
-            "Connections refused, by reason and by whom",
+            "Peer connections refused, by reason and refusing side",
             all.refused.clone(),
         );
         all.shown.register(registry);
@@ -190,53 +190,53 @@ impl Shown {
     fn register(&self, registry: &mut Registry) {
         registry.register(
             "etcd_network_active_peers",
-            "Whether there is a connection with the member: 1 or 0",
+            "Whether the peer is connected: 1 or 0",
             self.connected.clone(),
         );
         registry.register(
             "etcd_network_disconnected_peers",
-            "Connections with the member that ended",
+            "Disconnections from the peer",
             self.disconnected.clone(),
         );
         registry.register(
             "etcd_network_peer_round_trip_time_seconds",
-            "The way to the member and back, as the connection measures it each second",
+            "Round-trip time to the peer, sampled every second",
             self.round_trip.0.clone(),
         );
         registry.register(
             "etcd_network_snapshot_send_inflights_total",
-            "Snapshots on their way to the member",
+            "Snapshots being sent to the peer",
             self.snapshots_under_way.clone(),
         );
         registry.register(
             "quorate_follower_lag_entries",
-            "Entries that the follower has not yet on its disk, as its leader knows",
+            "Log entries the follower has not yet acknowledged; reported by the leader",
             self.lag.clone(),
         );
         let counters = [
             (
                 "etcd_network_peer_sent_bytes",
-                "Bytes of messages handed to the connection",
+                "Message bytes sent to the peer",
                 &self.sent_bytes,
             ),
             (
                 "etcd_network_peer_sent_failures",
-                "Messages for the member that were dropped",
+                "Messages to the peer that were dropped",
                 &self.send_failures,
             ),
             (
                 "etcd_network_peer_received_bytes",
-                "Bytes of messages received",
+                "Message bytes received from the peer",
                 &self.received_bytes,
             ),
             (
                 "etcd_network_snapshot_send_success",
-                "Snapshots that the member has taken",
+                "Snapshots sent successfully",
                 &self.snapshots_sent,
             ),
             (
                 "etcd_network_snapshot_send_failures",
-                "Snapshots that the member has not taken",
+                "Failed snapshot transfers",
                 &self.snapshots_failed,
             ),
         ];

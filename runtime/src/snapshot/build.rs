@@ -128,14 +128,14 @@ impl BuildPaths {
         if rows.is_whole {
             Ok(tables)
         } else {
-            Err(damaged("the snapshot broke off"))
+            Err(damaged("snapshot is incomplete"))
         }
     }
 
     fn verify(&self, header: &SnapshotHeader, tables: Tables) -> Result<Built, BuildError> {
         let store = load(&tables).map_err(damaged)?;
         if (store.applied(), store.hash()) != (header.last, header.hash) {
-            return Err(damaged("another state than the header says"));
+            return Err(damaged("state hash does not match the snapshot header"));
         }
         let mut slices = Vec::new();
         for info in store.slices() {
@@ -160,7 +160,7 @@ impl BuildPaths {
     ) -> Result<Option<String>, BuildError> {
         let name = slice::file_name(info.id);
         let said = header.slices.iter().find(|slice| slice.id == info.id);
-        let said = said.ok_or_else(|| damaged(format!("no word of {name}")))?;
+        let said = said.ok_or_else(|| damaged(format!("snapshot header omits {name}")))?;
         if said.bytes.is_none() {
             let lost = history::lost(&name);
             let made = File::create(self.incoming.join(&lost));
@@ -179,7 +179,7 @@ impl BuildPaths {
         let records = records.map_err(|error| damaged(error.to_string()))?;
         let sum = SliceSum::of(records.iter());
         if sum.is_none_or(|sum| !info.adds_up_to(&sum)) {
-            return Err(damaged(format!("{name} is not the slice that is listed")));
+            return Err(damaged(format!("{name} does not match the checkpoint")));
         }
         Ok(is_new.then_some(name))
     }

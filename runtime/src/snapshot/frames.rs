@@ -12,10 +12,10 @@ const FRAME_BYTES_MAX: usize = 32 << 20;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
     /// The stream broke off; another may go on.
-    #[error("the stream broke off: {0}")]
+    #[error("stream interrupted: {0}")]
     Broken(#[from] std::io::Error),
     /// What came is no frame.
-    #[error("a frame {0}")]
+    #[error("invalid frame: {0}")]
     Damaged(#[from] DecodeError),
 }
 

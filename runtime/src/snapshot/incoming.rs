@@ -141,15 +141,15 @@ impl Incoming {
         let reply = match ended {
             Ended::Whole => SnapshotReply::Received,
             Ended::Refused(reason @ SnapshotRefusal::Busy, what) => {
-                debug!(peer, what, "a snapshot has to wait");
+                debug!(peer, what, "snapshot deferred");
                 SnapshotReply::Refused(reason)
             }
             Ended::Refused(reason, what) => {
-                warn!(peer, ?reason, what, "a snapshot is refused");
+                warn!(peer, ?reason, what, "refused a snapshot");
                 SnapshotReply::Refused(reason)
             }
             Ended::Broken(what) => {
-                info!(peer, what, "the stream of a snapshot broke off");
+                info!(peer, what, "incoming snapshot interrupted");
                 return;
             }
         };
@@ -164,7 +164,7 @@ impl Incoming {
         let header = match next(read).await? {
             SnapshotFrame::Header(header) => header,
             SnapshotFrame::Slice { .. } | SnapshotFrame::Rows(_) | SnapshotFrame::End { .. } => {
-                let what = "it does not begin with a header";
+                let what = "snapshot header is missing";
                 return Err(Ended::Refused(SnapshotRefusal::Damaged, what.to_owned()));
             }
         };
@@ -180,7 +180,7 @@ impl Incoming {
             Stage::Detached(_) | Stage::Idle => self.begin(&state, header, have)?,
             busy @ (Stage::Attached(_) | Stage::Whole(_) | Stage::Closing) => {
                 state.stage = busy;
-                let what = "another one is on its way".to_owned();
+                let what = "another snapshot is in progress".to_owned();
                 return Err(Ended::Refused(SnapshotRefusal::Busy, what));
             }
         };
@@ -197,7 +197,7 @@ impl Incoming {
             let have = slices_here(&history, &header);
             (header, have)
         });
-        let gone = |_| Ended::Broken("this member ends".to_owned());
+        let gone = |_| Ended::Broken("member is stopping".to_owned());
         looked.await.map_err(gone)
     }
 
@@ -207,7 +207,7 @@ impl Incoming {
             true => have,
             false => Vec::new(),
         };
-        info!(last = %header.last, slices = header.slices.len(), "a snapshot begins to arrive");
+        info!(last = %header.last, slices = header.slices.len(), "receiving snapshot");
         let assembly = Assembly::new(header.clone(), have);
         let assembly =
             assembly.map_err(|what| Ended::Refused(SnapshotRefusal::Damaged, what.to_owned()))?;
@@ -271,7 +271,7 @@ impl Incoming {
                     }
                     Err(_) => {
                         self.leave(number, Stage::Idle);
-                        let what = "the thread that builds it is gone".to_owned();
+                        let what = "the snapshot builder thread exited".to_owned();
                         Ended::Refused(SnapshotRefusal::Disk, what)
                     }
                 }
@@ -355,7 +355,7 @@ impl Incoming {
             let whole = std::mem::replace(&mut state.stage, Stage::Closing);
             (self.paths(state.generation + 1), whole)
         };
-        info!(%last, "a snapshot is of no use");
+        info!(%last, "discarding an unneeded snapshot");
         // Closes its tables.
         drop(whole);
         paths.clear();
@@ -366,7 +366,7 @@ impl Incoming {
     fn give_up(&self, number: u64) {
         let mut state = self.lock();
         if state.number == number && matches!(state.stage, Stage::Detached(_)) {
-            info!("a snapshot that broke off is given up");
+            info!("discarding an interrupted snapshot");
             // The thread that builds it removes what it wrote.
             state.stage = Stage::Idle;
         }
@@ -427,7 +427,7 @@ async fn receive(
         let is_end = part == Part::End;
         if job.parts.send(part).await.is_err() {
             // It says itself why it ended.
-            return Ended::Refused(SnapshotRefusal::Disk, "it cannot be written".to_owned());
+            return Ended::Refused(SnapshotRefusal::Disk, "cannot write snapshot".to_owned());
         }
         if is_end {
             return Ended::Whole;
@@ -442,7 +442,7 @@ async fn next(read: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotFrame, Ende
         Ok(Err(error @ FrameError::Damaged(_))) => {
             Err(Ended::Refused(SnapshotRefusal::Damaged, error.to_string()))
         }
-        Err(_) => Err(Ended::Broken("it brings nothing".to_owned())),
+        Err(_) => Err(Ended::Broken("read timed out".to_owned())),
     }
 }
 

@@ -84,27 +84,27 @@ pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, pe
     while fruitless < FRUITLESS_MAX {
         match attempt(&source, streams, &mut reached).await {
             Ended::Delivered => {
-                info!(peer, %last, took = ?begun.elapsed(), "a snapshot has arrived");
+                info!(peer, %last, took = ?begun.elapsed(), "snapshot delivered");
                 return true;
             }
             Ended::Refused(reason) => {
-                info!(peer, %last, ?reason, "a snapshot is not taken");
+                info!(peer, %last, ?reason, "peer refused the snapshot");
                 // Whoever asks again at once hears the same.
                 sleep(pause_after(reason)).await;
                 return false;
             }
             Ended::Unreadable(what) => {
-                warn!(peer, %last, what, "a snapshot cannot be read");
+                warn!(peer, %last, what, "cannot read snapshot");
                 return false;
             }
             Ended::Broken { got_on, why } => {
                 fruitless = if got_on { 0 } else { fruitless + 1 };
-                info!(peer, %last, why, "a snapshot broke off");
+                info!(peer, %last, why, "outgoing snapshot interrupted");
                 sleep(PAUSE).await;
             }
         }
     }
-    warn!(peer, %last, "a snapshot does not get through");
+    warn!(peer, %last, "snapshot transfer failed after repeated interruptions");
     false
 }
 
@@ -137,7 +137,7 @@ async fn stream(
     let header = SnapshotFrame::Header(source.header().clone());
     write_in_time(&mut write, &codec::encode_snapshot(&header)).await?;
     let first = timeout(REPLY_MAX, reply(&mut read)).await;
-    let first = first.map_err(|_| "the receiver says nothing".to_owned())??;
+    let first = first.map_err(|_| "timed out waiting for the receiver".to_owned())??;
     let SnapshotReply::From { cursor, have } = first else {
         return ended(first);
     };
@@ -166,14 +166,14 @@ async fn stream(
         }
     }
     let last = timeout(REPLY_MAX, reply).await;
-    ended(last.map_err(|_| "the receiver says nothing".to_owned())??)
+    ended(last.map_err(|_| "timed out waiting for the receiver".to_owned())??)
 }
 
 fn ended(reply: SnapshotReply) -> Result<Ended, String> {
     match reply {
         SnapshotReply::Received => Ok(Ended::Delivered),
         SnapshotReply::Refused(reason) => Ok(Ended::Refused(reason)),
-        SnapshotReply::From { .. } => Err("an answer to nothing".to_owned()),
+        SnapshotReply::From { .. } => Err("unexpected snapshot reply".to_owned()),
     }
 }
 
@@ -206,7 +206,7 @@ async fn reply(read: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply, Str
 
 async fn write_in_time(write: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), String> {
     let written = timeout(WRITE_MAX, write.write_all(bytes)).await;
-    let written = written.map_err(|_| "the receiver takes nothing".to_owned())?;
+    let written = written.map_err(|_| "write timed out".to_owned())?;
     written.map_err(|error| error.to_string())
 }
 

@@ -99,7 +99,7 @@ impl Layout {
 
     fn load<T: for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, StartError> {
         let body = small::load(&self.root(), name).map_err(|e| wal_error(&self.path, e))?;
-        let malformed = || Damage::new(&self.path.join(name), None, "it does not make sense");
+        let malformed = || Damage::new(&self.path.join(name), None, "cannot be decoded");
         match postcard::take_from_bytes(&body) {
             Ok((value, [])) => Ok(value),
             Ok(_) | Err(_) => Err(malformed().into()),
@@ -185,7 +185,7 @@ impl DataDir {
                 record.founder(node)
             });
             if founder.is_none_or(|founder| founder.key != key) {
-                let what = "it does not name this disk and its key";
+                let what = "does not match the identity file";
                 return Err(Damage::new(&self.path.join(BIRTH), None, what).into());
             }
         }
@@ -232,7 +232,7 @@ impl DataDir {
     }
 
     fn format(&self, options: &Options) -> Result<(), StartError> {
-        info!(directory = %self.path.display(), "formatting");
+        info!(directory = %self.path.display(), "creating data directory");
         let at = |doing, path: &Path| {
             let path = path.to_owned();
             move |error| StartError::io(doing, &path, error)
@@ -322,7 +322,11 @@ pub(crate) fn wal_error(directory: &Path, error: WalError) -> StartError {
             };
             StartError::io("use", &directory.join(file), source)
         }
-        WalError::Failed => StartError::io("use", directory, io::Error::other("failed before")),
+        WalError::Failed => StartError::io(
+            "use",
+            directory,
+            io::Error::other("an earlier write failed"),
+        ),
         WalError::Missing { file } => Damage::missing(&directory.join(file)).into(),
         WalError::Damaged { file, offset, what } => {
             Damage::new(&directory.join(file), Some(offset), what).into()
@@ -369,7 +373,7 @@ fn look(path: &Path) -> Result<Contents, StartError> {
     let names = match fs::exists(path) {
         Ok(false) => return Ok(Contents::Nothing),
         Ok(true) => names(path)?,
-        Err(error) => return Err(StartError::io("look at", path, error)),
+        Err(error) => return Err(StartError::io("stat", path, error)),
     };
     let has = |name: &str| names.iter().any(|found| found == name);
     if has(VERSION) {

@@ -14,9 +14,9 @@ use crate::storage::directory::wal_error;
 use crate::storage::files::Directory;
 
 /// What an operator can do about a slice beyond restoring it.
-const LOST: &str = "Nothing was changed. Restore this file from a backup; or, to go on without \
-    this part of history (watches that ask for it will be told so; no key is lost), create an \
-    empty file of the same name with .lost at its end";
+const LOST: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
+    file with the same name plus .lost to start without this part of the history \
+    (no key is lost; watches that need it get an error)";
 
 /// Writes a closed slice, durably. Says how many bytes it has.
 pub(crate) fn write(files: &mut Directory, closed: &ClosedSlice) -> Result<u64, WalError> {
@@ -37,7 +37,7 @@ pub(crate) fn remove_others<'a>(
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) {
     if let Err(error) = try_remove_others(files, kept) {
-        warn!(%error, "old slices of history stay for now");
+        warn!(%error, "cannot remove old history slices; will retry");
     }
 }
 
@@ -98,13 +98,13 @@ pub(crate) fn verify<'a>(
     for info in kept {
         let name = slice::file_name(info.id);
         if files.len(&lost(&name)).is_ok() {
-            warn!(slice = %info.id, "this slice of history is lost, as somebody has decided");
+            warn!(slice = %info.id, "skipping a history slice marked .lost");
             continue;
         }
         let path = files.path().join(&name);
         let mut error = match survey.remove(&info.id) {
             Some(Ok(Some(sum))) if info.adds_up_to(&sum) => continue,
-            Some(Ok(_)) => Damage::new(&path, None, "not the slice that the tables list").into(),
+            Some(Ok(_)) => Damage::new(&path, None, "slice does not match the checkpoint").into(),
             Some(Err(error)) => wal_error(files.path(), error),
             None => Damage::missing(&path).into(),
         };
@@ -119,7 +119,7 @@ pub(crate) fn verify<'a>(
 /// Reads and decodes one slice.
 pub(crate) fn read(files: &Directory, id: SliceId) -> Result<SliceEvents, String> {
     let records = slice::read(files, id).map_err(|error| error.to_string())?;
-    let events = decode(&records).ok_or("a record in it is no event")?;
+    let events = decode(&records).ok_or("it contains an invalid event record")?;
     Ok(events.into())
 }
 

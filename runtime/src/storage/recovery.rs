@@ -71,7 +71,7 @@ pub(crate) fn recover(
         %applied,
         entries = tail.entries.len(),
         hash = format_args!("{:032x}", store.hash()),
-        "recovered"
+        "recovered state from disk"
     );
     let opening = Opening {
         birth,
@@ -141,13 +141,12 @@ fn rebuild(
     if !whole {
         return Err(damage.into());
     }
-    warn!(%damage, "the tables are made anew: the log reaches back to the beginning");
+    warn!(%damage, "tables are corrupt; rebuilding them from the complete WAL");
     // An earlier try that was cut off may have left some behind.
     data_dir.remove_other_tables(generation)?;
     let next = generation + 1;
     let directory = data_dir.tables(next);
-    make_directory(&directory)
-        .map_err(|source| StartError::io("make the directory of new tables", &directory, source))?;
+    make_directory(&directory).map_err(|source| StartError::io("create", &directory, source))?;
     let tables = Tables::open(&directory).map_err(|error| StartError::Tables {
         path: directory,
         what: error.what,
@@ -168,7 +167,7 @@ fn beside(
         info!(
             file = torn.file,
             offset = torn.offset,
-            "the log ends in a write that was cut short"
+            "discarding an incomplete write at the end of the WAL"
         );
     }
     let damage = recovered.damage.clone();
@@ -180,10 +179,10 @@ fn beside(
             file = damage.file,
             offset = damage.offset,
             what = damage.what,
-            "damage in the log: {}",
+            "WAL corruption found: {}",
             match tail.held {
-                Some(_) => "this member counts again once a leader has repaired it",
-                None => "nothing is lost",
+                Some(_) => "this member will not vote until the leader has repaired its log",
+                None => "no data was lost",
             }
         );
     }

@@ -5,9 +5,6 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 
-use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::Errno;
-
 use crate::storage::files::{DiskSpace, OWNER_ONLY};
 
 const BLOCK_BYTES: usize = 1 << 20;
@@ -59,10 +56,12 @@ impl Reserve {
             .truncate(true)
             .mode(OWNER_ONLY)
             .open(&self.path)?;
-        match fallocate(&file, FallocateFlags::empty(), 0, self.bytes) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_zeros(file, self.bytes),
-            result => Ok(result?),
+        #[cfg(target_os = "linux")]
+        match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, self.bytes) {
+            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {}
+            result => return Ok(result?),
         }
+        write_zeros(file, self.bytes)
     }
 }
 

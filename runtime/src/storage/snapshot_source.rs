@@ -186,7 +186,7 @@ impl Iterator for Frames<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         let frame = match self.cursor.clone() {
             Cursor::Slice { .. } | Cursor::Rows { .. } if self.source.view.is_unwelcome() => {
-                Err("the tables are opened anew".to_owned())
+                Err("the tables are being reopened".to_owned())
             }
             Cursor::Slice { place, offset } => self.next_piece(place, offset),
             Cursor::Rows { after, count } => self.next_rows(after, count),

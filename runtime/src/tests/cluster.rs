@@ -235,7 +235,7 @@ async fn who_was_wiped_after_the_birth_is_told_what_to_do() {
         .map(drop)
         .expect_err("another disk");
     let error = error.to_string();
-    for words in ["that c has now", "member remove", "member add"] {
+    for words in ["member c has already", "member remove", "member add"] {
         assert!(error.contains(words), "{error}");
     }
     let two = [a, b];

@@ -59,7 +59,7 @@ async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>>
                 // may have another address.
                 Err(Failure::Duplicate) => is_taken = true,
                 Err(failure) => {
-                    debug!(peer = %peer.name, %address, %failure, "a dial failed");
+                    debug!(peer = %peer.name, %address, %failure, "dial failed");
                     failures.push(format!("{url} at {address}: {failure}"));
                     let about = About::Peer(peer.name.clone());
                     network.refusals.hear(about, &failure);
@@ -86,7 +86,7 @@ pub(super) async fn dial(
     let lost = |what: &str| Failure::Lost(what.to_owned());
     let endpoint = network
         .endpoint_for(address)
-        .ok_or_else(|| lost("the system has no such network"))?;
+        .ok_or_else(|| lost("this host does not support the address family"))?;
     let mut config = ClientConfig::new(network.credentials.sides().client);
     config.transport_config(transport_config(&network.limits));
     let challenge = network.challenge();
@@ -94,14 +94,14 @@ pub(super) async fn dial(
         .connect_with(config, address, host)
         .map_err(|e| lost(&e.to_string()))?;
     let connection = timeout(network.limits.dial_timeout, connecting).await;
-    let connection = connection.map_err(|_| lost("nobody answers"))??;
+    let connection = connection.map_err(|_| lost("no QUIC response"))??;
 
     let result = async {
         let own = network.hello(Some(&peer.name));
         let hello = hello::exchange(&connection, Role::Dialer, &own, &network.identity);
         let hello = timeout(network.limits.hello_timeout, hello).await;
-        let hello =
-            hello.map_err(|_| Failure::refused(Reason::HelloTimeout, "no hello came"))??;
+        let hello = hello
+            .map_err(|_| Failure::refused(Reason::HelloTimeout, "no hello received in time"))??;
         let peer = network.check_hello(&hello, challenge, Some(&peer.name))?;
         network.register(connection.clone(), peer, &hello, &own, challenge, true)
     };
@@ -117,7 +117,7 @@ pub(super) fn close(connection: &quinn::Connection, failure: &Failure) {
     match failure {
         Failure::Refused(refusal) => refusal.close(connection),
         Failure::Duplicate | Failure::RefusedByPeer(_) | Failure::Lost(_) => {
-            connection.close(CODE_DUPLICATE, b"there is a better connection");
+            connection.close(CODE_DUPLICATE, b"duplicate connection");
         }
     }
 }
@@ -137,7 +137,7 @@ async fn look_up<'a>(
     let what = match timeout(network.limits.dial_timeout, asking).await {
         Ok(Ok(found)) => return Ok((host, found)),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "the name service does not answer".to_owned(),
+        Err(_) => "DNS lookup timed out".to_owned(),
     };
     match network.names.known(&place) {
         known if known.is_empty() => Err(what),

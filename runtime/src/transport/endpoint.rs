@@ -105,7 +105,7 @@ pub(super) fn bind(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartErro
                 if !(is_missing && address.ip().is_loopback()) {
                     return Err(error);
                 }
-                debug!(%address, "there is no such loopback address");
+                debug!(%address, "skipping unavailable loopback address");
                 left_out = Some(error);
             }
         }
@@ -178,7 +178,7 @@ async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphore
             let greeting = timeout(patience, greet(&network, connecting, challenge));
             let in_time = greeting.await;
             in_time.unwrap_or_else(|_| {
-                let words = "no handshake and no hello in time";
+                let words = "handshake timed out";
                 Err(Failure::refused(Reason::HelloTimeout, words))
             })
         }
@@ -188,7 +188,7 @@ async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphore
     match result {
         Ok(link) => link.run().await,
         Err(failure) => {
-            debug!(%about, %failure, "a connection came to nothing");
+            debug!(%about, %failure, "incoming peer connection failed");
             network.refusals.hear(about, &failure);
         }
     }
@@ -221,7 +221,7 @@ struct HelloTimeoutGuard(Option<quinn::Connection>);
 impl Drop for HelloTimeoutGuard {
     fn drop(&mut self) {
         if let Some(connection) = self.0.take() {
-            let words = "no hello came in time";
+            let words = "no hello received in time";
             close(&connection, &Failure::refused(Reason::HelloTimeout, words));
         }
     }

@@ -75,7 +75,7 @@ impl Versions {
         Err(Failure::refused(
             Reason::Version,
             format!(
-                "{what} {} to {} meets {what} {} to {}: upgrade the older member",
+                "{what} versions {} to {} and {} to {} do not overlap: upgrade the older member",
                 self.lowest, self.highest, own.lowest, own.highest
             ),
         ))
@@ -152,7 +152,7 @@ fn signed(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec<u8>, 
     let mut exporter = [0; EXPORTER_BYTES];
     connection
         .export_keying_material(&mut exporter, EXPORTER_LABEL, &[])
-        .map_err(|_| Failure::Lost("TLS gives no exporter".to_owned()))?;
+        .map_err(|_| Failure::Lost("cannot export TLS keying material".to_owned()))?;
     Ok([DOMAIN, &[role.byte()], &exporter, hello].concat())
 }
 
@@ -172,11 +172,13 @@ async fn hear(
     stream.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;
     if kind != Kind::Hello.byte() {
-        return Err(Failure::malformed("something else than a hello"));
+        return Err(Failure::malformed("expected a hello"));
     }
     let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
     if length > HELLO_BYTES_MAX {
-        return Err(Failure::malformed(format!("a hello of {length} bytes")));
+        return Err(Failure::malformed(format!(
+            "hello is too large: {length} bytes"
+        )));
     }
     let mut bytes = vec![0; length + SIGNATURE_BYTES];
     stream.read_exact(&mut bytes).await?;
@@ -185,7 +187,7 @@ async fn hear(
     let signed = signed(connection, role, bytes)?;
     let key = UnparsedPublicKey::new(&ED25519, hello.founder.key);
     if key.verify(&signed, signature).is_err() {
-        let words = "the hello is not signed, for this connection, with the key it names";
+        let words = "the hello is not signed with its sender's key for this connection";
         return Err(Failure::refused(Reason::Signature, words));
     }
     Ok(hello)
@@ -194,11 +196,11 @@ async fn hear(
 /// Reads a hello of a version that is understood.
 fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
     let [lowest, highest, ..] = *bytes else {
-        return Err(Failure::malformed("a hello without versions"));
+        return Err(Failure::malformed("truncated hello"));
     };
     Versions { lowest, highest }.check("protocol", Versions::PROTOCOL)?;
-    let hello: Hello = postcard::from_bytes(bytes)
-        .map_err(|_| Failure::malformed("a hello that means nothing here"))?;
+    let hello: Hello =
+        postcard::from_bytes(bytes).map_err(|_| Failure::malformed("cannot decode the hello"))?;
     hello.frames.check("format", Versions::FRAMES)?;
     Ok(hello)
 }

@@ -328,7 +328,7 @@ impl Link {
     async fn serve_one_way(self: Arc<Self>, mut stream: RecvStream) -> Result<(), Failure> {
         match kind(&mut stream).await? {
             Some(Kind::Raft) if self.is_read.swap(true, Ordering::Relaxed) => {
-                Err(Failure::malformed("a second stream for messages"))
+                Err(Failure::malformed("duplicate message stream"))
             }
             Some(Kind::Raft) => self.read_raft(stream).await,
             Some(Kind::Forward) => match self.read_forward(stream).await {
@@ -337,7 +337,7 @@ impl Link {
                 result => result,
             },
             Some(Kind::Hello | Kind::Snapshot) | None => {
-                Err(Failure::malformed("a stream of no known kind"))
+                Err(Failure::malformed("unknown stream type"))
             }
         }
     }
@@ -371,7 +371,7 @@ impl Link {
                 Ok(())
             }
             Some(Kind::Hello | Kind::Raft | Kind::Forward) | None => {
-                Err(Failure::malformed("a stream of no known kind"))
+                Err(Failure::malformed("unknown stream type"))
             }
         }
     }
@@ -411,7 +411,7 @@ impl Link {
                 let control = codec::decode_frame(TAG_CONTROL, frame).map_err(wrong)?;
                 self.take_control(control, frame.len()).await
             }
-            Some(_) | None => Err(Failure::malformed("a frame of no known kind")),
+            Some(_) | None => Err(Failure::malformed("unknown frame type")),
         }
     }
 
@@ -432,7 +432,7 @@ impl Link {
             }
             Control::Born { cluster } => {
                 if *self.cluster.get_or_init(|| cluster) != cluster {
-                    return Err(Failure::malformed("born twice"));
+                    return Err(Failure::malformed("the peer changed its cluster ID"));
                 }
                 self.network.check_cluster(Some(cluster))
             }
@@ -459,9 +459,9 @@ impl Link {
         let mut header = [0; HEADER_BYTES];
         stream.read_exact(&mut header).await?;
         let length = codec::frame_bytes(&header).map_err(wrong)?;
-        let length = length.ok_or_else(|| Failure::malformed("half a header"))?;
+        let length = length.ok_or_else(|| Failure::malformed("truncated frame header"))?;
         if length > FORWARD_BYTES_MAX {
-            let words = format!("a forwarded message of {length} bytes");
+            let words = format!("forwarded message is too large: {length} bytes");
             return Err(Failure::malformed(words));
         }
         if self.network.member(self).is_none() {
@@ -514,7 +514,7 @@ async fn forward(connection: Connection, frame: Vec<u8>, permit: OwnedSemaphoreP
 fn cut(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
     let length = codec::frame_bytes(buffer).map_err(wrong)?;
     if length > Some(CONTROL_BYTES) && codec::frame_tag(buffer) != Some(TAG_MESSAGE) {
-        return Err(Failure::malformed("a frame that is too long for its kind"));
+        return Err(Failure::malformed("control frame is too large"));
     }
     match length {
         Some(length) if length <= buffer.len() => Ok(Some(buffer.split_to(length))),
@@ -523,7 +523,7 @@ fn cut(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
 }
 
 fn wrong(error: codec::DecodeError) -> Failure {
-    Failure::malformed(format!("what it sent {error}"))
+    Failure::malformed(format!("invalid frame: {error}"))
 }
 
 /// About how many bytes a message takes, in memory and on its way.
@@ -555,7 +555,7 @@ async fn acquire(
 ) -> Result<OwnedSemaphorePermit, Failure> {
     let permits = permits(bytes, all);
     let acquired = Arc::clone(room).acquire_many_owned(permits).await;
-    acquired.map_err(|_| Failure::Lost("this member ends".to_owned()))
+    acquired.map_err(|_| Failure::Lost("member is stopping".to_owned()))
 }
 
 fn permits(bytes: usize, all: usize) -> u32 {
@@ -572,11 +572,11 @@ async fn first_failure(tasks: &mut JoinSet<Result<(), Failure>>) -> Failure {
             return failure;
         }
     }
-    Failure::Lost("nothing is left of it".to_owned())
+    Failure::Lost("connection tasks exited".to_owned())
 }
 
 fn flat(ended: Result<Result<(), Failure>, JoinError>) -> Result<(), Failure> {
-    ended.unwrap_or_else(|error| Err(Failure::Lost(format!("a task of it ended: {error}"))))
+    ended.unwrap_or_else(|error| Err(Failure::Lost(format!("connection task failed: {error}"))))
 }
 
 /// Closes a connection that nobody attends to any more.
@@ -585,6 +585,6 @@ struct CloseOnDrop(Connection);
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         // Nothing happens where it is closed already.
-        self.0.close(CODE_BYE, b"the other side is done with it");
+        self.0.close(CODE_BYE, b"connection closed");
     }
 }

@@ -251,7 +251,7 @@ impl Transport {
     fn end(&self) {
         // Before the tasks: the first reason of a connection's end is the one that is told.
         for endpoint in self.all_endpoints() {
-            endpoint.close(CODE_BYE, b"this member stops");
+            endpoint.close(CODE_BYE, b"member is stopping");
         }
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         for task in tasks.drain(..) {
@@ -277,9 +277,9 @@ fn warn_of_open_network(options: &TransportOptions) {
     let is_open = options.listen.iter().any(|at| !at.ip().is_loopback());
     if options.tls == PeerTls::SelfMade && is_open {
         warn!(
-            "peers are not asked for certificates: until the cluster is born, whoever knows \
-             --initial-cluster and its token and reaches the peer port can take a member's place; \
-             see --peer-cert-file and --peer-trusted-ca-file"
+            "peer certificates are not verified: until a member first starts, any host that \
+             reaches the peer port can take its place; set --peer-cert-file and \
+             --peer-trusted-ca-file"
         );
     }
 }
@@ -294,6 +294,6 @@ impl SnapshotStreams {
     /// Opens a stream on the current connection.
     pub(crate) async fn open_stream(&self) -> Result<(RecvStream, SendStream), String> {
         let link = self.network.link_to(self.to);
-        link.ok_or("it is not connected")?.open_snapshot().await
+        link.ok_or("peer is not connected")?.open_snapshot().await
     }
 }

@@ -201,7 +201,7 @@ impl Network {
             return Err(Failure::refused(Reason::Token, words));
         }
         if hello.run == self.run {
-            let words = "it is this member itself: see --initial-cluster and the peer URLs";
+            let words = "a peer URL points to this member itself: check --initial-cluster";
             return Err(Failure::refused(Reason::Identity, words));
         }
         self.check_cluster(hello.cluster)?;
@@ -223,7 +223,7 @@ impl Network {
             ));
         }
         if name == me {
-            return Err(format!("another member calls itself {me} too: see --name"));
+            return Err(format!("another member is also named {me}: check --name"));
         }
         // Of the two sides the one that was dialed sees it first.
         let wrong = match (&hello.to, dialed) {
@@ -244,7 +244,7 @@ impl Network {
         {
             let known = &known.name;
             return Err(format!(
-                "{name} has the disk of {known}, but not its identity"
+                "{name} has the disk ID of {known}, but not its identity key or name"
             ));
         }
         let peer = self.peers().get(name).cloned();
@@ -256,10 +256,7 @@ impl Network {
         match (cluster, self.born.get()) {
             (Some(cluster), Some(born)) if cluster != born.hash => Err(Failure::refused(
                 Reason::Cluster,
-                format!(
-                    "one is born into cluster {cluster:032x}, the other into {:032x}",
-                    born.hash
-                ),
+                format!("cluster ID mismatch: {cluster:032x} and {:032x}", born.hash),
             )),
             (Some(_) | None, Some(_) | None) => Ok(()),
         }
@@ -302,7 +299,7 @@ impl Network {
                 if !self.is_better(&link, old) {
                     return Err(Failure::Duplicate);
                 }
-                let words = b"another connection with the same peer is kept";
+                let words = b"duplicate connection";
                 old.connection.close(CODE_DUPLICATE, words);
                 takes_place = may_be_member;
             }
@@ -318,9 +315,9 @@ impl Network {
         }
         let (disk, address) = (link.disk, link.connection.remote_address());
         if may_be_member {
-            info!(peer = %peer.name, %disk, %address, dialed, "connected with a peer");
+            info!(peer = %peer.name, %disk, %address, dialed, "peer connected");
         } else {
-            debug!(peer = %peer.name, %disk, %address, dialed, "connected with a stranger");
+            debug!(peer = %peer.name, %disk, %address, dialed, "unknown peer connected");
         }
         Ok(link)
     }
@@ -340,15 +337,15 @@ impl Network {
             } else if is_it(&slots.stranger) {
                 slots.stranger = None;
             } else {
-                debug!(peer = %peer.name, "a connection that was replaced is over");
+                debug!(peer = %peer.name, "replaced connection closed");
                 return;
             }
             was_member
         };
         if was_member {
-            info!(peer = %peer.name, %failure, "a connection with a peer is over");
+            info!(peer = %peer.name, %failure, "peer disconnected");
         } else {
-            debug!(peer = %peer.name, %failure, "a connection with a stranger is over");
+            debug!(peer = %peer.name, %failure, "unknown peer disconnected");
         }
         self.show_connected();
         // The better one is on its way.

@@ -201,7 +201,7 @@ impl From<ConnectionError> for Failure {
                 match Reason::of_code(told.error_code) {
                     Some(reason) => Self::RefusedByPeer(Refusal::new(reason, words)),
                     None if told.error_code == CODE_DUPLICATE => Self::Duplicate,
-                    None => Self::Lost(format!("the peer closed it: {words}")),
+                    None => Self::Lost(format!("closed by the peer: {words}")),
                 }
             }
             ConnectionError::VersionMismatch
@@ -220,7 +220,7 @@ impl From<ReadError> for Failure {
             ReadError::Reset(_)
             | ReadError::ClosedStream
             | ReadError::IllegalOrderedRead
-            | ReadError::ZeroRttRejected => Self::Lost(format!("a stream: {error}")),
+            | ReadError::ZeroRttRejected => Self::Lost(format!("stream error: {error}")),
         }
     }
 }
@@ -228,7 +228,7 @@ impl From<ReadError> for Failure {
 impl From<ReadExactError> for Failure {
     fn from(error: ReadExactError) -> Self {
         match error {
-            ReadExactError::FinishedEarly(_) => Self::malformed("a stream that ends too early"),
+            ReadExactError::FinishedEarly(_) => Self::malformed("truncated stream"),
             ReadExactError::ReadError(error) => error.into(),
         }
     }
@@ -239,7 +239,7 @@ impl From<WriteError> for Failure {
         match error {
             WriteError::ConnectionLost(error) => error.into(),
             WriteError::Stopped(_) | WriteError::ClosedStream | WriteError::ZeroRttRejected => {
-                Self::Lost(format!("a stream: {error}"))
+                Self::Lost(format!("stream error: {error}"))
             }
         }
     }
@@ -271,7 +271,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Refused(refusal) => write!(f, "refused: {}", refusal.words),
             Self::RefusedByPeer(refusal) => write!(f, "the peer refused: {}", refusal.words),
-            Self::Duplicate => f.write_str("there is a better connection"),
+            Self::Duplicate => f.write_str("duplicate connection"),
             Self::Lost(words) => f.write_str(words),
         }
     }
@@ -316,7 +316,7 @@ impl RefusalLog {
         let peer = about;
         let words = &refusal.words;
         if by == "this" {
-            warn!(%peer, reason, "refused a connection with a peer: {words}");
+            warn!(%peer, reason, "refused a peer connection: {words}");
         } else {
             warn!(%peer, reason, "a peer refused the connection: {words}");
         }

@@ -3,12 +3,6 @@
 use std::io;
 use std::thread;
 
-use rustix::process::setpriority_process;
-use rustix::thread::gettid;
-
-/// How much nicer than the others: at 10, a tenth of the time where both want it.
-const NICE: i32 = 10;
-
 /// Runs `work` on a thread of its own, which may block.
 ///
 /// # Errors
@@ -16,9 +10,17 @@ const NICE: i32 = 10;
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let thread = thread::Builder::new().name(name.to_owned());
     let spawned = thread.spawn(move || {
-        // Where the system does not allow it, the work is done all the same.
-        let _ = setpriority_process(Some(gettid()), NICE);
+        #[cfg(target_os = "linux")]
+        lower_priority();
         work();
     });
     spawned.map(drop)
+}
+
+/// Lowers the calling thread's priority if permitted. Only Linux has per-thread nice values.
+#[cfg(target_os = "linux")]
+fn lower_priority() {
+    /// Leaves this thread about a tenth of a contended CPU.
+    const NICE: i32 = 10;
+    let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
 }

@@ -71,7 +71,7 @@ impl DnsCache {
                 known => return Ok(known),
             },
         };
-        let answer = answer.unwrap_or_else(|| Err("the name service was not asked".to_owned()));
+        let answer = answer.unwrap_or_else(|| Err("DNS lookup was canceled".to_owned()));
         answer.map_err(io::Error::other)
     }
 

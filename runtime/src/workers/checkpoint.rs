@@ -157,7 +157,7 @@ impl Checkpointer {
         self.show();
         if let Err(error) = fs::remove_dir_all(&superseded) {
             // The next start removes them.
-            warn!(path = %superseded.display(), %error, "old tables stay for now");
+            warn!(path = %superseded.display(), %error, "cannot remove old tables; will retry");
         }
     }
 
@@ -187,7 +187,7 @@ impl Checkpointer {
         debug!(applied = %changes.applied, bytes, ?took, "checkpoint");
         self.show();
         if is_choked {
-            warn!(level0, "compaction is behind: the tables are opened anew");
+            warn!(level0, "table compaction stalled; reopening the tables");
             self.reopen();
         }
         Ok(())
@@ -207,7 +207,7 @@ impl Checkpointer {
     fn recover(&mut self, failure: &Failure) {
         error!(
             what = failure.what,
-            "a checkpoint failed; the log keeps what it would have held"
+            "checkpoint failed; its changes remain in the WAL and it will be retried"
         );
         self.driver.metrics.checkpoint.failed.inc();
         if failure.full {
@@ -231,7 +231,7 @@ impl Checkpointer {
         };
         match tables.reopen() {
             Ok(tables) => self.tables = Some(tables),
-            Err(error) => error!(what = error.what, "the tables do not open"),
+            Err(error) => error!(what = error.what, "cannot reopen the tables"),
         }
     }
 }

@@ -35,7 +35,7 @@ impl HistoryReader {
         while self.inbox.receive(&mut batch, None) {
             for slice in batch.drain(..) {
                 let events = read(&self.files, slice).map_err(|what| {
-                    error!(%slice, what, "a slice of history is lost");
+                    error!(%slice, what, "cannot read history slice");
                     HistoryLost
                 });
                 let input = Input::HistoryRead { slice, events };

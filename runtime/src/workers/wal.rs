@@ -80,7 +80,7 @@ impl WalWriter {
     /// The disk failed a write or a sync: nothing more may be written or acknowledged.
     pub(crate) fn run(mut self) -> Result<(), Fatal> {
         if let Err(error) = self.reserve.hold() {
-            warn!(%error, "no room for the reserve");
+            warn!(%error, "cannot allocate the disk space reserve");
             self.declare_full();
         }
         let mut batch = Vec::new();
@@ -177,7 +177,7 @@ impl WalWriter {
 
     fn declare_full(&mut self) {
         if !mem::replace(&mut self.full, true) {
-            error!("the disk is full: writes are refused, reads go on");
+            error!("disk is full: refusing writes, still serving reads");
             self.reserve.release();
             self.driver.metrics.log.full.set(1);
             self.tell(Input::DiskFull(true));
@@ -191,7 +191,7 @@ impl WalWriter {
         }
         match self.log.prepare() {
             Ok(()) if self.reserve.hold().is_ok() => {
-                info!("there is room on the disk again");
+                info!("disk space is available again: accepting writes");
                 self.full = false;
                 self.driver.metrics.log.full.set(0);
                 self.tell(Input::DiskFull(false));

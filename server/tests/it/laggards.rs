@@ -40,7 +40,7 @@ async fn outrun(cluster: &Cluster, laggard: usize, reached: u64, filler: &str) {
     };
     cluster.until("a log that was trimmed", write).await;
     assert!(
-        !all_logs(cluster).contains("a snapshot is sent"),
+        !all_logs(cluster).contains("sending snapshot"),
         "to one that is down"
     );
 }
@@ -80,7 +80,7 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
     write(&cluster, "new").await;
     has(&cluster, laggard, "new").await;
     agree(&cluster).await;
-    assert!(cluster.log(laggard).contains("a snapshot begins to arrive"));
+    assert!(cluster.log(laggard).contains("receiving snapshot"));
     assert!(number(&cluster, laggard, "checkpointed").await > 0);
 
     // What it was told in the snapshot, and not by its own log.
@@ -122,16 +122,16 @@ async fn the_largest_values_there_may_be_reach_a_laggard() {
     write(&cluster, "new").await;
     has(&cluster, laggard, "new").await;
     agree(&cluster).await;
-    assert!(cluster.log(laggard).contains("a snapshot begins to arrive"));
+    assert!(cluster.log(laggard).contains("receiving snapshot"));
 }
 
 #[tokio::test]
 async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
     let (mut cluster, laggard) = with_laggard().await;
     for words in [
-        "connected with a peer",
-        "a snapshot begins to arrive",
-        "a snapshot begins to arrive",
+        "peer connected",
+        "receiving snapshot",
+        "receiving snapshot",
     ] {
         let since = cluster.log(laggard).len();
         cluster.run(laggard);
@@ -150,7 +150,7 @@ async fn a_sender_that_is_killed_while_it_sends_is_replaced() {
     let leader = cluster.leader().await;
     cluster.run(laggard);
     cluster
-        .logs(laggard, 0, "a snapshot begins to arrive")
+        .logs(laggard, 0, "receiving snapshot")
         .await;
     cluster.kill(leader);
     cluster.run(leader);

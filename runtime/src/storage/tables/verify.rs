@@ -48,14 +48,14 @@ pub(crate) fn verify(directory: &Path) -> Result<(), StartError> {
     for name in names(&directory.join("keyspaces"))? {
         if !KEYSPACES.contains(&name.as_str()) && !name.starts_with('.') {
             let path = directory.join("keyspaces").join(name);
-            return Err(Damage::new(&path, None, "the table store did not make this").into());
+            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
         }
     }
     for name in names(directory)? {
         let known = ["version", "lock", "keyspaces", JOURNAL].contains(&name.as_str());
         if !known && !name.starts_with('.') {
             let path = directory.join(name);
-            return Err(Damage::new(&path, None, "the table store did not make this").into());
+            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
         }
     }
     ensure_empty(&directory.join("lock"))?;
@@ -75,16 +75,16 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
     let path = directory.join(format!("v{number}"));
     let manifest = read(&path)?;
     if xxh3_128(&manifest) != sum {
-        let what = format!("its checksum is not the one in {}", current.display());
+        let what = format!("checksum does not match {}", current.display());
         return Err(Damage::new(&path, None, what).into());
     }
     let Some(tables) = listed_tables(&manifest) else {
-        return Err(Damage::new(&path, None, "a manifest of a kind unknown here").into());
+        return Err(Damage::new(&path, None, "unknown manifest format").into());
     };
     for (id, sum) in &tables {
         let path = directory.join("tables").join(id.to_string());
         if file_sum(&path)? != *sum {
-            return Err(Damage::new(&path, None, "its checksum is not the one it had").into());
+            return Err(Damage::new(&path, None, "checksum mismatch").into());
         }
     }
     // A table that is not listed is the rest of a checkpoint or compaction that was cut off: the
@@ -93,7 +93,7 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
         let is_table = name.parse::<u64>().is_ok();
         if !is_table && !name.starts_with("._") && name != ".DS_Store" {
             let path = directory.join("tables").join(name);
-            return Err(Damage::new(&path, None, "the table store did not make this").into());
+            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
         }
     }
     Ok(())
@@ -150,7 +150,7 @@ fn ensure_empty(path: &Path) -> Result<(), StartError> {
         Ok(file) => {
             let found = file
                 .metadata()
-                .map_err(|e| StartError::io("look at", path, e))?;
+                .map_err(|e| StartError::io("stat", path, e))?;
             // A file without blocks is a hole, and reads as zeros.
             found.blocks() == 0 || all_zero(file).map_err(|e| StartError::io("read", path, e))?
         }
@@ -158,10 +158,10 @@ fn ensure_empty(path: &Path) -> Result<(), StartError> {
         Err(error) => return Err(StartError::io("open", path, error)),
     };
     if !sound {
-        warn!(path = %path.display(), "mended: this file must be there, and empty");
+        warn!(path = %path.display(), "recreated a table store file that must exist and be empty");
         File::create(path)
             .and_then(|file| file.sync_all())
-            .map_err(|e| StartError::io("mend", path, e))?;
+            .map_err(|e| StartError::io("repair", path, e))?;
     }
     Ok(())
 }

@@ -121,7 +121,7 @@ async fn another_token_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_cluster_is_refused() {
-    check_hello("cluster", "born into cluster", |rogue, _| {
+    check_hello("cluster", "cluster ID mismatch", |rogue, _| {
         rogue.hello.cluster = Some(1);
     })
     .await;
@@ -165,7 +165,7 @@ async fn a_name_that_is_not_listed_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namesake_is_refused() {
-    check_hello("identity", "calls itself a too", |rogue, _| {
+    check_hello("identity", "also named a", |rogue, _| {
         rogue.hello.founder.name = "a".to_owned();
     })
     .await;
