@@ -41,9 +41,10 @@ pub enum StartError {
         /// The directory.
         path: PathBuf,
     },
-    /// The directory holds what is not quorate's. The operator names another one.
+    /// A new data directory contains a nested data directory, or a file with a reserved name.
     #[error(
-        "{} holds {found:?}, which is not quorate's: choose an empty --data-dir",
+        "{} holds {found:?}, which is another data directory or has a name that quorate needs: \
+         check --data-dir, or move it away",
         .path.display()
     )]
     Foreign {

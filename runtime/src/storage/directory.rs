@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use quorate_core::wal::{FileError, Wal, WalError, small};
 use quorate_core::{BirthState, DiskId};
 use serde::{Deserialize, Serialize};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::config::Options;
 use crate::error::{Damage, StartError};
@@ -126,6 +126,7 @@ pub(crate) struct DataDir {
 
 /// What a directory holds, by its names alone.
 enum Contents {
+    /// No member data. There may be unrelated files and empty directories.
     Nothing,
     /// Formatting began and did not end: nothing was ever acknowledged from here.
     HalfMade,
@@ -233,6 +234,16 @@ impl DataDir {
 
     fn format(&self, options: &Options) -> Result<(), StartError> {
         info!(directory = %self.path.display(), "creating data directory");
+        let mut unrelated = names(&self.path)?;
+        unrelated.retain(|name| !is_ours(name) && name != LOST_AND_FOUND);
+        if let Some(first) = unrelated.first() {
+            warn!(
+                directory = %self.path.display(),
+                count = unrelated.len(),
+                first,
+                "ignoring unrelated files in the data directory"
+            );
+        }
         let at = |doing, path: &Path| {
             let path = path.to_owned();
             move |error| StartError::io(doing, &path, error)
@@ -260,14 +271,19 @@ impl DataDir {
         self.store(VERSION, &FORMAT)
     }
 
-    /// Removes what formatting left behind. Only what it makes: nothing else was there.
+    /// Removes what an interrupted formatting left behind, and nothing else.
     fn clear(&self) -> Result<(), StartError> {
         for name in names(&self.path)? {
             let path = self.path.join(&name);
             if !is_ours(&name) || [LOCK, FORMATTING].contains(&&*name) {
                 continue;
             }
-            if path.is_dir() {
+            if [WAL, HISTORY].contains(&&*name) {
+                // The operator may have prepared these as mount points or symbolic links.
+                for file in names(&path)?.iter().filter(|file| *file != LOST_AND_FOUND) {
+                    self.remove_file(&format!("{name}/{file}"))?;
+                }
+            } else if path.is_dir() {
                 fs::remove_dir_all(&path).map_err(|e| StartError::io("remove", &path, e))?;
             } else {
                 self.remove_file(&name)?;
@@ -394,22 +410,26 @@ fn look(path: &Path) -> Result<Contents, StartError> {
             path: path.to_owned(),
         });
     }
-    let first = names
-        .iter()
-        .find(|name| !is_ours(name) && **name != LOST_AND_FOUND);
-    match first {
-        Some(found) => Err(StartError::Foreign {
-            path: path.to_owned(),
-            found: found.clone(),
-        }),
-        None if names
-            .iter()
-            .any(|name| name != LOCK && name != LOST_AND_FOUND) =>
-        {
-            Err(Damage::missing(&path.join(VERSION)).into())
+    for name in &names {
+        let entry = path.join(name);
+        let needs_directory = [WAL, HISTORY, INCOMING, FIXTURES].contains(&name.as_str());
+        // A data directory one level down means that --data-dir is probably one level too high.
+        let is_data_dir = entry.join("member/wal").exists() || entry.join(BIRTH).is_file();
+        if is_data_dir || needs_directory && !entry.is_dir() {
+            return Err(StartError::Foreign {
+                path: path.to_owned(),
+                found: name.clone(),
+            });
         }
-        None => Ok(Contents::Nothing),
+        if is_ours(name) && name != LOCK && !is_empty_directory(&entry) {
+            return Err(Damage::missing(&path.join(VERSION)).into());
+        }
     }
+    Ok(Contents::Nothing)
+}
+
+fn is_empty_directory(path: &Path) -> bool {
+    names(path).is_ok_and(|names| names.iter().all(|name| name == LOST_AND_FOUND))
 }
 
 /// Whether a file of this name may be ours.
@@ -419,7 +439,8 @@ fn is_ours(name: &str) -> bool {
         FIXTURES,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
-    known.contains(&name) || name.starts_with(TABLES)
+    let generation = name.trim_end_matches(".damaged").strip_prefix(TABLES);
+    known.contains(&name) || generation.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
 fn names(path: &Path) -> Result<Vec<String>, StartError> {

@@ -62,16 +62,40 @@ async fn what_is_not_ours_is_refused_and_left_alone() {
     for (name, expected) in [
         ("member", "etcd"),
         ("proxy", "of a proxy"),
-        ("notes.txt", "notes.txt"),
+        ("default.etcd/member/wal", "default.etcd"),
     ] {
         let scratch = Scratch::new();
-        fs::create_dir(scratch.path().join(name)).expect("made");
+        fs::create_dir_all(scratch.path().join(name)).expect("made");
         let error = refusal(scratch.path()).await;
         assert!(error.to_string().contains(expected), "{error}");
         assert_eq!(
             files_below(scratch.path()),
             Vec::<std::path::PathBuf>::new()
         );
+    }
+}
+
+#[tokio::test]
+async fn unrelated_files_and_empty_directories_are_left_alone() {
+    for interrupted in [false, true] {
+        let scratch = Scratch::new();
+        let at = |name| scratch.path().join(name);
+        let files = [".bashrc", "tables.txt", ".ssh/config"];
+        for directory in [".ssh", "wal/lost+found", "history"] {
+            fs::create_dir_all(at(directory)).expect("made");
+        }
+        for file in files.into_iter().chain(interrupted.then_some("formatting")) {
+            fs::write(at(file), b"mine").expect("written");
+        }
+        for _ in 0..2 {
+            let (node, running) = open(scratch.path()).await;
+            put(&node, "/a", "b").await.expect("written");
+            running.stop().await.expect("a clean stop");
+        }
+        for file in files {
+            assert_eq!(fs::read(at(file)).expect("left alone"), b"mine");
+        }
+        assert!(at("wal/lost+found").is_dir());
     }
 }
 
