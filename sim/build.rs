@@ -1,4 +1,4 @@
-//! Tells the simulator of which commit it is: a seed names a run only together with that.
+//! Embeds the commit, because a seed reproduces a run only with the same code.
 
 use std::process::Command;
 

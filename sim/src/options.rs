@@ -1,4 +1,4 @@
-//! Every knob of a run, drawn from its seed.
+//! Profiles, and the parameters of a run as derived from its profile and seed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,8 +8,8 @@ use quorate_core::Config;
 use quorate_core::store::Settings;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::nanos;
-use crate::fault::{Dials, Fault};
+use crate::env::clock::nanos;
+use crate::faults::kind::{Fault, Intensities};
 use crate::rng::{Draw, Purpose, Seed};
 use crate::workload::Mix;
 
@@ -181,7 +181,7 @@ pub struct Options {
     /// Bytes of a WAL segment.
     pub segment_bytes: u64,
     /// The faults.
-    pub dials: Dials,
+    pub dials: Intensities,
     /// What clients ask for.
     pub mix: Mix,
     /// How long a member takes between an input and its outputs.
@@ -222,7 +222,7 @@ impl Options {
             waits: waits(run.profile, &mut draw(8)),
             settings: settings(run.profile, &mut draw(3)),
             segment_bytes: *size.pick(&[4_096, 8_192, 16_384, 65_536]),
-            dials: Dials::swarm(&mut draw(4)),
+            dials: Intensities::swarm(&mut draw(4)),
             mix: Mix::new(run.profile, unit, &mut draw(5)),
             turn: Duration::from_micros(*size.pick(&[0, 0, 20, 200])),
             fork_every: size.between(4, 14),
@@ -277,7 +277,7 @@ impl Options {
             Profile::TtlStorm => {}
             Profile::Figure8 => {
                 self.members = *draw.pick(&[3, 5, 5]);
-                self.dials = Dials::off().with(&[
+                self.dials = Intensities::off().with(&[
                     (Fault::P2, 100),
                     (Fault::P1, draw.between(10, 100)),
                     (Fault::N1, draw.between(1, 30)),
@@ -302,11 +302,11 @@ impl Options {
                 self.operations = 60;
                 self.clients = 2;
                 self.think *= 10;
-                self.dials = Dials::off().with(&[(Fault::C3, 100), (Fault::P1, 5)]);
+                self.dials = Intensities::off().with(&[(Fault::C3, 100), (Fault::P1, 5)]);
             }
             Profile::Lease => {
                 self.members = *draw.pick(&[3, 3, 5]);
-                self.dials = Dials::off().with(&[
+                self.dials = Intensities::off().with(&[
                     (Fault::N1, draw.between(1, 100)),
                     (Fault::C3, 100),
                     (Fault::C5, 100),
@@ -330,7 +330,7 @@ impl Options {
                 self.members = *draw.pick(&[3, 3, 5]);
                 // Or are full, in some runs.
                 let full = *draw.pick(&[0, 0, 30]);
-                self.dials = Dials::off().with(&[
+                self.dials = Intensities::off().with(&[
                     (Fault::D2, 100 - full),
                     (Fault::D12, full),
                     (Fault::C3, 100),
@@ -351,7 +351,7 @@ impl Options {
                 self.clients = self.clients.min(4);
                 self.operations = draw.between(100, 300);
                 let mut damage = || draw.between(20, 60);
-                self.dials = Dials::off().with(&[
+                self.dials = Intensities::off().with(&[
                     (Fault::D6, damage()),
                     (Fault::D7, damage()),
                     (Fault::D8, damage()),
@@ -377,7 +377,7 @@ impl Options {
                 self.members = *draw.pick(&[1, 2, 3, 3, 5]);
                 self.operations = draw.between(100, 300);
                 let mut damage = || draw.between(20, 100);
-                self.dials = Dials::off().with(&[
+                self.dials = Intensities::off().with(&[
                     (Fault::D6, damage()),
                     (Fault::D7, damage()),
                     (Fault::D8, damage()),
@@ -396,7 +396,7 @@ impl Options {
             }
             Profile::LeaderKiller => {
                 self.members = *draw.pick(&[3, 5]);
-                self.dials = Dials::off().with(&[
+                self.dials = Intensities::off().with(&[
                     (Fault::C1, 50),
                     (Fault::C2, 50),
                     (Fault::C3, 100),
@@ -566,7 +566,7 @@ mod tests {
             assert!(all.iter().any(|options| options.members == members));
         }
         let on = |fault| all.iter().filter(|options| options.dials.on(fault)).count();
-        for kind in crate::fault::kinds().filter(|kind| kind.fault != Fault::C4) {
+        for kind in crate::faults::kind::kinds().filter(|kind| kind.fault != Fault::C4) {
             assert!((60..140).contains(&on(kind.fault)), "{}", kind.fault);
         }
     }

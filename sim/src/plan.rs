@@ -1,10 +1,8 @@
-//! A run spelled out: its knobs, every fault and every operation (SIMULATION.md §9).
+//! An explicit, serializable run: its parameters, faults and client operations.
 //!
-//! A seed is short and means another run as soon as the generator changes. A plan is long and keeps
-//! its meaning: it says outright what the clients ask and when, and on which occasions faults
-//! happen. What it leaves to the seed are particulars: how long a message takes that nothing
-//! delays, which sectors a power cut leaves. They are drawn by the name of the occasion, so that
-//! leaving one thing out does not change the others, on which [`shrink`](crate::shrink) depends.
+//! A seed produces a different run whenever the generator changes, but a plan stays valid. Only
+//! details such as normal message latency and the sectors lost in a power cut still come from the
+//! seed. They are keyed by occasion, so removing one item leaves the others unchanged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -14,13 +12,15 @@ use quorate_core::Config;
 use quorate_core::store::Settings;
 use serde::{Deserialize, Serialize};
 
-use crate::client::Wanted;
-use crate::clock::Time;
-use crate::disk::SECTOR;
-use crate::fates::{Occasion, Place};
-use crate::fault::{Dials, Fault};
+use crate::env::clock::Time;
+use crate::env::disk::SECTOR;
+use crate::faults::kind::{Fault, Intensities};
+use crate::faults::schedule::{Occasion, Place};
 use crate::options::{Options, Run};
-use crate::world::KILLS;
+use crate::workload::client::Wanted;
+
+/// Marks the occasions of P1 that target the current leader.
+pub(crate) const KILLS: u64 = 1 << 33;
 
 /// The version of the form of a plan.
 const FORMAT: u32 = 1;
@@ -76,7 +76,7 @@ pub struct Knobs {
     pub births: bool,
     #[serde(default)]
     pub seams: u64,
-    pub dials: Dials,
+    pub dials: Intensities,
     pub config: Config,
     pub settings: Settings,
 }
@@ -307,12 +307,12 @@ pub fn occasions(plan: &Plan) -> BTreeSet<Occasion> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fault::kinds;
+    use crate::faults::kind::kinds;
     use crate::options::Profile;
-    use crate::run::{Look, planned, run_plan};
+    use crate::run::{Instrumentation, planned, run_plan};
 
-    fn look() -> Look {
-        Look::default()
+    fn look() -> Instrumentation {
+        Instrumentation::default()
     }
 
     #[test]

@@ -1,9 +1,8 @@
-//! All randomness of a run: one seed, one named generator, one stream per purpose and entity.
+//! Seeded randomness, with an independent stream for each purpose and entity.
 //!
-//! A draw is keyed by its content, never by the order of calls: leaving out one client operation
-//! does not reshuffle the delays of all other messages, on which shrinking depends (SIMULATION.md
-//! §1). Only `next_u64` of the generator is used: ranges and picks are ours, since those of `rand`
-//! may change between versions.
+//! Draws are keyed by content, not call order, so that removing one operation during shrinking does
+//! not change every later delay. Ranges and picks are built on `next_u64` because the output of
+//! `rand`'s own may change between versions.
 
 use rand::rngs::ChaCha12Rng;
 use rand::{Rng, SeedableRng};

@@ -1,4 +1,4 @@
-//! One seed in, one verdict out.
+//! Runs one seed or plan and reports the result.
 
 use std::any::Any;
 use std::fmt;
@@ -7,22 +7,25 @@ use std::time::Duration;
 
 use crate::check::Violation;
 use crate::check::blackbox::Tally;
-use crate::clock::Time;
-use crate::fault::Counters;
-use crate::ledger::Ledger;
-use crate::log::Log;
-use crate::mark::{Mark, Marks};
+use crate::check::ledger::Ledger;
+use crate::env::clock::Time;
+use crate::faults::kind::Counters;
 use crate::options::{Options, Run};
 use crate::plan::Plan;
-use crate::scene::{Scene, Span};
-use crate::world::{Course, World};
+use crate::trace::coverage::{Mark, Marks};
+use crate::trace::log::Log;
+use crate::trace::timeline::{Span, Timeline};
+use crate::world::{FaultSource, World};
+
+#[doc(hidden)]
+pub use Instrumentation as Look;
 
 /// Lines of the concerned nodes in a failure's report.
 const LINES: usize = 40;
 
 /// How a run is looked at. None of it changes what happens.
 #[derive(Clone, Copy, Debug)]
-pub struct Look {
+pub struct Instrumentation {
     /// Whether properties are checked.
     pub checks: bool,
     /// How many lines are kept, of the last ones.
@@ -35,7 +38,7 @@ pub struct Look {
     pub mark: Option<Mark>,
 }
 
-impl Default for Look {
+impl Default for Instrumentation {
     fn default() -> Self {
         Self {
             checks: true,
@@ -73,7 +76,7 @@ pub struct Report {
     /// Its lines, where they were kept.
     pub log: Log,
     /// What was seen, where somebody looked.
-    pub scene: Scene,
+    pub scene: Timeline,
     /// What did not hold.
     pub failure: Option<Failure>,
 }
@@ -101,41 +104,41 @@ pub struct Failure {
 
 /// Runs a seed.
 #[must_use]
-pub fn run(run: Run, look: Look) -> Report {
+pub fn run(run: Run, look: Instrumentation) -> Report {
     run_with(Options::new(run), look)
 }
 
 /// Runs a plan.
 #[must_use]
-pub fn run_plan(plan: &Plan, look: Look) -> Report {
-    report(plan.options(), Course::Planned(plan), look).0
+pub fn run_plan(plan: &Plan, look: Instrumentation) -> Report {
+    report(plan.options(), FaultSource::Planned(plan), look).0
 }
 
 /// Runs a plan, and spells out what happened of it until its end, or until something did not hold.
 #[must_use]
-pub fn replanned(plan: &Plan, look: Look) -> (Report, Plan) {
-    report(plan.options(), Course::Planned(plan), look)
+pub fn replanned(plan: &Plan, look: Instrumentation) -> (Report, Plan) {
+    report(plan.options(), FaultSource::Planned(plan), look)
 }
 
 /// Runs with these knobs, and spells out what happened until the end, or until something did not
 /// hold.
 #[must_use]
-pub fn planned(options: Options, look: Look) -> (Report, Plan) {
-    report(options, Course::Noted, look)
+pub fn planned(options: Options, look: Instrumentation) -> (Report, Plan) {
+    report(options, FaultSource::Noted, look)
 }
 
 /// Runs with these knobs.
 #[must_use]
-pub fn run_with(options: Options, look: Look) -> Report {
-    report(options, Course::Chance, look).0
+pub fn run_with(options: Options, look: Instrumentation) -> Report {
+    report(options, FaultSource::Chance, look).0
 }
 
-fn report(options: Options, course: Course<'_>, look: Look) -> (Report, Plan) {
+fn report(options: Options, course: FaultSource<'_>, look: Instrumentation) -> (Report, Plan) {
     let name = options.run;
     let header = options.to_string();
     let replay = match course {
-        Course::Chance | Course::Noted => replay(name),
-        Course::Planned(_) => replay_plan("<file>"),
+        FaultSource::Chance | FaultSource::Noted => replay(name),
+        FaultSource::Planned(_) => replay_plan("<file>"),
     };
     let mut world = World::new(options, course, look.checks, Log::new(look.lines));
     if let Some(span) = look.scene {

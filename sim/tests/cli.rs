@@ -1,4 +1,4 @@
-//! The command line: what it prints, and how it ends.
+//! Output and exit codes of the command line.
 
 use std::process::Command;
 

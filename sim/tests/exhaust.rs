@@ -4,7 +4,7 @@
 //! here is somewhat below that: far fewer mean that a search no longer sees what it should.
 
 use quorate_core::{Index, LogId, Term};
-use quorate_sim::exhaust::{Budget, Report, search};
+use quorate_sim::search::exhaustive::{Budget, Report, search};
 
 fn budget(elections: u8, operations: &str) -> Budget {
     Budget {

@@ -1,4 +1,4 @@
-//! Seeds of the simulator as tests: nothing fails, and a seed is a run.
+//! Fixed seeds and saved plans pass, and runs are deterministic.
 
 use std::fs;
 use std::process::Command;
@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use quorate_sim::check::{determinism, ttl};
-use quorate_sim::fault::Fault;
-use quorate_sim::mark::{Marks, Reach};
+use quorate_sim::faults::kind::Fault;
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
-use quorate_sim::run::{Look, Report, run, run_plan, run_with};
-use quorate_sim::scene::Span;
-use quorate_sim::sweep::explained;
+use quorate_sim::run::{Instrumentation, Report, run, run_plan, run_with};
+use quorate_sim::search::sweep::explained;
+use quorate_sim::trace::coverage::{Marks, Reach};
+use quorate_sim::trace::timeline::Span;
 
 /// Does `check` for all of `runs`, on all processors, and fails with all that it says.
 fn each(runs: &[Run], check: impl Fn(Run) -> Result<(), String> + Sync) {
@@ -41,7 +41,7 @@ fn each(runs: &[Run], check: impl Fn(Run) -> Result<(), String> + Sync) {
 }
 
 /// Whether nothing failed; `again` is the same run once more.
-fn held(report: &Report, again: impl FnOnce(Look) -> Report) -> Result<(), String> {
+fn held(report: &Report, again: impl FnOnce(Instrumentation) -> Report) -> Result<(), String> {
     match &report.failure {
         None => Ok(()),
         Some(failure) => Err(explained(failure, again).to_string()),
@@ -50,11 +50,11 @@ fn held(report: &Report, again: impl FnOnce(Look) -> Report) -> Result<(), Strin
 
 /// X1, and X5 with it: the second time nothing is checked, which is sooner done.
 fn twice(run_of: Run) -> Result<(), String> {
-    let first = run(run_of, Look::default());
+    let first = run(run_of, Instrumentation::default());
     held(&first, |look| run(run_of, look))?;
-    let blind = Look {
+    let blind = Instrumentation {
         checks: false,
-        ..Look::default()
+        ..Instrumentation::default()
     };
     let second = run(run_of, blind);
     determinism::equal(first.hash, second.hash)
@@ -80,7 +80,9 @@ fn every_profile_holds() {
         .flat_map(|profile| (0..3).map(move |seed| Run { profile, seed }))
         .collect();
     each(&runs, |name| {
-        held(&run(name, Look::default()), |look| run(name, look))
+        held(&run(name, Instrumentation::default()), |look| {
+            run(name, look)
+        })
     });
 }
 
@@ -91,7 +93,7 @@ fn beyond_the_fault_atlas_a_cluster_stops_rather_than_lies() {
     let runs: Vec<Run> = (1..=60).map(|seed| Run { profile, seed }).collect();
     let marks = Mutex::new(Marks::default());
     each(&runs, |name| {
-        let report = run(name, Look::default());
+        let report = run(name, Instrumentation::default());
         marks.lock().expect("no panic").merge(&report.marks);
         held(&report, |look| run(name, look))
     });
@@ -122,7 +124,7 @@ fn kept_plans_hold() {
     for path in paths {
         let text = fs::read_to_string(&path).expect("a plan");
         let plan = Plan::parse(&text).unwrap_or_else(|error| panic!("{path:?}: {error}"));
-        let report = run_plan(&plan, Look::default());
+        let report = run_plan(&plan, Instrumentation::default());
         held(&report, |look| run_plan(&plan, look))
             .unwrap_or_else(|failure| panic!("{path:?}: {failure}"));
     }
@@ -132,7 +134,7 @@ fn kept_plans_hold() {
 fn alike(program: &mut Command, name: Run) -> Result<(), String> {
     program.args(["run", &name.to_string(), "--hash"]);
     let said = program.output().expect("it runs");
-    let here = format!("{:032x}\n", run(name, Look::default()).hash);
+    let here = format!("{:032x}\n", run(name, Instrumentation::default()).hash);
     if said.status.success() && said.stdout.ends_with(here.as_bytes()) {
         return Ok(());
     }
@@ -168,15 +170,15 @@ fn another_process_runs_alike() {
 #[test]
 fn looking_changes_nothing() {
     each(&swarm(200..206), |name| {
-        let seen = run(name, Look::default()).hash;
+        let seen = run(name, Instrumentation::default()).hash;
         let look = |checks, lines, scene| {
             run(
                 name,
-                Look {
+                Instrumentation {
                     checks,
                     lines,
                     scene,
-                    ..Look::default()
+                    ..Instrumentation::default()
                 },
             )
             .hash
@@ -199,7 +201,7 @@ fn wall_clocks_may_jump() {
             let mut options = Options::new(name);
             options.dials.set(Fault::C1, intensity);
             options.dials.set(Fault::C2, intensity);
-            let report = run_with(options.clone(), Look::default());
+            let report = run_with(options.clone(), Instrumentation::default());
             held(&report, |look| run_with(options, look))?;
             let last = report.ledger.last();
             Ok::<_, String>((last, report.ledger.chain(last).unwrap_or_default()))

@@ -1,4 +1,4 @@
-//! A seed is a run: X1.
+//! X1: a seed always produces the same run.
 
 use super::{Verdict, ensure};
 

@@ -1,4 +1,4 @@
-//! What is on the disks: R8, R10, R11; and of who is asked to lead: M8.
+//! R8, R10, R11, M8: commits, acknowledgements and leadership transfers rest on durable data.
 
 use quorate_core::raft::{AppendOutcome, Entry, MessageBody};
 use quorate_core::{HardState, Index, LogId, Term, Write};

@@ -1,5 +1,4 @@
-//! One leader a term, one vote a term, terms that never fall: R1, R2, R3, R16; who may campaign:
-//! V2, M8.
+//! R1 to R3, R16, V2, M8: election safety, monotonic terms and the conditions for campaigning.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
-//! What happened, event by event, as each replica makes it: E3, what an event shows of T6, T7, T10
-//! and L8, and E5.
+//! E3, E5, T6, T7, T10, L8: every replica produces the same events as the reference model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +10,8 @@ use quorate_core::{ClusterTime, Index, Revision};
 use super::rule::{Apply, Rules};
 use super::state::Origin;
 use super::{Checks, Verdict, Violation, ensure};
-use crate::ledger::Ledger;
-use crate::model::{Model, below};
+use crate::check::ledger::Ledger;
+use crate::check::model::{Model, below};
 
 pub(super) const RULES: Rules = Rules {
     apply: &[events_are_the_models],
@@ -221,8 +220,8 @@ mod tests {
 
     use super::super::id_of;
     use super::*;
-    use crate::clock::Time;
-    use crate::ledger::Committed;
+    use crate::check::ledger::Committed;
+    use crate::env::clock::Time;
 
     /// A ledger, what the model makes of it, and what a replica says it made.
     #[derive(Default)]
@@ -319,7 +318,7 @@ mod tests {
         Path::new(name.as_bytes()).expect("a clean path")
     }
 
-    fn state(node: &crate::model::Node) -> NodeState {
+    fn state(node: &crate::check::model::Node) -> NodeState {
         let id = |index| ChangeId {
             revision: Revision(index),
             sub: 0,

@@ -1,12 +1,12 @@
-//! Who leads without a quorum, or without a disk, does not lead for long: V8; and members know how
-//! old their word is: L6, V3.
+//! V8, L6, V3: a leader without a quorum or a working disk steps down, and members report their
+//! staleness correctly.
 
 use std::time::Duration;
 
 use quorate_core::{Instant, Term};
 
 use super::{Verdict, ensure};
-use crate::clock::Time;
+use crate::env::clock::Time;
 
 /// A leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

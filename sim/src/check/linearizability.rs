@@ -1,11 +1,7 @@
-//! The ledger as a witness (SIMULATION.md §8.1): L1 to L7, R17. L8 is with the
-//! [events](super::events).
+//! L1 to L7, R17: linearizability, with the ledger as the witness order.
 //!
-//! The ledger is the claimed order. Every reply must equal the model's at the index in its header;
-//! what was answered before something else was asked must come before it.
-//!
-//! A member that passes on a command without a request id gives it one, and may pass it on several
-//! times: the ledger may hold it as often, and only the first takes effect.
+//! Each response must equal the model's at the index in its header and respect real-time order. A
+//! forwarded command may appear in the ledger several times, but takes effect only once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,11 +13,11 @@ use quorate_core::store::{
 };
 use quorate_core::{Index, RequestError};
 
-use super::names::drawn;
+use super::forwarding::drawn;
 use super::rule::{Commit, Rules};
 use super::{Checks, Verdict, Violation, ensure};
-use crate::ledger::Ledger;
-use crate::model::{Answer, Model};
+use crate::check::ledger::Ledger;
+use crate::check::model::{Answer, Model};
 
 pub(super) const RULES: Rules = Rules {
     commit: &[commands_were_asked_for],
@@ -443,11 +439,11 @@ mod tests {
     use quorate_core::store::{Action, Audience, Event, NodeState, Path, Put, Tree, When};
     use quorate_core::{ChangeId, ClusterTime, LogId, NodeId, Revision, Term};
 
+    use super::super::forwarding::DRAWN;
     use super::super::id_of;
-    use super::super::names::DRAWN;
     use super::*;
-    use crate::clock::Time;
-    use crate::ledger::Committed;
+    use crate::check::ledger::Committed;
+    use crate::env::clock::Time;
 
     /// A run so far: `/a` was created by operation 1, which is entry 1; operation 2 tries it again
     /// and is refused, at entry 2.

@@ -1,8 +1,7 @@
-//! What must get done, most of it by a healed core (SIMULATION.md §7): V1 to V6, V8, V9 and M8;
-//! who stops has told everybody: L3, W5.
+//! V1 to V6, V8, V9, M8: progress after faults end. L3, W5: shutdown ends all requests and watches.
 //!
-//! Everything takes what the cluster shows at one moment; most of it is asked by the stages of
-//! [`heal`](crate::heal). `unit` is the longest election timeout, E.
+//! The [heal phase](crate::world::heal) calls most of these. `unit` is the longest election
+//! timeout, E.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Logs that match, a ledger that never changes: R4, R5, R6, R7, R9, R12, R14, R15.
+//! R4 to R7, R9, R12, R14, R15: log matching, leader completeness and state machine safety.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use quorate_core::{Index, LogId, Term};
 
 use super::rule::{Rules, Step};
 use super::{Checks, Verdict, ensure};
-use crate::clock::Time;
-use crate::ledger::{Committed, Ledger, chained};
+use crate::check::ledger::{Committed, Ledger, chained};
+use crate::env::clock::Time;
 
 pub(super) const RULES: Rules = Rules {
     step: &[

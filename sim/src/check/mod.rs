@@ -1,58 +1,53 @@
-//! What must hold (SIMULATION.md §6), each property under its id.
+//! Checkers for the properties listed in `docs/simulation.md`.
 //!
-//! A family of properties is a file, whose first sentence names their ids. It holds:
+//! Each family of properties has one file, containing:
 //!
-//! * **Checkers**, which take plain data, and say under an id what contradicts what.
-//! * **Rules**, which feed them with what no node sees: true time, all disks, the one ledger. The
-//!   table `RULES` at the top says at which moment each runs; `rule.rs` has the moments, and the
-//!   order of the families.
-//! * **Tests**, which show a checker a history that breaks it, and one that is just legal.
+//! * **Checkers**, which take plain data and return a [`Violation`] with the property's ID.
+//! * **Rules**, which feed the checkers with global knowledge: true time, every disk and the
+//!   [`ledger`]. The file's `RULES` table says when each rule runs.
+//! * **Tests**, with one history that violates the property and one that is just legal.
 //!
-//! So a new property is a checker, a rule and a test in one file; [`liveness::gave_up`] is a small
-//! one to go by. What is remembered between two moments is in [`Checks`].
+//! [`liveness::gave_up`] is a small example. State kept between steps lives in [`Checks`]. The
+//! [`world`](crate::world) calls some checkers directly, and itself reports whatever stops a run,
+//! such as a member that cannot start (R11). [`blackbox`] runs once at the end.
 //!
-//! Some checkers need no rule. Those that build the ledger (R7 to R9) are called by `observe.rs`.
-//! Where only the [`world`](crate::world) knows the moment, it calls them: for answers and watches
-//! by `said.rs`, for disks by `stored.rs`, and from the stages of [`heal`](crate::heal). It also
-//! reports by itself what keeps it from going on, such as a member that cannot start (R11), a
-//! snapshot that cannot be loaded (R15), or a run without end (V1).
-//!
-//! [`blackbox`] is apart from all that: it sees only what clients see, and judges L1 and L2 once,
-//! when a run is over. These ids are in no family:
-//!
-//! | id | where it is looked at |
+//! | ID | Checked by |
 //! |---|---|
-//! | X2, X3, X5 | builds, processes and ways of looking are compared in `sim/tests` |
-//! | X4 | by nothing here: compare `run --hash` on two kinds of processor |
-//! | R13, V7 | not yet: no run changes the configuration |
-//! | R18 | not yet: there are no lease reads |
-//! | birth | the founding of a cluster, in [`birth`](crate::birth) |
-//! | codec, wal, peer-fault, panic | no property: the product refuses what it made itself |
+//! | X2, X3, X5 | `sim/tests` |
+//! | X4 | comparing `run --hash` on two architectures, manually |
+//! | R18 | nothing: quorate has no lease reads |
+//! | birth | [`bootstrap`](crate::world::bootstrap) |
+//! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
 pub mod blackbox;
 pub mod determinism;
 pub mod durability;
 pub mod election;
 pub mod events;
+pub mod forwarding;
+pub mod integrity;
 pub mod leadership;
+pub mod ledger;
 pub mod linearizability;
 pub mod liveness;
 pub mod log;
-pub mod names;
+pub mod maintenance;
+mod message_hooks;
+pub mod model;
 mod observe;
-pub mod questions;
 pub mod queues;
+pub mod read_rounds;
 mod rule;
-mod said;
 pub mod space;
-pub mod spoiled;
 pub mod state;
-mod stored;
+mod storage_hooks;
 pub mod traffic;
 pub mod ttl;
-pub mod upkeep;
 mod violation;
 pub mod watch;
+
+#[doc(hidden)]
+pub use crate::compat::checkers::*;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -67,21 +62,21 @@ use quorate_core::{
 pub(crate) use violation::id_of;
 pub use violation::{Verdict, Violation, ensure};
 
-use crate::clock::Time;
-use crate::ledger::Ledger;
-use crate::model::{Model, Tally};
+use crate::check::ledger::Ledger;
+use crate::check::model::{Model, Tally};
+use crate::env::clock::Time;
 use durability::{Durability, Image};
 use election::Election;
 use events::Events;
+use forwarding::Forwarding;
 use linearizability::Witness;
 use log::Logs;
-use names::Names;
-use questions::Questions;
+use maintenance::Maintenance;
+use read_rounds::ReadRounds;
 use space::Written;
 use state::{Kept, States};
 use traffic::{Orders, Windows};
 use ttl::{Answers, Outages, Reported};
-use upkeep::Upkeep;
 use watch::Streams;
 
 /// What an entry weighs besides its command, at most.
@@ -108,9 +103,9 @@ pub struct Checks {
     /// Client operations.
     pub witness: Witness,
     /// What members pass on.
-    names: Names,
+    names: Forwarding,
     /// What they ask their leader, and it asks them.
-    questions: Questions,
+    questions: ReadRounds,
     /// Watches.
     pub streams: Streams,
     election: Election,
@@ -182,7 +177,7 @@ struct Seat {
     /// The oldest event it kept when it last got one, or did not.
     oldest: Revision,
     /// What it has still to do unasked.
-    upkeep: Upkeep,
+    upkeep: Maintenance,
     /// What it had to pass on when it was asked for a write just now.
     passed_on: Option<usize>,
     /// Writes without an answer that it had no reason to refuse.
@@ -239,8 +234,8 @@ impl Checks {
             ledger: Ledger::default(),
             model: Model::new(),
             witness: Witness::default(),
-            names: Names::default(),
-            questions: Questions::new(seats),
+            names: Forwarding::default(),
+            questions: ReadRounds::new(seats),
             streams: Streams::default(),
             election: Election::new(seats),
             logs: Logs::new(seats),

@@ -1,4 +1,4 @@
-//! What is new on a node that stepped: the moments at which [rules](super::rule) look.
+//! Detects what changed in a node's step and runs the matching [rules](super::rule).
 
 use quorate_core::raft::Payload;
 use quorate_core::{Index, Replica};
@@ -7,7 +7,7 @@ use super::log::Marks;
 use super::rule::{Apply, Commit, Rest, Step, enforce};
 use super::state::{Kept, Origin};
 use super::{Checks, Verdict, ttl};
-use crate::clock::Time;
+use crate::env::clock::Time;
 
 /// So many entries pass between two comparisons of a whole store with the model.
 const AUDIT_EVERY: u64 = 64;

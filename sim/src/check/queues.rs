@@ -1,5 +1,4 @@
-//! What waits in a member, and what it remembers: B1, B4; what it takes in without room: D12. The
-//! limits are those of [`Config`] and of [`Settings`].
+//! B1, B4, D12: queues stay within the limits of [`Config`] and [`Settings`].
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Settings;

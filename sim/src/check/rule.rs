@@ -1,7 +1,4 @@
-//! When a property is looked at, and what there is to see then.
-//!
-//! A rule is a function that takes from a moment what a checker needs. It stands in the file of its
-//! family, in the table `RULES` at the top. Rules only run where checks are on.
+//! The points at which rules run, and the data available at each.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +8,9 @@ use quorate_core::{Index, NodeId, Replica, Term};
 
 use super::state::Origin;
 use super::{Checks, Verdict};
-use crate::clock::Time;
-use crate::ledger::{Committed, Ledger};
-use crate::model::Lease;
+use crate::check::ledger::{Committed, Ledger};
+use crate::check::model::Lease;
+use crate::env::clock::Time;
 
 /// The rules of one family, by the moment at which they look.
 pub(super) struct Rules {
@@ -46,7 +43,7 @@ macro_rules! enforce {
     ($checks:expr, $moment:ident, $seen:expr) => {
         enforce!($checks, $moment, $seen;
             durability election log events ttl watch queues state space traffic
-            linearizability liveness questions names upkeep)
+            linearizability liveness read_rounds forwarding maintenance)
     };
     ($checks:expr, $moment:ident, $seen:expr; $($family:ident)*) => {{
         let seen = $seen;

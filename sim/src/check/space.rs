@@ -1,4 +1,4 @@
-//! What a log takes, in memory and on disk, and what else is on disk: B2, B3.
+//! B2, B3: bounds on log size and disk usage.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,7 +9,7 @@ use quorate_core::{Index, NodeId, Write};
 
 use super::rule::{Apply, Rest, Rules, Step};
 use super::{Checks, Verdict, ensure};
-use crate::disk::is_segment;
+use crate::env::disk::is_segment;
 
 pub(super) const RULES: Rules = Rules {
     step: &[needless_log_goes, needed_log_stays],

@@ -1,4 +1,4 @@
-//! Equal stores at equal indexes: E1, E2, E4, E5, R15; and how much they keep: W6, B3.
+//! E1, E2, E4, E5, R15: stores are equal at equal indexes. W6, B3: history retention.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use quorate_core::{ClusterTime, Index, LogId, NodeId, Revision};
 
 use super::rule::{Apply, Rules};
 use super::{Checks, Verdict, Violation, ensure};
-use crate::ledger::Ledger;
-use crate::model::{Model, Tally};
-use crate::tables::Rows;
+use crate::check::ledger::Ledger;
+use crate::check::model::{Model, Tally};
+use crate::env::tables::Rows;
 
 pub(super) const RULES: Rules = Rules {
     apply: &[stores_agree, statistics_count_all, the_past_is_the_models],
@@ -427,8 +427,8 @@ mod tests {
 
     use super::super::id_of;
     use super::*;
-    use crate::clock::Time;
-    use crate::ledger::Committed;
+    use crate::check::ledger::Committed;
+    use crate::env::clock::Time;
 
     fn shown(hash: u128, revision: u64) -> Shown {
         Shown {

@@ -1,4 +1,4 @@
-//! How much members say to each other: B5, B6.
+//! B5, B6: bounds on peer traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use quorate_core::{Config, Index, LogId, NodeId, Term};
 
 use super::rule::{Rules, Sent};
 use super::{Checks, Verdict, ensure};
-use crate::clock::{RATE_ERROR_PPM, Time};
+use crate::env::clock::{RATE_ERROR_PPM, Time};
 
 pub(super) const RULES: Rules = Rules {
     send: &[appends_keep_their_window],

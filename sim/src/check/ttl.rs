@@ -1,5 +1,4 @@
-//! Nothing expires early, nothing stays for ever: T1 to T5, T8, T9; what is due together goes
-//! together: B6. What one event shows of T6, T7 and T10 is with the [events](super::events).
+//! T1 to T5, T8, T9: keys expire neither early nor too late. B6: expiries are batched.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +10,9 @@ use quorate_core::{ClusterTime, Index, Instant, LogId};
 use super::rule::{Apply, Commit, Rules, Step};
 use super::state::Origin;
 use super::{Checks, Verdict, ensure};
-use crate::clock::{RATE_ERROR_PPM, Time};
-use crate::ledger::{Committed, Ledger};
-use crate::model::{Found, Lease, Model};
+use crate::check::ledger::{Committed, Ledger};
+use crate::check::model::{Found, Lease, Model};
+use crate::env::clock::{RATE_ERROR_PPM, Time};
 
 pub(super) const RULES: Rules = Rules {
     step: &[snapshots_set_the_clock],

@@ -1,4 +1,4 @@
-//! What a checker says when a property does not hold.
+//! The result type of all checkers.
 
 use std::fmt;
 

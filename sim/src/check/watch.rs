@@ -1,5 +1,4 @@
-//! Streams that miss nothing and repeat nothing, also across snapshots: W1 to W13; and that get
-//! on: V6.
+//! W1 to W13, V6: watches make progress and neither skip nor repeat events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +7,7 @@ use quorate_core::{EndReason, Revision, WatchId};
 
 use super::rule::{Rest, Rules, Step};
 use super::{Checks, Verdict, Violation, ensure};
-use crate::model::{Change, Model};
+use crate::check::model::{Change, Model};
 
 pub(super) const RULES: Rules = Rules {
     step: &[streams_cross_snapshots],

@@ -1,4 +1,4 @@
-//! The lifecycle of a process: it starts, crashes, and finds its disk as it left it, or damaged.
+//! Starts and crashes processes, and corrupts their disks while they are down.
 
 use std::time::Duration;
 
@@ -6,25 +6,25 @@ use quorate_core::{Input, Replica};
 
 use super::World;
 use crate::check::{Verdict, Violation};
-use crate::client::Letter;
-use crate::clock::{BEGINNING, Clock, Time, nanos};
-use crate::disk::Pace;
-use crate::event::Event;
-use crate::fates::Place;
-use crate::fault::Fault;
-use crate::mark::Mark;
-use crate::node::{Caller, Life, Process, Waiting};
-use crate::process;
-use crate::recover::{Refusal, recover};
+use crate::env::clock::{BEGINNING, Clock, Time, nanos};
+use crate::env::disk::LatencyModel;
+use crate::env::process;
+use crate::env::recovery::{Refusal, recover};
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
 use crate::rng::Purpose;
 use crate::trace;
+use crate::trace::coverage::Mark;
+use crate::workload::client::Attempt;
+use crate::world::event::Event;
+use crate::world::node::{Caller, Process, ProcessState, Waiting};
 
 /// Names the crashes while a log is repaired.
 const REPAIR: u64 = 1 << 32;
 
 impl World {
     pub(super) fn start(&mut self, seat: usize) -> Verdict {
-        if self.nodes[seat].dead || !matches!(self.nodes[seat].life, Life::Down) {
+        if self.nodes[seat].dead || !matches!(self.nodes[seat].life, ProcessState::Down) {
             return Ok(());
         }
         let node = &mut self.nodes[seat];
@@ -45,7 +45,7 @@ impl World {
             Ok((opening, wal)) => {
                 let job = node.disk.borrow_mut().take_job();
                 let (opening, wal) = (Box::new(opening), Box::new(wal));
-                node.life = Life::Starting { job, opening, wal };
+                node.life = ProcessState::Starting { job, opening, wal };
             }
             Err(Refusal::Full) => {
                 self.fates.count(Fault::D12);
@@ -61,8 +61,8 @@ impl World {
                 return Err(Violation::new("R11", &[seat], what));
             }
         }
-        let latency = self.disk_latency(seat, Pace::read_latency)
-            + self.disk_latency(seat, Pace::sync_latency);
+        let latency = self.disk_latency(seat, LatencyModel::read_latency)
+            + self.disk_latency(seat, LatencyModel::sync_latency);
         let fails = draw.percent(self.fates.dials.scale(Fault::P3, 60));
         if self
             .fates
@@ -80,10 +80,11 @@ impl World {
     pub(super) fn started(&mut self, seat: usize, incarnation: u64) -> Verdict {
         let node = &mut self.nodes[seat];
         // The end of the faults may have hurried it.
-        if node.incarnation != incarnation || !matches!(node.life, Life::Starting { .. }) {
+        if node.incarnation != incarnation || !matches!(node.life, ProcessState::Starting { .. }) {
             return Ok(());
         }
-        let Life::Starting { job, opening, wal } = std::mem::replace(&mut node.life, Life::Down)
+        let ProcessState::Starting { job, opening, wal } =
+            std::mem::replace(&mut node.life, ProcessState::Down)
         else {
             return Ok(());
         };
@@ -98,7 +99,7 @@ impl World {
         let local = node.clock.read(self.now);
         let replica = Replica::new(self.options.config.clone(), *opening, local);
         self.marking.started(seat, &replica);
-        node.life = Life::Up(Box::new(Process::new(replica, *wal)));
+        node.life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
         if self.log.is_on() {
             self.log.line(self.now, self.trace.steps(), &[seat], || {
                 format!("n{seat} starts: {held:?}, log after {start}, applied {applied}")
@@ -187,7 +188,7 @@ impl World {
         self.trace
             .event(self.now, trace::ENDS, seat as u64, incarnation);
         for Caller { letter, .. } in callers {
-            let Letter {
+            let Attempt {
                 client,
                 operation,
                 attempt,

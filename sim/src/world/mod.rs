@@ -1,22 +1,28 @@
-//! Virtual time, one heap of events, and all that they happen to.
+//! The event loop: virtual time, the event queue, and the cluster and clients it drives.
 //!
-//! The loop is here; what an event does is in the file of what it concerns. The end of a run is in
-//! [`heal`](crate::heal).
+//! A run has a fault phase ("chaos") followed by a [`heal`] phase. Nodes are identified by their
+//! `seat`, an index into the node list. The submodules hold the event handlers.
 
-mod forks;
-mod jobs;
+pub mod bootstrap;
+mod coverage;
+mod disk_jobs;
+mod driver;
+pub mod event;
+pub mod heal;
+mod inject;
 mod lifecycle;
-mod marking;
-mod members;
+pub mod node;
+mod power_cuts;
+pub mod queue;
 mod requests;
-mod seen;
 mod snapshots;
-mod strangers;
-mod streams;
-mod strikes;
+mod timeline;
+mod unknown_peers;
 mod watchdog;
+mod watches;
 
-pub(crate) use strikes::KILLS;
+#[doc(hidden)]
+pub use FaultSource as Course;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -26,29 +32,29 @@ use quorate_core::store::{ClientRequest, Command, Operation, Path};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BirthRecord, Input, NodeId};
 
-use crate::birth::Founded;
 use crate::check::blackbox::{Clocks, History, Tally, judge};
 use crate::check::linearizability::Asked;
 use crate::check::{Checks, Verdict, Violation};
-use crate::client::Client;
-use crate::clock::{BEGINNING, Clock, Time, grain};
-use crate::disk::Pace;
-use crate::event::Event;
-use crate::fates::{Fates, Place};
-use crate::fault::{Fault, kinds};
-use crate::heal::Heal;
-use crate::log::Log;
-use crate::mark::Mark;
-use crate::network::Network;
-use crate::node::{Node, birth};
+use crate::env::clock::{BEGINNING, Clock, Time, grain};
+use crate::env::disk::LatencyModel;
+use crate::env::network::Network;
+use crate::env::snapshot::SnapshotData;
+use crate::faults::kind::{Fault, kinds};
+use crate::faults::schedule::{FaultSchedule, Place};
 use crate::options::{Options, Profile};
 use crate::plan::{End, Plan, PlannedFault, PlannedOperation, Script, occasions};
-use crate::queue::Queue;
 use crate::rng::{Purpose, Seed};
-use crate::scene::Scene;
-use crate::snapshot::Parcel;
+use crate::trace::coverage::Mark;
+use crate::trace::log::Log;
+use crate::trace::timeline::Timeline;
 use crate::trace::{self, Trace};
-use marking::Marking;
+use crate::workload::client::Client;
+use crate::world::bootstrap::BootstrapStats;
+use crate::world::event::Event;
+use crate::world::heal::Heal;
+use crate::world::node::{Node, birth};
+use crate::world::queue::Queue;
+use coverage::CoverageTracker;
 use snapshots::Transfer;
 use watchdog::Watchdog;
 
@@ -57,7 +63,7 @@ const STEPS_MAX: u64 = 20_000_000;
 
 /// What decides about faults and operations.
 #[derive(Clone, Copy, Debug)]
-pub enum Course<'a> {
+pub enum FaultSource<'a> {
     /// Chance.
     Chance,
     /// Chance, and it is noted for a plan.
@@ -73,7 +79,7 @@ pub struct World {
     /// The knobs.
     pub options: Options,
     /// The faults that happen.
-    pub fates: Fates,
+    pub fates: FaultSchedule,
     pub(crate) birth: BirthRecord,
     pub(crate) limits: WalLimits,
     /// True time.
@@ -103,10 +109,10 @@ pub struct World {
     pub installed: u64,
     transfers: BTreeMap<u64, Transfer>,
     /// Those that will come again.
-    parcels: Vec<Rc<Parcel>>,
+    parcels: Vec<Rc<SnapshotData>>,
     watchdog: Watchdog,
     /// Rare situations.
-    pub(crate) marking: Marking,
+    pub(crate) marking: CoverageTracker,
     pub(crate) heal: Option<Heal>,
     pub(crate) finished: bool,
     /// What fails the run as soon as it is reached.
@@ -120,13 +126,13 @@ pub struct World {
     /// Lines for people, if anyone reads them.
     pub log: Log,
     /// What is seen, if anyone looks.
-    pub scene: Scene,
+    pub scene: Timeline,
 }
 
 impl World {
     /// The world of a run, about to begin.
     #[must_use]
-    pub fn new(options: Options, course: Course<'_>, checks: bool, log: Log) -> Self {
+    pub fn new(options: Options, course: FaultSource<'_>, checks: bool, log: Log) -> Self {
         let seed = Seed::new(options.run.seed);
         let members = options.members;
         let birth = birth(members);
@@ -137,10 +143,10 @@ impl World {
         };
         let dials = options.dials.clone();
         let mut fates = match course {
-            Course::Chance | Course::Noted => Fates::of_chance(dials),
-            Course::Planned(plan) => Fates::planned(dials, occasions(plan)),
+            FaultSource::Chance | FaultSource::Noted => FaultSchedule::of_chance(dials),
+            FaultSource::Planned(plan) => FaultSchedule::planned(dials, occasions(plan)),
         };
-        let begun = (!matches!(course, Course::Chance)).then(Vec::new);
+        let begun = (!matches!(course, FaultSource::Chance)).then(Vec::new);
         if begun.is_some() {
             fates.remember();
         }
@@ -158,7 +164,7 @@ impl World {
             };
             let times = u32::try_from(times).expect("a small factor");
             let mut draw = seed.draw(Purpose::DiskLatency, seat as u64, 0);
-            Node::formatted(id, clock, Pace::new(times, &mut draw), limits)
+            Node::formatted(id, clock, LatencyModel::new(times, &mut draw), limits)
         });
         let nodes: Vec<Node> = nodes.collect();
         // P6: one node thinks slowly, and so takes in much at a time.
@@ -193,18 +199,18 @@ impl World {
             transfers: BTreeMap::new(),
             parcels: Vec::new(),
             watchdog: Watchdog::new(members),
-            marking: Marking::new(members),
+            marking: CoverageTracker::new(members),
             heal: None,
             finished: false,
             unwanted: None,
             script: match course {
-                Course::Planned(plan) => Some(Script::new(plan)),
-                Course::Chance | Course::Noted => None,
+                FaultSource::Planned(plan) => Some(Script::new(plan)),
+                FaultSource::Chance | FaultSource::Noted => None,
             },
             begun,
             chaos_ended: None,
             log,
-            scene: Scene::Off,
+            scene: Timeline::Off,
             birth,
             options,
         };
@@ -228,9 +234,9 @@ impl World {
             let (founded, verdict) = match births {
                 true => {
                     let dials = &self.options.dials;
-                    crate::birth::found(self.seed, dials, &mut self.marking.marks)
+                    crate::world::bootstrap::found(self.seed, dials, &mut self.marking.marks)
                 }
-                false => (Founded::default(), Ok(())),
+                false => (BootstrapStats::default(), Ok(())),
             };
             let events = founded.events;
             (0..founded.returned).for_each(|_| self.fates.count(Fault::P8));

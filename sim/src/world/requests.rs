@@ -1,4 +1,4 @@
-//! Requests: what clients ask, how it reaches a member, and how the answer comes back.
+//! Delivers client requests and responses, with timeouts and retries.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -10,15 +10,15 @@ use quorate_core::{Input, NodeId, RequestError, RequestId};
 use super::World;
 use crate::check::linearizability::{Asked, is_refusal};
 use crate::check::{Checks, Verdict, Violation};
-use crate::client::{Begun, Letter, Pending, Step, Wanted, digest};
-use crate::clock::{Time, nanos};
-use crate::event::Event;
-use crate::fates::Place;
-use crate::fault::Fault;
-use crate::node::Caller;
+use crate::env::clock::{Time, nanos};
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
 use crate::plan::PlannedOperation;
 use crate::rng::Purpose;
 use crate::trace;
+use crate::workload::client::{Attempt, Begun, Pending, Step, Wanted, digest};
+use crate::world::event::Event;
+use crate::world::node::Caller;
 
 impl World {
     pub(super) fn client_begins(&mut self, client: usize) -> Verdict {
@@ -184,8 +184,8 @@ impl World {
         }
     }
 
-    pub(super) fn arrive(&mut self, letter: &Rc<Letter>) -> Verdict {
-        let Letter {
+    pub(super) fn arrive(&mut self, letter: &Rc<Attempt>) -> Verdict {
+        let Attempt {
             client,
             operation,
             attempt,
@@ -303,10 +303,10 @@ impl World {
 
     pub(super) fn answer(
         &mut self,
-        letter: &Letter,
+        letter: &Attempt,
         result: &Result<Response, RequestError>,
     ) -> Verdict {
-        let Letter {
+        let Attempt {
             client,
             operation,
             attempt,
@@ -409,7 +409,7 @@ impl World {
         };
         let asked = (client, operation, attempt);
         let open = process.requests.iter();
-        let is_of = |letter: &Letter| (letter.client, letter.operation, letter.attempt) == asked;
+        let is_of = |letter: &Attempt| (letter.client, letter.operation, letter.attempt) == asked;
         open.filter(|(_, caller)| is_of(&caller.letter))
             .map(|(&request, _)| request)
             .collect()
@@ -456,7 +456,7 @@ impl World {
     }
 
     /// Whether its client still waits for the answer.
-    pub(super) fn awaits(&self, letter: &Letter) -> bool {
+    pub(super) fn awaits(&self, letter: &Attempt) -> bool {
         let current = self.current(letter.client, letter.operation, letter.attempt);
         current.is_some() && !letter.is_needless
     }

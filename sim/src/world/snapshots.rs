@@ -1,4 +1,4 @@
-//! Snapshots on their way from one member to another, and how they take the place of tables.
+//! Transfers, stores and installs snapshots.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use quorate_core::snapshot::SnapshotFrame;
 use quorate_core::{Input, LogId, NodeId, Write};
 
 use super::World;
-use crate::check::{Verdict, Violation, spoiled};
-use crate::clock::nanos;
-use crate::disk::{Pace, SimFiles};
-use crate::event::Event;
-use crate::fates::Place;
-use crate::fault::Fault;
-use crate::network::SNAPSHOT;
-use crate::node::{LogTask, Storing};
+use crate::check::{Verdict, Violation, integrity};
+use crate::env::clock::nanos;
+use crate::env::disk::{LatencyModel, SimFiles};
+use crate::env::network::SNAPSHOT;
+use crate::env::snapshot::{Incoming, SnapshotData, Source};
+use crate::env::tables::remove_slices;
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
 use crate::rng::{Draw, Purpose};
-use crate::snapshot::{Incoming, Parcel, Source};
-use crate::tables::remove_slices;
+use crate::world::event::Event;
+use crate::world::node::{LogTask, Storing};
 
 /// So often a stream that is cut waits for the network before it gives up.
 const STALLS_MAX: u32 = 3;
@@ -82,7 +82,7 @@ impl World {
             arrived: false,
         };
         self.transfers.insert(number, transfer);
-        let at = self.now + self.disk_latency(from, Pace::read_latency);
+        let at = self.now + self.disk_latency(from, LatencyModel::read_latency);
         self.queue.push(at, Event::Piece { transfer: number });
         Ok(())
     }
@@ -204,7 +204,7 @@ impl World {
             from, sender, to, ..
         } = self.transfers[&number];
         let node = &self.nodes[from];
-        let parcel = Parcel::pack(&node.tables, &SimFiles::new(node.disk.clone()));
+        let parcel = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
         let parcel = parcel.map_err(|error| {
             let what = format!("n{from} lists a slice that it has not: {error:?}");
             Violation::new("R15", &[from], what)
@@ -345,8 +345,8 @@ impl World {
         &mut self,
         seat: usize,
         number: u64,
-        parcel: Rc<Parcel>,
-        sent: Rc<Parcel>,
+        parcel: Rc<SnapshotData>,
+        sent: Rc<SnapshotData>,
         is_damaged: bool,
     ) -> Verdict {
         let node = &mut self.nodes[seat];
@@ -363,7 +363,7 @@ impl World {
             is_damaged,
             full,
         });
-        let latency = self.disk_latency(seat, Pace::sync_latency) * 4;
+        let latency = self.disk_latency(seat, LatencyModel::sync_latency) * 4;
         self.burn_within(seat, latency, 20, 1 << 41);
         self.queue.push(
             self.now + latency,
@@ -408,7 +408,7 @@ impl World {
         }
         let store = match parcel.verify(&SimFiles::new(disk)) {
             Ok(store) => {
-                spoiled::snapshot(seat, parcel.tables.rows == sent.tables.rows)?;
+                integrity::snapshot(seat, parcel.tables.rows == sent.tables.rows)?;
                 store
             }
             Err(_) if is_damaged => {
@@ -491,7 +491,7 @@ impl World {
         );
         process.switching = Some((parcel, write));
         process.hidden = process.taken;
-        let latency = self.disk_latency(seat, Pace::sync_latency) * 2;
+        let latency = self.disk_latency(seat, LatencyModel::sync_latency) * 2;
         self.queue
             .push(self.now + latency, Event::Switched { seat, incarnation });
         self.burn_within(seat, latency, 20, 1 << 38);
@@ -540,7 +540,7 @@ impl World {
         node.disk.borrow_mut().complete(job);
     }
 
-    fn take_received(&mut self, seat: usize, last: LogId) -> Result<Rc<Parcel>, Violation> {
+    fn take_received(&mut self, seat: usize, last: LogId) -> Result<Rc<SnapshotData>, Violation> {
         let process = self.nodes[seat].process_mut().expect("it just spoke");
         let place = process
             .received

@@ -1,5 +1,4 @@
-//! A look at all members now and then: leaders that should not lead any more (SIMULATION.md V8),
-//! watches that nothing comes of (V6), and how old members say that they are (L6).
+//! Periodically checks for stale leaders (V8), stuck watches (V6) and reported staleness (L6).
 
 use std::time::Duration;
 
@@ -8,9 +7,9 @@ use quorate_core::{Instant, Term};
 use super::World;
 use crate::check::Verdict;
 use crate::check::leadership::{Lead, aged, deposed, remembers, stalled};
-use crate::clock::{Time, nanos};
-use crate::event::Event;
-use crate::fault::{Counters, Fault, kinds};
+use crate::env::clock::{Time, nanos};
+use crate::faults::kind::{Counters, Fault, kinds};
+use crate::world::event::Event;
 
 /// What is remembered of who leads, and of whom they hear.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! What clients asked and were answered, with the true times of both.
+//! Client requests and responses, with invocation and return times.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use quorate_core::store::{
 };
 
 use super::super::linearizability::Asked;
-use crate::clock::Time;
+use crate::env::clock::Time;
 
 /// What an answer weighs at most, but for what its command says and what one before had written.
 const ANSWER_BYTES_MAX: usize = 256;

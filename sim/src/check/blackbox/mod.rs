@@ -1,68 +1,43 @@
-//! Linearizability from outside: L1 and L2 once more (SIMULATION.md §8.2), by a judge that believes
-//! nothing but what clients were told.
+//! A linearizability checker (L1, L2) that relies only on the clients' [`History`].
 //!
-//! | what | where |
-//! |---|---|
-//! | what clients asked and were told | [`History`], filled by `world/requests.rs` |
-//! | paths and values as numbers, what follows from sightings | `book`, `names` |
-//! | what the store does, one operation after the other | `spec` |
-//! | an order that explains every answer | `search`; a guess at it, `search/guide` |
-//! | a failure in words | `story` |
+//! **Compared.** Actions, paths, values, node kinds, granted TTLs, previous nodes, children and
+//!   error causes must match exactly. v2 indexes must agree with the order of the changes. Terms
+//!   and log indexes are ignored, and so are stale reads (L6).
 //!
-//! **What is compared.** Actions, paths, values, kinds, granted times to live, nodes as they were
-//! before, children of directories, causes of refusals: all exactly. v2 indexes must rise: answered
-//! changes stand in the order of their indexes, a refusal stands between the changes below and
-//! above the index it shows, and a node shows the indexes of the changes that made and last changed
-//! it, where these were shown. No other number of an answer is looked at, no term, no log index.
+//! **Partitions.** Each top-level name is checked separately, since no write spans two. A recursive
+//!   listing of the root is checked per partition, which is weaker than checking it atomically. The
+//!   `whole` profile uses a single partition.
 //!
-//! **Partitions.** What begins with one name is a partition: no write but one of the root, which is
-//! refused whatever there is, reads or writes anything elsewhere, so a write is whole in one
-//! partition, and nothing is left out. A recursive listing of the root falls into the listings of
-//! all partitions at one moment: each must be right in its partition by itself, which is weaker
-//! than all at once. In profile `whole` the store is one partition. Stale reads are not part of it
-//! (L6).
+//! **Unknown outcomes.** A write without a response may take effect any time after its invocation,
+//!   or never. Without a request ID it may take effect once per accepted delivery (K3); with an ID,
+//!   once, unless the store may have evicted an opaque ID. If its value was observed, it took
+//!   effect before the first observer returned, at the observed index unless an unacknowledged
+//!   refresh may have intervened. An observed index that belongs to no acknowledged change is a
+//!   *gap*, which one such write must fill.
 //!
-//! **Unknown outcomes.** What was not answered may take effect at any time after it was invoked, or
-//! never. A write without a request id takes effect up to as many times as members took it in
-//! without refusing it (K3), one with an id once; an opaque one more often if the store may have
-//! forgotten its answer. What was refused each time did not happen. Where the value of such a write
-//! was seen, it did take effect, before the first that saw it returned; the index under which it
-//! was seen is that of the write, unless an unanswered refresh may have come in between. A child in
-//! order is named by its index. Any other index that an answer shows, and that no answered change
-//! has, is a *gap*: one of the writes without an answer took place there, and wrote what the index
-//! is shown for. And so, what is not in a gap was never seen: no answer shows what it left.
+//! **Expiry.** A key and its subtree may expire from `ttl` after the granting write was invoked,
+//!   less one clock step per intervening leader. Lateness is left to T2.
 //!
-//! **Expiry.** A key with a time to live may go, with all that is below it, at any time from `ttl`
-//! after the invocation of what granted it: cluster time never runs ahead of true time, and that
-//! write was stamped later than it was invoked. Each leader in between may measure one step of the
-//! clock too much. Nothing says when it must be gone (T2): one that is still seen is there.
-//!
-//! What nobody saw is tried only where something that was seen does not fit without it.
-//!
-//! **A guess first.** The order of the ledger is tried before any other is searched for. It makes
-//! nothing legal by itself: an order is one that explains every answer, whoever proposed it, and
-//! where it does not, all orders are searched as if there were no ledger. But it tells which of
-//! hundreds of unanswered writes took place, which no search finds out in time.
-//!
-//! Limits of the search: 2,000,000 steps for each partition, some 200 ms; a limit in real time
-//! would make the verdict depend on the machine. What is undecided then is counted, and is no pass.
+//! **Search.** The ledger's order is tried first, as a hint that is verified like any other order.
+//!   Each partition gets 2,000,000 steps (about 200 ms), so that the result does not depend on
+//!   machine speed. A partition that needs more counts as undecided, not as a pass.
 
-mod book;
+mod explain;
 mod history;
-mod names;
+mod intern;
+mod prepare;
 mod search;
 mod spec;
-mod story;
 #[cfg(test)]
 mod tests;
 
-pub use book::Clocks;
 pub use history::{History, Record, Said};
+pub use prepare::Clocks;
 
-use self::book::{Book, Depth};
+use self::prepare::{Depth, Prepared};
 use self::search::{Guide, Outcome, Search};
 use super::{Verdict, Violation};
-use crate::model::Change;
+use crate::check::model::Change;
 
 /// The share of undecided partitions from which on a sweep fails (SIMULATION.md §8).
 const UNDECIDED_PER_MILLE_MAX: u64 = 1;
@@ -120,7 +95,7 @@ pub fn judge(
     whole: bool,
     tally: &mut Tally,
 ) -> Verdict {
-    let book = Book::new(history, clocks, whole, Depth::Sighted);
+    let book = Prepared::new(history, clocks, whole, Depth::Sighted);
     let guide = Guide::new(&book, changes, whole);
     for (&top, ops) in &book.partitions {
         tally.partitions += 1;
@@ -129,7 +104,7 @@ pub fn judge(
             Outcome::Undecided => tally.undecided += 1,
             Outcome::Illegal(_) => {
                 let path = book.names.place(top).path.clone();
-                let (id, what) = story::told(history, clocks, whole, &path);
+                let (id, what) = explain::told(history, clocks, whole, &path);
                 return Err(Violation::new(id, &[], what));
             }
         }

@@ -1,28 +1,23 @@
-//! The search for one order of all operations of a partition that explains every answer.
+//! Searches for a linearization of one partition (Wing and Gong, with Lowe's memoization).
 //!
-//! As in Wing and Gong, an operation may come next if no other that is still to come had returned
-//! before it was invoked; as in Lowe, what was tried in vain is remembered as (set of operations,
-//! state). Four things keep it short, and none of them leaves out an order that might fit:
+//! Four rules prune the search without excluding a valid order:
 //!
-//! 1. Answered writes show indexes, and so stand in one order only.
-//! 2. What changes nothing (a read, a refusal) and fits, goes next: it can only be in the way
-//!    later.
-//! 3. What nobody saw (a write without an answer, an expiry) goes right before something that it
-//!    makes a difference to; it is tried only when everything that was seen leads to nothing.
-//! 4. A failure knows the paths that it depends on. On the way back, only such unseen changes are
-//!    tried as touch one of these.
+//! * Acknowledged writes carry indexes, which fix their relative order.
+//! * A read or failed write that matches the current state is placed immediately.
+//! * An unobserved change (an unacknowledged write or an expiry) is tried last, and only directly
+//!   before an operation that it affects.
+//! * Backtracking tries only unobserved changes to paths that the failure depends on.
 //!
-//! Orders with few unseen changes in a row are tried first; before all of them, one that may be
-//! guessed ([`guide`]).
+//! The order suggested by [`guide`] is tried first, then those with few unobserved changes.
 
 mod guide;
 
 use std::collections::BTreeMap;
 
-use super::book::{Book, Op, pin};
-use super::names::{PathId, Paths, REST};
+use super::intern::{PathId, Paths, REST};
+use super::prepare::{Op, Prepared, pin};
 use super::spec::{Answer, Ask, Index, Scope, Shown, State};
-use crate::model::Change;
+use crate::check::model::Change;
 
 pub(super) use self::guide::Guide;
 
@@ -146,7 +141,7 @@ enum Entered {
 }
 
 pub(super) struct Search<'a> {
-    book: &'a Book,
+    book: &'a Prepared,
     /// The operations of the partition, as they were invoked.
     ops: Vec<&'a Op>,
     /// Those with a place among the writes, in that order, and how far they are placed.
@@ -175,7 +170,7 @@ pub(super) struct Search<'a> {
 
 impl<'a> Search<'a> {
     /// A search for an order of `ops`, which are places in the book.
-    pub(super) fn new(book: &'a Book, ops: &[usize]) -> Self {
+    pub(super) fn new(book: &'a Prepared, ops: &[usize]) -> Self {
         let twins = ops.iter().enumerate();
         let twins = twins.map(|(place, &op)| (op, place)).collect();
         let ops: Vec<&Op> = ops.iter().map(|&op| &book.ops[op]).collect();

@@ -1,12 +1,10 @@
-//! What a part of the store does, one operation after the other: written down once more, apart from
-//! the store and from the model.
+//! The sequential specification of a partition, independent of the store and the reference model.
 //!
-//! Answers show indexes, which the specification cannot know: it is told under which a change takes
-//! place, or that no answer shows it. It is *hidden* then, and may have been any number.
+//! The caller supplies each change's index, or marks it *hidden* if no response shows it.
 
 use quorate_core::store::Action;
 
-use super::names::{EMPTY, Names, PathId, Paths, REST, ROOT, ValueId};
+use super::intern::{EMPTY, Interner, PathId, Paths, REST, ROOT, ValueId};
 
 /// The index of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,7 +204,7 @@ impl Ask {
     }
 
     /// All that is as this leaves it, whatever was there before.
-    pub(super) fn determines(&self, answer: &Answer, names: &Names) -> Paths {
+    pub(super) fn determines(&self, answer: &Answer, names: &Interner) -> Paths {
         let place = names.place(self.path());
         let paths = match (self, answer) {
             (Self::Get { .. }, _)
@@ -224,7 +222,7 @@ impl Ask {
     }
 
     /// All that its answer may depend on.
-    pub(super) fn reads(&self, names: &Names) -> Paths {
+    pub(super) fn reads(&self, names: &Interner) -> Paths {
         let place = names.place(self.path());
         match self {
             Self::Get { .. }
@@ -290,7 +288,7 @@ enum Effect {
 /// Everything at one moment, and the way back to the moments before.
 #[derive(Debug)]
 pub(super) struct State<'a> {
-    names: &'a Names,
+    names: &'a Interner,
     nodes: Vec<Option<Node>>,
     log: Vec<(PathId, Option<Node>)>,
     hash: u128,
@@ -301,7 +299,7 @@ pub(super) struct State<'a> {
 
 impl<'a> State<'a> {
     /// Nothing but the root.
-    pub(super) fn new(names: &'a Names) -> Self {
+    pub(super) fn new(names: &'a Interner) -> Self {
         let mut nodes = vec![None; names.len()];
         nodes[ROOT] = Some(Node {
             value: None,
@@ -353,7 +351,7 @@ impl<'a> State<'a> {
     }
 
     /// Whether `ask` could leave what a gap shows.
-    pub(super) fn leaves(ask: &Ask, names: &Names, seen: &[(PathId, Option<Shown>)]) -> bool {
+    pub(super) fn leaves(ask: &Ask, names: &Interner, seen: &[(PathId, Option<Shown>)]) -> bool {
         let above = &names.place(ask.path()).above;
         let (value, granted) = match *ask {
             Ask::Get { .. } | Ask::Delete { .. } => return false,

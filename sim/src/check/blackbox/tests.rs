@@ -1,4 +1,4 @@
-//! Histories made by hand, and many small ones against a search through all orders.
+//! Example histories, and random small ones compared with a brute-force search.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use quorate_core::{ClusterTime, Index, LogId, NodeId, RequestError, Revision, Te
 
 use super::super::id_of;
 use super::super::linearizability::Asked;
-use super::book::{Book, Depth, Op, pin};
-use super::names::ROOT;
+use super::intern::ROOT;
+use super::prepare::{Depth, Op, Prepared, pin};
 use super::spec::{Answer, Index as Stamped, Reason, Shown, State};
 use super::*;
-use crate::clock::Time;
-use crate::model::Model;
+use crate::check::model::Model;
+use crate::env::clock::Time;
 use crate::rng::{Draw, Purpose, Seed};
 
 /// A store, and what its clients say about it, true or not.
@@ -138,7 +138,7 @@ impl Tale {
 
     /// Whether the order of `changes` explains all answers at once.
     fn follows(&self, changes: &[Change]) -> bool {
-        let book = Book::new(&self.history, &self.clocks, true, Depth::Sighted);
+        let book = Prepared::new(&self.history, &self.clocks, true, Depth::Sighted);
         let guide = Guide::new(&book, changes, true);
         Search::new(&book, &book.partitions[&ROOT]).follow(guide.of(ROOT))
     }
@@ -580,7 +580,7 @@ struct Brute<'a> {
 }
 
 impl<'a> Brute<'a> {
-    fn new(book: &'a Book, places: &[usize]) -> Self {
+    fn new(book: &'a Prepared, places: &[usize]) -> Self {
         let ops: Vec<&Op> = places.iter().map(|&op| &book.ops[op]).collect();
         let pins: Vec<u64> = ops.iter().filter_map(|op| op.pin).collect();
         let mut indexes: Vec<u64> = ops.iter().flat_map(|op| shown(&op.answer)).collect();
@@ -764,7 +764,7 @@ fn every_order_tried_says_the_same() {
     for seed in 0..GOSSIPS {
         let mut draw = Seed::new(seed).draw(Purpose::Workload, 0, 0);
         let tale = gossip(&mut draw);
-        let plain = Book::new(&tale.history, &tale.clocks, false, Depth::Plain);
+        let plain = Prepared::new(&tale.history, &tale.clocks, false, Depth::Plain);
         let has_order = plain
             .partitions
             .values()

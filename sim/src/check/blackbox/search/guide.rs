@@ -1,20 +1,18 @@
-//! A guess at the order of a partition, before it is searched for: the one of the ledger.
+//! Tries the ledger's order before searching.
 //!
-//! Whoever proposes an order, it explains the answers or it does not: what is guessed here is tried
-//! operation by operation, as in the search, and a guess that does not fit is forgotten. So nothing
-//! that is known from inside can make a history legal. It only saves the search where hundreds of
-//! writes were never answered, for the ledger tells which of them took place, and where.
+//! The order is verified operation by operation, so it cannot make an invalid history pass. It
+//! avoids an infeasible search when hundreds of writes have unknown outcomes.
 
 use std::collections::BTreeMap;
 
 use quorate_core::store::{Action, Path};
 
-use super::super::book::{Book, pin};
-use super::super::names::{PathId, ROOT};
+use super::super::intern::{PathId, ROOT};
+use super::super::prepare::{Prepared, pin};
 use super::super::spec::{Answer, Ask, Content};
 use super::Search;
-use crate::clock::nanos;
-use crate::model::Change;
+use crate::check::model::Change;
+use crate::env::clock::nanos;
 
 /// The changes of the ledger, by partition, in their order.
 pub(in super::super) struct Guide<'a> {
@@ -23,7 +21,7 @@ pub(in super::super) struct Guide<'a> {
 
 impl<'a> Guide<'a> {
     /// The guide to a history: all changes there were.
-    pub(in super::super) fn new(book: &Book, changes: &'a [Change], whole: bool) -> Self {
+    pub(in super::super) fn new(book: &Prepared, changes: &'a [Change], whole: bool) -> Self {
         let mut parts: BTreeMap<PathId, Vec<&'a Change>> = BTreeMap::new();
         for change in changes {
             let top = if whole {
@@ -136,7 +134,7 @@ impl Search<'_> {
 }
 
 /// Whether `ask` is about what `change` changed, and does such a thing.
-fn could_make(ask: &Ask, change: &Change, book: &Book) -> bool {
+fn could_make(ask: &Ask, change: &Change, book: &Prepared) -> bool {
     let path = &book.names.place(ask.path()).path;
     if ask.action() != Some(change.action) {
         return false;

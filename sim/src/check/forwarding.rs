@@ -1,0 +1,341 @@
+//! L4, B4, B5, V3: request IDs and pacing of forwarded writes.
+//!
+//! A member assigns an ID to each write it forwards so that it can resend it. The ID also releases
+//! earlier responses, and must never release one that the member still awaits.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_core::raft::{Forwarded, MessageBody, Payload};
+use quorate_core::store::{ClientRequest, Command};
+use quorate_core::{RequestId, Term};
+
+use super::rule::{Commit, Rest, Rules, Sent};
+use super::{Checks, Verdict, Violation, ensure};
+use crate::env::clock::Time;
+
+pub(super) const RULES: Rules = Rules {
+    commit: &[committed_names_are_sound],
+    send: &[repeats_are_named_and_paced],
+    rest: &[writes_are_passed_on],
+    ..Rules::NONE
+};
+
+/// Numbered sessions from here on are drawn by members; those of clients are small.
+pub const DRAWN: u64 = 1 << 32;
+
+/// The name that a member gave to a command: its session, the number in it, and through which
+/// number it wants no answers.
+#[must_use]
+pub fn drawn(command: &Command) -> Option<(u64, u64, u64)> {
+    match command.client {
+        Some(ClientRequest::Numbered {
+            client,
+            sequence,
+            acked,
+        }) if client >= DRAWN => Some((client, sequence, acked)),
+        Some(
+            ClientRequest::Numbered { .. }
+            | ClientRequest::Opaque(_)
+            | ClientRequest::Passed { .. },
+        )
+        | None => None,
+    }
+}
+
+/// Under which names members wait for answers.
+#[derive(Clone, Debug, Default)]
+pub struct Forwarding {
+    /// Of what was passed on and is not answered: the member and its request, by session and
+    /// number.
+    open: BTreeMap<(u64, u64), (usize, RequestId)>,
+    /// The last number that was passed on in each session, and how many in a row want answers that
+    /// are there.
+    last: BTreeMap<u64, (u64, u32)>,
+    /// When something was last passed on, by member and request, in which term, and how often in a
+    /// row it was too early.
+    sent: BTreeMap<(usize, u64), (Term, Time, u32)>,
+    /// The last term in which a member has passed on anything.
+    asked: BTreeMap<usize, Term>,
+    /// Since when a member has known a leader, and not passed on to it what it has.
+    silent: BTreeMap<usize, (Term, Time)>,
+}
+
+/// So many numbers in a row may want answers that are there: they were given before those came, and
+/// waited to be passed on.
+const OUTDATED_MAX: u32 = 200;
+
+/// So many answers that are there may be wanted still.
+const WANTED_MAX: u64 = 32;
+
+/// So often in a row something may be passed on again before its time.
+const EARLY_MAX: u32 = 3;
+
+impl Forwarding {
+    /// `seat` passes these on: for the first time, or again.
+    ///
+    /// # Errors
+    /// L4: it wants no answer to what it waits for. B4: it has long had the answers that it wants.
+    pub fn passes_on(&mut self, seat: usize, requests: &[Forwarded]) -> Verdict {
+        for Forwarded { ticket, command } in requests {
+            if let Some((session, number, acked)) = drawn(command) {
+                let waits = (seat, RequestId(*ticket));
+                self.open.insert((session, number), waits);
+                let mut open = self
+                    .open
+                    .range((session, 0)..)
+                    .map(|((_, number), _)| number);
+                let oldest = *open.next().expect("at least this one");
+                let (last, outdated) = self.last.entry(session).or_default();
+                if number > *last {
+                    *last = number;
+                    *outdated = if acked + 1 + WANTED_MAX < oldest {
+                        *outdated + 1
+                    } else {
+                        0
+                    };
+                }
+                ensure(*outdated <= OUTDATED_MAX, "B4", &[seat], || {
+                    format!("n{seat} wants no answers through {acked} and needs none to {oldest}")
+                })?;
+            }
+            self.acknowledges(command)?;
+        }
+        Ok(())
+    }
+
+    /// `seat` passes these on in `term`, which takes it to its leader; it may repeat them after
+    /// `pause`, and now and then before, when it learns that they may be lost.
+    ///
+    /// # Errors
+    /// B5: it repeats them again and again.
+    pub fn repeats(
+        &mut self,
+        now: Time,
+        seat: usize,
+        term: Term,
+        requests: &[Forwarded],
+        pause: Duration,
+    ) -> Verdict {
+        self.asked.insert(seat, term);
+        self.silent.remove(&seat);
+        for Forwarded { ticket, .. } in requests {
+            let before = self.sent.get(&(seat, *ticket)).copied();
+            let early = match before {
+                Some((of, at, early)) if of == term && now.since(at) < pause => early + 1,
+                Some(_) | None => 0,
+            };
+            self.sent.insert((seat, *ticket), (term, now, early));
+            ensure(early <= EARLY_MAX, "B5", &[seat], || {
+                format!("n{seat} passes on r{ticket} again and again; the last time was {before:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// `seat` was told that its leader is out of reach: it may repeat everything.
+    pub fn forgets(&mut self, seat: usize) {
+        self.sent.retain(|&(of, _), _| of != seat);
+    }
+
+    /// `seat` has nothing left to do, follows a leader in `term`, and has something to pass on.
+    ///
+    /// # Errors
+    /// V3: it has not passed on anything since, and has had more than `patience` to do so.
+    pub fn has_asked(&mut self, now: Time, seat: usize, term: Term, patience: Duration) -> Verdict {
+        if self.asked.get(&seat) == Some(&term) {
+            return Ok(());
+        }
+        let (of, since) = self.silent.entry(seat).or_insert((term, now));
+        if *of != term {
+            (*of, *since) = (term, now);
+        }
+        ensure(now.since(*since) <= patience, "V3", &[seat], || {
+            format!("n{seat} knows who leads in term {term}, and does not pass on what it has")
+        })
+    }
+
+    /// An entry is committed, whoever put it into the log.
+    ///
+    /// # Errors
+    /// L4: it makes the store forget what a member waits for.
+    pub fn commits(&self, payload: &Payload) -> Verdict {
+        match payload {
+            Payload::Command(command) => self.acknowledges(command),
+            Payload::Empty
+            | Payload::Expire { .. }
+            | Payload::Configuration(_)
+            | Payload::Renew { .. } => Ok(()),
+        }
+    }
+
+    /// `seat` answers a request.
+    pub fn replies(&mut self, seat: usize, request: RequestId) {
+        self.open.retain(|_, waits| *waits != (seat, request));
+        self.sent.remove(&(seat, request.0));
+    }
+
+    /// A process of `seat` begins: what an earlier one waited for nobody does.
+    pub fn starts(&mut self, seat: usize) {
+        self.open.retain(|_, (waits, _)| *waits != seat);
+        self.forgets(seat);
+        self.asked.remove(&seat);
+        self.silent.remove(&seat);
+    }
+
+    fn acknowledges(&self, command: &Command) -> Verdict {
+        let Some((session, number, acked)) = drawn(command) else {
+            return Ok(());
+        };
+        // As a client, it cannot have the answer to what it asks only now: the store takes it so.
+        let acked = acked.min(number.saturating_sub(1));
+        let mut through = self.open.range((session, 0)..=(session, acked));
+        let Some(((_, waiting), (seat, request))) = through.next() else {
+            return Ok(());
+        };
+        let what = format!(
+            "n{seat} wants no answers through {acked} of {session}, as its number {number} says, \
+             and waits for {waiting}, which is {request}"
+        );
+        Err(Violation::new("L4", &[*seat], what))
+    }
+}
+
+fn committed_names_are_sound(checks: &mut Checks, commit: &Commit) -> Verdict {
+    checks.names.commits(&commit.entry(&checks.ledger).payload)
+}
+
+fn repeats_are_named_and_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    if let MessageBody::Propose { requests } = &sent.message.body
+        && checks.counts
+    {
+        let names = &mut checks.names;
+        names.passes_on(sent.seat, requests)?;
+        let pause = match checks.drifts {
+            true => Duration::ZERO,
+            false => (checks.config.heartbeat_interval / 4).min(Duration::from_millis(2)),
+        };
+        let pause = pause.saturating_sub(checks.grain);
+        names.repeats(sent.now, sent.seat, sent.message.term, requests, pause)?;
+    }
+    Ok(())
+}
+
+fn writes_are_passed_on(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    let raft = rest.replica.raft();
+    if rest.replica.queues().forwarded_bytes == 0 || raft.leader_to_ask().is_none() {
+        return Ok(());
+    }
+    let term = raft.hard_state().term;
+    let patience = checks.config.heartbeat_interval + checks.grain;
+    checks.names.has_asked(rest.now, rest.seat, term, patience)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_core::store::{Append, Operation, Path};
+
+    use super::super::id_of;
+    use super::*;
+
+    fn named(session: u64, sequence: u64, acked: u64) -> Arc<Command> {
+        Arc::new(Command {
+            client: Some(ClientRequest::Numbered {
+                client: session,
+                sequence,
+                acked,
+            }),
+            admitted: None,
+            operation: Operation::Append(Append {
+                directory: Path::root(),
+                value: None,
+                ttl: None,
+            }),
+        })
+    }
+
+    fn passes_on(names: &mut Forwarding, seat: usize, sequence: u64, acked: u64) -> Verdict {
+        let forwarded = Forwarded {
+            ticket: 100 + sequence,
+            command: named(DRAWN + seat as u64, sequence, acked),
+        };
+        names.passes_on(seat, &[forwarded])
+    }
+
+    #[test]
+    fn l4_an_answer_that_is_waited_for_and_not_wanted() {
+        let mut names = Forwarding::default();
+        assert_eq!(passes_on(&mut names, 0, 1, 0), Ok(()));
+        assert_eq!(passes_on(&mut names, 0, 2, 0), Ok(()));
+        assert_eq!(passes_on(&mut names, 1, 3, 2), Ok(()), "another's numbers");
+        let commit = |names: &Forwarding, session, acked| {
+            names.commits(&Payload::Command(named(session, 4, acked)))
+        };
+        assert_eq!(commit(&names, DRAWN, 0), Ok(()));
+        assert_eq!(id_of(&commit(&names, DRAWN, 1)), "L4");
+        assert_eq!(commit(&names, 7, 3), Ok(()), "a client's, who may lie");
+        names.replies(1, RequestId(101));
+        assert_eq!(id_of(&commit(&names, DRAWN, 1)), "L4", "another answered");
+        names.replies(0, RequestId(101));
+        assert_eq!(commit(&names, DRAWN, 1), Ok(()));
+        assert_eq!(id_of(&passes_on(&mut names, 0, 3, 2)), "L4");
+        assert_eq!(id_of(&passes_on(&mut names, 1, 4, 3)), "L4");
+        names.replies(1, RequestId(103));
+        assert_eq!(passes_on(&mut names, 1, 4, 4), Ok(()), "only itself");
+        names.starts(0);
+        assert_eq!(commit(&names, DRAWN, 2), Ok(()), "nobody waits any more");
+    }
+
+    #[test]
+    fn b5_what_is_passed_on_again_and_again() {
+        let pause = Duration::from_nanos(10);
+        let command = named(DRAWN, 1, 0);
+        let request = [Forwarded { ticket: 1, command }];
+        let mut names = Forwarding::default();
+        let mut says = |now, term| names.repeats(Time(now), 0, Term(term), &request, pause);
+        assert_eq!(says(1, 1), Ok(()));
+        assert_eq!(says(11, 1), Ok(()));
+        for time in 12..12 + u64::from(EARLY_MAX) {
+            assert_eq!(says(time, 1), Ok(()), "now and then");
+        }
+        assert_eq!(says(16, 2), Ok(()), "another leader");
+        assert_eq!(says(16, 1), Ok(()));
+        let flood = (16..).map(|time| says(time, 1)).take(5).last();
+        assert_eq!(flood.as_ref().map(id_of), Some("B5"));
+    }
+
+    #[test]
+    fn v3_what_a_new_leader_is_not_asked_for() {
+        let mut names = Forwarding::default();
+        assert_eq!(
+            names.repeats(Time(1), 0, Term(1), &[], Duration::ZERO),
+            Ok(())
+        );
+        let mut asks =
+            |now, term| id_of(&names.has_asked(Time(now), 0, Term(term), Duration::from_nanos(5)));
+        assert_eq!(asks(10, 1), "holds");
+        assert_eq!(asks(11, 2), "holds");
+        assert_eq!(asks(16, 2), "holds");
+        assert_eq!(asks(17, 2), "V3");
+    }
+
+    #[test]
+    fn b4_an_answer_that_is_there_and_still_wanted() {
+        let last = u64::from(OUTDATED_MAX) + WANTED_MAX + 2;
+        let says = |acked: fn(u64) -> u64| {
+            let mut names = Forwarding::default();
+            let mut verdict = Ok(());
+            for number in 1..=last {
+                assert_eq!(verdict, Ok(()));
+                verdict = passes_on(&mut names, 0, number, acked(number));
+                names.replies(0, RequestId(100 + number));
+            }
+            id_of(&verdict)
+        };
+        assert_eq!(says(|number| number - 1), "holds");
+        assert_eq!(says(|number| if number == 50 { 49 } else { 0 }), "holds");
+        assert_eq!(says(|_| 0), "B4");
+    }
+}

@@ -1,0 +1,390 @@
+//! B2, B3, W6, D9: members take checkpoints and seal an idle WAL in time.
+
+use std::time::Duration;
+
+use quorate_core::store::{ClosedSlice, Row, RowKey};
+use quorate_core::{Config, HardState, Index, Write};
+
+use super::rule::{Apply, Rest, Rules};
+use super::state::Origin;
+use super::{Checks, Verdict, ensure};
+use crate::env::clock::Time;
+
+pub(super) const RULES: Rules = Rules {
+    apply: &[unsaved_entries_are_noted],
+    rest: &[nothing_is_put_off],
+    ..Rules::NONE
+};
+
+/// A checkpoint that failed is tried again after some seconds; where it fails again and again,
+/// after twice as long each time, so many times.
+const DOUBLINGS_MAX: u32 = 5;
+
+/// So long that may take at first.
+const RETRY: Duration = Duration::from_secs(20);
+
+/// After a failure there is a pause, longer than this.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// A checkpoint that comes when it is due by this share is not early.
+const EARLIEST: u32 = 64;
+
+/// So many checkpoints in a row may come long before they are due.
+const HASTY_MAX: u32 = 3;
+
+/// Everything may be so much later than it should: clocks are coarse, and timers fire late.
+const SLACK: Duration = Duration::from_secs(2);
+
+/// What a member has still to do.
+#[derive(Clone, Debug, Default)]
+pub struct Maintenance {
+    /// What it has applied and no checkpoint has taken.
+    unsaved: Option<Unsaved>,
+    /// The same, of the checkpoint under way.
+    saving: Option<Unsaved>,
+    /// Since when the last checkpoint has failed.
+    failed: Option<Time>,
+    /// How many have, one after the other.
+    failures: u32,
+    /// How many came long before they were due, one after the other.
+    hasty: u32,
+    /// It was asked to stop, and saves whatever comes meanwhile.
+    stopping: bool,
+    /// Term and vote on its disk.
+    hard_state: HardState,
+    /// A record that says something is the last of its log.
+    unsealed: bool,
+    /// Since when it has had nothing else to do.
+    idle: Option<Time>,
+}
+
+/// So many bytes, the first of them since then.
+#[derive(Clone, Copy, Debug)]
+struct Unsaved {
+    bytes: usize,
+    since: Time,
+}
+
+impl Maintenance {
+    /// The member starts again, with this on disk.
+    #[must_use]
+    pub fn restarted(&self, hard_state: HardState) -> Self {
+        Self {
+            hard_state,
+            unsealed: self.unsealed && self.hard_state == hard_state,
+            ..Self::default()
+        }
+    }
+
+    /// It has applied an entry of so many bytes.
+    pub fn applies(&mut self, now: Time, bytes: usize) {
+        let unsaved = self.unsaved.get_or_insert(Unsaved {
+            bytes: 0,
+            since: now,
+        });
+        unsaved.bytes += bytes;
+    }
+
+    /// A snapshot has taken the place of all it had applied.
+    pub const fn installs(&mut self) {
+        self.unsaved = None;
+    }
+
+    /// A checkpoint takes all that `seat` has applied.
+    ///
+    /// # Errors
+    /// B3: again and again there is next to nothing in it, or the last one has just failed.
+    pub fn saves(&mut self, seat: usize, now: Time, config: &Config) -> Verdict {
+        self.saving = self.unsaved.take();
+        let is_due = self.saving.is_some_and(|Unsaved { bytes, since }| {
+            let share = now.since(since) * EARLIEST;
+            bytes * EARLIEST as usize > config.checkpoint_bytes
+                || share > config.checkpoint_interval
+        });
+        let is_hasty = match self.failed.take() {
+            Some(failed) => now.since(failed) < PAUSE_MIN,
+            None => !is_due,
+        };
+        let is_hasty = is_hasty && !self.stopping;
+        self.hasty = if is_hasty { self.hasty + 1 } else { 0 };
+        ensure(self.hasty <= HASTY_MAX, "B3", &[seat], || {
+            format!("n{seat} takes a checkpoint that has time, and did so before")
+        })
+    }
+
+    /// That is durable.
+    pub const fn saved(&mut self) {
+        self.failures = 0;
+        self.saving = None;
+    }
+
+    /// It has failed.
+    pub fn fails(&mut self, now: Time) {
+        self.failed = Some(now);
+        self.failures += 1;
+        if let Some(taken) = self.saving.take() {
+            let later = self.unsaved.map_or(0, |unsaved| unsaved.bytes);
+            self.unsaved = Some(Unsaved {
+                bytes: taken.bytes + later,
+                ..taken
+            });
+        }
+    }
+
+    /// It is asked to stop.
+    pub const fn stops(&mut self) {
+        self.stopping = true;
+    }
+
+    /// It hands something to its log.
+    pub const fn writes(&mut self) {
+        (self.unsealed, self.idle) = (false, None);
+    }
+
+    /// That is on disk.
+    pub fn written(&mut self, write: &Write) {
+        let before = std::mem::replace(&mut self.hard_state, write.hard_state);
+        let is_seal =
+            write.entries.is_empty() && write.install.is_none() && before == write.hard_state;
+        self.unsealed = !is_seal;
+    }
+
+    /// `seat` has done all that there is to do now. Its own clock has not stood still since
+    /// `steady`; its checkpoints wait while something `blocks` them.
+    ///
+    /// # Errors
+    /// B2: too much waits for a checkpoint, or waits too long. D9: the log rests without a seal.
+    pub fn rests(
+        &mut self,
+        seat: usize,
+        now: Time,
+        steady: Time,
+        blocks: bool,
+        config: &Config,
+    ) -> Verdict {
+        let lasts = |since: Time, limit: Duration| now.since(since.max(steady)) > limit + SLACK;
+        if self.unsealed {
+            let since = *self.idle.get_or_insert(now);
+            ensure(!lasts(since, 4 * config.seal_after), "D9", &[seat], || {
+                format!("the log of n{seat} rests since {since}, and is not sealed")
+            })?;
+        }
+        // One checkpoint at a time.
+        let waits = blocks || self.saving.is_some();
+        let Some(Unsaved { bytes, since }) = self.unsaved.filter(|_| !waits) else {
+            return Ok(());
+        };
+        let (most, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
+        let is_late = match self.failed {
+            Some(failed) => {
+                let doublings = (self.failures - 1).min(DOUBLINGS_MAX);
+                lasts(failed, RETRY.max(Duration::from_secs(2 << doublings)))
+            }
+            None => lasts(since, interval) || bytes > most && lasts(since, Duration::ZERO),
+        };
+        ensure(!is_late, "B2", &[seat], || {
+            format!("n{seat} has {bytes} bytes since {since} that no checkpoint takes")
+        })
+    }
+}
+
+/// `seat` has closed this slice of history.
+///
+/// # Errors
+/// W6: it is not what it says, and would be dropped before its time, or after it.
+pub fn closes(seat: usize, closed: &ClosedSlice) -> Verdict {
+    ensure(is_itself(closed), "W6", &[seat], || {
+        format!("n{seat} closed a slice that is not as it says: {closed:?}")
+    })
+}
+
+fn is_itself(closed: &ClosedSlice) -> bool {
+    let (info, events) = (&closed.info, &closed.events);
+    let bytes = events.iter().map(|event| {
+        let row = Row::Event(event.clone()).encode();
+        (RowKey::Event(event.id).encode().len() + row.len()) as u64
+    });
+    info.describes(events)
+        && info.bytes == bytes.sum::<u64>()
+        && events.last().is_some_and(|last| last.at == info.at)
+}
+
+fn unsaved_entries_are_noted(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let upkeep = &mut checks.seats[apply.seat].upkeep;
+    if apply.origin != Origin::Log {
+        upkeep.installs();
+        return Ok(());
+    }
+    for index in (apply.since.0 + 1..=apply.index.0).map(Index) {
+        let entry = checks.ledger.get(index).expect("what is applied is in it");
+        upkeep.applies(apply.now, entry.entry().weight());
+    }
+    Ok(())
+}
+
+fn nothing_is_put_off(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    if checks.drifts {
+        return Ok(());
+    }
+    let blocks = rest.snapshots > 0 || rest.replica.raft().is_installing();
+    let (upkeep, steady) = (&mut checks.seats[rest.seat].upkeep, checks.suspended);
+    upkeep.rests(rest.seat, rest.now, steady, blocks, &checks.config)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_core::raft::{Entry, Payload};
+    use quorate_core::store::{
+        Command, Content, Operation, Path, Put, Settings, SliceInfo, Store, When,
+    };
+    use quorate_core::{ClusterTime, Index, LogId, Term, WriteSeq};
+
+    use super::super::id_of;
+    use super::*;
+
+    fn config() -> Config {
+        Config {
+            seal_after: Duration::from_millis(100),
+            checkpoint_bytes: 1_000,
+            checkpoint_interval: Duration::from_secs(10),
+            ..Config::default()
+        }
+    }
+
+    fn seconds(seconds: u64) -> Time {
+        Time(seconds * 1_000_000_000)
+    }
+
+    fn rests(upkeep: &mut Maintenance, now: u64) -> &'static str {
+        id_of(&upkeep.rests(0, seconds(now), Time(0), false, &config()))
+    }
+
+    #[test]
+    fn b2_what_waits_for_a_checkpoint() {
+        let mut upkeep = Maintenance::default();
+        upkeep.applies(seconds(1), 2_000);
+        assert_eq!(rests(&mut upkeep, 23), "holds");
+        assert_eq!(rests(&mut upkeep, 24), "B2", "for too long");
+        upkeep.applies(seconds(2), 1);
+        assert_eq!(rests(&mut upkeep, 4), "B2", "too much");
+        let blocked = upkeep.rests(0, seconds(99), Time(0), true, &config());
+        assert_eq!(blocked, Ok(()));
+        assert_eq!(upkeep.saves(0, seconds(24), &config()), Ok(()));
+        upkeep.applies(seconds(24), 2_001);
+        assert_eq!(rests(&mut upkeep, 99), "holds", "one is under way");
+        upkeep.fails(seconds(99));
+        assert_eq!(rests(&mut upkeep, 121), "holds");
+        assert_eq!(rests(&mut upkeep, 122), "B2", "it is not tried again");
+    }
+
+    #[test]
+    fn b3_checkpoints_of_next_to_nothing() {
+        let takes = |bytes| {
+            let mut upkeep = Maintenance::default();
+            let mut last = Ok(());
+            for time in 1..=u64::from(HASTY_MAX) + 1 {
+                upkeep.applies(seconds(time), bytes);
+                last = upkeep.saves(0, seconds(time), &config());
+                upkeep.saved();
+            }
+            id_of(&last)
+        };
+        assert_eq!(takes(16), "holds");
+        assert_eq!(takes(15), "B3");
+    }
+
+    #[test]
+    fn b3_checkpoints_that_fail_again_and_again_without_a_pause() {
+        let retries = |pause: Duration| {
+            let (mut upkeep, mut now) = (Maintenance::default(), seconds(1));
+            let mut last = Ok(());
+            upkeep.applies(now, 2_000);
+            for _ in 0..=HASTY_MAX + 1 {
+                last = upkeep.saves(0, now, &config());
+                upkeep.fails(now);
+                now = now + pause;
+            }
+            id_of(&last)
+        };
+        assert_eq!(retries(PAUSE_MIN), "holds");
+        assert_eq!(retries(PAUSE_MIN / 2), "B3");
+    }
+
+    #[test]
+    fn d9_a_log_that_rests_without_a_seal() {
+        let write = |term, entries: &[Entry]| Write {
+            seq: WriteSeq(1),
+            hard_state: HardState {
+                term: Term(term),
+                vote: None,
+            },
+            entries: entries.into(),
+            install: None,
+        };
+        let entry = Entry {
+            id: LogId {
+                term: Term(1),
+                index: Index(1),
+            },
+            stamp: ClusterTime::ZERO,
+            payload: Payload::Empty,
+        };
+        for says_something in [write(1, &[entry]), write(2, &[])] {
+            let mut upkeep = Maintenance::default().restarted(write(1, &[]).hard_state);
+            upkeep.written(&says_something);
+            let mut again = upkeep.restarted(says_something.hard_state);
+            for upkeep in [&mut upkeep, &mut again] {
+                assert_eq!(rests(upkeep, 1), "holds");
+            }
+            assert_eq!(rests(&mut again, 4), "D9", "nor is it after a restart");
+            assert_eq!(rests(&mut upkeep, 3), "holds");
+            assert_eq!(rests(&mut upkeep, 4), "D9");
+            let steady = upkeep.rests(0, seconds(4), seconds(2), false, &config());
+            assert_eq!(steady, Ok(()), "its clock stood still");
+            let seal = write(says_something.hard_state.term.0, &[]);
+            upkeep.written(&seal);
+            assert_eq!(rests(&mut upkeep, 9), "holds");
+        }
+    }
+
+    #[test]
+    fn w6_a_slice_that_is_not_as_it_says() {
+        let mut store = Store::new();
+        let settings = Settings {
+            slice_bytes: 1,
+            ..Settings::default()
+        };
+        let put = Operation::Put(Put {
+            path: Path::root().child(b"a"),
+            content: Content::Value("v".into()),
+            when: When::Always,
+            ttl: None,
+        });
+        for (index, operation) in (1..).zip([Operation::Configure(settings), put]) {
+            let (term, index) = (Term(1), Index(index));
+            let client = None;
+            let applied = store.apply(
+                LogId { term, index },
+                ClusterTime(index.0),
+                &Command {
+                    client,
+                    admitted: None,
+                    operation,
+                },
+            );
+            applied.expect("nothing is in its way");
+        }
+        let closed = store.take_changes().closed.remove(0);
+        assert_eq!(closes(0, &closed), Ok(()));
+        let says = |change: fn(&mut SliceInfo)| {
+            let mut closed = closed.clone();
+            change(Arc::make_mut(&mut closed.info));
+            id_of(&closes(0, &closed))
+        };
+        assert_eq!(says(|info| info.bytes -= 1), "W6");
+        assert_eq!(says(|info| info.at = ClusterTime(1)), "W6");
+        assert_eq!(says(|info| info.rows += 1), "W6");
+    }
+}

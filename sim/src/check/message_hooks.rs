@@ -1,0 +1,355 @@
+//! Runs the checkers on peer messages, client responses and watch events.
+
+use quorate_core::raft::{AppendOutcome, Message, MessageBody};
+use quorate_core::store::{Body, Event, NodeState, Path, Response, Tree};
+use quorate_core::{
+    EndReason, Instant, LogId, NodeId, Replica, RequestError, RequestId, Revision, Term, WatchId,
+};
+
+use super::election::{self, Election, Untouched};
+use super::linearizability::Asked;
+use super::rule::{Sent, enforce};
+use super::traffic::{self, Quiet, Traffic};
+use super::{Checks, Verdict, integrity, queues, watch};
+use crate::env::clock::Time;
+
+impl Checks {
+    /// A message of a peer is about to be absorbed.
+    pub fn hears(
+        &mut self,
+        now: Time,
+        seat: usize,
+        from: NodeId,
+        message: &Message,
+        replica: &Replica,
+    ) {
+        if !self.counts {
+            return;
+        }
+        let (raft, term) = (replica.raft(), message.term);
+        match &message.body {
+            MessageBody::AppendReply { outcome, .. } => {
+                self.windows.hears(seat, from);
+                if term == raft.hard_state().term {
+                    self.heard.insert((seat, from), now);
+                }
+                if !matches!(outcome, AppendOutcome::Conflict { .. }) {
+                    self.orders.ends(seat, from);
+                }
+            }
+            MessageBody::PreVoteReply { granted: true } => self.election.grants(seat, term, from),
+            MessageBody::Append { round, .. } => self.questions.hears(seat, term, *round),
+            // Among three, the question is a round by itself, and waits for no other.
+            MessageBody::ReadIndex { .. }
+                if self.founders.voters.len() > 3
+                    && raft.is_leader()
+                    && raft.hard_state().term == term =>
+            {
+                self.questions.asks(seat, term, from);
+            }
+            MessageBody::ReadIndex { .. }
+            | MessageBody::PreVote { .. }
+            | MessageBody::PreVoteReply { granted: false }
+            | MessageBody::Vote { .. }
+            | MessageBody::VoteReply { .. }
+            | MessageBody::TimeoutNow
+            | MessageBody::Propose { .. }
+            | MessageBody::ProposeRefused { .. }
+            | MessageBody::ReadIndexReply { .. } => {}
+        }
+    }
+
+    /// A message is about to be absorbed: the term that it tells, and, where that is an older one
+    /// or a campaign that is not to be heard, what it must leave alone. Where a timer is due `now`,
+    /// that may change something meanwhile.
+    #[must_use]
+    pub fn before(
+        &self,
+        now: Instant,
+        replica: &Replica,
+        message: &Message,
+    ) -> (Term, Option<Untouched>) {
+        let raft = replica.raft();
+        let is_stale = message.term < raft.hard_state().term;
+        // Thesis §4.2.3: who has a leader does not hear who campaigns.
+        let has_leader = raft.is_leader()
+            || raft.leader().is_some()
+                && raft
+                    .age(now)
+                    .is_some_and(|age| age < self.config.election_timeout);
+        let is_vote = matches!(
+            message.body,
+            MessageBody::Vote {
+                transfer: false,
+                ..
+            }
+        );
+        let is_ignored = is_stale || is_vote && has_leader;
+        let untouched = is_ignored.then(|| self.strange(now, replica)).flatten();
+        (election::told(message), untouched)
+    }
+
+    /// It was absorbed.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn after(
+        &self,
+        seat: usize,
+        (told, before): (Term, Option<Untouched>),
+        replica: &Replica,
+    ) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        Election::learns(seat, told, replica.raft().hard_state().term)?;
+        match before {
+            None => Ok(()),
+            Some(before) => Election::ignored(seat, &before, &untouched(replica)),
+        }
+    }
+
+    /// A message that is none of its cluster's is about to be absorbed: the same.
+    #[must_use]
+    pub fn strange(&self, now: Instant, replica: &Replica) -> Option<Untouched> {
+        let is_due = replica.deadline().is_some_and(|due| due <= now);
+        (self.on && !is_due).then(|| untouched(replica))
+    }
+
+    /// Such a message was absorbed.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn spoke(&self, seat: usize, before: Option<Untouched>, replica: &Replica) -> Verdict {
+        match before {
+            None => Ok(()),
+            Some(before) => integrity::stranger(seat, &before, &untouched(replica)),
+        }
+    }
+
+    /// A message of a node is so many bytes long.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn sent(&self, seat: usize, body: &MessageBody, bytes: usize) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        traffic::weighs(seat, body, bytes)
+    }
+
+    /// A message leaves a node.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn sends(
+        &mut self,
+        now: Time,
+        seat: usize,
+        to: NodeId,
+        replica: &Replica,
+        message: &Message,
+    ) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        self.machines[seat].messages += u64::from(self.counts);
+        let sent = Sent {
+            now,
+            seat,
+            replica,
+            to,
+            message,
+        };
+        enforce!(self, send, &sent);
+        Ok(())
+    }
+
+    /// `seat`, whose log ends at `last`, asks `to` to take the lead.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn hands_over(&self, seat: usize, to: usize, last: LogId) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        self.durability.hands_over(seat, to, last)
+    }
+
+    /// A node answers; `open` questions of others it has taken in and not answered.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn replies(
+        &mut self,
+        now: Time,
+        seat: usize,
+        request: RequestId,
+        result: &Result<Response, RequestError>,
+        open: Option<usize>,
+    ) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        self.names.replies(seat, request);
+        let welcome = self.seats[seat].welcome.remove(&request);
+        match result {
+            Ok(Response { header, body }) => {
+                if matches!(body, Body::Changed(_) | Body::Done) {
+                    self.answers.answers(now, seat, header.applied.index);
+                }
+                let reported = &mut self.seats[seat].reported;
+                let mut shows = |path: &Path, node: &NodeState| match node.lease {
+                    Some(lease) => reported.shows(seat, path, lease, header.now),
+                    None => Ok(()),
+                };
+                match body {
+                    Body::Changed(event) => shows(&event.path, &event.node),
+                    Body::Done => Ok(()),
+                    Body::Found(tree) => each_node(tree, &mut shows),
+                }
+            }
+            Err(RequestError::Busy) => match open {
+                Some(open) => queues::refused(seat, "the questions", open, self.config.reads_max),
+                None => queues::took_in(seat, welcome),
+            },
+            Err(
+                RequestError::NotLeader { .. }
+                | RequestError::DiskFull
+                | RequestError::Dropped
+                | RequestError::Stopping
+                | RequestError::Store { .. },
+            ) => Ok(()),
+        }
+    }
+
+    /// A node answers a try whose client has gone on.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn overheard(
+        &mut self,
+        operation: u64,
+        seat: usize,
+        asked: &Asked,
+        result: &Result<Response, RequestError>,
+    ) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        let (ledger, model) = (&self.ledger, &self.model);
+        self.witness
+            .overhears(operation, seat, asked, result, ledger, model)
+    }
+
+    /// An event reaches a watcher.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn notified(&mut self, watch: WatchId, event: &Event) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        let original = self.events.get(event.id.index().0);
+        self.streams.delivers(watch, event, original, &self.model)
+    }
+
+    /// A watcher is told of all that concerns it below `next`.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn marked(&mut self, watch: WatchId, next: Revision) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        self.streams.marks(watch, next, &self.model)
+    }
+
+    /// A watch ends.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn watch_ends(&mut self, watch: WatchId, reason: EndReason, resume: Revision) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        if let (EndReason::Busy, Some((seat, open))) = (reason, self.streams.joined(watch)) {
+            queues::refused(seat, "the watches", open, self.config.watches_max)?;
+        }
+        if let (EndReason::HistoryLost, Some((seat, _))) = (reason, self.streams.joined(watch)) {
+            watch::lost(seat, watch, resume, self.seats[seat].oldest)?;
+        }
+        self.streams.ends(watch, reason, resume, &self.model)
+    }
+
+    /// Looks at the watches of a node with nothing left to say, which `reads` history back or not.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn watches_meet(&mut self, seat: usize, replica: &Replica, reads: bool) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        let (counter, watches) = (replica.store().revision(), replica.watches());
+        let is_live = |watch| watches.is_live(watch);
+        let goes_on = watches.has_work() || reads;
+        let model = &self.model;
+        self.streams.meet(seat, counter, is_live, goes_on, model)
+    }
+
+    /// How much `core` has said so far.
+    #[must_use]
+    pub fn quiet(&self, now: Time, core: &[usize]) -> Quiet {
+        Quiet {
+            since: now,
+            messages: self.messages(core),
+            committed: self.ledger.last(),
+        }
+    }
+
+    /// Since then `core` had nothing to do but what fell due.
+    ///
+    /// # Errors
+    /// What does not hold.
+    pub fn was_quiet(&self, now: Time, core: &[usize], before: &Quiet) -> Verdict {
+        if self.drifts {
+            // C4: some think that it was longer.
+            return Ok(());
+        }
+        let traffic = Traffic {
+            span: now.since(before.since),
+            messages: self.messages(core) - before.messages,
+            entries: self.ledger.last().0 - before.committed.0,
+        };
+        traffic::quiet(core, self.seats.len(), traffic, &self.config)
+    }
+
+    fn messages(&self, core: &[usize]) -> u64 {
+        core.iter().map(|&seat| self.machines[seat].messages).sum()
+    }
+}
+
+/// Whether `holds` holds for each node of `tree`.
+fn each_node(tree: &Tree, holds: &mut impl FnMut(&Path, &NodeState) -> Verdict) -> Verdict {
+    holds(&tree.path, &tree.node)?;
+    let mut children = tree.children.iter();
+    children.try_for_each(|child| each_node(child, holds))
+}
+
+fn untouched(replica: &Replica) -> Untouched {
+    let raft = replica.raft();
+    Untouched {
+        hard_state: raft.hard_state(),
+        role: raft.role(),
+        leader: raft.leader(),
+        last: raft.last(),
+        committed: raft.committed(),
+        matched: raft.matched(),
+        pending: (
+            raft.reads(),
+            replica.queues().writes,
+            replica.queues().reads,
+        ),
+        deadline: replica.deadline().map(|deadline| Instant(deadline.0)),
+    }
+}

@@ -1,0 +1,530 @@
+//! The reference model (E5): a simple, slow store that shares no code with the real one.
+//!
+//! It keeps every version of every path, so a response can be checked at any past index.
+
+mod node;
+mod requests;
+mod tally;
+mod weight;
+mod write;
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use quorate_core::raft::Payload;
+use quorate_core::store::{Path, Publish, Refusal, Role, Settings, User};
+use quorate_core::{ClusterTime, Index, NodeId};
+
+pub use node::{Change, Found, Lease, Node};
+use requests::Requests;
+pub use tally::Tally;
+
+/// What a command is answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// This event: its v2 index.
+    Changed(u64),
+    /// Done, without an event.
+    Done,
+    /// Refused, when the counter stood there.
+    Refused(Refusal, u64),
+}
+
+/// Each from the entry on that made it; `None` is nothing.
+type Versions = Vec<(Index, Option<Node>)>;
+
+/// The model.
+#[derive(Clone, Debug)]
+pub struct Model {
+    /// Every version of every path: from the entry on, until the next.
+    versions: BTreeMap<Path, Versions>,
+    /// The place of the event with v2 index `i` is `i - 1`.
+    changes: Vec<Change>,
+    /// What each entry's command was answered; the first entry is at 0.
+    answers: Vec<Option<Answer>>,
+    /// Whether each entry's command was more than a repetition of an earlier one.
+    done: Vec<bool>,
+    /// The counter after each entry; before the first one at 0.
+    revisions: Vec<u64>,
+    clock: ClusterTime,
+    settings: Settings,
+    /// The entry that changed them.
+    configured: Index,
+    /// The oldest event to be kept after each entry, as far as their number decides.
+    counted: Vec<u64>,
+    requests: Requests,
+    /// What was counted after each entry; before the first one at 0.
+    tallies: Vec<Tally>,
+    /// How many answers are kept after each entry; before the first one at 0.
+    kept: Vec<usize>,
+    /// What was made known of each member, and by which entry.
+    members: BTreeMap<NodeId, Vec<(Index, Publish)>>,
+    /// Users and roles, from each change on.
+    users: Vec<Users>,
+}
+
+/// Users and roles.
+#[derive(Clone, Debug, Default)]
+pub struct Users {
+    /// The entry that changed them.
+    pub changed: Index,
+    /// Whether they count.
+    pub enabled: bool,
+    /// Users by name.
+    pub users: BTreeMap<String, User>,
+    /// Roles by name.
+    pub roles: BTreeMap<String, Role>,
+}
+
+impl Model {
+    /// An empty store.
+    #[must_use]
+    pub fn new() -> Self {
+        let root = Node {
+            value: None,
+            created: 0,
+            modified: 0,
+            lease: None,
+        };
+        Self {
+            versions: BTreeMap::from([(Path::root(), vec![(Index::ZERO, Some(root))])]),
+            changes: Vec::new(),
+            answers: Vec::new(),
+            done: Vec::new(),
+            revisions: vec![0],
+            clock: ClusterTime::ZERO,
+            settings: Settings::default(),
+            configured: Index::ZERO,
+            counted: vec![0],
+            requests: Requests::default(),
+            tallies: vec![Tally::default()],
+            kept: vec![0],
+            members: BTreeMap::new(),
+            users: vec![Users::default()],
+        }
+    }
+
+    /// Applies the next entry of the ledger.
+    pub fn apply(&mut self, stamp: ClusterTime, payload: &Payload) {
+        self.clock = stamp;
+        let first = self.revision() + 1;
+        self.revisions.push(self.revision());
+        self.tallies.push(*self.tallies.last().expect("one more"));
+        self.done.push(true);
+        let answer = match payload {
+            Payload::Empty | Payload::Configuration(_) => None,
+            Payload::Expire { limit, until } => {
+                let before = self.revision();
+                self.expire(*until, *limit);
+                let expired = self.revision() - before;
+                self.tallied().expires(expired);
+                None
+            }
+            Payload::Renew { since } => {
+                self.renew(*since);
+                None
+            }
+            Payload::Command(command) => Some(self.command(command)),
+        };
+        self.requests.forget(stamp, &self.settings);
+        self.kept.push(self.requests.kept.len());
+        // What was dropped does not come back when more may be kept.
+        let before = self.counted.last().copied().unwrap_or_default();
+        let by_count = match self.settings.history_events {
+            0 => 0,
+            // What just happened stays, for those who have seen all before it.
+            most => (self.revision() + 1).saturating_sub(most).min(first),
+        };
+        self.counted.push(before.max(by_count));
+        self.answers.push(answer);
+    }
+
+    fn tallied(&mut self) -> &mut Tally {
+        self.tallies.last_mut().expect("one more than entries")
+    }
+
+    /// What was counted through the entry at `index`.
+    #[must_use]
+    pub fn tally(&self, index: Index) -> Option<&Tally> {
+        self.tallies.get(place(index.0))
+    }
+
+    /// The last entry applied.
+    #[must_use]
+    pub const fn applied(&self) -> Index {
+        Index(self.answers.len() as u64)
+    }
+
+    /// What the command at `index` was answered.
+    #[must_use]
+    pub fn answer(&self, index: Index) -> Option<&Answer> {
+        self.answers.get(place(index.0.checked_sub(1)?))?.as_ref()
+    }
+
+    /// Whether the command at `index` was neither a repetition of an earlier one nor too late.
+    #[must_use]
+    pub fn is_done(&self, index: Index) -> bool {
+        let done = index.0.checked_sub(1).map(place);
+        done.is_some_and(|place| self.done.get(place) == Some(&true))
+    }
+
+    /// Whether the command at `index` came too late for its number: it is not done by it.
+    #[must_use]
+    pub fn is_late(&self, index: Index) -> bool {
+        let answer = self.answer(index);
+        matches!(answer, Some(Answer::Refused(Refusal::Expired, _)))
+    }
+
+    /// The counter now.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        *self.revisions.last().expect("one more than entries")
+    }
+
+    /// The counter after the entry at `index`.
+    #[must_use]
+    pub fn revision_at(&self, index: Index) -> Option<u64> {
+        self.revisions.get(place(index.0)).copied()
+    }
+
+    /// All v2 events, the one with index 1 first.
+    #[must_use]
+    pub fn changes(&self) -> &[Change] {
+        &self.changes
+    }
+
+    /// Cluster time now.
+    #[must_use]
+    pub const fn clock(&self) -> ClusterTime {
+        self.clock
+    }
+
+    /// The settings in force.
+    #[must_use]
+    pub const fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// What was last made known of each member at `index`.
+    pub fn members(&self, index: Index) -> impl Iterator<Item = &Publish> {
+        self.members.values().filter_map(move |known| {
+            let known = known.iter().rev().find(|(at, _)| *at <= index);
+            known.map(|(_, publish)| publish)
+        })
+    }
+
+    /// Users and roles at `index`.
+    #[must_use]
+    pub fn users(&self, index: Index) -> &Users {
+        let known = self.users.iter().rev().find(|users| users.changed <= index);
+        known.expect("none are there from the beginning")
+    }
+
+    /// The oldest event to be kept at `index`, as far as their number decides.
+    #[must_use]
+    pub fn counted(&self, index: Index) -> Option<u64> {
+        let place = usize::try_from(index.0).ok()?;
+        self.counted.get(place).copied()
+    }
+
+    /// How many answers are kept for retries at `index`.
+    #[must_use]
+    pub fn kept(&self, index: Index) -> Option<usize> {
+        self.kept.get(place(index.0)).copied()
+    }
+
+    /// The entry that put them in force.
+    #[must_use]
+    pub const fn configured(&self) -> Index {
+        self.configured
+    }
+
+    /// Every path there ever was.
+    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.versions.keys()
+    }
+
+    /// What was at `path` after the entry at `at`.
+    #[must_use]
+    pub fn node_at(&self, at: Index, path: &Path) -> Option<&Node> {
+        latest(self.versions.get(path)?, at)
+    }
+
+    /// What was at `path` at any time, oldest first.
+    pub fn versions(&self, path: &Path) -> impl Iterator<Item = &Node> {
+        let versions = self.versions.get(path).into_iter().flatten();
+        versions.filter_map(|(_, node)| node.as_ref())
+    }
+
+    /// What was ever below `path` and is not there after the entry at `at`.
+    pub fn gone_below(&self, at: Index, path: &Path) -> impl Iterator<Item = &Path> {
+        let paths = self.inside(path).map(|(other, _)| other);
+        paths.filter(move |other| self.node_at(at, other).is_none())
+    }
+
+    /// All that lives for a limited time now.
+    pub fn leased(&self) -> impl Iterator<Item = (&Path, &Node, Lease)> {
+        self.versions.iter().filter_map(|(path, versions)| {
+            let node = versions.last()?.1.as_ref()?;
+            Some((path, node, node.lease?))
+        })
+    }
+
+    /// The answer to a question at `at`.
+    ///
+    /// # Errors
+    /// What the store would refuse with.
+    pub fn get(&self, at: Index, path: &Path, recursive: bool) -> Result<Found, Refusal> {
+        self.walk(at, path)?;
+        let node = self
+            .node_at(at, path)
+            .ok_or_else(|| self.missing(at, path))?;
+        let depth = if recursive { usize::MAX } else { 1 };
+        Ok(self.found(at, path, node, depth))
+    }
+
+    /// Whether a watch of `path` wants `change` (api/v2.md §10, DESIGN.md §8).
+    #[must_use]
+    pub fn wants(&self, path: &Path, recursive: bool, change: &Change) -> bool {
+        if !change.visible {
+            return false;
+        }
+        if change.path == *path {
+            return true;
+        }
+        if let Some(names) = below(&change.path, path) {
+            return recursive
+                && !names
+                    .split(|&b| b == b'/')
+                    .any(|name| name.starts_with(b"_"));
+        }
+        // Whoever watches something that went away with its directory is told.
+        let went_along = change.removes() && below(path, &change.path).is_some();
+        went_along && self.was_there(change, path)
+    }
+
+    /// Whether `path` went away with the removal `change`.
+    fn was_there(&self, change: &Change, path: &Path) -> bool {
+        // Of several removals by one entry, each took only what those before it had left; a path
+        // below two of them is below both, and the outer one comes later or takes all.
+        let before = Index(change.by.0 - 1);
+        let taken_earlier = self.changes[..place(change.index - 1)]
+            .iter()
+            .rev()
+            .take_while(|earlier| earlier.by == change.by)
+            .any(|earlier| earlier.path == *path || below(path, &earlier.path).is_some());
+        self.node_at(before, path).is_some() && !taken_earlier
+    }
+
+    /// The entry being applied.
+    const fn here(&self) -> Index {
+        Index(self.answers.len() as u64 + 1)
+    }
+
+    fn node(&self, path: &Path) -> Option<&Node> {
+        self.versions.get(path)?.last()?.1.as_ref()
+    }
+
+    /// All that was ever below `path`, in order.
+    fn inside(&self, path: &Path) -> impl Iterator<Item = (&Path, &Versions)> {
+        let prefix = if path.is_root() { b"" } else { &path[..] };
+        let end = |byte: u8| [prefix, &[byte]].concat();
+        // The root is not below itself.
+        let range = (Bound::Excluded(end(b'/')), Bound::Excluded(end(b'/' + 1)));
+        self.versions.range::<[u8], _>((
+            range.0.as_ref().map(Vec::as_slice),
+            range.1.as_ref().map(Vec::as_slice),
+        ))
+    }
+
+    /// Refuses where a key stands on the way to `path`.
+    fn walk(&self, at: Index, path: &Path) -> Result<(), Refusal> {
+        let mut parents: Vec<_> = path.ancestors().collect();
+        parents.reverse();
+        for parent in parents {
+            if self
+                .node_at(at, &parent)
+                .is_some_and(|node| node.value.is_some())
+            {
+                return Err(Refusal::NotADirectory(parent));
+            }
+        }
+        Ok(())
+    }
+
+    /// The first part of `path` that is not there.
+    fn missing(&self, at: Index, path: &Path) -> Refusal {
+        let mut first = path.clone();
+        for parent in path.ancestors() {
+            if self.node_at(at, &parent).is_none() {
+                first = parent;
+            }
+        }
+        Refusal::NotFound(first)
+    }
+
+    fn found(&self, at: Index, path: &Path, node: &Node, depth: usize) -> Found {
+        let mut children = Vec::new();
+        if node.value.is_none() && depth > 0 {
+            for (child, versions) in self.inside(path) {
+                let name = below(child, path).unwrap_or_default();
+                let shown = !name.contains(&b'/') && !name.starts_with(b"_");
+                if shown && let Some(node) = latest(versions, at) {
+                    children.push(self.found(at, child, node, depth - 1));
+                }
+            }
+        }
+        Found {
+            path: path.clone(),
+            node: node.clone(),
+            children,
+        }
+    }
+}
+
+impl Default for Model {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// What was there after the entry at `at`.
+fn latest(versions: &Versions, at: Index) -> Option<&Node> {
+    let after = versions.partition_point(|(since, _)| *since <= at);
+    versions[..after].last()?.1.as_ref()
+}
+
+/// The names on the way from `ancestor` to `path`, if it is below it.
+pub(crate) fn below<'a>(path: &'a Path, ancestor: &Path) -> Option<&'a [u8]> {
+    let (path, ancestor): (&'a [u8], &[u8]) = (path, ancestor);
+    let prefix = if ancestor == b"/" { b"" } else { ancestor };
+    let rest = path.strip_prefix(prefix)?.strip_prefix(b"/")?;
+    (!rest.is_empty()).then_some(rest)
+}
+
+fn place(number: u64) -> usize {
+    usize::try_from(number).expect("runs are short")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use quorate_core::store::{Command, Content, Delete, Operation, Put, Scope, When};
+
+    use super::*;
+
+    fn path(text: &str) -> Path {
+        Path::new(text.as_bytes()).expect("a clean path")
+    }
+
+    fn put(model: &mut Model, at: u64, text: &str, ttl: Option<u64>) {
+        let operation = Operation::Put(Put {
+            path: path(text),
+            content: Content::Value("v".into()),
+            when: When::Always,
+            ttl: ttl.map(Duration::from_secs),
+        });
+        let command = Command {
+            client: None,
+            admitted: None,
+            operation,
+        };
+        model.apply(ClusterTime(at), &Payload::Command(command.into()));
+    }
+
+    #[test]
+    fn every_version_stays() {
+        let mut model = Model::new();
+        put(&mut model, 0, "/a/b", None);
+        put(&mut model, 0, "/a/b", None);
+        assert_eq!(
+            model.get(Index(0), &path("/a"), false),
+            Err(Refusal::NotFound(path("/a")))
+        );
+        let at = |index| {
+            model
+                .get(Index(index), &path("/a/b"), false)
+                .expect("there")
+                .node
+                .modified
+        };
+        assert_eq!((at(1), at(2)), (1, 2));
+        assert_eq!(
+            model
+                .get(Index(2), &path("/a"), false)
+                .expect("there")
+                .children
+                .len(),
+            1
+        );
+    }
+
+    #[test]
+    fn a_removed_directory_tells_those_who_watched_what_was_in_it() {
+        let mut model = Model::new();
+        put(&mut model, 0, "/a/b/_c", None);
+        let operation = Operation::Delete(Delete {
+            path: path("/a"),
+            scope: Scope::Tree,
+        });
+        let command = Command {
+            client: None,
+            admitted: None,
+            operation,
+        };
+        model.apply(ClusterTime(0), &Payload::Command(command.into()));
+        let removal = &model.changes()[1];
+        for (watched, wanted) in [
+            ("/a/b/_c", true),
+            ("/a/b", true),
+            ("/a/x", false),
+            ("/ab", false),
+        ] {
+            assert_eq!(
+                model.wants(&path(watched), false, removal),
+                wanted,
+                "{watched}"
+            );
+        }
+        assert!(
+            !model.wants(&path("/a"), true, &model.changes()[0]),
+            "hidden from above"
+        );
+    }
+
+    #[test]
+    fn what_is_due_goes_in_order_of_deadlines() {
+        let mut model = Model::new();
+        put(&mut model, 0, "/late", Some(9));
+        put(&mut model, 0, "/second", Some(2));
+        put(&mut model, 0, "/first", Some(1));
+        model.apply(
+            ClusterTime(5_000_000_000),
+            &Payload::Expire {
+                limit: 5,
+                until: ClusterTime(5_000_000_000),
+            },
+        );
+        let gone: Vec<_> = model.changes()[3..]
+            .iter()
+            .map(|c| c.path.to_string())
+            .collect();
+        assert_eq!(gone, ["/first", "/second"]);
+        assert_eq!(model.revision(), 5);
+    }
+
+    #[test]
+    fn what_was_granted_last_is_granted_anew() {
+        let mut model = Model::new();
+        put(&mut model, 0, "/old", Some(9));
+        put(&mut model, 1_000_000_000, "/new", Some(9));
+        let since = ClusterTime(1_000_000_000);
+        model.apply(ClusterTime(4_000_000_000), &Payload::Renew { since });
+        let deadlines: Vec<_> = model
+            .leased()
+            .map(|(_, _, lease)| lease.deadline.0)
+            .collect();
+        assert_eq!(deadlines, [13_000_000_000, 9_000_000_000]);
+    }
+}

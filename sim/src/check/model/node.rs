@@ -1,0 +1,118 @@
+//! The model's nodes, changes and read results.
+
+use std::time::Duration;
+
+use quorate_core::store::{Action, Audience, Event, NodeState, Path, Tree, Value};
+use quorate_core::{ClusterTime, Index};
+
+/// A key or a directory, as a client sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    /// Of a key.
+    pub value: Option<Value>,
+    /// v2's `createdIndex`.
+    pub created: u64,
+    /// v2's `modifiedIndex`.
+    pub modified: u64,
+    /// How long it lives.
+    pub lease: Option<Lease>,
+}
+
+/// A limit on how long a node lives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// How long was granted.
+    pub granted: Duration,
+    /// When it is over.
+    pub deadline: ClusterTime,
+    /// The entry that granted it.
+    pub by: Index,
+}
+
+/// A v2 event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// Its v2 index.
+    pub index: u64,
+    /// The entry that made it.
+    pub by: Index,
+    /// What was done.
+    pub action: Action,
+    /// Whether watchers see it: refreshes are silent.
+    pub visible: bool,
+    /// To what.
+    pub path: Path,
+    /// What is there now.
+    pub node: Node,
+    /// What was there before.
+    pub previous: Option<Node>,
+}
+
+/// What a question finds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// Where.
+    pub path: Path,
+    /// What.
+    pub node: Node,
+    /// In order of names.
+    pub children: Vec<Self>,
+}
+
+impl Node {
+    /// Whether the store shows the same. Ids of leases are the store's own business.
+    #[must_use]
+    pub fn agrees(&self, real: &NodeState) -> bool {
+        self.value == real.value
+            && self.created == real.created.index().0
+            && self.modified == real.modified.index().0
+            && self.lease.map(|lease| (lease.granted, lease.deadline))
+                == real.lease.map(|lease| (lease.granted, lease.deadline))
+    }
+}
+
+impl Change {
+    /// Whether the node is gone afterwards.
+    #[must_use]
+    pub const fn removes(&self) -> bool {
+        matches!(
+            self.action,
+            Action::Delete | Action::CompareAndDelete | Action::Expire
+        )
+    }
+
+    /// Whether the store's event is this one.
+    #[must_use]
+    pub fn agrees(&self, real: &Event) -> bool {
+        let audience = if self.visible {
+            Audience::Everyone
+        } else {
+            Audience::Nobody
+        };
+        self.index == real.id.index().0
+            && self.action == real.action
+            && audience == real.audience
+            && self.path == real.path
+            && self.node.agrees(&real.node)
+            && match (&self.previous, &real.previous) {
+                (Some(mine), Some(theirs)) => mine.agrees(theirs),
+                (None, None) => true,
+                (Some(_), None) | (None, Some(_)) => false,
+            }
+    }
+}
+
+impl Found {
+    /// Whether the store found the same.
+    #[must_use]
+    pub fn agrees(&self, real: &Tree) -> bool {
+        self.path == real.path
+            && self.node.agrees(&real.node)
+            && self.children.len() == real.children.len()
+            && self
+                .children
+                .iter()
+                .zip(&real.children)
+                .all(|(mine, theirs)| mine.agrees(theirs))
+    }
+}

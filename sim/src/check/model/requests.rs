@@ -1,0 +1,159 @@
+//! The model's cache of responses for retried requests.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_core::store::{ClientRequest, Settings};
+use quorate_core::{ClusterTime, Index};
+
+use super::{Answer, weight};
+
+/// An answer that is kept for retries.
+#[derive(Clone, Debug)]
+pub(super) struct Kept {
+    /// The entry it came with, or was last asked for by its text.
+    pub(super) at: Index,
+    /// Its stamp.
+    pub(super) since: ClusterTime,
+    pub(super) request: ClientRequest,
+    pub(super) answer: Answer,
+    /// In bytes.
+    pub(super) weight: u64,
+}
+
+/// The answers kept for retries.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Requests {
+    /// In order of arrival.
+    pub(super) kept: Vec<Kept>,
+    /// Of each session, the highest sequence whose answer is gone.
+    gone: BTreeMap<u64, u64>,
+    /// The last entry whose answer to a text is gone.
+    gone_of_texts: Index,
+}
+
+impl Requests {
+    /// The answer of an earlier request of this name; `Some(None)` if it is no longer kept. The
+    /// entry at `at`, stamped `now`, asks for it.
+    pub(super) fn earlier(
+        &mut self,
+        request: &ClientRequest,
+        at: Index,
+        now: ClusterTime,
+        age: Duration,
+    ) -> Option<Option<Answer>> {
+        let mut gone = 0;
+        if let ClientRequest::Numbered {
+            client,
+            sequence,
+            acked,
+        } = request
+        {
+            // No client has the answer to what it has not asked for yet.
+            gone = self.drop_through(*client, (*acked).min(sequence.saturating_sub(1)));
+        }
+        let mut kept = self.kept.iter();
+        let mut found = kept.position(|kept| same_request(request, &kept.request));
+        // Nothing may have come for so long, and had it forgotten.
+        let is_over = |&mut place: &mut usize| now.since(self.kept[place].since) > age;
+        if !is_numbered(request)
+            && let Some(place) = found.take_if(is_over)
+        {
+            self.gone_of_texts = self.gone_of_texts.max(self.kept.remove(place).at);
+        }
+        if let Some(place) = found {
+            let answer = self.kept[place].answer.clone();
+            if !is_numbered(request) {
+                // It is the youngest from now on.
+                let mut kept = self.kept.remove(place);
+                kept.weight -= weight::of_arrival(kept.at, kept.since);
+                kept.weight += weight::of_arrival(at, now);
+                (kept.at, kept.since) = (at, now);
+                self.kept.push(kept);
+            }
+            return Some(Some(answer));
+        }
+        let is_late = match request {
+            ClientRequest::Numbered { sequence, .. } => *sequence <= gone,
+            ClientRequest::Passed { since, .. } => self.gone_of_texts > *since,
+            ClientRequest::Opaque(_) => false,
+        };
+        is_late.then_some(None)
+    }
+
+    /// Forgets what is too old, too many or too much, the oldest first, so many with each entry.
+    /// Those to numbered requests, and those to others, each count for themselves.
+    pub(super) fn forget(&mut self, now: ClusterTime, settings: &Settings) {
+        self.forget_of(false, now, settings);
+        self.forget_of(true, now, settings);
+    }
+
+    fn forget_of(&mut self, numbered: bool, now: ClusterTime, settings: &Settings) {
+        let is_of = |kept: &Kept| numbered == is_numbered(&kept.request);
+        for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
+            let Some(first) = self.kept.iter().position(is_of) else {
+                return;
+            };
+            let alike = self.kept.iter().filter(|kept| is_of(kept));
+            let (many, bytes) = alike.fold((0, 0), |(many, bytes), kept| {
+                (many + 1, bytes + kept.weight)
+            });
+            let Kept {
+                at, since, request, ..
+            } = &self.kept[first];
+            let too_old = now.since(*since) > settings.request_age;
+            let too_many = many > settings.requests_max;
+            let too_much = bytes > settings.request_bytes_max;
+            if !(too_old || too_many || too_much) {
+                return;
+            }
+            if let ClientRequest::Numbered {
+                client, sequence, ..
+            } = request
+            {
+                let gone = self.gone.entry(*client).or_default();
+                *gone = (*gone).max(*sequence);
+            } else {
+                self.gone_of_texts = self.gone_of_texts.max(*at);
+            }
+            self.kept.remove(first);
+        }
+    }
+
+    /// The client has its answers through `acked`. Returns through where its answers are gone.
+    fn drop_through(&mut self, session: u64, acked: u64) -> u64 {
+        self.kept.retain(|kept| match &kept.request {
+            ClientRequest::Numbered {
+                client, sequence, ..
+            } => *client != session || *sequence > acked,
+            ClientRequest::Opaque(_) | ClientRequest::Passed { .. } => true,
+        });
+        let gone = self.gone.entry(session).or_default();
+        *gone = (*gone).max(acked);
+        *gone
+    }
+}
+
+fn is_numbered(request: &ClientRequest) -> bool {
+    matches!(request, ClientRequest::Numbered { .. })
+}
+
+fn same_request(a: &ClientRequest, b: &ClientRequest) -> bool {
+    match (a, b) {
+        (
+            ClientRequest::Opaque(a) | ClientRequest::Passed { id: a, .. },
+            ClientRequest::Opaque(b) | ClientRequest::Passed { id: b, .. },
+        ) => a == b,
+        (
+            ClientRequest::Numbered {
+                client, sequence, ..
+            },
+            ClientRequest::Numbered {
+                client: other,
+                sequence: number,
+                ..
+            },
+        ) => client == other && sequence == number,
+        (ClientRequest::Numbered { .. }, _) | (_, ClientRequest::Numbered { .. }) => false,
+    }
+}

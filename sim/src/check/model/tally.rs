@@ -1,0 +1,84 @@
+//! The model's operation statistics.
+
+use quorate_core::store::{Operation, Scope, StoreStats, When};
+
+/// Writes of one kind in one place: set, create, update, compareAndSwap, delete, compareAndDelete.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    done: [u64; 6],
+    refused: [u64; 6],
+    expired: u64,
+}
+
+impl Tally {
+    /// What a member says.
+    #[must_use]
+    pub fn of(stats: &StoreStats) -> Self {
+        let kinds = [
+            stats.sets,
+            stats.creates,
+            stats.updates,
+            stats.swaps,
+            stats.deletes,
+            stats.compare_deletes,
+        ];
+        Self {
+            done: kinds.map(|count| count.success),
+            refused: kinds.map(|count| count.fail),
+            expired: stats.expired,
+        }
+    }
+
+    /// What was counted in `self` and not in `other`.
+    #[must_use]
+    pub fn without(&self, other: &Self) -> Self {
+        let minus = |ours: [u64; 6], theirs: [u64; 6]| {
+            std::array::from_fn(|kind| ours[kind].wrapping_sub(theirs[kind]))
+        };
+        Self {
+            done: minus(self.done, other.done),
+            refused: minus(self.refused, other.refused),
+            expired: self.expired.wrapping_sub(other.expired),
+        }
+    }
+
+    /// Whether no count is below that in `other`.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        let all = |tally: &Self| {
+            let counts = tally.done.into_iter().chain(tally.refused);
+            counts.chain([tally.expired]).collect::<Vec<_>>()
+        };
+        all(self)
+            .iter()
+            .zip(all(other))
+            .all(|(ours, theirs)| *ours >= theirs)
+    }
+
+    pub(super) const fn expires(&mut self, nodes: u64) {
+        self.expired += nodes;
+    }
+
+    pub(super) fn counts(&mut self, operation: &Operation, refused: bool) {
+        let kind = match operation {
+            Operation::Put(put) => match put.when {
+                When::Always => 0,
+                When::Missing => 1,
+                When::Exists => 2,
+                When::Matches(_) => 3,
+            },
+            Operation::Append(_) => 1,
+            Operation::Delete(delete) => match delete.scope {
+                Scope::Key | Scope::EmptyDirectory | Scope::Tree => 4,
+                Scope::Matches(_) => 5,
+            },
+            Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => return,
+        };
+        let counts = if refused {
+            &mut self.refused
+        } else {
+            &mut self.done
+        };
+        counts[kind] += 1;
+    }
+}

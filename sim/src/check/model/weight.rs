@@ -1,0 +1,220 @@
+//! Computes the encoded size of a cached response, independently of the encoder.
+//!
+//! Eviction depends on exact sizes. Integers are varints, an enum tag takes one byte, and byte
+//! strings have a length prefix.
+
+use std::time::Duration;
+
+use quorate_core::store::{ClientRequest, Refusal};
+use quorate_core::{ClusterTime, Index, LeaseId};
+
+use super::{Answer, Change, Lease, Node};
+
+/// Which of several, or whether there is anything.
+const CHOICE: u64 = 1;
+
+/// Of the key in front of a row: its table.
+const TABLE: u64 = 1;
+
+/// What the entry at `at`, stamped `stamp`, keeps as the first answer to `request`: `answer`, with
+/// the counter at `revision` after it. `change` is the event of the answer, if there is one.
+#[must_use]
+pub(super) fn of_answer(
+    request: &ClientRequest,
+    (at, stamp): (Index, ClusterTime),
+    revision: u64,
+    answer: &Answer,
+    change: Option<&Change>,
+) -> u64 {
+    let outcome = match answer {
+        Answer::Done => CHOICE + CHOICE,
+        Answer::Changed(_) => {
+            let change = change.expect("what changed is at hand");
+            CHOICE + CHOICE + of_change(change, stamp)
+        }
+        Answer::Refused(refusal, revision) => CHOICE + of_refusal(refusal) + number(*revision),
+    };
+    of_name(request) + of_arrival(at, stamp) + number(revision) + outcome
+}
+
+/// Of that, the entry that asked for it last, and its stamp.
+pub(super) fn of_arrival(at: Index, stamp: ClusterTime) -> u64 {
+    number(at.0) + number(stamp.0)
+}
+
+fn of_name(request: &ClientRequest) -> u64 {
+    match request {
+        ClientRequest::Opaque(id) | ClientRequest::Passed { id, .. } => TABLE + id.len() as u64,
+        // In the order of the numbers, so as long as any.
+        ClientRequest::Numbered { .. } => TABLE + 8 + 8,
+    }
+}
+
+fn of_change(change: &Change, stamp: ClusterTime) -> u64 {
+    let action_and_audience = CHOICE + CHOICE;
+    let previous = change.previous.as_ref().map_or(0, of_node);
+    of_place(change.index)
+        + number(stamp.0)
+        + action_and_audience
+        + bytes(&change.path)
+        + of_node(&change.node)
+        + CHOICE
+        + previous
+}
+
+fn of_node(node: &Node) -> u64 {
+    let value = node.value.as_ref().map_or(0, |value| bytes(value));
+    let lease = node.lease.map_or(0, of_lease);
+    CHOICE + value + of_place(node.created) + of_place(node.modified) + CHOICE + lease
+}
+
+fn of_lease(lease: Lease) -> u64 {
+    // Names of v2 count from there on.
+    number(LeaseId::PRIVATE.0) + span(lease.granted) + number(lease.deadline.0)
+}
+
+/// The place of an event in history: no command of v2 makes a second one.
+fn of_place(index: u64) -> u64 {
+    number(index) + number(0)
+}
+
+fn of_refusal(refusal: &Refusal) -> u64 {
+    let inside = match refusal {
+        Refusal::NotFound(path)
+        | Refusal::NotADirectory(path)
+        | Refusal::Exists(path)
+        | Refusal::NotEmpty(path)
+        | Refusal::TooLong(path) => bytes(path),
+        Refusal::NotAKey(path) => CHOICE + path.as_ref().map_or(0, |path| bytes(path)),
+        Refusal::CompareFailed { value, modified } => {
+            let values = value.as_ref();
+            let values = values.map_or(0, |(asked, found)| bytes(asked) + bytes(found));
+            let indexes = modified.map_or(0, |(asked, found)| number(asked.0) + number(found.0));
+            CHOICE + values + CHOICE + indexes
+        }
+        Refusal::RootIsReadOnly | Refusal::Expired | Refusal::AuthChanged => 0,
+    };
+    CHOICE + inside
+}
+
+fn span(time: Duration) -> u64 {
+    number(time.as_secs()) + number(u64::from(time.subsec_nanos()))
+}
+
+fn bytes(bytes: &[u8]) -> u64 {
+    let length = bytes.len() as u64;
+    number(length) + length
+}
+
+fn number(number: u64) -> u64 {
+    let bits = u64::BITS - (number | 1).leading_zeros();
+    u64::from(bits.div_ceil(7))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use quorate_core::raft::Payload;
+    use quorate_core::store::{
+        Append, Command, Compare, Content, Delete, Operation, Path, Put, Scope, Store, When,
+    };
+    use quorate_core::{LogId, Revision, Term};
+
+    use super::*;
+    use crate::check::model::Model;
+
+    #[test]
+    fn numbers_grow_by_seven_bits() {
+        let grown = [0, 127, 128, 1 << 14, (1 << 21) - 1, u64::MAX].map(number);
+        assert_eq!(grown, [1, 1, 2, 3, 3, 10]);
+    }
+
+    fn put(path: &str, value: &str, when: When, ttl: Option<u64>) -> Operation {
+        Operation::Put(Put {
+            path: path_of(path),
+            content: Content::Value(value.into()),
+            when,
+            ttl: ttl.map(Duration::from_millis),
+        })
+    }
+
+    fn delete(path: &str, scope: Scope) -> Operation {
+        let path = path_of(path);
+        Operation::Delete(Delete { path, scope })
+    }
+
+    fn path_of(text: &str) -> Path {
+        Path::new(text.as_bytes()).expect("a clean path")
+    }
+
+    /// One of each kind of answer.
+    fn operations() -> Vec<Operation> {
+        let matching = |value: Option<&str>, modified| Compare {
+            value: value.map(Into::into),
+            modified,
+        };
+        let swap = |value, modified| When::Matches(matching(value, modified));
+        let long = "x".repeat(300);
+        vec![
+            put("/a/b", "v", When::Always, None),
+            put("/a/b", &long, When::Always, Some(9_500)),
+            put("/a/b", "w", When::Exists, Some(200)),
+            put("/a/b", "z", swap(Some("w"), None), None),
+            put("/a/b", "z", swap(Some("no"), Some(Revision(300))), None),
+            put("/a/b", "z", When::Missing, None),
+            put("/a/b/c", "z", When::Always, None),
+            put("/a", "z", When::Always, None),
+            put("/", "z", When::Always, None),
+            Operation::Append(Append {
+                directory: path_of("/q"),
+                value: None,
+                ttl: Some(Duration::from_secs(1)),
+            }),
+            delete("/a", Scope::EmptyDirectory),
+            delete("/", Scope::Matches(matching(None, Some(Revision(1))))),
+            delete("/a/b", Scope::Matches(matching(Some("z"), None))),
+            delete("/nothing/there", Scope::Key),
+            delete("/q", Scope::Tree),
+            Operation::Configure(quorate_core::store::Settings::default()),
+        ]
+    }
+
+    #[test]
+    fn an_answer_weighs_what_its_row_is_long() {
+        let (mut store, mut model) = (Store::new(), Model::new());
+        let mut rows = BTreeMap::new();
+        for (place, operation) in (1..).zip(operations()) {
+            let request = match place % 2 {
+                0 => ClientRequest::Opaque(format!("id {place}").as_str().into()),
+                _ => ClientRequest::Numbered {
+                    client: 7,
+                    sequence: place,
+                    acked: 0,
+                },
+            };
+            let (index, stamp) = (Index(place), ClusterTime(place << 30));
+            let client = Some(request.clone());
+            let command = Command {
+                client,
+                admitted: None,
+                operation,
+            };
+            let term = Term(1);
+            let real = store.apply(LogId { term, index }, stamp, &command);
+            model.apply(stamp, &Payload::Command(command.clone().into()));
+            let before = rows.clone();
+            rows = store
+                .encode()
+                .filter(|(key, _)| [9, 10].contains(&key[0]))
+                .collect();
+            let mut new = rows.iter().filter(|(key, _)| !before.contains_key(*key));
+            let (key, row) = new.next().expect("its answer");
+            let answer = model.answer(index).expect("a command");
+            let change = model.changes().last();
+            let weight = of_answer(&request, (index, stamp), model.revision(), answer, change);
+            let long = (key.len() + row.len()) as u64;
+            assert_eq!(weight, long, "{command:?} is answered {real:?}");
+        }
+    }
+}

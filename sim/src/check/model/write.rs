@@ -1,0 +1,342 @@
+//! Applies writes and expiries to the model.
+
+use std::time::Duration;
+
+use quorate_core::store::{
+    Action, Append, AuthEdit, Command, Compare, Content, Delete, Operation, Path, Put, Refusal,
+    Scope, Value, When,
+};
+use quorate_core::{ClusterTime, Index};
+
+use super::requests::Kept;
+use super::{Answer, Change, Lease, Model, Node, Versions, place, weight};
+
+impl Model {
+    pub(super) fn command(&mut self, command: &Command) -> Answer {
+        let now = self.clock;
+        if let Some(client) = &command.client
+            && let Some(answer) =
+                self.requests
+                    .earlier(client, self.here(), now, self.settings.request_age)
+        {
+            *self.done.last_mut().expect("of this entry") = false;
+            return match answer {
+                Some(answer) => answer,
+                None => Answer::Refused(Refusal::Expired, self.revision()),
+            };
+        }
+        if let Some(at) = command.admitted
+            && at != self.users(self.here()).changed
+        {
+            // Nothing is kept, so that it can come again with newer leave.
+            *self.done.last_mut().expect("of this entry") = false;
+            return Answer::Refused(Refusal::AuthChanged, self.revision());
+        }
+        let answer = match &command.operation {
+            Operation::Put(put) => self.put(put),
+            Operation::Append(append) => self.append(append),
+            Operation::Delete(delete) => self.delete(delete),
+            Operation::Configure(settings) => {
+                self.settings = settings.clone();
+                self.configured = self.applied().next();
+                Ok(Answer::Done)
+            }
+            Operation::Publish(publish) => {
+                let at = self.applied().next();
+                let known = self.members.entry(publish.member).or_default();
+                known.push((at, publish.clone()));
+                Ok(Answer::Done)
+            }
+            Operation::Authorize(edits) => {
+                self.authorize(edits);
+                Ok(Answer::Done)
+            }
+        };
+        self.tallied().counts(&command.operation, answer.is_err());
+        let answer = answer.unwrap_or_else(|refusal| Answer::Refused(refusal, self.revision()));
+        if let Some(request) = &command.client {
+            let change = match answer {
+                Answer::Changed(index) => self.changes.get(place(index - 1)),
+                Answer::Done | Answer::Refused(..) => None,
+            };
+            let (at, revision) = ((self.here(), now), self.revision());
+            let weight = weight::of_answer(request, at, revision, &answer, change);
+            self.requests.kept.push(Kept {
+                at: at.0,
+                since: now,
+                request: request.clone(),
+                answer: answer.clone(),
+                weight,
+            });
+        }
+        answer
+    }
+
+    fn authorize(&mut self, edits: &[AuthEdit]) {
+        let mut users = self.users(self.here()).clone();
+        users.changed = self.here();
+        for edit in edits.iter().cloned() {
+            match edit {
+                AuthEdit::Enabled(enabled) => users.enabled = enabled,
+                AuthEdit::User(name, Some(user)) => drop(users.users.insert(name, user)),
+                AuthEdit::User(name, None) => drop(users.users.remove(&name)),
+                AuthEdit::Role(name, Some(role)) => drop(users.roles.insert(name, role)),
+                AuthEdit::Role(name, None) => drop(users.roles.remove(&name)),
+            }
+        }
+        self.users.push(users);
+    }
+
+    fn put(&mut self, put: &Put) -> Result<Answer, Refusal> {
+        let path = &put.path;
+        if path.is_root() {
+            return Err(Refusal::RootIsReadOnly);
+        }
+        self.walk(self.here(), path)?;
+        let old = self.node(path).cloned();
+        let next = self.revision() + 1;
+        let is_directory = old.as_ref().is_some_and(|node| node.value.is_none());
+        let needs_old = !matches!(put.when, When::Always | When::Missing)
+            || (put.content == Content::Kept && put.when == When::Always);
+        if needs_old && old.is_none() {
+            return Err(self.missing(self.here(), path));
+        }
+        let action = match &put.when {
+            When::Always if is_directory => return Err(Refusal::NotAKey(Some(path.clone()))),
+            When::Always => Action::Set,
+            When::Missing if old.is_some() => return Err(Refusal::Exists(path.clone())),
+            When::Missing => Action::Create,
+            When::Exists => Action::Update,
+            When::Matches(_) if is_directory => return Err(Refusal::NotAKey(Some(path.clone()))),
+            When::Matches(compare) => {
+                check_compare(compare, old.as_ref().expect("needed and there"))?;
+                Action::CompareAndSwap
+            }
+        };
+        let value = match (&put.content, action) {
+            // A directory stays one, and cannot be given a value.
+            (Content::Value(value), Action::Update) if is_directory => {
+                if !value.is_empty() {
+                    return Err(Refusal::NotAKey(Some(path.clone())));
+                }
+                None
+            }
+            (Content::Value(value), _) => Some(value.clone()),
+            // A key stays one; what it held is overwritten by nothing.
+            (Content::Directory, Action::Update | Action::CompareAndSwap) if !is_directory => {
+                Some(Value::default())
+            }
+            (Content::Directory, _) => None,
+            // There is nothing to keep: an ordinary create.
+            (Content::Kept, Action::Create) => Some(Value::default()),
+            (Content::Kept, _) => old.as_ref().and_then(|old| old.value.clone()),
+        };
+        let keeps_creation = matches!(action, Action::Update | Action::CompareAndSwap);
+        let created = match &old {
+            Some(old) if keeps_creation => old.created,
+            Some(_) | None => next,
+        };
+        let node = Node {
+            value,
+            created,
+            modified: next,
+            lease: self.lease(put.ttl),
+        };
+        self.make_parents(path, next);
+        let mut kept = node.clone();
+        if is_directory {
+            // api/v2.md, surprise 3.
+            kept.modified = old.as_ref().expect("a directory is there").modified;
+        }
+        self.write(path, Some(kept));
+        let visible = put.content != Content::Kept || action == Action::Create;
+        self.change(action, visible, path, node, old);
+        Ok(Answer::Changed(next))
+    }
+
+    fn append(&mut self, append: &Append) -> Result<Answer, Refusal> {
+        let next = self.revision() + 1;
+        let path = append.directory.child(format!("{next:020}").as_bytes());
+        self.walk(self.here(), &path)?;
+        if self.node(&path).is_some() {
+            return Err(Refusal::Exists(path));
+        }
+        let node = Node {
+            value: append.value.clone(),
+            created: next,
+            modified: next,
+            lease: self.lease(append.ttl),
+        };
+        self.make_parents(&path, next);
+        self.write(&path, Some(node.clone()));
+        self.change(Action::Create, true, &path, node, None);
+        Ok(Answer::Changed(next))
+    }
+
+    fn delete(&mut self, delete: &Delete) -> Result<Answer, Refusal> {
+        let path = &delete.path;
+        if path.is_root() {
+            return Err(match delete.scope {
+                Scope::Matches(_) => Refusal::NotAKey(None),
+                Scope::Key | Scope::EmptyDirectory | Scope::Tree => Refusal::RootIsReadOnly,
+            });
+        }
+        self.walk(self.here(), path)?;
+        let Some(old) = self.node(path).cloned() else {
+            return Err(self.missing(self.here(), path));
+        };
+        let mut action = Action::Delete;
+        match &delete.scope {
+            Scope::Matches(compare) => {
+                if old.value.is_none() {
+                    return Err(Refusal::NotAKey(Some(path.clone())));
+                }
+                check_compare(compare, &old)?;
+                action = Action::CompareAndDelete;
+            }
+            Scope::Key if old.value.is_none() => {
+                return Err(Refusal::NotAKey(Some(path.clone())));
+            }
+            Scope::EmptyDirectory if !self.subtree(path).is_empty() => {
+                return Err(Refusal::NotEmpty(path.clone()));
+            }
+            Scope::Key | Scope::EmptyDirectory | Scope::Tree => {}
+        }
+        let next = self.revision() + 1;
+        self.remove(path, action);
+        Ok(Answer::Changed(next))
+    }
+
+    pub(super) fn expire(&mut self, until: ClusterTime, limit: u32) {
+        let mut due: Vec<_> = self
+            .leased()
+            .filter(|(_, _, lease)| lease.deadline <= until.min(self.clock))
+            .map(|(path, node, lease)| (lease.deadline, node.created, path.clone()))
+            .collect();
+        due.sort();
+        let mut left = limit;
+        for (_, _, path) in due {
+            // It may have gone with its directory.
+            if left > 0 && self.node(&path).is_some() {
+                self.remove(&path, Action::Expire);
+                left -= 1;
+            }
+        }
+    }
+
+    /// What was granted since then is granted anew.
+    pub(super) fn renew(&mut self, since: ClusterTime) {
+        let recent = self
+            .leased()
+            .filter(|(_, _, lease)| lease.deadline.since(since) >= lease.granted)
+            .filter(|(_, _, lease)| lease.deadline >= since);
+        let renewed: Vec<_> = recent
+            .map(|(path, node, lease)| {
+                let deadline = self.clock + lease.granted;
+                let lease = Some(Lease { deadline, ..lease });
+                let node = Node {
+                    lease,
+                    ..node.clone()
+                };
+                (path.clone(), node)
+            })
+            .collect();
+        for (path, node) in renewed {
+            self.write(&path, Some(node));
+        }
+    }
+
+    fn remove(&mut self, path: &Path, action: Action) {
+        let old = self.node(path).cloned().expect("only what is there goes");
+        for below in self.subtree(path) {
+            self.write(&below, None);
+        }
+        self.write(path, None);
+        let node = Node {
+            value: old.value.as_ref().map(|_| Value::default()),
+            created: old.created,
+            modified: self.revision() + 1,
+            lease: None,
+        };
+        self.change(action, true, path, node, Some(old));
+    }
+
+    fn change(
+        &mut self,
+        action: Action,
+        visible: bool,
+        path: &Path,
+        node: Node,
+        previous: Option<Node>,
+    ) {
+        let counter = self.revisions.last_mut().expect("one more than entries");
+        *counter += 1;
+        self.changes.push(Change {
+            index: *counter,
+            by: Index(self.answers.len() as u64 + 1),
+            action,
+            visible,
+            path: path.clone(),
+            node,
+            previous,
+        });
+    }
+
+    fn make_parents(&mut self, path: &Path, index: u64) {
+        let missing: Vec<_> = path
+            .ancestors()
+            .filter(|parent| self.node(parent).is_none())
+            .collect();
+        for parent in missing {
+            let directory = Node {
+                value: None,
+                created: index,
+                modified: index,
+                lease: None,
+            };
+            self.write(&parent, Some(directory));
+        }
+    }
+
+    fn write(&mut self, path: &Path, node: Option<Node>) {
+        let by = self.here();
+        let versions = self.versions.entry(path.clone()).or_default();
+        match versions.last_mut() {
+            Some((since, latest)) if *since == by => *latest = node,
+            Some(_) | None => versions.push((by, node)),
+        }
+    }
+
+    fn lease(&self, ttl: Option<Duration>) -> Option<Lease> {
+        ttl.map(|granted| Lease {
+            granted,
+            deadline: self.clock + granted,
+            by: self.here(),
+        })
+    }
+
+    /// What is below `path` now.
+    fn subtree(&self, path: &Path) -> Vec<Path> {
+        let is_there =
+            |versions: &Versions| versions.last().is_some_and(|(_, node)| node.is_some());
+        let there = self.inside(path).filter(|(_, versions)| is_there(versions));
+        there.map(|(other, _)| other.clone()).collect()
+    }
+}
+
+fn check_compare(compare: &Compare, old: &Node) -> Result<(), Refusal> {
+    let actual = old.value.as_ref().expect("only keys are compared");
+    let value = compare
+        .value
+        .as_ref()
+        .filter(|given| *given != actual)
+        .map(|given| (given.clone(), actual.clone()));
+    let modified = compare
+        .modified
+        .filter(|given| given.0 != old.modified)
+        .map(|given| (given, quorate_core::Revision(old.modified)));
+    if value.is_none() && modified.is_none() {
+        return Ok(());
+    }
+    Err(Refusal::CompareFailed { value, modified })
+}

@@ -1,0 +1,379 @@
+//! Runs each subcommand and prints its result.
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use quorate_sim::check::determinism;
+use quorate_sim::faults::kind::NOT_YET;
+use quorate_sim::options::{Options, Profile, Run};
+use quorate_sim::plan::Plan;
+use quorate_sim::report::diagram;
+use quorate_sim::run::{
+    Failure, Instrumentation, Report, planned, replay, replay_plan, run_plan, run_with,
+};
+use quorate_sim::search::exhaustive::{Budget, search};
+use quorate_sim::search::shrink::Shrink;
+use quorate_sim::search::sweep::{Totals, sweep};
+use quorate_sim::trace::coverage::Mark;
+use quorate_sim::trace::log::LAST;
+use quorate_sim::trace::timeline::Span;
+
+use super::args::{Command, Target};
+use super::progress::Progress;
+
+/// Runs a subcommand and returns whether it found no violation.
+pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool> {
+    match command {
+        Command::Run {
+            what,
+            hash,
+            trace,
+            node,
+            until,
+        } => {
+            let look = Instrumentation {
+                checks: true,
+                lines: if trace { usize::MAX } else { 0 },
+                until,
+                ..Instrumentation::default()
+            };
+            run_one(out, &what.read()?, look, hash, node)
+        }
+        Command::Plan { run, output } => {
+            let (report, plan) = planned(Options::new(run), Instrumentation::default());
+            write_plan(out, &plan, output.as_deref())?;
+            Ok(report.failure.is_none())
+        }
+        Command::Shrink {
+            what,
+            output,
+            seconds,
+            mark,
+        } => {
+            let limit = Duration::from_secs(seconds.into());
+            shrink(out, &what.read()?, output.as_deref(), mark, limit)
+        }
+        Command::Show {
+            what,
+            output,
+            until,
+            from,
+            to,
+        } => {
+            let all = Span::default();
+            let span = Span {
+                from: from.unwrap_or(all.from),
+                to: to.unwrap_or(all.to),
+            };
+            if span.to < span.from {
+                return Err(io::Error::other("--to is before --from"));
+            }
+            let look = Instrumentation {
+                until,
+                scene: Some(span),
+                ..Instrumentation::default()
+            };
+            show(out, &what.read()?, look, output)
+        }
+        Command::Sweep {
+            seeds,
+            from,
+            profile,
+            fail_fast,
+        } => run_many(out, profile, from, seeds, fail_fast),
+        Command::Exhaust {
+            elections,
+            lapses,
+            crashes,
+            slow,
+            snapshots,
+            late,
+            operations,
+            batch,
+            states,
+        } => {
+            let budget = Budget {
+                elections,
+                lapses,
+                crashes,
+                slow,
+                snapshots,
+                late,
+                operations,
+                batch: batch.get(),
+                states,
+            };
+            exhaust(out, budget)
+        }
+    }
+}
+
+/// What was asked for.
+#[derive(Debug)]
+enum Subject {
+    Seed(Run),
+    Plan(PathBuf, Box<Plan>),
+}
+
+impl Target {
+    fn read(&self) -> io::Result<Subject> {
+        match (&self.plan, self.run) {
+            (Some(path), _) => Ok(Subject::Plan(path.clone(), Box::new(read_plan(path)?))),
+            (None, Some(run)) => Ok(Subject::Seed(run)),
+            (None, None) => Err(io::Error::other("neither a seed nor a plan is named")),
+        }
+    }
+}
+
+impl Subject {
+    fn options(&self) -> Options {
+        match self {
+            Self::Seed(run) => Options::new(*run),
+            Self::Plan(_, plan) => plan.options(),
+        }
+    }
+
+    fn run(&self, look: Instrumentation) -> Report {
+        let mut report = match self {
+            Self::Seed(run) => run_with(Options::new(*run), look),
+            Self::Plan(_, plan) => run_plan(plan, look),
+        };
+        if let Some(failure) = &mut report.failure {
+            failure.replay = self.replay();
+        }
+        report
+    }
+
+    /// Spelled out.
+    fn plan(&self) -> Plan {
+        match self {
+            Self::Seed(run) => planned(Options::new(*run), Instrumentation::default()).1,
+            Self::Plan(_, plan) => (**plan).clone(),
+        }
+    }
+
+    /// The command that runs it again.
+    fn replay(&self) -> String {
+        match self {
+            Self::Seed(run) => replay(*run),
+            Self::Plan(path, _) => replay_plan(path.display()),
+        }
+    }
+
+    /// The page of its picture.
+    fn page(&self) -> PathBuf {
+        match self {
+            Self::Seed(run) => PathBuf::from(format!("{}-{}.html", run.profile, run.seed)),
+            Self::Plan(path, _) => path.with_extension("html"),
+        }
+    }
+}
+
+fn write_plan(out: &mut impl Write, plan: &Plan, output: Option<&Path>) -> io::Result<()> {
+    match output {
+        None => write!(out, "{plan}"),
+        Some(path) => write_file(path, &plan.to_string()),
+    }
+}
+
+fn write_file(path: &Path, text: &str) -> io::Result<()> {
+    fs::write(path, text).map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+}
+
+fn read_plan(path: &Path) -> io::Result<Plan> {
+    let named = |error: String| io::Error::other(format!("{}: {error}", path.display()));
+    let text = fs::read_to_string(path).map_err(|error| named(error.to_string()))?;
+    Plan::parse(&text).map_err(named)
+}
+
+/// Makes a failing run small. Whether it held, and there was nothing to do.
+fn shrink(
+    out: &mut impl Write,
+    subject: &Subject,
+    output: Option<&Path>,
+    mark: Option<Mark>,
+    limit: Duration,
+) -> io::Result<bool> {
+    let Some(mut shrink) = Shrink::new(&subject.plan(), mark, limit) else {
+        writeln!(io::stderr(), "it holds: there is nothing to shrink")?;
+        return Ok(true);
+    };
+    let told = |shrink: &Shrink| {
+        let Plan {
+            run,
+            knobs,
+            operations,
+            faults,
+            ..
+        } = &shrink.plan;
+        let (nodes, operations, faults) = (knobs.members, operations.len(), faults.len());
+        // The run as well: it may end at another seed than it began with.
+        let _ = writeln!(
+            io::stderr(),
+            "{run}: {nodes} nodes, {operations} operations, {faults} faults after {} tries",
+            shrink.tries()
+        );
+    };
+    told(&shrink);
+    shrink.run(told);
+    write_plan(out, &shrink.plan, output)?;
+    let lines = Instrumentation {
+        lines: LAST,
+        mark,
+        ..Instrumentation::default()
+    };
+    if let Some(mut failure) = run_plan(&shrink.plan, lines).failure {
+        if let Some(path) = output {
+            failure.replay = replay_plan(path.display());
+        }
+        writeln!(io::stderr(), "{failure}")?;
+    }
+    Ok(false)
+}
+
+fn run_one(
+    out: &mut impl Write,
+    subject: &Subject,
+    look: Instrumentation,
+    hash: bool,
+    node: Option<usize>,
+) -> io::Result<bool> {
+    let options = subject.options();
+    if let Some(node) = node.filter(|&node| node >= options.members) {
+        let what = format!("there is no n{node}: the last is n{}", options.members - 1);
+        return Err(io::Error::other(what));
+    }
+    writeln!(out, "{options}")?;
+    let begun = Instant::now();
+    let report = subject.run(look);
+    let real = begun.elapsed();
+    if look.lines > 0 {
+        let nodes: Vec<usize> = node.into_iter().collect();
+        for line in report.log.last(&nodes, usize::MAX) {
+            writeln!(out, "{line}")?;
+        }
+    }
+    figures(out, &report, real)?;
+    let second = subject.run(Instrumentation {
+        lines: if report.failure.is_some() { LAST } else { 0 },
+        ..look
+    });
+    let same = determinism::equal(report.hash, second.hash);
+    if let Some(failure) = &second.failure {
+        writeln!(out, "{failure}")?;
+    }
+    if let Err(violation) = &same {
+        writeln!(out, "{violation}")?;
+    }
+    if hash {
+        writeln!(out, "{:032x}", report.hash)?;
+    }
+    Ok(report.failure.is_none() && same.is_ok())
+}
+
+/// Writes the page of a run, whether it fails or not.
+fn show(
+    out: &mut impl Write,
+    subject: &Subject,
+    look: Instrumentation,
+    output: Option<PathBuf>,
+) -> io::Result<bool> {
+    let report = subject.run(look);
+    let path = output.unwrap_or_else(|| subject.page());
+    let page = diagram::page(&subject.options(), &report, &subject.replay());
+    write_file(&path, &page)?;
+    match &report.failure {
+        None => writeln!(out, "{} shows no failure", report.run)?,
+        Some(failure) => writeln!(
+            out,
+            "{} at step {}, true time {}",
+            failure.violation, failure.step, failure.time
+        )?,
+    }
+    writeln!(out, "{}", path.display())?;
+    Ok(true)
+}
+
+fn figures(out: &mut impl Write, report: &Report, real: Duration) -> io::Result<()> {
+    let mut totals = Totals::default();
+    totals.add(report, real);
+    writeln!(out, "faults injected: {}", report.counters)?;
+    writeln!(out, "{}", totals.tally)?;
+    speed(out, &totals)
+}
+
+fn speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
+    writeln!(
+        out,
+        "{} steps, {} entries, {} operations, {} snapshots, {} faults in {:.1?} simulated, {:.2?} \
+         real: {} times real time, {} operations/s a core",
+        totals.steps,
+        totals.entries,
+        totals.operations,
+        totals.snapshots,
+        totals.counters.total(),
+        totals.simulated,
+        totals.real,
+        totals.speed(),
+        totals.rate(),
+    )
+}
+
+fn run_many(
+    out: &mut impl Write,
+    profile: Option<Profile>,
+    from: u64,
+    seeds: u64,
+    fail_fast: bool,
+) -> io::Result<bool> {
+    if from.checked_add(seeds).is_none() {
+        let what = format!("there are no {seeds} seeds from {from} on: they have 64 bits");
+        return Err(io::Error::other(what));
+    }
+    let progress = Progress::new(seeds);
+    let failed = |failure: &Failure| {
+        progress.clear();
+        let _ = writeln!(io::stderr(), "{failure}\n");
+    };
+    let totals = sweep(profile, from, seeds, fail_fast, failed, |totals| {
+        progress.update(totals);
+    });
+    progress.clear();
+    writeln!(out, "faults injected: {}", totals.counters)?;
+    writeln!(out, "{}", totals.tally)?;
+    speed(out, &totals)?;
+    let (passed, failed, took) = (totals.passed, totals.failed, progress.begun.elapsed());
+    let rate = (passed + failed) as f64 / took.as_secs_f64();
+    writeln!(
+        out,
+        "{passed} seeds passed, {failed} failed in {took:.1?}: {rate:.1} seeds/s"
+    )?;
+    writeln!(out, "{}", totals.marks)?;
+    writeln!(out, "faults that cannot happen yet: {}", NOT_YET.join(" "))?;
+    let lacking = match profile {
+        None => totals.lacking(),
+        Some(_) => Vec::new(),
+    };
+    if !lacking.is_empty() {
+        writeln!(out, "so many seeds must have seen: {}", lacking.join(" "))?;
+    }
+    if !totals.tally.is_decided() {
+        writeln!(out, "too much could not be decided")?;
+    }
+    Ok(totals.failed == 0 && totals.tally.is_decided() && lacking.is_empty())
+}
+
+fn exhaust(out: &mut impl Write, budget: Budget) -> io::Result<bool> {
+    writeln!(out, "{budget}")?;
+    let begun = Instant::now();
+    let report = search(budget.clone());
+    writeln!(out, "{report}; {:.1?}", begun.elapsed())?;
+    if let Some(failure) = &report.failure {
+        writeln!(out, "{failure}")?;
+    } else if !report.complete {
+        writeln!(out, "given up: there is more than {} states", budget.states)?;
+    }
+    Ok(report.failure.is_none() && report.complete)
+}

@@ -1,0 +1,56 @@
+//! The progress bar of a sweep.
+
+use std::io::{self, IsTerminal, Write};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use quorate_sim::search::sweep::Totals;
+
+/// How far a sweep is, in one line on a terminal.
+#[derive(Debug)]
+pub(super) struct Progress {
+    seeds: u64,
+    pub(super) begun: Instant,
+    /// When the line was last written; `None` where nobody would see it.
+    written: Option<Mutex<Instant>>,
+}
+
+impl Progress {
+    /// So often the line is written anew.
+    const EVERY: Duration = Duration::from_millis(200);
+
+    pub(super) fn new(seeds: u64) -> Self {
+        let begun = Instant::now();
+        Self {
+            seeds,
+            begun,
+            written: io::stderr().is_terminal().then(|| Mutex::new(begun)),
+        }
+    }
+
+    pub(super) fn update(&self, totals: &Totals) {
+        let Some(written) = &self.written else {
+            return;
+        };
+        let mut written = written.lock().expect("no thread panics with it");
+        if written.elapsed() < Self::EVERY {
+            return;
+        }
+        *written = Instant::now();
+        let done = totals.passed + totals.failed;
+        let (seeds, failed) = (self.seeds, totals.failed);
+        let rate = u128::from(done) * 1_000 / self.begun.elapsed().as_millis().max(1);
+        let filled = usize::try_from(done * 30 / seeds.max(1)).unwrap_or(30);
+        let bar = "#".repeat(filled.min(30));
+        let _ = write!(
+            io::stderr(),
+            "\r[{bar:<30}] {done} of {seeds} seeds, {rate}/s, {failed} failed "
+        );
+    }
+
+    pub(super) fn clear(&self) {
+        if self.written.is_some() {
+            let _ = write!(io::stderr(), "\r\x1b[K");
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! The storage device: which sectors and file names are durable, and which survive a crash.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+
+use super::{Inode, Job, Operation, SECTOR, is_segment};
+use crate::faults::kind::Fault;
+use crate::faults::schedule::FaultSite;
+use crate::rng::Draw;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Media {
+    /// As they are after a crash that loses all it may.
+    pub(super) names: BTreeMap<String, Inode>,
+    /// Changes of names that no sync has covered, in order.
+    pub(super) volatile_names: Vec<NameChange>,
+    pub(super) files: BTreeMap<Inode, Platter>,
+    pub(super) writes: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum NameChange {
+    Add(String, Inode),
+    Rename(String, String),
+    Remove(String),
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Platter {
+    pub(super) bytes: Vec<u8>,
+    /// How much of it a sync has made durable: the length, too, is volatile until then.
+    pub(super) synced_len: usize,
+    /// The sectors no sync has covered: what they held before, and in what order they were written.
+    pub(super) volatile: BTreeMap<usize, (u64, Vec<u8>)>,
+    /// D11: those of them that no sync will cover, unless they are written again.
+    pub(super) dropped: BTreeSet<usize>,
+    pub(super) writes: u64,
+    /// What was written in one piece, is durable, and was not written over.
+    pub(super) records: Vec<Written>,
+    /// The same, not durable yet.
+    pub(super) unsynced: Vec<Written>,
+}
+
+/// Something that was written in one piece.
+#[derive(Clone, Debug)]
+pub(super) struct Written {
+    /// When, among all that was written to the disk.
+    pub(super) number: u64,
+    pub(super) range: Range<usize>,
+    /// What was there before.
+    pub(super) before: Rc<[u8]>,
+}
+
+/// What a crash does to sectors that no sync has covered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    /// All were written out just in time.
+    Nothing,
+    /// None were.
+    All,
+    /// Those written first were.
+    Tail,
+    /// Any of them were.
+    Some,
+}
+
+/// Which faults befall a disk when its power is cut.
+#[derive(Clone, Copy, Debug)]
+struct Befallen {
+    /// D3.
+    unsynced: bool,
+    /// D4.
+    torn: bool,
+    /// D5.
+    unordered: bool,
+    /// D13.
+    names: bool,
+}
+
+impl Befallen {
+    fn new(here: &mut FaultSite<'_>, draw: &mut Draw) -> Self {
+        Self {
+            unsynced: here.befalls(Fault::D3, draw),
+            torn: here.befalls(Fault::D4, draw),
+            unordered: here.befalls(Fault::D5, draw),
+            names: here.befalls(Fault::D13, draw),
+        }
+    }
+
+    fn loss(self, draw: &mut Draw) -> Loss {
+        let choices = [
+            (true, Loss::Nothing),
+            (self.unsynced, Loss::All),
+            (self.unsynced, Loss::Tail),
+            // Nothing of what comes after a torn sector was written.
+            (self.torn, Loss::Tail),
+            (self.unordered, Loss::Some),
+            (self.unordered, Loss::Some),
+            (self.unordered, Loss::Some),
+        ];
+        let possible = choices.into_iter().filter(|(is_possible, _)| *is_possible);
+        let possible: Vec<Loss> = possible.map(|(_, loss)| loss).collect();
+        *draw.pick(&possible)
+    }
+}
+
+impl Media {
+    /// The same, but for what is known of records that may be damaged.
+    pub(super) fn without_records(&self) -> Self {
+        let files = self.files.iter();
+        let files = files.map(|(&inode, platter)| (inode, platter.without_records()));
+        Self {
+            names: self.names.clone(),
+            volatile_names: self.volatile_names.clone(),
+            files: files.collect(),
+            writes: self.writes,
+        }
+    }
+
+    /// Whoever writes stops in the midst of `jobs`, and loses power or not.
+    pub(super) fn stop(
+        &mut self,
+        jobs: Vec<Job>,
+        power: bool,
+        mut here: FaultSite<'_>,
+        draw: &mut Draw,
+    ) {
+        for mut job in jobs {
+            // Any prefix of what it was doing took place; mostly some of it.
+            let done = draw.place(job.len() + 1);
+            job.truncate(done);
+            job.into_iter().for_each(|operation| self.play(operation));
+        }
+        if !power {
+            // The machine goes on: the next program sees what this one wrote, synced or not.
+            return;
+        }
+        let befallen = Befallen::new(&mut here, draw);
+        self.crash(befallen, &mut here, draw);
+    }
+
+    pub(super) fn play(&mut self, operation: Operation) {
+        match operation {
+            Operation::Allocate { inode, name, bytes } => {
+                let platter = Platter {
+                    bytes: vec![0; bytes],
+                    ..Platter::default()
+                };
+                self.files.insert(inode, platter);
+                self.volatile_names.push(NameChange::Add(name, inode));
+            }
+            Operation::Write {
+                inode,
+                offset,
+                bytes,
+            } => {
+                // A file that was removed meanwhile may be written to no more.
+                if let Some(platter) = self.files.get_mut(&inode) {
+                    self.writes += 1;
+                    let before = Rc::from(&platter.bytes[offset..offset + bytes.len()]);
+                    platter.write(offset, &bytes);
+                    platter.note(self.writes, offset, &bytes, before);
+                }
+            }
+            Operation::Sync(inode) => {
+                if let Some(platter) = self.files.get_mut(&inode) {
+                    let dropped = &platter.dropped;
+                    platter
+                        .volatile
+                        .retain(|sector, _| dropped.contains(sector));
+                    platter.records.append(&mut platter.unsynced);
+                    platter.synced_len = platter.bytes.len();
+                }
+            }
+            Operation::SyncNames => {
+                for change in std::mem::take(&mut self.volatile_names) {
+                    change.play(&mut self.names);
+                }
+                self.collect();
+            }
+            Operation::Rename(from, to) => {
+                if is_segment(&to) {
+                    self.forget_records(&from);
+                }
+                self.volatile_names.push(NameChange::Rename(from, to));
+            }
+            Operation::Remove(name) => self.volatile_names.push(NameChange::Remove(name)),
+        }
+    }
+
+    /// What no sync will cover is gone from memory, too.
+    pub(super) fn forget(&mut self) {
+        for platter in self.files.values_mut() {
+            for sector in std::mem::take(&mut platter.dropped) {
+                if let Some((_, before)) = platter.volatile.remove(&sector) {
+                    let start = sector * SECTOR;
+                    platter.bytes[start..start + before.len()].copy_from_slice(&before);
+                }
+            }
+        }
+    }
+
+    /// A segment is used again: what it holds is none of the log any more.
+    fn forget_records(&mut self, name: &str) {
+        let inode = self.names_seen().get(name).copied();
+        if let Some(platter) = inode.and_then(|inode| self.files.get_mut(&inode)) {
+            platter.records.clear();
+            platter.unsynced.clear();
+        }
+    }
+
+    /// The names as a program sees them.
+    pub(super) fn names_seen(&self) -> BTreeMap<String, Inode> {
+        let mut names = self.names.clone();
+        for change in &self.volatile_names {
+            change.clone().play(&mut names);
+        }
+        names
+    }
+
+    /// Forgets files that have no name, nor will have one.
+    fn collect(&mut self) {
+        let named: Vec<_> = self.names.values().copied().collect();
+        if self.volatile_names.is_empty() && named.len() < self.files.len() {
+            self.files.retain(|inode, _| named.contains(inode));
+        }
+    }
+
+    fn crash(&mut self, befallen: Befallen, here: &mut FaultSite<'_>, draw: &mut Draw) {
+        let loss = befallen.loss(draw);
+        // A journalling file system keeps the order of changes of names.
+        let changes = std::mem::take(&mut self.volatile_names);
+        let kept = match loss {
+            _ if !befallen.names => changes.len(),
+            Loss::All => 0,
+            Loss::Nothing | Loss::Tail | Loss::Some => draw.place(changes.len() + 1),
+        };
+        if kept < changes.len() {
+            here.count(Fault::D13);
+        }
+        for change in changes.into_iter().take(kept) {
+            change.play(&mut self.names);
+        }
+        self.collect();
+        for platter in self.files.values_mut() {
+            platter.crash(befallen, loss, here, draw);
+        }
+    }
+}
+
+impl NameChange {
+    pub(super) fn play(self, names: &mut BTreeMap<String, Inode>) {
+        match self {
+            Self::Add(name, inode) => {
+                names.insert(name, inode);
+            }
+            Self::Rename(from, to) => {
+                if let Some(inode) = names.remove(&from) {
+                    names.insert(to, inode);
+                }
+            }
+            Self::Remove(name) => {
+                names.remove(&name);
+            }
+        }
+    }
+}
+
+impl Platter {
+    pub(super) fn without_records(&self) -> Self {
+        Self {
+            bytes: self.bytes.clone(),
+            synced_len: self.synced_len,
+            volatile: self.volatile.clone(),
+            dropped: self.dropped.clone(),
+            writes: self.writes,
+            ..Self::default()
+        }
+    }
+
+    fn write(&mut self, offset: usize, bytes: &[u8]) {
+        let end = offset + bytes.len();
+        for sector in offset / SECTOR..end.div_ceil(SECTOR) {
+            let range = sector * SECTOR..((sector + 1) * SECTOR).min(self.bytes.len());
+            let before = &self.bytes[range];
+            self.dropped.remove(&sector);
+            self.writes += 1;
+            let order = self.writes;
+            self.volatile
+                .entry(sector)
+                .or_insert_with(|| (order, before.to_vec()));
+        }
+        self.bytes[offset..end].copy_from_slice(bytes);
+    }
+
+    /// Remembers a record that was written. Zeros only wipe.
+    fn note(&mut self, number: u64, offset: usize, bytes: &[u8], before: Rc<[u8]>) {
+        let range = offset..offset + bytes.len();
+        let apart = |old: &Written| old.range.end <= range.start || range.end <= old.range.start;
+        if *before == *bytes && !self.records.iter().all(apart) {
+            // What is durable stays so when it is written once more.
+            return;
+        }
+        self.records.retain(apart);
+        self.unsynced.retain(apart);
+        if bytes.iter().any(|&byte| byte != 0) {
+            self.unsynced.push(Written {
+                number,
+                range,
+                before,
+            });
+        }
+    }
+
+    fn crash(&mut self, befallen: Befallen, loss: Loss, here: &mut FaultSite<'_>, draw: &mut Draw) {
+        self.unsynced.clear();
+        let volatile = std::mem::take(&mut self.volatile);
+        let dropped = std::mem::take(&mut self.dropped);
+        let orders: Vec<_> = volatile.values().map(|(order, _)| *order).collect();
+        // Of a tail, everything from some write on is lost.
+        let mut sorted = orders.clone();
+        sorted.sort_unstable();
+        let lost_from = match loss {
+            Loss::Tail if !sorted.is_empty() => sorted[draw.place(sorted.len())],
+            Loss::All => 0,
+            Loss::Nothing | Loss::Tail | Loss::Some => u64::MAX,
+        };
+        let torn_at = lost_from;
+        for (sector, (order, before)) in volatile {
+            let start = sector * SECTOR;
+            let lost = order >= lost_from || (loss == Loss::Some && draw.percent(50));
+            let lost = lost || dropped.contains(&sector);
+            // The sector at which power failed may hold something of both.
+            let torn = befallen.torn
+                && !dropped.contains(&sector)
+                && (order == torn_at || (loss == Loss::Some && draw.one_in(4)));
+            if torn {
+                here.count(Fault::D4);
+                let at = draw.place(before.len());
+                let old = if draw.percent(75) {
+                    at..before.len()
+                } else {
+                    0..at
+                };
+                self.bytes[start + old.start..start + old.end].copy_from_slice(&before[old]);
+            } else if lost {
+                here.count(match loss {
+                    _ if dropped.contains(&sector) => Fault::D11,
+                    Loss::Some => Fault::D5,
+                    _ if befallen.unsynced => Fault::D3,
+                    Loss::Nothing | Loss::All | Loss::Tail => Fault::D4,
+                });
+                self.bytes[start..start + before.len()].copy_from_slice(&before);
+            }
+        }
+        let keeps_len = loss == Loss::Nothing || (loss == Loss::Some && draw.percent(50));
+        if !keeps_len && self.synced_len < self.bytes.len() {
+            self.bytes.truncate(self.synced_len);
+        }
+        self.synced_len = self.bytes.len();
+    }
+}

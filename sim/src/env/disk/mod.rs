@@ -1,0 +1,525 @@
+//! A sector-level disk. Writes are volatile until a sync that covers them completes.
+//!
+//! A process sees its own writes at once (`view`). They reach the device (`media`) when their job
+//! completes in virtual time. A crash applies a prefix of the job and keeps an arbitrary subset of
+//! the unsynced sectors, some of them torn.
+
+mod latency;
+mod media;
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+
+use quorate_core::wal::{FileError, Files};
+
+pub use latency::LatencyModel;
+
+use crate::faults::kind::Fault;
+use crate::faults::schedule::FaultSite;
+use crate::rng::Draw;
+use media::{Media, NameChange, Platter, Written};
+
+/// What a crash never tears apart, unless D4 is on.
+pub const SECTOR: usize = 512;
+
+/// The room held in reserve: a few of the smaller segments, or what most checkpoints take.
+const RESERVE_BYTES: usize = 20_000;
+
+/// Where the log says how far it had come when it rested.
+const SEALS: &str = "wal.seals";
+
+type Inode = u64;
+
+/// A sector of a file, by its number.
+pub type Sector = (Inode, usize);
+
+/// The disk of one node.
+#[derive(Clone, Debug, Default)]
+pub struct Disk {
+    /// As the program sees it.
+    view: View,
+    /// As it is.
+    media: Media,
+    /// What the job under way has done so far.
+    job: Job,
+    inodes: Inode,
+    /// D10: sectors that cannot be read until they are written.
+    unreadable: BTreeSet<(Inode, usize)>,
+    /// D11: what a sync has dropped is read once more, and then no longer.
+    forgets: bool,
+    /// D12.
+    full: bool,
+    /// Room that was held in reserve and is given back: what is left of it.
+    given_back: Option<usize>,
+    /// Where the record of the log begins that last superseded entries before it.
+    seam: Option<(Inode, usize)>,
+    /// Whether it was damaged.
+    seam_struck: bool,
+    /// The last record of the log was damaged: its number.
+    end_struck: Option<u64>,
+}
+
+/// The operations of one job of a node's program, in order.
+pub type Job = Vec<Operation>;
+
+/// One operation on a disk.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// A file of zeros is made.
+    Allocate {
+        /// The file.
+        inode: Inode,
+        /// Its name.
+        name: String,
+        /// How long it is.
+        bytes: usize,
+    },
+    /// Bytes are written.
+    Write {
+        /// The file.
+        inode: Inode,
+        /// Where.
+        offset: usize,
+        /// What.
+        bytes: Vec<u8>,
+    },
+    /// A file becomes durable.
+    Sync(Inode),
+    /// Names become durable.
+    SyncNames,
+    /// A file gets another name.
+    Rename(String, String),
+    /// A name goes.
+    Remove(String),
+}
+
+#[derive(Clone, Debug, Default)]
+struct View {
+    names: BTreeMap<String, Inode>,
+    files: BTreeMap<Inode, Vec<u8>>,
+}
+
+/// A handle for the program.
+#[derive(Clone, Debug)]
+pub struct SimFiles(Rc<RefCell<Disk>>);
+
+impl SimFiles {
+    /// The files on `disk`.
+    #[must_use]
+    pub const fn new(disk: Rc<RefCell<Disk>>) -> Self {
+        Self(disk)
+    }
+}
+
+impl Disk {
+    /// Takes what the program has done since the last call: a job that is under way from now on.
+    pub fn take_job(&mut self) -> Job {
+        std::mem::take(&mut self.job)
+    }
+
+    /// The job is complete: what it wrote is on the platters, what it synced is durable.
+    pub fn complete(&mut self, job: Job) {
+        for operation in job {
+            self.media.play(operation);
+        }
+    }
+
+    /// What a power cut could still take: a name, or what a file holds.
+    #[must_use]
+    pub fn volatile(&self) -> Option<String> {
+        let mut names = self.media.volatile_names.iter();
+        let is_back = |change: &&NameChange| matches!(change, NameChange::Remove(_));
+        if let Some(name) = names.find(|change| !is_back(change)) {
+            return Some(format!("{name:?}"));
+        }
+        let names = self.media.names_seen();
+        let found = names.iter().find(|(name, inode)| {
+            let file = self.media.files.get(inode);
+            // A segment that nothing was written to may be as it likes.
+            let is_short = |file: &Platter| !is_segment(name) && file.synced_len < file.bytes.len();
+            file.is_some_and(|file| !file.volatile.is_empty() || is_short(file))
+        });
+        found.map(|(name, _)| name.clone())
+    }
+
+    /// D12: allocation fails from now on, or no longer.
+    pub const fn set_full(&mut self, full: bool) {
+        self.full = full;
+    }
+
+    /// Whether allocation fails.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.full
+    }
+
+    /// D12: nothing is left but room for `bytes`, and none is held in reserve.
+    pub const fn fill(&mut self, bytes: usize) {
+        (self.full, self.given_back) = (true, Some(bytes));
+    }
+
+    /// Whether there is no room for anything, not even in tables.
+    #[must_use]
+    pub fn is_stuffed(&self) -> bool {
+        self.full && self.given_back == Some(0)
+    }
+
+    /// Gives back the room held in reserve, for what is begun.
+    pub fn release_reserve(&mut self) {
+        self.given_back.get_or_insert(RESERVE_BYTES);
+    }
+
+    /// Whether room is held in reserve, from now on or since long.
+    pub const fn hold_reserve(&mut self) -> bool {
+        if !self.full {
+            self.given_back = None;
+        }
+        self.given_back.is_none()
+    }
+
+    /// The node stops in the midst of `jobs`, and loses power or only its process. Afterwards the
+    /// program sees what survived: all of it durable, or all that was written, durable or not.
+    pub fn crash(&mut self, jobs: Vec<Job>, power: bool, here: FaultSite<'_>, draw: &mut Draw) {
+        self.job.clear();
+        self.media.stop(jobs, power, here, draw);
+        self.see();
+    }
+
+    /// A program begins to read.
+    fn see(&mut self) {
+        let bytes = |(&inode, platter): (&Inode, &Platter)| (inode, platter.bytes.clone());
+        self.view = View {
+            names: self.media.names_seen(),
+            files: self.media.files.iter().map(bytes).collect(),
+        };
+    }
+
+    /// What a power cut in the midst of `jobs` would leave: a disk to read, and to write on as far
+    /// as a start does. What is written there is never durable.
+    #[must_use]
+    pub fn after_power_cut(&self, jobs: Vec<Job>, here: FaultSite<'_>, draw: &mut Draw) -> Self {
+        let mut media = self.media.without_records();
+        media.stop(jobs, true, here, draw);
+        let bytes = |(inode, platter): (Inode, Platter)| (inode, platter.bytes);
+        Self {
+            view: View {
+                names: media.names_seen(),
+                files: media.files.into_iter().map(bytes).collect(),
+            },
+            inodes: self.inodes,
+            unreadable: self.unreadable.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// D11: one of the syncs of this job fails, and its program ends there. The program after it
+    /// reads what was written, which is not durable, and will not be by a sync alone.
+    pub fn fail(&mut self, job: Job, draw: &mut Draw) {
+        self.job.clear();
+        let is_sync =
+            |operation: &Operation| matches!(operation, Operation::Sync(_) | Operation::SyncNames);
+        let syncs = job.iter().filter(|operation| is_sync(operation)).count();
+        let mut left = draw.place(syncs.max(1));
+        for operation in job {
+            if is_sync(&operation) && left == 0 {
+                if let Operation::Sync(inode) = operation
+                    && let Some(platter) = self.media.files.get_mut(&inode)
+                {
+                    platter.dropped.extend(platter.volatile.keys());
+                    platter.unsynced.clear();
+                    self.forgets = draw.percent(50);
+                }
+                return;
+            }
+            left -= usize::from(is_sync(&operation));
+            self.media.play(operation);
+        }
+    }
+
+    /// D11: memory gives up what a failed sync has dropped, if it ever will. From now on a program
+    /// reads what the platters hold.
+    pub fn forget(&mut self) {
+        if std::mem::take(&mut self.forgets) {
+            self.media.forget();
+            self.see();
+        }
+    }
+
+    /// D6 to D10: a durable record of the log is no longer what was written, on a disk whose node
+    /// is down. Never the last one before it is sealed: to lose that is to lose what nobody can
+    /// miss (SIMULATION.md §3, the fault atlas). `seams` times in a hundred it is where the
+    /// log was last written over. Whether there was one to damage.
+    pub fn damage(&mut self, fault: Fault, seams: u64, draw: &mut Draw) -> bool {
+        let mut records = self.log_records();
+        let Some(last) = records.pop() else {
+            return false;
+        };
+        if fault == Fault::D10 {
+            return self.end_struck != Some(last.0) && self.cannot_read(&records, last, draw);
+        }
+        // Who cannot read some of the log needs its last record: a seal does not tell whether any
+        // came after it.
+        let end = last.0;
+        let mut files = records.iter().map(|(_, inode, _)| *inode).chain([last.1]);
+        let is_read = !files.any(|file| self.unreadable.iter().any(|(bad, _)| *bad == file));
+        drop(files);
+        if self.sealed() > Some(end) && is_read {
+            records.push(last);
+        }
+        if records.is_empty() {
+            return false;
+        }
+        let recent = records.len().saturating_sub(6);
+        let pick = |draw: &mut Draw| {
+            let from = if draw.percent(60) { recent } else { 0 };
+            from + draw.place(records.len() - from)
+        };
+        let at = match self.last_seam(&records) {
+            Some(seam) if seams > 0 && draw.percent(seams) => {
+                // It, or what came before it: there the log is still what it was.
+                let is_before = self.seam_struck || draw.percent(50);
+                self.seam_struck |= !is_before;
+                seam.saturating_sub(usize::from(is_before))
+            }
+            Some(_) | None => pick(draw),
+        };
+        let run = if fault == Fault::D7 {
+            1 + draw.place(3)
+        } else {
+            1
+        };
+        let mut struck = records[at..].iter().take(run);
+        if struck.any(|&(number, ..)| number == end) {
+            self.end_struck = Some(end);
+        }
+        let (_, inode, Written { range, before, .. }) = records[at].clone();
+        let (_, from, other) = records[pick(draw)].clone();
+        let other = self.media.files[&from].bytes[other.range].to_vec();
+        let platter = self.media.files.get_mut(&inode).expect("it has records");
+        if fault == Fault::D7 {
+            // A run of them: what follows in the file goes, too.
+            let run = records[at..].iter().take(run);
+            for (.., record) in run.filter(|(_, file, _)| *file == inode) {
+                platter.bytes[record.range.clone()].fill(0);
+            }
+        }
+        let record = &mut platter.bytes[range];
+        let length = other.len().min(record.len());
+        if fault == Fault::D6 {
+            record[draw.place(record.len())] ^= 1 << draw.below(8);
+        } else if fault == Fault::D8 && record[..length] != other[..length] {
+            record[..length].copy_from_slice(&other[..length]);
+        } else if fault == Fault::D9 {
+            record.copy_from_slice(&before);
+        } else {
+            record.fill(0);
+        }
+        let bytes = platter.bytes.clone();
+        self.view.files.insert(inode, bytes);
+        true
+    }
+
+    /// The durable records of the log, in the order they were written.
+    fn log_records(&self) -> Vec<(u64, Inode, Written)> {
+        let names = self.media.names.iter();
+        let segments = names.filter(|(name, _)| is_segment(name));
+        let inodes: Vec<Inode> = segments.map(|(_, &inode)| inode).collect();
+        let mut records: Vec<(u64, Inode, Written)> = inodes
+            .iter()
+            .filter_map(|inode| Some((inode, self.media.files.get(inode)?)))
+            .flat_map(|(&inode, platter)| {
+                let records = platter.records.iter();
+                records.map(move |record| (record.number, inode, record.clone()))
+            })
+            .collect();
+        records.sort_unstable_by_key(|&(number, ..)| number);
+        records
+    }
+
+    /// The newest record of the log supersedes entries before it.
+    pub fn seam(&mut self) {
+        let records = self.log_records();
+        self.seam_struck = false;
+        self.seam = records
+            .last()
+            .map(|(_, inode, record)| (*inode, record.range.start));
+    }
+
+    /// Which of the `records` of the log last superseded others.
+    fn last_seam(&self, records: &[(u64, Inode, Written)]) -> Option<usize> {
+        let (file, start) = self.seam?;
+        let is_seam = |(_, inode, record): &(u64, Inode, Written)| {
+            *inode == file && record.range.start == start
+        };
+        records.iter().position(is_seam)
+    }
+
+    /// When the log was last sealed, among all that was written, as far as that is durable.
+    fn sealed(&self) -> Option<u64> {
+        let seals = self.media.files.get(self.media.names.get(SEALS)?)?;
+        seals.records.iter().map(|seal| seal.number).max()
+    }
+
+    /// D10: a sector before the `last` record of the log cannot be read: who cannot read the end
+    /// does not start. One after it is not of the log: a file that is used again holds records of
+    /// its earlier use.
+    fn cannot_read(
+        &mut self,
+        records: &[(u64, Inode, Written)],
+        (_, inode, last): (u64, Inode, Written),
+        draw: &mut Draw,
+    ) -> bool {
+        let own = records.iter().filter(|(_, file, _)| *file == inode);
+        let before: BTreeSet<usize> = own
+            .flat_map(|(.., record)| sectors(&record.range))
+            .filter(|&sector| sector < last.range.start / SECTOR)
+            .collect();
+        let bad = before.iter().nth(draw.place(before.len().max(1)));
+        bad.is_some_and(|&sector| self.unreadable.insert((inode, sector)))
+    }
+
+    /// A sector of the last durable record of the log, if there is one.
+    pub fn end_of_log(&self, draw: &mut Draw) -> Option<Sector> {
+        let (_, inode, last) = self.log_records().pop()?;
+        let of_it = sectors(&last.range);
+        Some((inode, of_it.start + draw.place(of_it.len())))
+    }
+
+    /// D10: this sector cannot be read any more.
+    pub fn lose(&mut self, sector: Sector) {
+        self.unreadable.insert(sector);
+    }
+
+    /// D10: the first of these bytes that cannot be read.
+    fn unreadable_in(&self, inode: Inode, range: &Range<usize>) -> Option<usize> {
+        let bad = sectors(range).find(|&sector| self.unreadable.contains(&(inode, sector)));
+        bad.map(|sector| sector * SECTOR)
+    }
+
+    fn inode(&self, name: &str) -> Result<Inode, FileError> {
+        self.view
+            .names
+            .get(name)
+            .copied()
+            .ok_or(FileError::NotFound)
+    }
+
+    fn file(&self, name: &str) -> Result<&Vec<u8>, FileError> {
+        Ok(&self.view.files[&self.inode(name)?])
+    }
+}
+
+impl Files for SimFiles {
+    fn list(&self) -> Result<Vec<String>, FileError> {
+        Ok(self.0.borrow().view.names.keys().cloned().collect())
+    }
+
+    fn len(&self, name: &str) -> Result<u64, FileError> {
+        Ok(self.0.borrow().file(name)?.len() as u64)
+    }
+
+    fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
+        let disk = &mut *self.0.borrow_mut();
+        let bytes = place(bytes);
+        if disk.full {
+            let left = disk.given_back.and_then(|left| left.checked_sub(bytes));
+            disk.given_back = Some(left.ok_or(FileError::Full)?);
+        }
+        disk.inodes += 1;
+        let inode = disk.inodes;
+        if let Some(replaced) = disk.view.names.insert(name.to_owned(), inode) {
+            disk.view.files.remove(&replaced);
+        }
+        disk.view.files.insert(inode, vec![0; bytes]);
+        let name = name.to_owned();
+        disk.job.push(Operation::Allocate { inode, name, bytes });
+        Ok(())
+    }
+
+    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
+        let disk = self.0.borrow();
+        let offset = place(offset);
+        let range = offset..offset + buffer.len();
+        if let Some(at) = disk.unreadable_in(disk.inode(name)?, &range) {
+            return Err(FileError::Other(format!("{name} cannot be read at {at}")));
+        }
+        let part = disk.file(name)?.get(range);
+        let part = part.ok_or_else(|| FileError::Other(format!("{name} ends before {offset}")))?;
+        buffer.copy_from_slice(part);
+        Ok(())
+    }
+
+    fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        let disk = &mut *self.0.borrow_mut();
+        let inode = disk.inode(name)?;
+        let offset = place(offset);
+        let file = disk.view.files.get_mut(&inode).expect("named files exist");
+        let Some(part) = file.get_mut(offset..offset + bytes.len()) else {
+            return Err(FileError::Other(format!("{name} was not allocated so far")));
+        };
+        part.copy_from_slice(bytes);
+        for sector in sectors(&(offset..offset + bytes.len())) {
+            disk.unreadable.remove(&(inode, sector));
+        }
+        let bytes = bytes.to_vec();
+        disk.job.push(Operation::Write {
+            inode,
+            offset,
+            bytes,
+        });
+        Ok(())
+    }
+
+    fn sync(&mut self, name: &str) -> Result<(), FileError> {
+        let disk = &mut *self.0.borrow_mut();
+        let inode = disk.inode(name)?;
+        disk.job.push(Operation::Sync(inode));
+        Ok(())
+    }
+
+    fn sync_dir(&mut self) -> Result<(), FileError> {
+        self.0.borrow_mut().job.push(Operation::SyncNames);
+        Ok(())
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> Result<(), FileError> {
+        let disk = &mut *self.0.borrow_mut();
+        let inode = disk.view.names.remove(from).ok_or(FileError::NotFound)?;
+        if let Some(replaced) = disk.view.names.insert(to.to_owned(), inode) {
+            disk.view.files.remove(&replaced);
+        }
+        disk.job
+            .push(Operation::Rename(from.to_owned(), to.to_owned()));
+        Ok(())
+    }
+
+    fn remove(&mut self, name: &str) -> Result<(), FileError> {
+        let disk = &mut *self.0.borrow_mut();
+        let inode = disk.view.names.remove(name).ok_or(FileError::NotFound)?;
+        let gone = disk.view.files.remove(&inode);
+        if let Some(room) = &mut disk.given_back {
+            *room += gone.map_or(0, |file| file.len());
+        }
+        disk.job.push(Operation::Remove(name.to_owned()));
+        Ok(())
+    }
+}
+
+/// Whether the file of this name is a segment of the log.
+pub fn is_segment(name: &str) -> bool {
+    let number = name.strip_prefix("wal.");
+    number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+/// The sectors that hold these bytes.
+const fn sectors(range: &Range<usize>) -> Range<usize> {
+    range.start / SECTOR..range.end.div_ceil(SECTOR)
+}
+
+fn place(number: u64) -> usize {
+    usize::try_from(number).expect("simulated files are small")
+}

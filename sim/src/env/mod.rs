@@ -1,0 +1,9 @@
+//! The simulated environment of a member: clock, network, disk and stored data.
+
+pub mod clock;
+pub mod disk;
+pub mod network;
+pub mod process;
+pub mod recovery;
+pub mod snapshot;
+pub mod tables;

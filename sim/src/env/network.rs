@@ -1,0 +1,572 @@
+//! Links between nodes, with delay, loss, duplication, reordering and partitions.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::raft::MessageBody;
+
+use crate::env::clock::{Time, nanos};
+use crate::faults::kind::Fault;
+use crate::faults::schedule::{FaultSchedule, FaultSite, Place};
+use crate::rng::{Draw, Purpose, Seed};
+
+/// One packet: what the codec made of a message.
+pub type Packet = Arc<[u8]>;
+
+/// How many kinds of messages there are, as N12 tells them apart; snapshots are the last.
+pub const KINDS: u64 = 12;
+
+/// The kind of an answer to a candidate.
+pub const VOTE_REPLY: u8 = 3;
+
+/// The kind of a message that hands over.
+pub const TIMEOUT_NOW: u8 = 6;
+
+/// The kind of what a snapshot travels in.
+pub const SNAPSHOT: u8 = 11;
+
+/// The kind of a message.
+#[must_use]
+pub const fn kind_of(body: &MessageBody) -> u8 {
+    match body {
+        MessageBody::PreVote { .. } => 0,
+        MessageBody::PreVoteReply { .. } => 1,
+        MessageBody::Vote { .. } => 2,
+        MessageBody::VoteReply { .. } => VOTE_REPLY,
+        MessageBody::Append { .. } => 4,
+        MessageBody::AppendReply { .. } => 5,
+        MessageBody::TimeoutNow => TIMEOUT_NOW,
+        MessageBody::Propose { .. } => 7,
+        MessageBody::ProposeRefused { .. } => 8,
+        MessageBody::ReadIndex { .. } => 9,
+        MessageBody::ReadIndexReply { .. } => 10,
+    }
+}
+
+const MILLI: u64 = 1_000_000;
+
+/// All links of a cluster.
+#[derive(Debug)]
+pub struct Network {
+    seed: Seed,
+    seats: usize,
+    /// The longest election timeout: what the length of a partition is measured in.
+    unit: Duration,
+    /// Per directed link, `from * seats + to`.
+    links: Vec<Link>,
+    cuts: Vec<Cut>,
+}
+
+#[derive(Debug)]
+struct Link {
+    /// Messages sent so far: names the stream that decides the next one's fate.
+    sent: u64,
+    base: Duration,
+    mean: Duration,
+    /// Arrival times of what is in flight, for N10.
+    flying: VecDeque<Time>,
+    capacity: usize,
+    clogged_until: Time,
+    /// N9: after that.
+    stutter: Option<Stutter>,
+    /// N11: what was sent before and has not arrived by then is lost.
+    reset: Time,
+}
+
+/// What is on its way arrives in one go with what came before it, time after time. So each way is
+/// slow for a while that the other ways know nothing of.
+#[derive(Clone, Copy, Debug)]
+struct Stutter {
+    since: Time,
+    period: Duration,
+    until: Time,
+}
+
+/// Something between nodes that lets messages of some links through no more, for a while.
+#[derive(Clone, Debug)]
+pub(crate) struct Cut {
+    pub(crate) fault: Fault,
+    pub(crate) until: Time,
+    /// Links that are cut.
+    pub(crate) links: Vec<bool>,
+    /// N12: only messages of this kind.
+    pub(crate) kind: Option<u8>,
+    /// N14: cut and whole in turns of this length.
+    pub(crate) period: Option<Duration>,
+    pub(crate) since: Time,
+}
+
+impl Network {
+    /// The network of `seats` nodes.
+    #[must_use]
+    pub fn new(seed: Seed, seats: usize, fates: &mut FaultSchedule, unit: Duration) -> Self {
+        let links = (0..seats * seats).map(|link| {
+            let place = Place::Link(link / seats, link % seats);
+            let mut draw = seed.draw(Purpose::Message, link as u64, 0);
+            Link::new(fates.at(place, 0), &mut draw)
+        });
+        Self {
+            seed,
+            seats,
+            unit,
+            links: links.collect(),
+            cuts: Vec::new(),
+        }
+    }
+
+    /// Sends a packet of `kind`; returns when it arrives, once, never, or more than once.
+    pub fn send(
+        &mut self,
+        now: Time,
+        from: usize,
+        to: usize,
+        kind: u8,
+        fates: &mut FaultSchedule,
+    ) -> Arrivals {
+        let name = from * self.seats + to;
+        let link = &mut self.links[name];
+        link.sent += 1;
+        let mut draw = self.seed.draw(Purpose::Message, name as u64, link.sent);
+        if self.cut(now, from, to, kind).is_some() {
+            return Arrivals {
+                noticed: draw.one_in(32),
+                ..Arrivals::default()
+            };
+        }
+        let link = &mut self.links[name];
+        let mut here = fates.at(Place::Link(from, to), link.sent);
+        let chance = |here: &FaultSite<'_>, draw: &mut Draw, fault, full| {
+            draw.percent(here.dials().scale(fault, full))
+        };
+        let is_lost = chance(&here, &mut draw, Fault::N2, 30);
+        if here.strikes(Fault::N2, is_lost) {
+            return Arrivals::default();
+        }
+        if here.dials().on(Fault::N13) {
+            let mut spoils = self.seed.draw(Purpose::Spoil, name as u64, link.sent);
+            let is_spoiled = spoils.percent(here.dials().scale(Fault::N13, 10));
+            if here.strikes(Fault::N13, is_spoiled) {
+                return Arrivals {
+                    spoiled: Some(spoils.next_u64()),
+                    ..Arrivals::default()
+                };
+            }
+        }
+        while link.flying.front().is_some_and(|&arrival| arrival <= now) {
+            link.flying.pop_front();
+        }
+        if link.flying.len() >= link.capacity {
+            here.count(Fault::N10);
+            return Arrivals::default();
+        }
+        let mut arrivals = Arrivals::default();
+        let mut at = link.arrival(now, &mut draw);
+        let is_overtaken = chance(&here, &mut draw, Fault::N5, 50);
+        if here.strikes(Fault::N5, is_overtaken) {
+            at = at + Duration::from_nanos(draw.skewed(2 * nanos(link.base + link.mean)));
+        }
+        let through = link.lets_through(at);
+        if through > at {
+            here.count(Fault::N9);
+            // Order is kept by the queue's insertion numbers.
+            at = through;
+        }
+        link.flying.push_back(at);
+        arrivals.push(at);
+        let is_doubled = chance(&here, &mut draw, Fault::N3, 50);
+        if here.strikes(Fault::N3, is_doubled) {
+            arrivals.push(link.lets_through(link.arrival(now, &mut draw)));
+        }
+        let replays = here.dials().scale(Fault::N4, 200);
+        let is_replayed = here.dials().on(Fault::N4) && draw.below(10_000) < replays;
+        if here.strikes(Fault::N4, is_replayed) {
+            arrivals.push(at + Duration::from_nanos(draw.skewed(nanos(self.unit) * 12)));
+        }
+        arrivals
+    }
+
+    /// Why a packet of `kind` cannot pass now.
+    #[must_use]
+    pub fn cut(&self, now: Time, from: usize, to: usize, kind: u8) -> Option<Fault> {
+        let link = from * self.seats + to;
+        self.cuts
+            .iter()
+            .find(|cut| cut.stops(now, link, kind))
+            .map(|cut| cut.fault)
+    }
+
+    /// What lets messages of some links through no more.
+    pub(crate) fn cuts(&self, now: Time) -> impl Iterator<Item = &Cut> {
+        self.cuts.iter().filter(move |cut| cut.until > now)
+    }
+
+    /// Until when all links of `node` are clogged, if they are.
+    pub(crate) fn clogged(&self, node: usize, now: Time) -> Option<Time> {
+        let own = self.pairs().filter(|&(_, from, to)| {
+            let is_own = from == node || to == node;
+            is_own && from != to
+        });
+        let until = own.map(|(link, _, _)| self.links[link].clogged_until).min();
+        until.filter(|&until| until > now)
+    }
+
+    /// Whether something keeps messages from passing now.
+    #[must_use]
+    pub fn is_disturbed(&self, now: Time) -> bool {
+        let clogged = |link: &Link| {
+            let stutters = link.stutter.is_some_and(|stutter| stutter.until > now);
+            stutters || link.clogged_until > now
+        };
+        self.cuts.iter().any(|cut| cut.until > now) || self.links.iter().any(clogged)
+    }
+
+    /// Whether a packet sent at `sent` was on its way when its connection was reset.
+    #[must_use]
+    pub fn was_reset(&self, from: usize, to: usize, sent: Time) -> bool {
+        sent < self.links[from * self.seats + to].reset
+    }
+
+    /// N11: the connection between two nodes is reset.
+    pub fn reset(&mut self, now: Time, one: usize, other: usize) {
+        for (from, to) in [(one, other), (other, one)] {
+            self.links[from * self.seats + to].reset = now;
+        }
+    }
+
+    /// When a piece of a stream that is sent now arrives: streams wait where messages are lost.
+    pub fn stream(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
+        let link = &self.links[from * self.seats + to];
+        let way = link.base + Duration::from_nanos(draw.skewed(nanos(link.mean)));
+        link.lets_through(now + way)
+    }
+
+    /// Makes a fault that strikes now and then happen, to `victim` or to whom it will, and
+    /// returns whom.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "faults of the network that have occasions of their own, and all others"
+    )]
+    pub fn strike(
+        &mut self,
+        fault: Fault,
+        now: Time,
+        victim: Option<usize>,
+        draw: &mut Draw,
+    ) -> usize {
+        self.cuts.retain(|cut| cut.until > now);
+        // 1–100 E, mostly short.
+        let held = Duration::from_nanos(draw.skewed(nanos(self.unit) * 6) + nanos(self.unit));
+        let drawn = draw.place(self.seats);
+        let node = victim.unwrap_or(drawn);
+        let mut kind = None;
+        let mut period = None;
+        let links: Vec<bool> = match fault {
+            Fault::N6 => {
+                let side: Vec<bool> = match draw.below(3) {
+                    0 => (0..self.seats).map(|seat| seat == node).collect(),
+                    1 => (0..self.seats).map(|_| draw.percent(50)).collect(),
+                    _ => self.halves(node),
+                };
+                self.links_where(|from, to| side[from] != side[to])
+            }
+            Fault::N7 => {
+                let deaf = draw.percent(50);
+                self.links_where(|from, to| if deaf { to == node } else { from == node })
+            }
+            Fault::N8 => {
+                let side = self.halves(node);
+                self.links_where(|from, to| side[from] != side[to] && from != node && to != node)
+            }
+            Fault::N9 => {
+                let until = now + Duration::from_nanos(draw.between(MILLI, 5_000 * MILLI));
+                self.clog(node, until);
+                if draw.percent(50) {
+                    self.stutter(node, until, until + held, draw);
+                }
+                return node;
+            }
+            Fault::N12 => {
+                kind = Some(u8::try_from(draw.below(KINDS)).expect("a few kinds"));
+                self.links_where(|from, _| from == node)
+            }
+            Fault::N14 => {
+                period = Some(Duration::from_nanos(
+                    draw.between(MILLI, nanos(self.unit) / 2),
+                ));
+                let peer = (node + 1 + draw.place(self.seats - 1)) % self.seats;
+                self.links_where(|from, to| {
+                    (from, to) == (node, peer) || (from, to) == (peer, node)
+                })
+            }
+            _ => unreachable!("{fault} does not strike the network"),
+        };
+        self.cuts.push(Cut {
+            fault,
+            until: now + held,
+            links,
+            kind,
+            period,
+            since: now,
+        });
+        node
+    }
+
+    /// All faults end: every link is whole, fast and keeps what it is given.
+    pub fn heal(&mut self) {
+        self.cuts.clear();
+        for link in &mut self.links {
+            *link = Link {
+                sent: link.sent,
+                reset: link.reset,
+                ..Link::quick()
+            };
+        }
+    }
+
+    /// Whatever `node` is sent or sends arrives then, and not before.
+    pub fn clog(&mut self, node: usize, until: Time) {
+        for (link, from, to) in self.pairs() {
+            if from == node || to == node {
+                let link = &mut self.links[link];
+                link.clogged_until = link.clogged_until.max(until);
+            }
+        }
+    }
+
+    /// N9: the links of `node` stutter, each in its own time.
+    fn stutter(&mut self, node: usize, since: Time, until: Time, draw: &mut Draw) {
+        for (link, from, to) in self.pairs() {
+            if from == node || to == node {
+                let period = Duration::from_nanos(draw.between(MILLI, nanos(self.unit) / 2));
+                self.links[link].stutter = Some(Stutter {
+                    since,
+                    period,
+                    until,
+                });
+            }
+        }
+    }
+
+    /// Cuts `node` off until then: what a machine that is suspended wakes up to.
+    pub fn cut_off(&mut self, node: usize, now: Time, until: Time) {
+        let links = self.links_where(|from, to| to == node || from == node);
+        self.cuts.push(Cut {
+            fault: Fault::N6,
+            until,
+            links,
+            kind: None,
+            period: None,
+            since: now,
+        });
+    }
+
+    /// Cuts `node` off for ever, in one direction or both, while the others are whole.
+    pub fn isolate(&mut self, node: usize, hears: bool, speaks: bool) {
+        let is_own = |from, to| (to == node && !hears) || (from == node && !speaks);
+        self.cut_for_ever(Fault::N7, self.links_where(is_own));
+    }
+
+    /// Every message takes as long from now on.
+    pub fn level(&mut self, base: Duration) {
+        for link in &mut self.links {
+            (link.base, link.mean) = (base, Duration::ZERO);
+        }
+    }
+
+    /// Cuts the links between two nodes for ever, in both directions.
+    pub fn part(&mut self, one: usize, other: usize) {
+        let is_between = |from, to| [(one, other), (other, one)].contains(&(from, to));
+        self.cut_for_ever(Fault::N8, self.links_where(is_between));
+    }
+
+    fn cut_for_ever(&mut self, fault: Fault, links: Vec<bool>) {
+        self.cuts.push(Cut {
+            fault,
+            until: Time(u64::MAX),
+            links,
+            kind: None,
+            period: None,
+            since: Time(0),
+        });
+    }
+
+    fn halves(&self, first: usize) -> Vec<bool> {
+        (0..self.seats)
+            .map(|seat| (seat + self.seats - first) % self.seats < self.seats.div_ceil(2))
+            .collect()
+    }
+
+    fn links_where(&self, cut: impl Fn(usize, usize) -> bool) -> Vec<bool> {
+        self.pairs().map(|(_, from, to)| cut(from, to)).collect()
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (usize, usize, usize)> + use<> {
+        let seats = self.seats;
+        (0..seats * seats).map(move |link| (link, link / seats, link % seats))
+    }
+}
+
+impl Link {
+    fn new(mut here: FaultSite<'_>, draw: &mut Draw) -> Self {
+        let mut link = Self::quick();
+        let is_slow = here.dials().on(Fault::N1);
+        if here.strikes(Fault::N1, is_slow) {
+            let most = |full| here.dials().scale(Fault::N1, full);
+            link.base = Duration::from_nanos(draw.below(1 + most(30 * MILLI)));
+            link.mean = Duration::from_nanos(draw.below(1 + most(70 * MILLI)));
+        }
+        if here.befalls(Fault::N10, draw) {
+            link.capacity = usize::try_from(draw.between(2, 20)).expect("up to 20");
+        }
+        link
+    }
+
+    fn quick() -> Self {
+        Self {
+            sent: 0,
+            base: Duration::from_micros(200),
+            mean: Duration::from_micros(50),
+            flying: VecDeque::new(),
+            capacity: usize::MAX,
+            clogged_until: Time(0),
+            stutter: None,
+            reset: Time(0),
+        }
+    }
+
+    fn arrival(&self, now: Time, draw: &mut Draw) -> Time {
+        let mut tail = draw.skewed(nanos(self.mean));
+        // Once in a while, a packet that every timeout has given up on.
+        if nanos(self.mean) > MILLI && draw.one_in(500) {
+            tail = draw.below(5_000 * MILLI);
+        }
+        now + self.base + Duration::from_nanos(tail)
+    }
+}
+
+impl Link {
+    /// When what would arrive at `at` does, with what clogs the link.
+    fn lets_through(&self, at: Time) -> Time {
+        let at = at.max(self.clogged_until);
+        match self.stutter {
+            Some(stutter) if at < stutter.until => stutter.next(at),
+            Some(_) | None => at,
+        }
+    }
+}
+
+impl Stutter {
+    /// The first moment from `at` on at which something arrives.
+    fn next(&self, at: Time) -> Time {
+        let (past, period) = (nanos(at.since(self.since)), nanos(self.period));
+        let next = self.since + Duration::from_nanos(past.div_ceil(period) * period);
+        next.min(self.until)
+    }
+}
+
+impl Cut {
+    fn stops(&self, now: Time, link: usize, kind: u8) -> bool {
+        let in_turn = self.period.is_none_or(|period| {
+            (now.since(self.since).as_nanos() / period.as_nanos()).is_multiple_of(2)
+        });
+        now < self.until
+            && self.links[link]
+            && in_turn
+            && self.kind.is_none_or(|dropped| dropped == kind)
+    }
+}
+
+/// When a packet arrives: at most three times.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Arrivals {
+    times: [Time; 3],
+    len: usize,
+    /// The transport notices that nothing arrives.
+    pub noticed: bool,
+    /// N13: what arrives is refused; a number that says how it is spoiled.
+    pub spoiled: Option<u64>,
+}
+
+impl Arrivals {
+    const fn push(&mut self, at: Time) {
+        self.times[self.len] = at;
+        self.len += 1;
+    }
+
+    /// The times, in no order.
+    #[must_use]
+    pub fn times(&self) -> &[Time] {
+        &self.times[..self.len]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::faults::kind::Intensities;
+
+    fn network(dials: &Intensities) -> (Network, FaultSchedule) {
+        let mut fates = FaultSchedule::of_chance(dials.clone());
+        let network = Network::new(Seed::new(1), 3, &mut fates, Duration::from_secs(1));
+        (network, fates)
+    }
+
+    fn arrivals(dials: &Intensities, count: usize) -> usize {
+        let (mut network, mut fates) = network(dials);
+        (0..count)
+            .map(|_| network.send(Time(0), 0, 1, 0, &mut fates).times().len())
+            .sum()
+    }
+
+    #[test]
+    fn without_faults_everything_arrives_once() {
+        assert_eq!(arrivals(&Intensities::off(), 1000), 1000);
+    }
+
+    #[test]
+    fn loss_and_duplication_are_as_strong_as_their_dials() {
+        let lossy = Intensities::off().with(&[(Fault::N2, 100)]);
+        assert!((600..800).contains(&arrivals(&lossy, 1000)));
+        let doubling = Intensities::off().with(&[(Fault::N3, 100)]);
+        assert!((1400..1600).contains(&arrivals(&doubling, 1000)));
+    }
+
+    #[test]
+    fn a_one_way_cut_stops_one_way() {
+        let (mut network, _) = network(&Intensities::off());
+        network.isolate(1, true, false);
+        assert_eq!(network.cut(Time(9), 1, 0, 0), Some(Fault::N7));
+        assert_eq!(network.cut(Time(9), 0, 1, 0), None);
+        network.heal();
+        assert_eq!(network.cut(Time(9), 1, 0, 0), None);
+    }
+
+    #[test]
+    fn a_link_that_stutters_delivers_now_and_then() {
+        let mut link = Link::quick();
+        link.clogged_until = Time(100);
+        link.stutter = Some(Stutter {
+            since: Time(100),
+            period: Duration::from_nanos(30),
+            until: Time(180),
+        });
+        let through = |at| link.lets_through(Time(at));
+        assert_eq!([through(50), through(100)], [Time(100); 2]);
+        assert_eq!([through(101), through(130)], [Time(130); 2]);
+        assert_eq!([through(161), through(179)], [Time(180); 2]);
+        assert_eq!(through(181), Time(181));
+    }
+
+    #[test]
+    fn a_bridge_reaches_both_halves() {
+        let (mut network, _) = network(&Intensities::off());
+        let mut draw = Seed::new(4).draw(Purpose::Fault, 0, 0);
+        network.strike(Fault::N8, Time(0), None, &mut draw);
+        let cut: Vec<_> = network
+            .pairs()
+            .filter(|&(link, ..)| network.cuts[0].stops(Time(1), link, 0))
+            .collect();
+        assert_eq!(cut.len(), 2, "one pair of nodes, both ways: {cut:?}");
+    }
+}

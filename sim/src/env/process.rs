@@ -1,0 +1,37 @@
+//! Random durations of crashes and pauses, and the intervals between faults.
+
+use std::time::Duration;
+
+use crate::env::clock::nanos;
+use crate::faults::kind::Kind;
+use crate::rng::Draw;
+
+/// How long a crashed node stays down: mostly shorter than it takes to elect another leader, now
+/// and then much longer.
+pub fn downtime(unit: Duration, draw: &mut Draw) -> Duration {
+    let mean = match draw.below(4) {
+        0 => nanos(unit) / 20,
+        1 | 2 => nanos(unit),
+        _ => 5 * nanos(unit),
+    };
+    Duration::from_nanos(draw.skewed(mean))
+}
+
+/// How long a pause lasts: 1 ms to 60 s, seldom more than some election timeouts.
+pub fn pause(unit: Duration, draw: &mut Draw) -> Duration {
+    let mean = *draw.pick(&[10_000_000, nanos(unit) / 2, 2 * nanos(unit)]);
+    Duration::from_nanos(draw.skewed(mean).clamp(1_000_000, 60_000_000_000))
+}
+
+/// The time until a fault of `kind` strikes again, at `intensity` percent.
+pub fn gap(kind: &Kind, intensity: u64, unit: Duration, draw: &mut Draw) -> Duration {
+    assert!(
+        intensity > 0 && kind.gap > 0,
+        "{} does not strike",
+        kind.fault
+    );
+    let mean = u128::from(nanos(unit)) * u128::from(kind.gap) * 100 / u128::from(intensity);
+    // Even up to twice the mean: faults come in bursts and leave windows of quiet.
+    let most = u64::try_from(2 * mean).unwrap_or(u64::MAX);
+    Duration::from_nanos(draw.below(most.max(1)))
+}

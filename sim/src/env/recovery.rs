@@ -1,0 +1,125 @@
+//! Recovers a member's state from its simulated disk with the production WAL code.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use quorate_core::store::Store;
+use quorate_core::wal::{Tail, Wal, WalError, WalLimits};
+use quorate_core::{BirthRecord, HardState, NodeId, Opening};
+
+use crate::env::disk::{Disk, SimFiles};
+use crate::env::tables::{Tables, read_slice, remove_slices};
+
+/// Why a member does not start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// D12: no room for what the log needs first. It can be started once there is some.
+    Full,
+    /// Its disk cannot be started from: a violation, unless the run goes beyond the fault atlas
+    /// (SIMULATION.md §3).
+    Broken(String),
+}
+
+impl Refusal {
+    fn of_log(error: WalError) -> Self {
+        if error == WalError::Full {
+            Self::Full
+        } else {
+            Self::Broken(format!("the log: {error}"))
+        }
+    }
+}
+
+/// A log that was read, and may be written to.
+#[derive(Debug)]
+pub struct Log {
+    /// Its term and vote.
+    pub hard_state: HardState,
+    /// What counts of its entries.
+    pub tail: Tail,
+    /// To go on with.
+    pub wal: Wal<SimFiles>,
+}
+
+/// Reads a disk back as a start does, and repairs what it may; `impaired` where its log was
+/// damaged.
+///
+/// # Errors
+/// Why the member does not start.
+pub fn recover(
+    birth: &BirthRecord,
+    node: NodeId,
+    disk: &Rc<RefCell<Disk>>,
+    tables: &Tables,
+    limits: WalLimits,
+    impaired: bool,
+    seed: u64,
+) -> Result<(Opening, Wal<SimFiles>), Refusal> {
+    let store = if tables.rows.is_empty() {
+        Store::new()
+    } else {
+        let loaded = Store::load(tables.rows.iter());
+        loaded.map_err(|error| Refusal::Broken(format!("the tables: {error}")))?
+    };
+    let (applied, listed) = (
+        store.applied(),
+        store.slices().map(|info| info.id).collect(),
+    );
+    if (applied, &listed) != (tables.applied, &tables.slices) {
+        let what = format!("the tables hold {applied} and {listed:?}, not {tables:?}");
+        return Err(Refusal::Broken(what));
+    }
+    let log = recover_log(birth, disk, tables, limits, impaired)?;
+    let opening = Opening {
+        birth: birth.clone(),
+        node,
+        hard_state: log.hard_state,
+        store,
+        entries: log.tail.entries,
+        log_start: log.tail.start,
+        persisted: log.wal.persisted(),
+        held: log.tail.held,
+        seed,
+    };
+    Ok((opening, log.wal))
+}
+
+/// As [`recover`], but for the tables: their rows are not read.
+///
+/// # Errors
+/// As there.
+pub fn recover_log(
+    birth: &BirthRecord,
+    disk: &Rc<RefCell<Disk>>,
+    tables: &Tables,
+    limits: WalLimits,
+    impaired: bool,
+) -> Result<Log, Refusal> {
+    let broken = |what: String| Err(Refusal::Broken(what));
+    let mut files = SimFiles::new(disk.clone());
+    let (mut wal, recovered) = Wal::recover(files.clone(), limits).map_err(Refusal::of_log)?;
+    if let Some(damage) = &recovered.damage
+        && !impaired
+    {
+        return broken(format!("the log is damaged: {damage:?}"));
+    }
+    disk.borrow_mut().forget();
+    let hard_state = recovered.hard_state;
+    let tail = recovered
+        .beside(tables.applied, birth.founders.len() == 1)
+        .map_err(|misfit| Refusal::Broken(misfit.to_string()))?;
+    wal.resume_with(&tail).map_err(Refusal::of_log)?;
+    for &slice in &tables.slices {
+        if read_slice(&files, slice).is_err() {
+            return broken(format!("the slice {slice} is listed and cannot be read"));
+        }
+    }
+    if let Err(error) = remove_slices(&mut files, &tables.slices) {
+        return broken(format!("slices: {error}"));
+    }
+    Ok(Log {
+        hard_state,
+        tail,
+        wal,
+    })
+}

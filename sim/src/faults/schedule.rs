@@ -1,0 +1,361 @@
+//! Decides which faults occur in a run, either randomly or from a plan.
+//!
+//! An [`Occasion`] is a fault kind, a place and a sequence number. A seed decides each occasion
+//! independently; a plan lists them, so the shrinker can remove one without changing the others.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::env::clock::Time;
+use crate::faults::kind::{Counters, Fault, Intensities};
+use crate::rng::Draw;
+
+/// Where a fault happens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Place {
+    /// The cluster as a whole.
+    Cluster,
+    /// The node at this seat.
+    Node(usize),
+    /// The link from one seat to another.
+    Link(usize, usize),
+    /// A client's request: its operation's number.
+    Request(u64),
+    /// A snapshot on its way, by its number.
+    Snapshot(u64),
+}
+
+impl Place {
+    /// The same place once the node at `gone` is no more; `None` where it was there.
+    #[must_use]
+    pub fn without(self, gone: usize) -> Option<Self> {
+        Some(match self {
+            Self::Node(at) => Self::Node(seat_without(at, gone)?),
+            Self::Link(from, to) => Self::Link(seat_without(from, gone)?, seat_without(to, gone)?),
+            Self::Cluster | Self::Request(_) | Self::Snapshot(_) => self,
+        })
+    }
+}
+
+/// The seat of who was at `seat`, once that of `gone` is no more; `None` of `gone` itself.
+#[must_use]
+pub fn seat_without(seat: usize, gone: usize) -> Option<usize> {
+    (seat != gone).then(|| seat - usize::from(seat > gone))
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("all"),
+            Self::Node(seat) => write!(f, "n{seat}"),
+            Self::Link(from, to) => write!(f, "n{from}>n{to}"),
+            Self::Request(operation) => {
+                write!(f, "c{}#{}", operation >> 32, operation & 0xffff_ffff)
+            }
+            Self::Snapshot(number) => write!(f, "s{number}"),
+        }
+    }
+}
+
+impl FromStr for Place {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let bad = || format!("`{text}` is no place");
+        let number = |text: &str, letter: char| {
+            let digits = text.strip_prefix(letter);
+            digits.and_then(|digits| digits.parse::<u64>().ok())
+        };
+        let seat = |text: &str| number(text, 'n').and_then(|seat| usize::try_from(seat).ok());
+        if text == "all" {
+            return Ok(Self::Cluster);
+        }
+        let place = if let Some((from, to)) = text.split_once('>') {
+            seat(from)
+                .zip(seat(to))
+                .map(|(from, to)| Self::Link(from, to))
+        } else if let Some((client, operation)) = text.split_once('#') {
+            let operation = operation.parse::<u32>().ok();
+            let request = |(client, number)| Self::Request((client << 32) | u64::from(number));
+            number(client, 'c').zip(operation).map(request)
+        } else {
+            let node = seat(text).map(Self::Node);
+            node.or_else(|| number(text, 's').map(Self::Snapshot))
+        };
+        place.ok_or_else(bad)
+    }
+}
+
+/// An occasion for a fault to happen on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Occasion {
+    /// Which fault.
+    pub fault: Fault,
+    /// Where.
+    pub place: Place,
+    /// The so-many-th time: names the stream that its particulars are drawn from.
+    pub count: u64,
+}
+
+impl fmt::Display for Occasion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.fault, self.place, self.count)
+    }
+}
+
+impl From<Occasion> for String {
+    fn from(occasion: Occasion) -> Self {
+        occasion.to_string()
+    }
+}
+
+impl TryFrom<String> for Occasion {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl FromStr for Occasion {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let bad = || format!("`{text}` is no fault, place and number");
+        let mut words = text.split(' ');
+        let mut word = || words.next().ok_or_else(bad);
+        let (fault, place, count) = (word()?.parse()?, word()?.parse()?, word()?);
+        let count = count.parse().map_err(|_| bad())?;
+        match words.next() {
+            None => Ok(Self {
+                fault,
+                place,
+                count,
+            }),
+            Some(_) => Err(bad()),
+        }
+    }
+}
+
+/// Decides about the faults of one run, counts them, and remembers them where a plan is wanted.
+#[derive(Clone, Debug)]
+pub struct FaultSchedule {
+    /// How strong each kind is.
+    pub dials: Intensities,
+    /// How often each kind happened.
+    pub counters: Counters,
+    /// What happens; chance decides where nothing is planned.
+    planned: Option<BTreeSet<Occasion>>,
+    /// What happened and when, where it is remembered.
+    happened: Option<Vec<(Time, Occasion)>>,
+    /// True time.
+    pub now: Time,
+}
+
+impl FaultSchedule {
+    /// Chance, as the dials have it.
+    #[must_use]
+    pub fn of_chance(dials: Intensities) -> Self {
+        Self {
+            dials,
+            counters: Counters::default(),
+            planned: None,
+            happened: None,
+            now: Time(0),
+        }
+    }
+
+    /// Only these occasions.
+    #[must_use]
+    pub fn planned(dials: Intensities, occasions: BTreeSet<Occasion>) -> Self {
+        Self {
+            planned: Some(occasions),
+            ..Self::of_chance(dials)
+        }
+    }
+
+    /// From now on what happens is remembered.
+    pub fn remember(&mut self) {
+        self.happened = Some(Vec::new());
+    }
+
+    /// What happened since, in order.
+    #[must_use]
+    pub fn happened(&self) -> &[(Time, Occasion)] {
+        self.happened.as_deref().unwrap_or_default()
+    }
+
+    /// Whether `fault` may happen on this occasion: as `chance` had it, or as planned. Where it
+    /// does, [`note`](Self::note) is to be told, or [`remember_one`](Self::remember_one).
+    #[must_use]
+    pub fn allow(&self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+        match &self.planned {
+            None => chance,
+            Some(planned) => planned.contains(&Occasion {
+                fault,
+                place,
+                count,
+            }),
+        }
+    }
+
+    /// A fault that was allowed shows its effect.
+    pub fn note(&mut self, fault: Fault, place: Place, count: u64) {
+        self.counters.count(fault);
+        self.remember_one(fault, place, count);
+    }
+
+    /// A fault was allowed whose effects, if any, are counted as they show.
+    pub fn remember_one(&mut self, fault: Fault, place: Place, count: u64) {
+        if let Some(happened) = &mut self.happened {
+            let occasion = Occasion {
+                fault,
+                place,
+                count,
+            };
+            happened.push((self.now, occasion));
+        }
+    }
+
+    /// Both at once: whether `fault` happens here, now.
+    pub fn strikes(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+        let strikes = self.allow(fault, place, count, chance);
+        if strikes {
+            self.note(fault, place, count);
+        }
+        strikes
+    }
+
+    /// Whether `fault` befalls what is here, now. What shows of it is to be counted.
+    pub fn befalls(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+        let befalls = self.allow(fault, place, count, chance);
+        if befalls {
+            self.remember_one(fault, place, count);
+        }
+        befalls
+    }
+
+    /// An effect of a fault that was decided about before.
+    pub const fn count(&mut self, fault: Fault) {
+        self.counters.count(fault);
+    }
+
+    /// All faults end.
+    pub fn end(&mut self) {
+        self.dials = Intensities::off();
+        self.planned = None;
+    }
+
+    /// What decides about one place at one time.
+    pub const fn at(&mut self, place: Place, count: u64) -> FaultSite<'_> {
+        FaultSite {
+            fates: self,
+            place,
+            count,
+        }
+    }
+}
+
+/// The fates of one place at one time.
+#[derive(Debug)]
+pub struct FaultSite<'a> {
+    fates: &'a mut FaultSchedule,
+    place: Place,
+    count: u64,
+}
+
+impl FaultSite<'_> {
+    /// How strong each kind is.
+    #[must_use]
+    pub const fn dials(&self) -> &Intensities {
+        &self.fates.dials
+    }
+
+    /// Chance, for a fault that is a property of what it strikes: where it is on, every other time
+    /// at least, and the stronger it is the more often.
+    pub fn chance(&self, fault: Fault, draw: &mut Draw) -> bool {
+        let dial = self.fates.dials.of(fault);
+        draw.percent(if dial > 0 { 50 + dial / 2 } else { 0 })
+    }
+
+    /// Whether this [chance](Self::chance) comes true here. What shows of it is to be counted.
+    pub fn befalls(&mut self, fault: Fault, draw: &mut Draw) -> bool {
+        let chance = self.chance(fault, draw);
+        self.fates.befalls(fault, self.place, self.count, chance)
+    }
+
+    /// [`FaultSchedule::count`].
+    pub const fn count(&mut self, fault: Fault) {
+        self.fates.count(fault);
+    }
+
+    /// [`FaultSchedule::strikes`].
+    pub fn strikes(&mut self, fault: Fault, chance: bool) -> bool {
+        self.fates.strikes(fault, self.place, self.count, chance)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn occasions_are_read_back() {
+        let places = [
+            Place::Cluster,
+            Place::Node(3),
+            Place::Link(0, 2),
+            Place::Request((7 << 32) | 9),
+            Place::Snapshot(4),
+        ];
+        for place in places {
+            let occasion = Occasion {
+                fault: Fault::N12,
+                place,
+                count: 1 << 33,
+            };
+            assert_eq!(occasion.to_string().parse(), Ok(occasion));
+        }
+        for bad in [
+            "",
+            "N2",
+            "N2 n0",
+            "N2 x0 1",
+            "N99 n0 1",
+            "N2 n0>n 1",
+            "N2 n0 1 2",
+        ] {
+            assert!(bad.parse::<Occasion>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_plan_overrules_chance_and_what_happens_is_remembered() {
+        let occasion = Occasion {
+            fault: Fault::N2,
+            place: Place::Link(0, 1),
+            count: 5,
+        };
+        let mut fates = FaultSchedule::planned(Intensities::off(), BTreeSet::from([occasion]));
+        fates.remember();
+        assert!(fates.strikes(Fault::N2, Place::Link(0, 1), 5, false));
+        assert!(!fates.strikes(Fault::N2, Place::Link(0, 1), 6, true));
+        assert_eq!(fates.happened(), [(Time(0), occasion)]);
+        assert_eq!(fates.counters.of(Fault::N2), 1);
+        let mut fates = FaultSchedule::of_chance(Intensities::off());
+        assert!(fates.strikes(Fault::N2, Place::Link(0, 1), 6, true));
+        assert_eq!(fates.happened(), []);
+    }
+
+    #[test]
+    fn places_close_ranks_when_a_node_is_gone() {
+        assert_eq!(Place::Link(0, 2).without(1), Some(Place::Link(0, 1)));
+        assert_eq!(Place::Link(0, 2).without(2), None);
+        assert_eq!(Place::Node(0).without(1), Some(Place::Node(0)));
+        assert_eq!(Place::Cluster.without(0), Some(Place::Cluster));
+    }
+}

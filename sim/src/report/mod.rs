@@ -1,0 +1,3 @@
+//! Presentation of a finished run.
+
+pub mod diagram;

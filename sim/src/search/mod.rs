@@ -1,0 +1,5 @@
+//! Ways to find and minimize failing runs.
+
+pub mod exhaustive;
+pub mod shrink;
+pub mod sweep;

@@ -1,0 +1,600 @@
+//! Minimizes a failing plan while the same property keeps failing.
+//!
+//! The shrinker first looks for a shorter run with the same failure. It then removes fault kinds,
+//! nodes, clients, time spans, single faults and operations, and resets parameters. It repeats
+//! until nothing more can be removed or the time limit is reached.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate_core::store::Settings;
+use quorate_core::{Config, Revision};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::env::clock::Time;
+use crate::faults::kind::{Fault, kinds};
+use crate::faults::schedule::seat_without;
+use crate::options::{Options, longest_election};
+use crate::plan::KILLS;
+use crate::plan::{End, Knobs, Plan, PlannedOperation};
+use crate::run::{Failure, Instrumentation, Report, planned, replanned};
+use crate::trace::coverage::Mark;
+use crate::workload::Wish;
+
+/// A plan that is being made smaller.
+#[derive(Debug)]
+pub struct Shrink {
+    /// The smallest plan so far that fails.
+    pub plan: Plan,
+    /// How it fails.
+    pub failure: Failure,
+    tries: AtomicU64,
+    /// Hashes of plans that do not fail as this one does: a run of them would show nothing new.
+    in_vain: Mutex<HashSet<u128>>,
+    look: Instrumentation,
+    end: Instant,
+}
+
+/// Smaller plans that may be tried.
+type Candidates = Vec<Plan>;
+
+/// What happened in a run until it failed, and how it did.
+type Failed = (Plan, Failure);
+
+impl Shrink {
+    /// About to make `plan` smaller, within `limit`; `None` where it holds. With a `mark`, what is
+    /// made smaller is the way to that.
+    #[must_use]
+    pub fn new(plan: &Plan, mark: Option<Mark>, limit: Duration) -> Option<Self> {
+        let look = Instrumentation {
+            mark,
+            ..Instrumentation::default()
+        };
+        // A try is not broken off: the rest is for the last one, and for telling of the result.
+        let end = Instant::now() + limit / 10 * 9;
+        let (report, plan) = replanned(plan, look);
+        let mut shrink = Self {
+            plan,
+            failure: report.failure?,
+            tries: AtomicU64::new(1),
+            in_vain: Mutex::default(),
+            look,
+            end,
+        };
+        shrink.watched();
+        Some(shrink)
+    }
+
+    /// How many runs were tried.
+    #[must_use]
+    pub fn tries(&self) -> u64 {
+        self.tries.load(Ordering::Relaxed)
+    }
+
+    /// With everything looked at all the time, where it is seen now and then: otherwise whatever is
+    /// left out moves what breaks away from the looks.
+    fn watched(&mut self) {
+        if SEEN_NOW_AND_THEN.contains(&self.failure.violation.id) {
+            let mut plan = self.plan.clone();
+            plan.knobs.fork_every = 0;
+            self.take(vec![plan]);
+        }
+    }
+
+    /// Makes it as small as it gets. `told` hears of each round.
+    ///
+    /// Each round looks at smaller pieces than the one before: whatever goes makes the next try
+    /// shorter, and most of what can go does so in large pieces.
+    pub fn run(&mut self, told: impl Fn(&Self)) {
+        self.with_early_checkpoints();
+        self.with_shorter_runs();
+        let mut parts = 4;
+        loop {
+            let before = self.plan.clone();
+            self.without_kinds();
+            self.with_timed_crashes();
+            self.without_nodes();
+            self.without_clients();
+            self.without_time(parts);
+            self.without_faults(parts);
+            self.without_operations(parts);
+            self.without_history(parts);
+            self.with_earlier_faults();
+            self.with_plain_knobs();
+            told(self);
+            let is_whole = parts >= longest(&self.plan);
+            if is_whole && self.plan == before || self.is_over() {
+                return;
+            }
+            parts = parts.saturating_mul(4);
+        }
+    }
+
+    /// What shows after a checkpoint only shows sooner, whatever else is left out.
+    fn with_early_checkpoints(&mut self) {
+        let mut plan = self.plan.clone();
+        plan.knobs.config.checkpoint_interval = Duration::from_millis(100);
+        plan.knobs.config.checkpoint_bytes = 1;
+        if plan != self.plan {
+            self.take(vec![plan]);
+        }
+    }
+
+    /// What often goes wrong does so in a short run with other chances as well, and to find one of
+    /// those takes less time than to leave out what a long one does not need. A third of the time
+    /// goes to that at most.
+    fn with_shorter_runs(&mut self) {
+        let now = Instant::now();
+        let end = self.end;
+        self.end = now + end.saturating_duration_since(now) / 3;
+        self.find_shorter_run();
+        self.end = end;
+    }
+
+    fn find_shorter_run(&mut self) {
+        let options = self.plan.options();
+        let length = self.plan.operations.len();
+        for part in [32, 8, 2] {
+            let candidates = (1..=SHORTER_TRIED).map(|n| {
+                let mut shorter = options.clone();
+                shorter.run.seed = options.run.seed.wrapping_add(n);
+                shorter.operations = options.operations / u64::from(part);
+                if n % 2 == 0 {
+                    // As much time, with less in it: some things need elections, and little else.
+                    shorter.think *= part;
+                }
+                shorter
+            });
+            let candidates: Vec<Options> = candidates.collect();
+            let found = self.first(&candidates, |options| {
+                let (plan, _) = self.failed(planned(options.clone(), self.look))?;
+                let is_shorter = plan.operations.len() < length;
+                is_shorter.then(|| self.failed(replanned(&plan, self.look)))?
+            });
+            if self.accept(found).is_some() {
+                return;
+            }
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        Instant::now() >= self.end
+    }
+
+    /// Takes the first of `candidates` that fails as the plan did, or rather what happened of it
+    /// until then: much comes at other times than before, or not at all. Tells which it was.
+    fn take(&mut self, candidates: Candidates) -> Option<usize> {
+        let found = self.first(&candidates, |plan| {
+            let name = xxh3_128(plan.to_string().as_bytes());
+            let in_vain = || self.in_vain.lock().expect("no thread panics with it");
+            if in_vain().contains(&name) {
+                return None;
+            }
+            let found = self.failed(replanned(&patient(plan), self.look));
+            if found.is_none() {
+                in_vain().insert(name);
+            }
+            found
+        });
+        self.accept(found)
+    }
+
+    fn accept(&mut self, found: Option<(usize, Failed)>) -> Option<usize> {
+        let (place, failed) = found?;
+        (self.plan, self.failure) = failed;
+        Some(place)
+    }
+
+    /// What happened in a run that was tried, if it failed as the plan did.
+    fn failed(&self, (report, happened): (Report, Plan)) -> Option<Failed> {
+        self.tries.fetch_add(1, Ordering::Relaxed);
+        let id = self.failure.violation.id;
+        let failure = report.failure.filter(|it| it.violation.id == id)?;
+        Some((happened, failure))
+    }
+
+    /// The first of `candidates` that fails when it is `tried`, on all processors.
+    fn first<T: Sync>(
+        &self,
+        candidates: &[T],
+        tried: impl Fn(&T) -> Option<Failed> + Sync,
+    ) -> Option<(usize, Failed)> {
+        let found = Mutex::new(None::<(usize, Failed)>);
+        let next = AtomicUsize::new(0);
+        let is_found = AtomicBool::new(false);
+        let threads = thread::available_parallelism().map_or(1, usize::from);
+        thread::scope(|scope| {
+            for _ in 0..threads {
+                scope.spawn(|| {
+                    loop {
+                        let place = next.fetch_add(1, Ordering::Relaxed);
+                        let done = is_found.load(Ordering::Relaxed) || self.is_over();
+                        let Some(candidate) = candidates.get(place).filter(|_| !done) else {
+                            return;
+                        };
+                        let Some(failed) = tried(candidate) else {
+                            continue;
+                        };
+                        is_found.store(true, Ordering::Relaxed);
+                        let mut found = found.lock().expect("no thread panics with it");
+                        if found.as_ref().is_none_or(|(first, _)| place < *first) {
+                            *found = Some((place, failed));
+                        }
+                    }
+                });
+            }
+        });
+        found.into_inner().expect("no thread panics with it")
+    }
+
+    /// Without kinds of faults: all of them first.
+    fn without_kinds(&mut self) {
+        self.without(
+            usize::MAX,
+            |plan| kinds_in(plan).len(),
+            |plan, range| {
+                for &kind in &kinds_in(plan)[range] {
+                    plan.faults.retain(|planned| planned.fault.fault != kind);
+                    plan.knobs.dials.set(kind, 0);
+                }
+            },
+        );
+    }
+
+    /// A crash on the so-many-th write moves with all writes before it. One at its time does not,
+    /// and lets go of them.
+    fn with_timed_crashes(&mut self) {
+        loop {
+            let faults = self.plan.faults.iter().map(|planned| planned.fault.fault);
+            let counted = faults
+                .enumerate()
+                .filter(|(_, fault)| COUNTED_CRASHES.contains(fault));
+            let unused = unused_crash(&self.plan);
+            let candidates = counted
+                .take(COUNTED_TRIED)
+                .flat_map(|(place, _)| (0..CRASHES_TRIED).map(move |draw| (place, unused + draw)));
+            let candidates = candidates.map(|(place, count)| {
+                let mut plan = self.plan.clone();
+                let crash = &mut plan.faults[place].fault;
+                (crash.fault, crash.count) = (Fault::P1, count);
+                plan
+            });
+            let candidates: Candidates = candidates.collect();
+            if self.take(candidates).is_none() {
+                return;
+            }
+        }
+    }
+
+    /// A fault that comes with the so-many-th message or write needs all those before it. Perhaps
+    /// an earlier one does as well.
+    fn with_earlier_faults(&mut self) {
+        if self.plan.faults.len() > EARLIER_TRIED {
+            return;
+        }
+        loop {
+            let faults = self.plan.faults.iter().enumerate();
+            let counts = faults.flat_map(|(place, planned)| {
+                // The upper half of the number says what is counted.
+                let what = planned.fault.count >> 32 << 32;
+                let count = planned.fault.count - what;
+                let parts = (0..16).map(|part| count * part / 16);
+                let earlier: BTreeSet<u64> = parts.chain(count.checked_sub(1)).collect();
+                let earlier = earlier.into_iter().filter(move |it| *it < count);
+                earlier.map(move |it| (place, what + it))
+            });
+            let candidates = counts.map(|(place, count)| {
+                let mut plan = self.plan.clone();
+                plan.faults[place].fault.count = count;
+                plan
+            });
+            let candidates: Candidates = candidates.collect();
+            if self.take(candidates).is_none() {
+                return;
+            }
+        }
+    }
+
+    fn without_nodes(&mut self) {
+        while self.plan.knobs.members > 1 {
+            let seats = 0..self.plan.knobs.members;
+            let candidates = seats.rev().map(|seat| without_node(&self.plan, seat));
+            let candidates: Candidates = candidates.collect();
+            if self.take(candidates).is_none() {
+                return;
+            }
+        }
+    }
+
+    fn without_clients(&mut self) {
+        self.without(
+            usize::MAX,
+            |plan| clients(plan).len(),
+            |plan, range| {
+                let gone = &clients(plan)[range];
+                plan.operations.retain(|it| !gone.contains(&it.client));
+            },
+        );
+    }
+
+    fn without_faults(&mut self, parts: usize) {
+        self.without(
+            parts,
+            |plan| plan.faults.len(),
+            |plan, range| drop(plan.faults.drain(range)),
+        );
+    }
+
+    fn without_operations(&mut self, parts: usize) {
+        self.without(
+            parts,
+            |plan| plan.operations.len(),
+            |plan, range| drop(plan.operations.drain(range)),
+        );
+    }
+
+    /// Where a watch begins is a number of writes: it moves with those before it.
+    fn without_history(&mut self, parts: usize) {
+        let mut operations = self.plan.operations.iter_mut();
+        if operations.all(|operation| since(operation).is_none()) {
+            return;
+        }
+        self.without(
+            parts,
+            |plan| plan.operations.len(),
+            |plan, range| {
+                let start = range.start;
+                let gone = plan.operations.drain(range).filter(writes).count() as u64;
+                for since in plan.operations[start..].iter_mut().filter_map(since) {
+                    since.0 = since.0.saturating_sub(gone).max(1);
+                }
+            },
+        );
+    }
+
+    /// Delta debugging: without pieces of a list, large ones first, down to one of `parts`.
+    fn without(
+        &mut self,
+        parts: usize,
+        len: fn(&Plan) -> usize,
+        drain: fn(&mut Plan, Range<usize>),
+    ) {
+        let smallest = (len(&self.plan) / parts).max(1);
+        let mut piece = len(&self.plan);
+        while piece >= smallest {
+            // From the end: what comes last matters least to what comes before.
+            let mut end = len(&self.plan);
+            while end > 0 && !self.is_over() {
+                let starts: Vec<usize> = (0..4)
+                    .map_while(|n| {
+                        (end > n * piece).then(|| (end - n * piece).saturating_sub(piece))
+                    })
+                    .collect();
+                let candidates = starts.iter().enumerate().map(|(n, &start)| {
+                    let mut plan = self.plan.clone();
+                    drain(&mut plan, start..end - n * piece);
+                    plan
+                });
+                let candidates: Candidates = candidates.collect();
+                end = match self.take(candidates) {
+                    Some(place) => starts[place].min(len(&self.plan)),
+                    None => starts.last().copied().unwrap_or(0),
+                };
+            }
+            piece = if piece == 1 { 0 } else { piece.div_ceil(2) };
+        }
+    }
+
+    /// Time itself, with all that happens in it. What comes later comes earlier by so much.
+    fn without_time(&mut self, parts: usize) {
+        self.without(parts, slices, |plan, range| {
+            let [from, to] = [range.start, range.end].map(|n| Time(n as u64 * SLICE_OF_TIME));
+            cut_out(plan, from, to);
+        });
+    }
+
+    /// As they ship, one by one; and healed earlier.
+    fn with_plain_knobs(&mut self) {
+        for plain in PLAIN {
+            let mut plan = self.plan.clone();
+            plain(&mut plan.knobs);
+            if plan != self.plan {
+                self.take(vec![plan]);
+            }
+        }
+        while let End::Heal(at) = self.plan.end {
+            let mut plan = self.plan.clone();
+            plan.end = End::Heal(Time(at.0 / 2));
+            if at.0 < 1_000_000 || self.take(vec![plan]).is_none() {
+                return;
+            }
+        }
+    }
+}
+
+/// What is seen on forked disks, and where whole stores are compared with the model.
+const SEEN_NOW_AND_THEN: [&str; 4] = ["R11", "B2", "E5", "W6"];
+
+/// Knobs turned back.
+const PLAIN: [fn(&mut Knobs); 18] = [
+    |knobs| knobs.births = false,
+    |knobs| knobs.turn = Duration::ZERO,
+    |knobs| knobs.waits = 1,
+    |knobs| knobs.segment_bytes = 65_536,
+    |knobs| knobs.settings = Settings::default(),
+    |knobs| knobs.patience = longest_election(&knobs.config),
+    |knobs| knobs.config.batch_bytes_max = Config::default().batch_bytes_max,
+    |knobs| knobs.config.batch_entries_max = Config::default().batch_entries_max,
+    |knobs| knobs.config.uncommitted_bytes_max = Config::default().uncommitted_bytes_max,
+    |knobs| knobs.config.proposals_max = Config::default().proposals_max,
+    |knobs| knobs.config.reads_max = Config::default().reads_max,
+    |knobs| knobs.config.watches_max = Config::default().watches_max,
+    |knobs| knobs.config.watch_scan_max = Config::default().watch_scan_max,
+    |knobs| knobs.config.history_hot_bytes = Config::default().history_hot_bytes,
+    |knobs| knobs.config.cold_slices_max = Config::default().cold_slices_max,
+    |knobs| knobs.config.expiry_batch_max = Config::default().expiry_batch_max,
+    |knobs| knobs.config.checkpoint_interval = Config::default().checkpoint_interval,
+    |knobs| {
+        knobs.config.checkpoint_bytes = Config::default().checkpoint_bytes;
+        knobs.config.log_bytes_max = Config::default().log_bytes_max;
+    },
+];
+
+/// `plan` with time left at its end: with less in it, it may fail later than it did.
+fn patient(plan: &Plan) -> Plan {
+    let mut plan = plan.clone();
+    if let End::Cut(at) = &mut plan.end {
+        at.0 += at.0 / 4 + 1_000_000_000;
+    }
+    plan
+}
+
+/// Crashes that come with the so-many-th effect or write.
+const COUNTED_CRASHES: [Fault; 2] = [Fault::D11, Fault::P2];
+
+/// How many of them are tried in one go.
+const COUNTED_TRIED: usize = 4;
+
+/// A crash at a time may cut the power or only end the process, and last longer or shorter: so many
+/// are tried.
+const CRASHES_TRIED: u64 = 8;
+
+/// How many shorter runs are tried, of each length.
+const SHORTER_TRIED: u64 = 200;
+
+/// With no more faults than these, each is tried on earlier occasions.
+const EARLIER_TRIED: usize = 4;
+
+/// A number that none of the plan's crashes has.
+fn unused_crash(plan: &Plan) -> u64 {
+    let crashes = plan.faults.iter().map(|planned| planned.fault);
+    let crashes = crashes.filter(|fault| fault.fault == Fault::P1 && fault.count < KILLS);
+    crashes.map(|fault| fault.count + 1).max().unwrap_or(0)
+}
+
+/// What time is cut out by, in nanoseconds.
+const SLICE_OF_TIME: u64 = 50_000_000;
+
+/// Leaves out what happens between `from` and `to`, and the time itself. What is there from the
+/// beginning stays there.
+fn cut_out(plan: &mut Plan, from: Time, to: Time) {
+    let stays = |at: Time| at.0 == 0 || at < from || at >= to;
+    let moved = |at: Time| {
+        if at < to {
+            at
+        } else {
+            Time(at.0 - (to.0 - from.0))
+        }
+    };
+    plan.faults.retain(|planned| stays(planned.at));
+    plan.operations.retain(|operation| stays(operation.at));
+    let faults = plan.faults.iter_mut().map(|planned| &mut planned.at);
+    let operations = plan
+        .operations
+        .iter_mut()
+        .map(|operation| &mut operation.at);
+    for at in faults.chain(operations) {
+        *at = moved(*at);
+    }
+    plan.end = match plan.end {
+        End::Heal(at) => End::Heal(moved(at)),
+        End::Cut(at) => End::Cut(moved(at)),
+    };
+}
+
+/// `plan` for a cluster that lacks one node.
+fn without_node(plan: &Plan, gone: usize) -> Plan {
+    let mut plan = plan.clone();
+    plan.knobs.members -= 1;
+    plan.faults = plan
+        .faults
+        .into_iter()
+        .filter_map(|mut planned| {
+            planned.fault.place = planned.fault.place.without(gone)?;
+            Some(planned)
+        })
+        .collect();
+    for operation in &mut plan.operations {
+        operation.wanted.seat = seat_without(operation.wanted.seat, gone).unwrap_or_default();
+    }
+    plan
+}
+
+/// Whether it is a write.
+fn writes(operation: &PlannedOperation) -> bool {
+    matches!(operation.wanted.wish, Wish::Write(_))
+}
+
+/// Where it begins to watch, if it says so.
+fn since(operation: &mut PlannedOperation) -> Option<&mut Revision> {
+    match &mut operation.wanted.wish {
+        Wish::Watch { since, .. } => since.as_mut(),
+        Wish::Write(_) | Wish::Read(_) => None,
+    }
+}
+
+/// The kinds of faults in `plan`, or that its dials turn on.
+fn kinds_in(plan: &Plan) -> Vec<Fault> {
+    let happen = plan.faults.iter().map(|it| it.fault.fault);
+    let on = kinds().map(|kind| kind.fault);
+    let on = on.filter(|&fault| plan.knobs.dials.on(fault));
+    let kinds: BTreeSet<Fault> = happen.chain(on).collect();
+    kinds.into_iter().collect()
+}
+
+/// The clients that do something in `plan`.
+fn clients(plan: &Plan) -> Vec<usize> {
+    let clients: BTreeSet<usize> = plan.operations.iter().map(|it| it.client).collect();
+    clients.into_iter().collect()
+}
+
+/// How many pieces there are, of whatever has most.
+fn longest(plan: &Plan) -> usize {
+    let slices = slices(plan);
+    slices.max(plan.faults.len()).max(plan.operations.len())
+}
+
+/// How many pieces of time there are.
+fn slices(plan: &Plan) -> usize {
+    (plan.end.time().0 / SLICE_OF_TIME) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::{planned, run_plan};
+
+    /// The smallest way to `mark` that is found from `run`, and its look.
+    fn way_to(mark: Mark, run: &str) -> (Plan, Instrumentation) {
+        let (_, plan) = planned(
+            Options::new(run.parse().expect("a run")),
+            Instrumentation::default(),
+        );
+        let mut shrink =
+            Shrink::new(&plan, Some(mark), Duration::from_secs(60)).expect("the run gets there");
+        shrink.run(|_| {});
+        (shrink.plan, shrink.look)
+    }
+
+    #[test]
+    fn what_is_not_needed_goes_and_the_rest_still_fails() {
+        let (plan, look) = way_to(Mark::RepeatedInLog, "swarm:3");
+        let failure = run_plan(&plan, look).failure.expect("it fails alone");
+        assert_eq!(failure.violation.id, "mark");
+        assert!(plan.operations.len() <= 3, "{plan}");
+        assert!(plan.faults.len() <= 3, "{plan}");
+    }
+
+    #[test]
+    fn what_holds_is_not_shrunk() {
+        let (_, plan) = planned(
+            Options::new("tiny:1".parse().expect("a run")),
+            Instrumentation::default(),
+        );
+        assert!(Shrink::new(&plan, None, Duration::from_secs(1)).is_none());
+    }
+}

@@ -1,0 +1,455 @@
+//! Feeds inputs to replicas and carries out their outputs.
+
+use std::time::Duration;
+
+use quorate_core::codec::{decode_message, encode_message};
+use quorate_core::raft::MessageBody;
+use quorate_core::store::Consistency;
+use quorate_core::{Input, NodeId, Output, PeerFault};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::World;
+use super::coverage::CoverageTracker;
+use crate::check::linearizability::Asked;
+use crate::check::{Verdict, Violation, integrity, liveness, queues};
+use crate::env::clock::{Time, nanos};
+use crate::env::disk::LatencyModel;
+use crate::env::network::{Packet, TIMEOUT_NOW, kind_of};
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
+use crate::rng::Purpose;
+use crate::trace;
+use crate::trace::coverage::Mark;
+use crate::world::event::Event;
+use crate::world::heal::Heal;
+use crate::world::node::{Caller, LogTask, ProcessState};
+
+/// So many turns a replica is given to find out which history a watch needs.
+const SCANS_MAX: usize = 10;
+
+impl World {
+    pub(super) fn deliver(
+        &mut self,
+        to: usize,
+        from: usize,
+        kind: u8,
+        packet: &Packet,
+        sent: Time,
+    ) -> Verdict {
+        self.see_delivery(from, to, kind, packet, sent);
+        let is_lost = self.network.was_reset(from, to, sent)
+            || self.network.cut(self.now, from, to, kind).is_some();
+        if is_lost || self.heal.as_ref().is_some_and(|heal| heal.loses(sent)) {
+            return Ok(());
+        }
+        // M8: what was asked for in chaos deposes nobody afterwards.
+        if kind == TIMEOUT_NOW && self.heal.as_mut().is_some_and(Heal::loses_lead) {
+            return Ok(());
+        }
+        let message = match decode_message(packet) {
+            Ok(message) => message,
+            Err(error) => {
+                let what = format!("a message of n{from} to n{to} is refused: {error}");
+                return Err(Violation::new("codec", &[from, to], what));
+            }
+        };
+        let from_id = self.nodes[from].id;
+        let local = self.nodes[to].clock.read(self.now);
+        let Some(process) = self.nodes[to].process_mut() else {
+            return Ok(());
+        };
+        let what = || format!("n{to} < n{from} @{} {:?}", message.term, message.body);
+        self.log
+            .line(self.now, self.trace.steps(), &[to, from], what);
+        self.watchdog.hears(self.now, to, from);
+        self.checks
+            .hears(self.now, to, from_id, &message, &process.replica);
+        let before = self.checks.before(local, &process.replica, &message);
+        let heard = CoverageTracker::hears(from_id, &message, &process.replica);
+        process.replica.step(
+            local,
+            Input::Receive {
+                from: from_id,
+                message,
+            },
+        );
+        let raft = process.replica.raft();
+        self.marking.heard(self.now, (from, to), heard, raft);
+        self.checks.after(to, before, &process.replica)?;
+        self.take_turn(to)
+    }
+
+    /// A replica absorbs an input, and is polled now or soon.
+    pub(crate) fn input(&mut self, seat: usize, input: Input) -> Verdict {
+        self.absorb(seat, input);
+        self.take_turn(seat)
+    }
+
+    pub(super) fn absorb(&mut self, seat: usize, input: Input) {
+        let local = self.nodes[seat].clock.read(self.now);
+        let Some(process) = self.nodes[seat].process_mut() else {
+            return;
+        };
+        self.log.line(self.now, self.trace.steps(), &[seat], || {
+            crate::trace::log::describe_input(seat, &input)
+        });
+        self.checks
+            .absorbs(self.now, seat, &input, &process.replica);
+        process.replica.step(local, input);
+    }
+
+    pub(super) fn take_turn(&mut self, seat: usize) -> Verdict {
+        let mut turn = self.options.turn;
+        if self.ponders && seat == self.nodes.len() - 1 {
+            turn += Duration::from_micros(self.fates.dials.scale(Fault::P6, 20_000));
+        }
+        let (is_awake, incarnation) = (self.is_awake(seat), self.nodes[seat].incarnation);
+        let Some(process) = self.nodes[seat].process_mut() else {
+            return Ok(());
+        };
+        self.checks.observe(self.now, seat, &process.replica)?;
+        // Who stands still has its turn when the pause is over.
+        if turn.is_zero() && is_awake {
+            return self.turn(seat);
+        }
+        if !process.turn_pending {
+            process.turn_pending = true;
+            self.queue
+                .push(self.now + turn, Event::Turn { seat, incarnation });
+        }
+        Ok(())
+    }
+
+    pub(super) fn turn_of(&mut self, seat: usize, incarnation: u64) -> Verdict {
+        if !self.is(seat, incarnation) {
+            return Ok(());
+        }
+        if let Some(process) = self.nodes[seat].process_mut() {
+            process.turn_pending = false;
+        }
+        self.turn(seat)
+    }
+
+    /// Has a replica find out, for a watch that just came, which history it needs.
+    pub(super) fn scan_history(&mut self, seat: usize) -> Verdict {
+        for _ in 0..SCANS_MAX {
+            self.turn(seat)?;
+            let process = self.nodes[seat].process();
+            if process.is_none_or(|process| !process.replica.watches().has_work()) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Polls a replica until there is nothing left to do.
+    fn turn(&mut self, seat: usize) -> Verdict {
+        let incarnation = self.nodes[seat].incarnation;
+        loop {
+            let local = self.nodes[seat].clock.read(self.now);
+            let Some(process) = self.nodes[seat].process_mut() else {
+                return Ok(());
+            };
+            let output = process.replica.poll(local);
+            self.checks.observe(self.now, seat, &process.replica)?;
+            let Some(output) = output else {
+                break;
+            };
+            if let Some(fuse) = &mut process.fuse {
+                if *fuse == 0 {
+                    self.fates.count(Fault::P2);
+                    self.marking.marks.add(Mark::CrashBetweenEffects);
+                    self.crash_for_a_while(seat);
+                    return Ok(());
+                }
+                *fuse -= 1;
+            }
+            self.output(seat, output)?;
+            if !self.is(seat, incarnation) {
+                return Ok(());
+            }
+        }
+        if let Some(process) = self.nodes[seat].process() {
+            let jobs = (process.received.len(), process.reading.len());
+            self.checks.rests(self.now, seat, &process.replica, jobs)?;
+        }
+        self.set_alarm(seat);
+        self.look_at_who_waits(seat)?;
+        self.cancelled_are_answered(seat)?;
+        self.maybe_stop(seat)
+    }
+
+    /// No more wait than may, and whoever asked this member alone is answered as soon as it has got
+    /// so far.
+    fn look_at_who_waits(&self, seat: usize) -> Verdict {
+        let Some(process) = self.nodes[seat].process().filter(|_| self.checks.are_on()) else {
+            return Ok(());
+        };
+        let writes = process.requests.values().filter(|it| it.handed.is_some());
+        let writes = writes.count();
+        let reads = process.requests.len() - writes;
+        queues::waiting(seat, (writes, reads), &self.options.config)?;
+        let has = process.replica.store().revision();
+        for caller in process.requests.values() {
+            if let Asked::Read(query) = &caller.letter.asked
+                && let Consistency::Local { at_least } = query.consistency
+            {
+                liveness::read_here(seat, at_least, has)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whoever has lost patience was told at once how things stand.
+    fn cancelled_are_answered(&mut self, seat: usize) -> Verdict {
+        let Some(process) = self.nodes[seat].process_mut() else {
+            return Ok(());
+        };
+        let cancelled = std::mem::take(&mut process.cancelled);
+        let mut cancelled = cancelled.into_iter();
+        let open = cancelled.find(|request| process.requests.contains_key(request));
+        liveness::told_at_once(seat, open)
+    }
+
+    /// P10: whoever was asked to stop and is done has told everybody, and goes.
+    fn maybe_stop(&mut self, seat: usize) -> Verdict {
+        let Some(process) = self.nodes[seat].process() else {
+            return Ok(());
+        };
+        if !process.is_finished() {
+            return Ok(());
+        }
+        // A question that nobody waits for any more may stay without an answer.
+        let is_open = |caller: &Caller| self.awaits(&caller.letter);
+        let open = process.requests.iter().find(|(_, caller)| is_open(caller));
+        let open = open.map(|(&request, _)| request);
+        liveness::leaves(seat, open, process.watches.keys().next().copied())?;
+        let hands_over = self.heal.as_ref().is_some_and(|heal| heal.hands_over(seat));
+        let leads = process.replica.raft().is_leader();
+        liveness::leaves_behind(seat, leads && hands_over)?;
+        self.crash_for_a_while(seat);
+        Ok(())
+    }
+
+    fn output(&mut self, seat: usize, output: Output) -> Verdict {
+        let step = self.trace.steps();
+        self.log.line(self.now, step, &[seat], || {
+            crate::trace::log::describe(seat, &output)
+        });
+        self.mark_output(seat, &output);
+        match output {
+            Output::Persist(write) => {
+                self.see_write(seat, &write);
+                self.checks.persists(seat, &write)?;
+                self.trace
+                    .event(self.now, trace::PERSISTS, seat as u64, write.seq.0);
+                if let Some(last) = write.install {
+                    return self.install(seat, last, write);
+                }
+                if let Some(process) = self.nodes[seat].process_mut() {
+                    process.backlog.push_back(LogTask::Append(write));
+                }
+                self.kick_log(seat)
+            }
+            Output::TrimLog { below } => {
+                self.checks.trims(seat, below);
+                if let Some(process) = self.nodes[seat].process_mut() {
+                    process.backlog.push_back(LogTask::Trim(below));
+                }
+                self.kick_log(seat)
+            }
+            Output::Send { to, message } => {
+                if let Some(process) = self.nodes[seat].process_mut()
+                    && let MessageBody::ReadIndex { nonce, .. } = message.body
+                {
+                    process.nonce = nonce;
+                }
+                if let Some(process) = self.nodes[seat].process() {
+                    self.scene.leaves(seat, to, &message);
+                    if matches!(message.body, MessageBody::TimeoutNow)
+                        && let Some(to) = self.seat_of(to)
+                    {
+                        let last = process.replica.raft().last();
+                        self.checks.hands_over(seat, to, last)?;
+                    }
+                    self.checks
+                        .sends(self.now, seat, to, &process.replica, &message)?;
+                }
+                let bytes = encode_message(&message);
+                self.checks.sent(seat, &message.body, bytes.len())?;
+                self.trace
+                    .event(self.now, trace::SENDS, seat as u64, xxh3_64(&bytes));
+                self.send(seat, to, kind_of(&message.body), bytes.into())
+            }
+            Output::Checkpoint(changes) => self.checkpoint(seat, changes),
+            Output::SendSnapshot { to } => {
+                if let Some(process) = self.nodes[seat].process() {
+                    let term = process.replica.raft().hard_state().term;
+                    self.checks.wants_snapshot(self.now, seat, to, term)?;
+                }
+                self.send_snapshot(seat, to)
+            }
+            Output::DropSnapshot { last } => self.drop_snapshot(seat, last),
+            Output::ReadHistory { slice } => {
+                let incarnation = self.nodes[seat].incarnation;
+                if let Some(process) = self.nodes[seat].process_mut() {
+                    process.reading.insert(slice);
+                }
+                let at = self.now + self.disk_latency(seat, LatencyModel::slice_latency);
+                self.queue.push(
+                    at,
+                    Event::SliceRead {
+                        seat,
+                        incarnation,
+                        slice,
+                    },
+                );
+                Ok(())
+            }
+            Output::Reply { request, result } => self.reply(seat, request, result),
+            Output::Watching { watch, header } => {
+                self.checks.streams.begins(watch, header.revision);
+                self.plan_mark(seat, watch);
+                if let Some((client, stream)) = self.watcher(seat, watch)
+                    && let Some(state) = self.clients[client].streams.get_mut(&stream)
+                {
+                    state.next.get_or_insert(header.revision.next());
+                }
+                Ok(())
+            }
+            Output::Notify { watches, event } => {
+                self.trace
+                    .event(self.now, trace::NOTIFIES, seat as u64, event.id.index().0);
+                for watch in watches {
+                    self.notify(seat, watch, &event)?;
+                }
+                Ok(())
+            }
+            Output::Progress { watch, next } => self.mark(seat, watch, next),
+            Output::WatchEnd {
+                watch,
+                reason,
+                resume,
+                ..
+            } => self.watch_ends(seat, watch, reason, resume),
+            Output::Fault {
+                fault: PeerFault::WrongIdentity | PeerFault::Malformed { .. },
+                ..
+            } if self.expects_strangers(seat) => Ok(()),
+            Output::Fault { peer, fault } => {
+                // All peers here are honest.
+                let what = format!("n{seat} accuses {peer}: {fault}");
+                Err(Violation::new("peer-fault", &[seat], what))
+            }
+        }
+    }
+
+    fn send(&mut self, from: usize, to: NodeId, kind: u8, packet: Packet) -> Verdict {
+        let to = self.seat_of(to).expect("members send to members");
+        let replays = self.fates.counters.of(Fault::N4);
+        let arrivals = self.network.send(self.now, from, to, kind, &mut self.fates);
+        if self.fates.counters.of(Fault::N4) > replays {
+            self.marking
+                .replays(from, to, kind, arrivals.times().last());
+        }
+        self.see_sent(from, to, kind, &packet, arrivals.times().is_empty());
+        for &at in arrivals.times() {
+            let (packet, sent) = (packet.clone(), self.now);
+            self.queue.push(
+                at,
+                Event::Deliver {
+                    to,
+                    from,
+                    kind,
+                    packet,
+                    sent,
+                },
+            );
+        }
+        if let Some(how) = arrivals.spoiled {
+            let is_refused = decode_message(&with_a_bit_flipped(&packet, how)).is_err();
+            integrity::message(from, to, is_refused)?;
+        }
+        if arrivals.noticed {
+            let at = self.now + Duration::from_millis(5);
+            self.queue.push(
+                at,
+                Event::GaveUp {
+                    seat: from,
+                    peer: to,
+                },
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_alarm(&mut self, seat: usize) {
+        let now = self.now;
+        let node = &mut self.nodes[seat];
+        let ProcessState::Up(process) = &mut node.life else {
+            return;
+        };
+        let Some(deadline) = process.replica.deadline() else {
+            return;
+        };
+        // What is due already was done when polled: a clock with coarse steps may tie.
+        let at = node.clock.when(deadline).max(Time(now.0 + 1_000));
+        let (set, number) = &mut process.alarm;
+        if set.is_none_or(|set| set <= now || at < set) {
+            *number += 1;
+            *set = Some(at);
+            let number = (node.incarnation << 32) | *number;
+            let at = self.oversleep(seat, number, at);
+            self.queue.push(at, Event::Alarm { seat, number });
+        }
+    }
+
+    /// What the alarm was set by is no longer so.
+    pub(crate) fn set_alarm_anew(&mut self, seat: usize) {
+        if let Some(process) = self.nodes[seat].process_mut() {
+            process.alarm.0 = None;
+        }
+        self.set_alarm(seat);
+    }
+
+    /// C7: when the timer of this number fires, which should at `due`.
+    fn oversleep(&mut self, seat: usize, number: u64, due: Time) -> Time {
+        if !self.fates.dials.on(Fault::C7) {
+            return due;
+        }
+        let mut draw = self.seed.draw(Purpose::Alarm, seat as u64, number);
+        let is_late = draw.percent(self.fates.dials.scale(Fault::C7, 20));
+        if !self
+            .fates
+            .strikes(Fault::C7, Place::Node(seat), number, is_late)
+        {
+            return due;
+        }
+        let unit = nanos(self.options.unit());
+        let late = due + Duration::from_nanos(draw.skewed(unit / 8).min(2 * unit));
+        self.watchdog.oversleeps(seat, late);
+        late
+    }
+
+    pub(super) fn alarm(&mut self, seat: usize, number: u64) -> Verdict {
+        let incarnation = self.nodes[seat].incarnation;
+        let Some(process) = self.nodes[seat].process_mut() else {
+            return Ok(());
+        };
+        if (incarnation << 32) | process.alarm.1 != number {
+            return Ok(());
+        }
+        process.alarm.0 = None;
+        self.input(seat, Input::Deadline)
+    }
+}
+
+/// N13.
+fn with_a_bit_flipped(packet: &[u8], how: u64) -> Vec<u8> {
+    let mut bytes = packet.to_vec();
+    let place = usize::try_from(how >> 3).unwrap_or(0) % bytes.len().max(1);
+    if let Some(byte) = bytes.get_mut(place) {
+        *byte ^= 1 << (how & 7);
+    }
+    bytes
+}

@@ -1,0 +1,146 @@
+//! Ends the fault phase: picks a healthy majority and isolates the other members.
+
+use std::time::Duration;
+
+use super::{Heal, Stage};
+use crate::env::clock::Time;
+use crate::rng::{Draw, Purpose};
+use crate::trace::coverage::Mark;
+use crate::world::World;
+use crate::world::event::Event;
+use crate::world::node::ProcessState;
+
+impl World {
+    /// Chaos ends.
+    pub(crate) fn begin_heal(&mut self) {
+        let members = self.nodes.len();
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 0);
+        let mut seats: Vec<usize> = (0..members).collect();
+        for place in (1..members).rev() {
+            seats.swap(place, draw.place(place + 1));
+        }
+        let size = if draw.percent(50) {
+            members
+        } else {
+            members / 2 + 1
+        };
+        // Of those that are whole there is a majority: damage spares one (SIMULATION.md §3, the
+        // fault atlas).
+        seats.sort_by_key(|&seat| self.nodes[seat].is_impaired());
+        let whole = self.nodes.iter().filter(|node| !node.is_impaired());
+        let is_stuck = whole.count() < members / 2 + 1;
+        let size = if is_stuck { members } else { size };
+        self.marking.marks.add_if(is_stuck, Mark::NoCore);
+        let outsiders = seats.split_off(size.min(seats.len()));
+        seats.sort_unstable();
+        let core = seats;
+        self.fates.end();
+        self.network.heal();
+        for seat in 0..members {
+            self.mend(seat);
+        }
+        for seat in outsiders {
+            self.leave_out(seat, &mut draw);
+        }
+        for &seat in &core {
+            self.queue.push(self.now, Event::Start { seat });
+        }
+        self.lose_patience();
+        self.heal = Some(Heal {
+            core,
+            begun: self.now,
+            stage: if is_stuck { Stage::Stuck } else { Stage::Elect },
+            since: self.now,
+            backlog: Duration::ZERO,
+            is_whole: false,
+            leader: None,
+            working: None,
+            apart: Vec::new(),
+            equal: false,
+            quiet: None,
+            probes: 0,
+            took: Duration::ZERO,
+            loses_lead: false,
+            slow: None,
+        });
+        self.queue.push(self.now, Event::Tick);
+    }
+
+    /// No fault strikes a node any more, nor lasts.
+    fn mend(&mut self, seat: usize) {
+        self.nodes[seat].disk.borrow_mut().set_full(false);
+        self.nodes[seat].paused_until = Time(0);
+        self.nodes[seat].clock.wake(self.now);
+        self.resume(seat);
+        self.nodes[seat].pace.heal();
+        if self.nodes[seat]
+            .process()
+            .is_some_and(|process| process.stopping)
+        {
+            self.crash(seat, Some(Duration::from_millis(1)));
+        }
+        if let Some(process) = self.nodes[seat].process_mut() {
+            process.fuse = None;
+            process.log_fuse = false;
+        }
+        // C7: a timer that is late may be by two election timeouts, and its leader is deposed then.
+        self.set_alarm_anew(seat);
+        self.end_stalls(seat);
+    }
+
+    /// D2: no stall outlasts the faults.
+    fn end_stalls(&mut self, seat: usize) {
+        let incarnation = self.nodes[seat].incarnation;
+        if matches!(self.nodes[seat].life, ProcessState::Starting { .. }) {
+            self.queue
+                .push(self.now, Event::Started { seat, incarnation });
+        }
+        let Some(process) = self.nodes[seat].process() else {
+            return;
+        };
+        let log = process.writing.as_ref().map(|writing| Event::LogDone {
+            seat,
+            incarnation,
+            job: writing.number,
+        });
+        let checkpoint = process.checkpoint.as_ref();
+        let checkpoint = checkpoint.map(|_| Event::CheckpointDone { seat, incarnation });
+        let switching = process.switching.as_ref();
+        let switching = switching.map(|_| Event::Switched { seat, incarnation });
+        let storing = process.storing.iter().map(|storing| Event::SnapshotStored {
+            seat,
+            incarnation,
+            number: storing.number,
+        });
+        let reading = process.reading.iter().map(|&slice| Event::SliceRead {
+            seat,
+            incarnation,
+            slice,
+        });
+        let ends = log.into_iter().chain(checkpoint).chain(switching);
+        for event in ends.chain(storing).chain(reading) {
+            self.queue.push(self.now, event);
+        }
+    }
+
+    /// A node is not of the core.
+    fn leave_out(&mut self, seat: usize, draw: &mut Draw) {
+        // Dead, or cut off in one direction or both, for ever: where election livelocks live.
+        match draw.below(4) {
+            0 => {
+                self.crash(seat, None);
+                // It may have crashed before, to be started again at a time still to come.
+                self.nodes[seat].dead = true;
+            }
+            1 => self.network.isolate(seat, false, false),
+            2 => {
+                self.network.isolate(seat, true, false);
+                self.marking.goes_one_way();
+            }
+            _ => {
+                self.network.isolate(seat, false, true);
+                self.marking.goes_one_way();
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Scenario: an isolated leader with a divergent, possibly corrupt log rejoins and leads again.
+
+use std::time::Duration;
+
+use quorate_core::Input;
+
+use super::{Heal, Stage};
+use crate::check::liveness::Leader;
+use crate::check::{Verdict, liveness};
+use crate::faults::kind::Fault;
+use crate::rng::Purpose;
+use crate::world::World;
+
+impl World {
+    /// What falls due while the leader is alone goes into its log, after what clients ask for.
+    pub(super) fn begin_alone(&mut self, heal: &mut Heal, leader: usize) {
+        self.ask_apart(self.short_lived(), leader);
+        self.advance(heal, Stage::Alone(leader));
+    }
+
+    /// It is cut off; the others go on and write less than it has.
+    pub(super) fn alone(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+        if heal.core.contains(&seat) {
+            self.network.isolate(seat, false, false);
+            heal.core.retain(|&other| other != seat);
+            for client in 0..self.options.clients {
+                self.ask_as(client, self.fresh(client), seat);
+                // What nobody waits for does not come again elsewhere.
+                (0..3).for_each(|_| self.ask_needlessly(client));
+            }
+            self.advance(heal, Stage::Alone(seat));
+            return Ok(());
+        }
+        let leader = self.leader_of(&heal.core);
+        let (unit, states) = (self.options.unit(), || self.states(&heal.core));
+        liveness::elected(&heal.core, leader, waited, unit, states)?;
+        if leader.is_some() && waited >= unit * 2 {
+            self.damage_end(seat);
+            self.come_together(heal);
+            self.advance(heal, Stage::Back(seat));
+        }
+        Ok(())
+    }
+
+    /// Now and then it dies meanwhile, and of what it wrote last something is damaged.
+    fn damage_end(&mut self, seat: usize) {
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 7);
+        if draw.percent(60) {
+            self.crash(seat, Some(Duration::from_millis(1)));
+            let node = &mut self.nodes[seat];
+            node.impaired |= node.disk.borrow_mut().damage(Fault::D6, 0, &mut draw);
+        }
+    }
+
+    /// V5, V9: nobody waits any more, and it is whole. Then it is asked to lead again.
+    pub(super) fn back(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+        let unit = self.options.unit();
+        let leader = self.leader_of(&heal.core);
+        let waits = self.still_waits(&heal.core);
+        let raft = self.nodes[seat].process().map(|it| it.replica.raft());
+        let owes = raft.and_then(|raft| raft.repairing());
+        if let Some((_, leader)) = leader.filter(|_| waits.is_none() && owes.is_none()) {
+            let to = self.nodes[seat].id;
+            self.advance(heal, Stage::Again(seat));
+            return match leader == seat {
+                true => Ok(()),
+                false => self.input(leader, Input::Transfer { to }),
+            };
+        }
+        let waited = waited.saturating_sub(heal.backlog);
+        let states = || self.states(&heal.core);
+        liveness::elected(&heal.core, leader, waited, unit, states)?;
+        // Whose member died may not have noticed.
+        if waited > unit * 20 + self.options.patience {
+            liveness::answered(waits)?;
+            liveness::repaired(seat, owes)?;
+        }
+        Ok(())
+    }
+
+    /// T2: where it does, what is due goes. V2: a slow disk does not cost it the lead.
+    pub(super) fn again(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+        let unit = self.options.unit();
+        if waited < unit * 2 {
+            return Ok(());
+        }
+        let leader = self.leader_of(&heal.core);
+        let Some(led) = leader.filter(|&(_, leader)| leader == seat) else {
+            return self.begin_full(heal);
+        };
+        self.ask_apart(self.short_lived(), seat);
+        self.advance(heal, Stage::Due(led));
+        heal.working = Some(self.works(&heal.core));
+        heal.slow = Some(seat);
+        Ok(())
+    }
+
+    /// It has led for a while, and nothing else was asked for.
+    pub(super) fn due(&mut self, heal: &mut Heal, led: Leader, waited: Duration) -> Verdict {
+        liveness::steady(&heal.core, Some(led), self.leader_of(&heal.core))?;
+        if waited < self.options.unit() * 8 + heal.backlog {
+            return Ok(());
+        }
+        self.nothing_overdue(heal)?;
+        self.begin_full(heal)
+    }
+}

@@ -1,0 +1,160 @@
+//! Scenario: with full disks, leadership moves if it can and reads keep working (D12).
+
+use std::time::Duration;
+
+use quorate_core::Input;
+use quorate_core::store::{Consistency, Path, Query};
+
+use super::{Heal, Stage};
+use crate::check::linearizability::Asked;
+use crate::check::{Verdict, liveness};
+use crate::rng::Purpose;
+use crate::world::World;
+use crate::world::node::{LogTask, Node};
+
+/// Room for some elections.
+const FEW_VOTES: usize = 4;
+
+/// Where nobody has room, the lead goes from one to the next, and each time takes some.
+const MANY_VOTES: usize = 200;
+
+impl World {
+    /// D12: now and then a disk is full for a while. Its member leads, or is asked to.
+    pub(super) fn begin_full(&mut self, heal: &mut Heal) -> Verdict {
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 4);
+        let (wanted, seat) = (draw.percent(40), draw.place(self.nodes.len()));
+        let all = self.seats();
+        let Some((_, leader)) = self.leader_of(&all).filter(|_| wanted) else {
+            return self.begin_stop(heal);
+        };
+        heal.probes = 0;
+        if all.len() > 2 && draw.percent(30) && self.nodes.iter().all(Node::may_lead) {
+            heal.core.retain(|&other| other != leader);
+            self.advance(heal, Stage::Cramped(leader));
+            return heal
+                .core
+                .iter()
+                .try_for_each(|&other| self.fill(other, MANY_VOTES));
+        }
+        heal.loses_lead = seat == leader;
+        self.advance(heal, Stage::Full(seat));
+        if all.len() == 1 {
+            self.crash(seat, Some(Duration::from_millis(1)));
+            self.nodes[seat]
+                .disk
+                .borrow_mut()
+                .fill(self.room(FEW_VOTES));
+            return Ok(());
+        }
+        self.fill(seat, FEW_VOTES)?;
+        if seat != leader {
+            let to = self.nodes[seat].id;
+            self.input(leader, Input::Transfer { to })?;
+        }
+        Ok(())
+    }
+
+    /// Another one leads before long, if there is one; and questions are answered.
+    pub(super) fn full(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+        let unit = self.options.unit();
+        let all = self.seats();
+        let leader = self.leader_of(&all).map(|(_, leader)| leader);
+        // It may take the lead first, and a request to take it is lost.
+        let is_left = waited > unit * 2 && leader.is_some_and(|leader| leader != seat);
+        let is_left = all.len() == 1 || is_left;
+        if is_left && heal.probes == 0 {
+            self.question(leader.unwrap_or(seat));
+        }
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 6);
+        if is_left && heal.probes > 0 && all.len() > 2 && draw.percent(50) {
+            // P10: it has got something that it has no room for, and is asked to stop all the same.
+            return match heal.probes {
+                1 if self.clients[self.options.clients].pending.is_none() => {
+                    self.ask_apart(self.fresh(self.options.clients), leader.unwrap_or(seat));
+                    Ok(())
+                }
+                1 => liveness::copes(seat, false, waited, unit),
+                _ => self.ask_to_stop(heal, seat, None),
+            };
+        }
+        if all.len() == 1 && heal.probes > 0 {
+            if waited < unit * 4 {
+                return Ok(());
+            }
+            self.tells_time(heal)?;
+        }
+        let is_done = is_left && heal.probes > 0;
+        liveness::copes(seat, is_done, waited, unit)?;
+        if is_done {
+            self.nodes[seat].disk.borrow_mut().set_full(false);
+            return self.begin_stop(heal);
+        }
+        Ok(())
+    }
+
+    /// Nobody but the leader has room when a write reaches them, and then the leader dies, or has
+    /// none either. Questions are answered all the same, and time goes on.
+    pub(super) fn cramped(&mut self, heal: &mut Heal, led: usize, waited: Duration) -> Verdict {
+        let unit = self.options.unit();
+        if !self.nodes[led].dead && !heal.core.contains(&led) {
+            let mut others = heal.core.iter().map(|&seat| &self.nodes[seat]);
+            let are_full = others.all(|node| node.process().is_some_and(|it| it.disk_full));
+            if self.clients[0].pending.is_some() {
+                return self.leave_cramped(heal, led);
+            }
+            if are_full {
+                self.ask_as(0, self.long_lived(), led);
+            }
+            return liveness::copes(led, false, waited, unit);
+        }
+        let leader = self.leader_of(&heal.core);
+        if let Some((_, leader)) = leader.filter(|_| heal.probes == 0) {
+            self.question(leader);
+        }
+        liveness::copes(heal.core[0], heal.probes > 0, waited, unit * 2)?;
+        if heal.probes > 0 && waited >= unit * 8 {
+            self.tells_time(heal)?;
+            self.finish();
+        }
+        Ok(())
+    }
+
+    fn leave_cramped(&mut self, heal: &mut Heal, led: usize) -> Verdict {
+        self.advance(heal, heal.stage);
+        if self.seed.draw(Purpose::Heal, 0, 8).percent(50) {
+            self.crash(led, None);
+            self.nodes[led].dead = true;
+            return Ok(());
+        }
+        heal.core = self.seats();
+        self.fill(led, MANY_VOTES)
+    }
+
+    /// A question for `seat`, unless one is open.
+    fn question(&mut self, seat: usize) {
+        if self.clients[self.options.clients].pending.is_none() {
+            let query = Query {
+                path: Path::root(),
+                recursive: false,
+                consistency: Consistency::Linearizable,
+            };
+            self.ask_apart(Asked::Read(query), seat);
+        }
+    }
+
+    /// From now on `seat` has no room but for votes, in so many segments: of two members, none
+    /// leads without that of the other.
+    fn fill(&mut self, seat: usize, segments: usize) -> Verdict {
+        let room = self.room(segments);
+        let node = &mut self.nodes[seat];
+        node.disk.borrow_mut().fill(room);
+        if let Some(process) = node.process_mut() {
+            process.backlog.push_back(LogTask::NoRoom);
+        }
+        self.kick_log(seat)
+    }
+
+    fn room(&self, segments: usize) -> usize {
+        segments * usize::try_from(self.options.segment_bytes).expect("a small segment")
+    }
+}

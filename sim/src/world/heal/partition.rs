@@ -1,0 +1,127 @@
+//! Scenario: a leader is partitioned with writes in flight, all of which must get a response.
+
+use std::time::Duration;
+
+use super::{Heal, Stage};
+use crate::check::liveness::Leader;
+use crate::check::{Verdict, liveness};
+use crate::rng::Purpose;
+use crate::world::World;
+use crate::world::node::Node;
+
+/// Where more log is kept, or checkpoints are further apart, it takes many writes until a snapshot
+/// is needed.
+const KEPT_MAX: usize = 10_000;
+
+/// So many large writes are enough otherwise.
+const LARGE_WRITES: u64 = 6;
+
+impl World {
+    /// Now and then all clients ask the leader, when it reaches nobody any more.
+    pub(super) fn begin_apart(&mut self, heal: &mut Heal) -> Verdict {
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 5);
+        let (wanted, forgets) = (draw.percent(40), draw.percent(70));
+        let wanted = wanted && self.nodes.len() > 2 && self.nodes.iter().all(Node::may_lead);
+        let all = self.seats();
+        let Some((term, seat)) = self.leader_of(&all).filter(|_| wanted) else {
+            return self.begin_full(heal);
+        };
+        let config = &self.options.config;
+        let forgets = forgets && config.log_bytes_max.max(config.checkpoint_bytes) <= KEPT_MAX;
+        if !forgets && draw.percent(50) {
+            self.begin_alone(heal, seat);
+            return Ok(());
+        }
+        for client in 0..self.options.clients {
+            let is_elsewhere = !forgets && client % 4 == 1;
+            let seat = (seat + usize::from(is_elsewhere)) % all.len();
+            self.ask_as(client, self.fresh(client), seat);
+            self.ask_needlessly(client);
+        }
+        if forgets {
+            // Where it still speaks, the others have and commit what it does not know to be done.
+            self.network.isolate(seat, false, draw.percent(50));
+            heal.core.retain(|&other| other != seat);
+            heal.probes = 0;
+            self.advance(heal, Stage::Behind(seat));
+        } else {
+            for seat in all {
+                self.network.isolate(seat, false, false);
+            }
+            self.advance(heal, Stage::Scattered((term, seat)));
+        }
+        Ok(())
+    }
+
+    /// The others go on without `seat`, until they do not have the log any more that it lacks.
+    pub(super) fn behind(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+        let leader = self.leader_of(&heal.core);
+        let (unit, states) = (self.options.unit(), || self.states(&heal.core));
+        liveness::elected(&heal.core, leader, waited, unit * 2, states)?;
+        let is_answered = self.clients[self.options.clients].pending.is_none();
+        let Some((_, leader)) = leader.filter(|_| is_answered) else {
+            if waited > unit * 20 + heal.backlog {
+                liveness::answered(self.still_waits(&heal.core))?;
+            }
+            return Ok(());
+        };
+        let raft = |seat: usize| self.nodes[seat].process().map(|it| it.replica.raft());
+        let needs = raft(seat).map(|raft| raft.committed().next());
+        let has = raft(leader).map(|raft| raft.log_start().index.next());
+        if needs < has || heal.probes == LARGE_WRITES {
+            self.come_together(heal);
+            self.advance(heal, Stage::Together);
+            return Ok(());
+        }
+        heal.probes += 1;
+        self.ask_apart(self.large(), leader);
+        Ok(())
+    }
+
+    /// Nobody reaches anybody, and who led in that term notices.
+    pub(super) fn scattered(&mut self, heal: &mut Heal, led: Leader, waited: Duration) -> Verdict {
+        if waited >= self.options.unit() * 2 {
+            self.come_together(heal);
+            self.advance(heal, Stage::Gathered(led));
+        }
+        Ok(())
+    }
+
+    /// `seat` has done something. If it leads again, it is asked for more before it can have
+    /// committed what it had begun.
+    pub(crate) fn leads_again(&mut self, seat: usize) {
+        let Some(heal) = &mut self.heal else {
+            return;
+        };
+        let Stage::Gathered((term, led)) = heal.stage else {
+            return;
+        };
+        let raft = self.nodes[seat].process().map(|it| it.replica.raft());
+        if seat == led && raft.is_some_and(|it| it.is_leader() && it.hard_state().term > term) {
+            heal.stage = Stage::Together;
+            self.ask_apart(self.fresh(self.options.clients), seat);
+        }
+    }
+
+    pub(super) fn come_together(&mut self, heal: &mut Heal) {
+        self.network.heal();
+        heal.core = self.seats();
+    }
+
+    /// V5: nobody waits any more before long.
+    pub(super) fn together(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        let unit = self.options.unit();
+        let leader = self.leader_of(&heal.core);
+        let waits = self.still_waits(&heal.core);
+        if leader.is_some() && waits.is_none() {
+            return self.begin_full(heal);
+        }
+        let waited = waited.saturating_sub(heal.backlog);
+        let states = || self.states(&heal.core);
+        liveness::elected(&heal.core, leader, waited, unit, states)?;
+        if waited > unit * 20 {
+            liveness::answered(waits)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,116 @@
+//! Requests that test whether a healed cluster serves clients.
+
+use std::time::Duration;
+
+use quorate_core::store::{
+    ClientRequest, Command, Consistency, Content, Operation, Path, Put, Query, Value, When,
+};
+
+use super::{Heal, Stage};
+use crate::check::linearizability::Asked;
+use crate::world::World;
+
+/// So many questions are asked of a healed core: a write and a read at its leader, and a write and
+/// two reads at others.
+pub(super) const PROBES: u64 = 5;
+
+/// What the questions of the end are about.
+fn probed() -> Path {
+    Path::root().child(b"_probe")
+}
+
+impl World {
+    /// Asks what is next: a write and a read at the leader, a write and two reads at others.
+    pub(super) fn probe(&mut self, heal: &Heal, leader: usize) {
+        let others = heal.core.iter().copied().filter(|&seat| seat != leader);
+        let other = others.cycle().nth(usize::from(heal.probes == 2));
+        let seat = match heal.probes {
+            0 | 1 => leader,
+            _ => other.unwrap_or(leader),
+        };
+        // Whoever has it need not wait for more.
+        let at_least = self.clients[self.options.clients].memory.revision;
+        let asked = match heal.probes {
+            0 => self.fresh(self.options.clients),
+            // While the core is looked at, something lives for a limited time.
+            2 => self.long_lived(),
+            probe => Asked::Read(Query {
+                path: probed(),
+                recursive: false,
+                consistency: match probe {
+                    4 => Consistency::Local { at_least },
+                    _ => Consistency::Linearizable,
+                },
+            }),
+        };
+        self.ask_apart(asked, seat);
+    }
+
+    /// A write of `client` that nobody else does. Every other client names its own; a probe has no
+    /// name, so that it is not asked for again elsewhere.
+    pub(super) fn fresh(&self, client: usize) -> Asked {
+        let value = format!("fresh {} of {client}", self.clients[client].begun);
+        let is_named = client % 2 == 1 && client < self.options.clients;
+        let id = is_named.then(|| ClientRequest::Opaque(value.as_str().into()));
+        self.put(id, &value, None)
+    }
+
+    /// A write that outlives the run.
+    pub(super) fn long_lived(&self) -> Asked {
+        self.put(None, "long-lived", Some(self.options.unit() * 100))
+    }
+
+    /// A write that is gone again before a leader notices that it is alone.
+    pub(super) fn short_lived(&self) -> Asked {
+        self.put(None, "short-lived", Some(self.options.unit() * 3 / 8))
+    }
+
+    /// One that weighs as much as some fifty others.
+    pub(super) fn large(&self) -> Asked {
+        self.put(None, &"large ".repeat(1_000), None)
+    }
+
+    fn put(&self, client: Option<ClientRequest>, value: &str, ttl: Option<Duration>) -> Asked {
+        let put = Put {
+            path: probed(),
+            content: Content::Value(Value::from(value)),
+            when: When::Always,
+            ttl,
+        };
+        let command = Command {
+            client,
+            admitted: None,
+            operation: Operation::Put(put),
+        };
+        Asked::Write(command.into())
+    }
+
+    /// What `seat` will have when it has heard of one event more.
+    pub(super) fn yet_to_come(&self, seat: usize) -> Asked {
+        let process = self.nodes[seat].process();
+        let has = process.map(|process| process.replica.store().revision());
+        Asked::Read(Query {
+            path: probed(),
+            recursive: false,
+            consistency: Consistency::Local {
+                at_least: has.unwrap_or_default().next(),
+            },
+        })
+    }
+
+    /// The fresh write, or an operation of the beginning, was answered. Where disks are full only
+    /// an answer to a question counts at first: something may be open from before.
+    pub(crate) fn probe_answered(&mut self, is_read: bool) {
+        if let Some(heal) = &mut self.heal
+            && matches!(
+                heal.stage,
+                Stage::Write | Stage::Prompt | Stage::Full(_) | Stage::Cramped(_)
+            )
+            && (is_read || heal.probes > 0 || matches!(heal.stage, Stage::Write | Stage::Prompt))
+        {
+            heal.took = self.now.since(heal.since);
+            heal.probes += 1;
+            heal.since = self.now;
+        }
+    }
+}

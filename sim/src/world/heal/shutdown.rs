@@ -1,0 +1,251 @@
+//! Final checks, and the leadership transfer, shutdown and leader failure scenarios.
+
+use std::time::Duration;
+
+use quorate_core::{Input, Term};
+
+use super::probe::PROBES;
+use super::{Heal, Stage};
+use crate::check::leadership::fresh;
+use crate::check::liveness::Leader;
+use crate::check::{Verdict, liveness, space};
+use crate::faults::kind::Fault;
+use crate::rng::Purpose;
+use crate::world::World;
+use crate::world::node::Node;
+
+/// What a question or a write takes at most: ten messages and their turns, and two syncs, each of
+/// which may wait for another.
+const PROMPT: Duration = Duration::from_millis(25);
+
+impl World {
+    /// Where a heartbeat is long enough to be told from a few messages and syncs, the same is asked
+    /// as before.
+    pub(super) fn begin_prompt(&mut self, heal: &mut Heal) -> Verdict {
+        let all = self.seats();
+        let is_too_short = self.options.config.heartbeat_interval < PROMPT * 2;
+        let Some((_, leader)) = self.leader_of(&all).filter(|_| !is_too_short) else {
+            return self.end(heal);
+        };
+        self.advance(heal, Stage::Prompt);
+        heal.probes = 0;
+        self.probe(heal, leader);
+        Ok(())
+    }
+
+    /// V3: each is answered after a few messages and syncs, and waits for no timer.
+    pub(super) fn prompt(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        let all = self.seats();
+        let leader = self.leader_of(&all);
+        let is_open = self.clients[self.options.clients].pending.is_some();
+        let took = if is_open { waited } else { heal.took };
+        liveness::prompt(heal.probes, took, PROMPT)?;
+        match leader {
+            Some((_, leader)) if heal.probes < PROBES => {
+                heal.since = self.now;
+                self.probe(heal, leader);
+                Ok(())
+            }
+            Some(_) | None => self.end(heal),
+        }
+    }
+
+    /// V5, V6, and a last look at everything. Then, now and then, a transfer, a full disk, a stop.
+    pub(super) fn end(&mut self, heal: &mut Heal) -> Verdict {
+        let all = self.seats();
+        liveness::answered(self.still_waits(&all))?;
+        if self.checks.are_on() {
+            liveness::told(self.checks.streams.behind(&self.checks.model))?;
+            for (seat, node) in self.nodes.iter().enumerate() {
+                if let Some(process) = node.process() {
+                    let reads = process.reads_history();
+                    self.checks.watches_meet(seat, &process.replica, reads)?;
+                    if heal.core.len() == self.nodes.len() {
+                        space::sent_all(seat, process.replica.raft().sending().len())?;
+                    }
+                    if heal.core.contains(&seat) {
+                        fresh(seat, self.age(seat), self.options.unit())?;
+                    }
+                    self.checks.holds_everything(seat, &process.replica)?;
+                    self.look_at_files(seat)?;
+                }
+            }
+        }
+        self.nothing_overdue(heal)?;
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 2);
+        let wanted = self.nodes.len() > 1 && draw.percent(50);
+        let Some((term, leader)) = self.leader_of(&all).filter(|_| wanted) else {
+            return self.begin_apart(heal);
+        };
+        let to = (leader + 1 + draw.place(self.nodes.len() - 1)) % self.nodes.len();
+        if !self.nodes[to].may_lead() {
+            return self.begin_apart(heal);
+        }
+        self.advance(heal, Stage::HandOver((term, to)));
+        // What is asked of others meanwhile must not lengthen the log that the next one lacks.
+        let other = all.into_iter().find(|&seat| seat != leader && seat != to);
+        self.ask_apart(self.fresh(self.options.clients), other.unwrap_or(to));
+        let to = self.nodes[to].id;
+        self.input(leader, Input::Transfer { to })
+    }
+
+    /// M8: the leader was `asked` to hand over.
+    pub(super) fn hand_over(
+        &mut self,
+        heal: &mut Heal,
+        asked: Leader,
+        waited: Duration,
+    ) -> Verdict {
+        let leads = self.leader_of(&heal.core);
+        let unit = self.options.unit();
+        if liveness::handed_over(&heal.core, asked, leads, waited, unit)? {
+            return self.begin_apart(heal);
+        }
+        Ok(())
+    }
+
+    /// P10: somebody is asked to stop, or nobody. Now and then it is cut off before, while a client
+    /// waits for what can never be done there.
+    pub(super) fn begin_stop(&mut self, heal: &mut Heal) -> Verdict {
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 3);
+        let (wanted, is_full) = (draw.percent(50), draw.percent(50));
+        let seat = draw.place(self.nodes.len());
+        if !wanted {
+            self.begin_orphans(heal);
+            return Ok(());
+        }
+        if self.nodes[seat].process().is_none() {
+            self.finish();
+            return Ok(());
+        }
+        if self.nodes.len() > 1 && draw.percent(30) {
+            self.advance(heal, Stage::CutOff(seat));
+            // Where it still hears, it knows who leads after it.
+            self.network.isolate(seat, draw.percent(50), false);
+            let asked = match draw.percent(50) {
+                true => self.fresh(self.options.clients),
+                false => self.yet_to_come(seat),
+            };
+            self.ask_apart(asked, seat);
+            return Ok(());
+        }
+        let all = self.seats();
+        if all.len() > 2 && draw.percent(30) {
+            self.begin_bereft(heal, seat);
+            return Ok(());
+        }
+        if !is_full && draw.percent(60) {
+            self.advance(heal, Stage::Busy(seat));
+            self.ask_apart(self.fresh(self.options.clients), seat);
+            return Ok(());
+        }
+        let led = self.led_and_can_hand_over(&all, seat);
+        // D12: its disk may have become full, with or without room in reserve.
+        let mut disk = self.nodes[seat].disk.borrow_mut();
+        match is_full && draw.percent(50) {
+            true => disk.fill(0),
+            false => disk.set_full(is_full),
+        }
+        drop(disk);
+        self.ask_to_stop(heal, seat, led)
+    }
+
+    /// Where all clocks go alike, the leader dies for ever, and every message takes the same time
+    /// from now on: the others miss it at the same moment, and but for their drawing lots they
+    /// would ask for votes at the same moment for ever (Raft §5.2).
+    fn begin_orphans(&mut self, heal: &mut Heal) {
+        let differs = [Fault::C3, Fault::C4, Fault::C6];
+        let all = self.seats();
+        let leader = self.leader_of(&all).map(|(_, leader)| leader);
+        let Some(leader) = leader.filter(|_| {
+            let alike = differs.iter().all(|&fault| !self.options.dials.on(fault));
+            all.len() > 2 && alike && self.nodes.iter().all(Node::may_lead)
+        }) else {
+            return self.finish();
+        };
+        self.network
+            .level(self.options.config.election_timeout / 100);
+        self.crash(leader, None);
+        self.nodes[leader].dead = true;
+        heal.core.retain(|&seat| seat != leader);
+        self.advance(heal, Stage::Orphans);
+    }
+
+    /// They elect another one.
+    pub(super) fn orphans(&mut self, heal: &Heal, waited: Duration) -> Verdict {
+        let leader = self.leader_of(&heal.core);
+        let states = || self.states(&heal.core);
+        liveness::elected(&heal.core, leader, waited, self.options.unit(), states)?;
+        if leader.is_some() {
+            self.finish();
+        }
+        Ok(())
+    }
+
+    pub(super) fn ask_to_stop(
+        &mut self,
+        heal: &mut Heal,
+        seat: usize,
+        led: Option<Term>,
+    ) -> Verdict {
+        let node = &mut self.nodes[seat];
+        let stage = Stage::Stop {
+            seat,
+            incarnation: node.incarnation,
+            led,
+        };
+        let process = node.process_mut().expect("nothing ends it but this");
+        process.stopping = true;
+        self.advance(heal, stage);
+        self.input(seat, Input::Shutdown)
+    }
+
+    /// One dies for ever, `seat` or the next, and whoever leads is to stop: it must not offer the
+    /// lead to the dead.
+    fn begin_bereft(&mut self, heal: &mut Heal, seat: usize) {
+        let all = self.seats();
+        let Some((_, leader)) = self.leader_of(&all) else {
+            return self.finish();
+        };
+        let gone = if seat == leader {
+            (seat + 1) % all.len()
+        } else {
+            seat
+        };
+        self.crash(gone, None);
+        self.nodes[gone].dead = true;
+        heal.core.retain(|&seat| seat != gone);
+        self.advance(heal, Stage::Bereft(leader));
+    }
+
+    /// The term in which `seat` leads `core`, each of which could take over.
+    pub(super) fn led_and_can_hand_over(&self, core: &[usize], seat: usize) -> Option<Term> {
+        let (term, _) = self.leader_of(core).filter(|leader| leader.1 == seat)?;
+        let mut members = self.nodes.iter().filter_map(|node| node.process());
+        let can = members.all(|one| !one.disk_full && one.replica.raft().repairing().is_none());
+        (can && core.len() > 1).then_some(term)
+    }
+
+    pub(super) fn stop(
+        &mut self,
+        seat: usize,
+        incarnation: u64,
+        led: Option<Term>,
+        waited: Duration,
+    ) -> Verdict {
+        let is_gone = self.nodes[seat].incarnation != incarnation;
+        liveness::stopped(seat, is_gone, waited, self.options.unit())?;
+        if !is_gone {
+            return Ok(());
+        }
+        let others = self.nodes.iter().enumerate();
+        let others = others.filter(|(other, _)| *other != seat);
+        let terms = others.filter_map(|(_, node)| {
+            let raft = node.process()?.replica.raft();
+            Some(raft.hard_state().term)
+        });
+        liveness::succeeded(seat, led, terms.max())?;
+        self.finish();
+        Ok(())
+    }
+}

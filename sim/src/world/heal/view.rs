@@ -1,0 +1,125 @@
+//! Queries across members: their common leader, convergence and remaining work.
+
+use std::time::Duration;
+
+use quorate_core::Term;
+use quorate_core::raft::Raft;
+
+use crate::check::liveness;
+use crate::world::World;
+
+impl World {
+    /// The leader that all of `core` follow.
+    pub(super) fn leader_of(&self, core: &[usize]) -> Option<(Term, usize)> {
+        let leader = core.iter().copied().find(|&seat| {
+            let process = self.nodes[seat].process();
+            process.is_some_and(|process| process.replica.raft().is_leader())
+        })?;
+        let id = self.nodes[leader].id;
+        let term = self.nodes[leader]
+            .process()?
+            .replica
+            .raft()
+            .hard_state()
+            .term;
+        let all = core.iter().all(|&seat| {
+            self.nodes[seat].process().is_some_and(|process| {
+                let raft = process.replica.raft();
+                raft.leader() == Some(id) && raft.hard_state().term == term
+            })
+        });
+        all.then_some((term, leader))
+    }
+
+    pub(super) fn equal(&self, core: &[usize]) -> bool {
+        let shown = |&seat: &usize| {
+            let replica = &self.nodes[seat].process()?.replica;
+            let raft = replica.raft();
+            let store = replica.store();
+            Some((store.applied(), store.hash(), raft.last()))
+        };
+        let shown: Vec<_> = core.iter().map(shown).collect();
+        liveness::are_equal(&shown)
+    }
+
+    /// Those outside of the core that run, with their incarnations and terms.
+    pub(super) fn apart(&self, core: &[usize]) -> Vec<(usize, u64, Term)> {
+        let outside = self.nodes.iter().enumerate();
+        let outside = outside.filter(|(seat, _)| !core.contains(seat));
+        let running = outside.filter_map(|(seat, node)| {
+            let raft = node.process()?.replica.raft();
+            Some((seat, node.incarnation, raft.hard_state().term))
+        });
+        running.collect()
+    }
+
+    /// Who has not got an answer of one of `seats`: a client, or somebody whose request it took in.
+    pub(super) fn still_waits(&self, seats: &[usize]) -> Option<(usize, String)> {
+        let mut clients = self.clients.iter();
+        let client = clients.find_map(|client| {
+            let pending = client
+                .pending
+                .as_ref()
+                .filter(|p| seats.contains(&p.seat))?;
+            let what = format!("client {} waits for {pending:?}", client.number);
+            Some((pending.seat, what))
+        });
+        client.or_else(|| {
+            seats.iter().find_map(|&seat| {
+                let process = self.nodes[seat].process()?;
+                let (request, caller) = process.requests.first_key_value()?;
+                Some((seat, format!("n{seat} has {request} of {caller:?}")))
+            })
+        })
+    }
+
+    /// What a cluster with the smallest limits takes to work through what is left, an entry at a
+    /// time: what one of `core` has and another lacks or has not on disk, and what is due to
+    /// expire.
+    pub(super) fn backlog(&self, core: &[usize]) -> Duration {
+        let replicas = || core.iter().filter_map(|&seat| self.nodes[seat].process());
+        let last = replicas().map(|process| process.replica.raft().last().index.0);
+        let behind = replicas().map(|process| {
+            let applied = process.replica.store().applied().index;
+            applied.min(process.replica.raft().persisted_index()).0
+        });
+        let leases = replicas().map(|process| process.replica.store().lease_count() as u64);
+        let entries = last.max().unwrap_or(0) - behind.min().unwrap_or(0);
+        let steps = entries + leases.max().unwrap_or(0);
+        Duration::from_millis(20) * u32::try_from(steps).unwrap_or(u32::MAX) + self.travel(core)
+    }
+
+    /// What it takes to send a snapshot, if one may be needed. One that was under way may have to
+    /// be given up first.
+    fn travel(&self, core: &[usize]) -> Duration {
+        let rafts = || {
+            let processes = core.iter().map(|&seat| self.nodes[seat].process());
+            processes.map(|process| process.map(|process| process.replica.raft()))
+        };
+        let starts = rafts().flatten().map(Raft::log_start);
+        let start = starts.max_by_key(|start| start.index).unwrap_or_default();
+        // As long a log may be one that is to be replaced.
+        let is_behind = |raft: &Raft| {
+            let first = raft.log_start();
+            let entry = raft.entry(start.index).map(|entry| entry.id);
+            first.index <= start.index && first != start && entry != Some(start)
+        };
+        if rafts().any(|raft| raft.is_none_or(is_behind)) {
+            Duration::from_secs(5) + self.options.unit() * 8
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    pub(super) fn states(&self, seats: &[usize]) -> String {
+        let states: Vec<_> = seats.iter().map(|&seat| self.state(seat)).collect();
+        format!("{states:?}")
+    }
+
+    fn state(&self, seat: usize) -> String {
+        match self.nodes[seat].process() {
+            None => format!("n{seat} down"),
+            Some(process) => format!("n{seat}: {}", process.replica.raft()),
+        }
+    }
+}

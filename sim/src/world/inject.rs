@@ -1,0 +1,349 @@
+//! Injects the faults that occur at scheduled times.
+
+use std::mem;
+use std::time::Duration;
+
+use quorate_core::Input;
+
+use super::World;
+use crate::check::Verdict;
+use crate::env::clock::{RATE_ERROR_PPM, nanos};
+use crate::env::process;
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
+use crate::options::Profile;
+use crate::plan::KILLS;
+use crate::rng::{Draw, Purpose};
+use crate::world::event::Event;
+use crate::world::node::ProcessState;
+
+/// A fault that strikes, for the `count`-th time.
+struct Injection {
+    fault: Fault,
+    count: u64,
+    /// Whom a plan names.
+    victim: Option<usize>,
+    /// Whom chance would.
+    drawn: usize,
+    draw: Draw,
+}
+
+impl Injection {
+    fn seat(&self) -> usize {
+        self.victim.unwrap_or(self.drawn)
+    }
+}
+
+impl World {
+    pub(super) fn schedule_strike(&mut self, fault: Fault, count: u64) {
+        let mut draw = self.seed.draw(Purpose::Fault, fault as u64, 2 * count);
+        let intensity = self.fates.dials.of(fault);
+        if intensity > 0 {
+            let gap = process::gap(fault.kind(), intensity, self.options.unit(), &mut draw);
+            self.queue
+                .push(self.now + gap, Event::Strike { fault, count });
+        }
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the others strike links; what has occasions of its own has no gap"
+    )]
+    pub(super) fn strike(&mut self, fault: Fault, count: u64) -> Verdict {
+        let script = self.script.as_ref();
+        let victim = script.map(|script| script.victim(fault, count));
+        if victim.is_none() {
+            self.schedule_strike(fault, count + 1);
+        }
+        let mut draw = self.seed.draw(Purpose::Fault, fault as u64, 2 * count + 1);
+        let drawn = draw.place(self.nodes.len());
+        let stroke = Injection {
+            fault,
+            count,
+            victim,
+            drawn,
+            draw,
+        };
+        let seat = stroke.seat();
+        self.log.line(self.now, self.trace.steps(), &[seat], || {
+            format!("{fault} strikes n{seat}")
+        });
+        self.see_strike(fault, seat);
+        match fault {
+            Fault::P1 => self.strike_down(stroke),
+            Fault::P2 => self.light_fuse(stroke),
+            Fault::P4 => self.cut_power(stroke),
+            Fault::P5 => self.suspend_process(stroke),
+            Fault::P7 => return self.meet_stranger(stroke),
+            Fault::P10 => return self.stop_in_order(&stroke),
+            Fault::M8 => return self.transfer(&stroke),
+            Fault::C1 | Fault::C2 => self.jump_clock(&stroke),
+            Fault::C3 => self.change_rate(stroke),
+            Fault::C5 => self.suspend_machine(stroke),
+            Fault::D12 => self.fill_disk(stroke),
+            Fault::N11 => return self.reset_connection(stroke),
+            Fault::K4 | Fault::K6 | Fault::K7 => {
+                let mut draw = stroke.draw;
+                self.fates.note(fault, Place::Cluster, count);
+                return self.strike_clients(fault, &mut draw);
+            }
+            _ => self.cut_links(stroke),
+        }
+        Ok(())
+    }
+
+    /// Whom a plan names, or the leader now and then, or whom chance has it.
+    fn leader_mostly(&self, stroke: &mut Injection) -> usize {
+        let leader = self.leader().filter(|_| stroke.draw.percent(60));
+        stroke.victim.or(leader).unwrap_or(stroke.drawn)
+    }
+
+    /// Whether somebody at this node would notice.
+    pub(super) fn is_awake(&self, seat: usize) -> bool {
+        self.nodes[seat].paused_until <= self.now
+    }
+
+    fn note(&mut self, stroke: &Injection, seat: usize) {
+        self.fates
+            .note(stroke.fault, Place::Node(seat), stroke.count);
+    }
+
+    /// P1.
+    fn strike_down(&mut self, mut stroke: Injection) {
+        let seat = stroke.seat();
+        if self.nodes[seat].process().is_none() {
+            return;
+        }
+        self.note(&stroke, seat);
+        if stroke.draw.percent(25) {
+            self.kill(seat);
+        } else {
+            self.crash_for_a_while(seat);
+        }
+    }
+
+    /// P2.
+    fn light_fuse(&mut self, mut stroke: Injection) {
+        let seat = self.leader_mostly(&mut stroke);
+        let (effects, at_log) = (stroke.draw.below(12), stroke.draw.percent(50));
+        self.fates
+            .remember_one(stroke.fault, Place::Node(seat), stroke.count);
+        if let Some(process) = self.nodes[seat].process_mut() {
+            if at_log {
+                process.log_fuse = true;
+            } else {
+                process.fuse = Some(effects);
+            }
+        }
+    }
+
+    /// P4.
+    fn cut_power(&mut self, mut stroke: Injection) {
+        let unit = nanos(self.options.unit());
+        self.fates.note(stroke.fault, Place::Cluster, stroke.count);
+        for seat in 0..self.nodes.len() {
+            let downtime = Duration::from_nanos(stroke.draw.below(unit));
+            // A machine whose process is gone still had to write out what that wrote.
+            let is_down = matches!(self.nodes[seat].life, ProcessState::Down);
+            self.crash(seat, (!is_down).then_some(downtime));
+        }
+    }
+
+    /// P5.
+    fn suspend_process(&mut self, mut stroke: Injection) {
+        let seat = stroke.seat();
+        if self.nodes[seat].process().is_none() {
+            return;
+        }
+        self.note(&stroke, seat);
+        // A machine that is suspended meanwhile stays so.
+        let until = self.now + process::pause(self.options.unit(), &mut stroke.draw);
+        let node = &mut self.nodes[seat];
+        node.paused_until = node.paused_until.max(until);
+    }
+
+    /// P5: `event` is for a node that stands still, and waits behind what came before.
+    pub(super) fn hold_back(&mut self, seat: usize, event: Event) {
+        let node = &mut self.nodes[seat];
+        if node.held_back.is_empty() {
+            self.queue.push(node.paused_until, Event::Resume { seat });
+        }
+        node.held_back.push(event);
+    }
+
+    /// What waited for the end of a pause happens, if it is over: in order, and before all else.
+    pub(crate) fn resume(&mut self, seat: usize) {
+        let node = &mut self.nodes[seat];
+        if node.paused_until > self.now {
+            self.queue.push(node.paused_until, Event::Resume { seat });
+            return;
+        }
+        for event in mem::take(&mut node.held_back) {
+            self.queue.push_first(self.now, event);
+        }
+    }
+
+    /// C5.
+    fn suspend_machine(&mut self, mut stroke: Injection) {
+        let seat = self.leader_mostly(&mut stroke);
+        if self.nodes[seat].process().is_none() {
+            return;
+        }
+        self.note(&stroke, seat);
+        let (unit, draw) = (self.options.unit(), &mut stroke.draw);
+        // Longer than it takes to elect another, mostly.
+        let span = process::pause(unit, draw) + unit;
+        let until = (self.now + span).max(self.nodes[seat].paused_until);
+        self.nodes[seat].clock.suspend(self.now, until);
+        self.checks.suspends(until);
+        self.nodes[seat].paused_until = until;
+        // It does not know how long it was gone, and nobody can tell it at once.
+        let told = until + Duration::from_nanos(draw.below(2 * nanos(unit)));
+        match draw.below(3) {
+            0 => {}
+            1 => self.network.cut_off(seat, self.now, told),
+            _ => self.network.clog(seat, told),
+        }
+    }
+
+    /// P7.
+    fn meet_stranger(&mut self, mut stroke: Injection) -> Verdict {
+        let seat = stroke.seat();
+        if !self.is_awake(seat) {
+            return Ok(());
+        }
+        self.note(&stroke, seat);
+        self.stranger(seat, &mut stroke.draw)
+    }
+
+    /// P10.
+    fn stop_in_order(&mut self, stroke: &Injection) -> Verdict {
+        let seat = stroke.seat();
+        let (is_awake, incarnation) = (self.is_awake(seat), self.nodes[seat].incarnation);
+        let process = self.nodes[seat].process_mut();
+        let Some(process) = process.filter(|process| is_awake && !process.stopping) else {
+            return Ok(());
+        };
+        process.stopping = true;
+        self.note(stroke, seat);
+        let at = self.now + self.options.unit() * 4;
+        self.queue.push(at, Event::Stopped { seat, incarnation });
+        self.input(seat, Input::Shutdown)
+    }
+
+    /// M8.
+    fn transfer(&mut self, stroke: &Injection) -> Verdict {
+        let to = self.nodes[stroke.seat()].id;
+        let Some(leader) = self.leader().filter(|&seat| self.is_awake(seat)) else {
+            return Ok(());
+        };
+        self.note(stroke, stroke.seat());
+        self.input(leader, Input::Transfer { to })
+    }
+
+    /// C1, C2.
+    fn jump_clock(&mut self, stroke: &Injection) {
+        // A member has no wall clock: core cannot ask for the time of day.
+        self.note(stroke, stroke.seat());
+    }
+
+    /// C3.
+    fn change_rate(&mut self, mut stroke: Injection) {
+        let seat = stroke.seat();
+        self.note(&stroke, seat);
+        let bound = self.fates.dials.scale(Fault::C3, RATE_ERROR_PPM);
+        let clock = &mut self.nodes[seat].clock;
+        clock.change_rate(self.now, bound, &mut stroke.draw);
+        self.set_alarm_anew(seat);
+    }
+
+    /// D12.
+    fn fill_disk(&mut self, mut stroke: Injection) {
+        let (seat, unit) = (stroke.seat(), nanos(self.options.unit()));
+        self.fates
+            .remember_one(stroke.fault, Place::Node(seat), stroke.count);
+        self.nodes[seat].disk.borrow_mut().set_full(true);
+        let mut until = self.now + Duration::from_nanos(stroke.draw.skewed(2 * unit));
+        // Some operators take their time: long enough for a leader to be without a successor, and
+        // to refuse.
+        let place = (1 << 36) | seat as u64;
+        let mut draw = self.seed.draw(Purpose::Fault, place, stroke.count);
+        // Who is alone can hand over to nobody: it refuses until then.
+        let longest = if self.nodes.len() == 1 { 150 } else { 30 };
+        if draw.one_in(2) {
+            until = until + Duration::from_nanos(draw.skewed(longest * unit));
+        }
+        self.queue.push(until, Event::Unfull { seat });
+    }
+
+    /// N11.
+    fn reset_connection(&mut self, mut stroke: Injection) -> Verdict {
+        if self.nodes.len() < 2 {
+            return Ok(());
+        }
+        let (seat, draw) = (stroke.seat(), &mut stroke.draw);
+        let other = (seat + 1 + draw.place(self.nodes.len() - 1)) % self.nodes.len();
+        self.fates
+            .note(stroke.fault, Place::Node(seat), stroke.count);
+        self.network.reset(self.now, seat, other);
+        for (seat, peer) in [(seat, other), (other, seat)] {
+            let after = Duration::from_nanos(draw.below(2 * nanos(self.options.unit())));
+            let told = self.now + after.min(after * u32::from(draw.percent(80)));
+            self.queue.push(told, Event::GaveUp { seat, peer });
+        }
+        self.reset_transfers(seat, other)
+    }
+
+    /// N6 and those that follow.
+    fn cut_links(&mut self, mut stroke: Injection) {
+        if self.nodes.len() > 1 {
+            let (fault, victim) = (stroke.fault, stroke.victim);
+            let node = self
+                .network
+                .strike(fault, self.now, victim, &mut stroke.draw);
+            self.note(&stroke, node);
+        }
+    }
+
+    /// Every 2 E the leader goes.
+    pub(super) fn kill_leader(&mut self, count: u64) -> Verdict {
+        let unit = self.options.unit();
+        let strands = self.options.run.profile == Profile::Rot;
+        if !strands {
+            // T4.
+            self.checks.churned(self.now, unit * 20)?;
+        }
+        let victim = self.script.as_ref();
+        let victim = victim.map(|script| script.victim(Fault::P1, KILLS | count));
+        let mut draw = self.seed.draw(Purpose::Fault, 1 << 33, count);
+        if let Some(seat) = victim.or_else(|| self.leader()) {
+            self.fates.note(Fault::P1, Place::Node(seat), KILLS | count);
+            if strands {
+                self.strand(seat, &mut draw);
+            } else {
+                let downtime = Duration::from_nanos(draw.between(nanos(unit) / 4, nanos(unit)));
+                self.crash(seat, Some(downtime));
+            }
+        }
+        if victim.is_none() {
+            let count = count + 1;
+            self.queue
+                .push(self.now + unit * 2, Event::KillLeader { count });
+        }
+        Ok(())
+    }
+
+    /// A leader is cut off, and what it appends from now on is nowhere else. Mostly it crashes
+    /// before it is back: its log then ends where others may have gone on.
+    fn strand(&mut self, seat: usize, draw: &mut Draw) {
+        let unit = nanos(self.options.unit());
+        let away = draw.between(unit / 2, 2 * unit);
+        let back = self.now + Duration::from_nanos(away);
+        self.network.cut_off(seat, self.now, back);
+        let incarnation = self.nodes[seat].incarnation;
+        if draw.percent(70) {
+            let at = self.now + Duration::from_nanos(draw.below(away));
+            self.queue.push(at, Event::Burn { seat, incarnation });
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Recovers copies of all disks to check that a power cut would lose nothing (R11).
+
+use std::time::Duration;
+
+use super::World;
+use crate::check::durability::{Image, misses_its_end};
+use crate::check::{Verdict, Violation};
+use crate::env::clock::nanos;
+use crate::env::disk::Sector;
+use crate::env::recovery::{Refusal, recover, recover_log};
+use crate::faults::kind::{Fault, Intensities};
+use crate::faults::schedule::{FaultSchedule, Place};
+use crate::rng::Purpose;
+use crate::world::event::Event;
+
+/// So many looks at forked disks load the tables once.
+const TABLES_EVERY: u64 = 8;
+
+impl World {
+    pub(super) fn schedule_fork(&mut self, count: u64) {
+        let mut draw = self.seed.draw(Purpose::Fork, count, 0);
+        let unit = nanos(self.options.unit());
+        let after = match self.options.fork_every {
+            0 => unit / 8,
+            every => draw.skewed(unit * every),
+        };
+        self.queue.push(
+            self.now + Duration::from_nanos(after),
+            Event::Fork { count },
+        );
+    }
+
+    /// Now and then all might lose power.
+    pub(super) fn fork(&mut self, count: u64) -> Verdict {
+        self.schedule_fork(count + 1);
+        self.look_at_forks(count)
+    }
+
+    /// R11: what if all lost power now, for the `count`-th time?
+    pub(super) fn look_at_forks(&self, count: u64) -> Verdict {
+        // Beyond the fault atlas there may be no whole copy of what was acknowledged.
+        if !self.checks.are_on() || self.options.goes_beyond() {
+            return Ok(());
+        }
+        let mut images = Vec::new();
+        for seat in 0..self.nodes.len() {
+            match self.after_power_cut(seat, count, None) {
+                Ok(image) => images.push(image),
+                Err(refusal) => {
+                    let what = format!("n{seat} could not start after a power cut: {refusal:?}");
+                    return Err(Violation::new("R11", &[seat], what));
+                }
+            }
+        }
+        self.checks.forked(&images)?;
+        let seat = count % self.nodes.len() as u64;
+        let seat = usize::try_from(seat).expect("a seat");
+        self.without_the_end(seat, count, &images[seat])
+    }
+
+    /// D10: what if it could not read the end of its log then? Without that it starts with `whole`.
+    fn without_the_end(&self, seat: usize, count: u64, whole: &Image) -> Verdict {
+        let node = &self.nodes[seat];
+        let mut draw = self.seed.draw(Purpose::Fork, count, 0);
+        let Some(bad) = node.disk.borrow().end_of_log(&mut draw) else {
+            return Ok(());
+        };
+        match self.after_power_cut(seat, count, Some(bad)) {
+            Ok(found) if !node.impaired => misses_its_end(seat, &found, whole),
+            // Who notices does not start, and is replaced.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// What a member would start from if it lost power now, and this sector with it.
+    fn after_power_cut(
+        &self,
+        seat: usize,
+        count: u64,
+        bad: Option<Sector>,
+    ) -> Result<Image, Refusal> {
+        let node = &self.nodes[seat];
+        let mut draw = self.seed.draw(Purpose::Fork, count, seat as u64 + 1);
+        // It loses all that it may, whatever power cuts take in this run.
+        let losses = [Fault::D3, Fault::D4, Fault::D5, Fault::D13].map(|fault| (fault, 100));
+        let mut fates = FaultSchedule::of_chance(Intensities::off().with(&losses));
+        let here = fates.at(Place::Node(seat), 0);
+        let (disk, tables) = node.fork(here, &mut draw);
+        if let Some(bad) = bad {
+            disk.borrow_mut().lose(bad);
+        }
+        let (birth, limits, impaired) = (&self.birth, self.limits, node.impaired);
+        // Tables are the same whatever a disk loses: now and then is enough to load them.
+        if count.is_multiple_of(TABLES_EVERY) || self.options.fork_every == 0 {
+            let (found, _) = recover(birth, node.id, &disk, &tables, limits, impaired, 0)?;
+            let (term, applied) = (found.hard_state, found.store.applied());
+            let image = Image::recovered(term, applied, found.log_start, &found.entries);
+            return Ok(image.owing(found.held));
+        }
+        let log = recover_log(birth, &disk, &tables, limits, impaired)?;
+        let tail = log.tail;
+        let image = Image::recovered(log.hard_state, tables.applied, tail.start, &tail.entries);
+        Ok(image.owing(tail.held))
+    }
+}

@@ -1,0 +1,119 @@
+//! The deterministic priority queue of pending events.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use crate::env::clock::Time;
+
+/// Things due, ordered by (time, kind, node, insertion number): a total order, so that equal times
+/// replay equally (SIMULATION.md §1.4).
+#[derive(Debug)]
+pub struct Queue<E> {
+    heap: BinaryHeap<Reverse<Due>>,
+    /// Events are large, and stay where they are while the heap moves.
+    slots: Vec<Option<E>>,
+    /// The slots that are empty.
+    free: Vec<usize>,
+    inserted: u64,
+}
+
+/// What the order of two events due at one instant depends on.
+pub trait Ranked {
+    /// Its kind's and its node's place among those due at the same instant.
+    fn rank(&self) -> (u8, u8);
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Due {
+    time: Time,
+    /// Kind, node and insertion number, from the highest bits down.
+    tie: u64,
+    slot: usize,
+}
+
+impl<E: Ranked> Queue<E> {
+    /// Nothing due.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            heap: BinaryHeap::new(),
+            slots: Vec::new(),
+            free: Vec::new(),
+            inserted: 0,
+        }
+    }
+
+    /// `event` is due at `time`.
+    pub fn push(&mut self, time: Time, event: E) {
+        self.push_ranked(time, event.rank(), event);
+    }
+
+    /// `event` is due at `time`, before all that is due then and was not pushed like this.
+    pub fn push_first(&mut self, time: Time, event: E) {
+        self.push_ranked(time, (0, 0), event);
+    }
+
+    fn push_ranked(&mut self, time: Time, (kind, node): (u8, u8), event: E) {
+        self.inserted += 1;
+        assert!(self.inserted < 1 << 48, "more events than any run has");
+        let tie = u64::from(kind) << 56 | u64::from(node) << 48 | self.inserted;
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        self.slots[slot] = Some(event);
+        self.heap.push(Reverse(Due { time, tie, slot }));
+    }
+
+    /// Takes what is due next.
+    pub fn pop(&mut self) -> Option<(Time, E)> {
+        let Reverse(due) = self.heap.pop()?;
+        self.free.push(due.slot);
+        let event = self.slots[due.slot].take().expect("what is due has a slot");
+        Some((due.time, event))
+    }
+}
+
+impl<E: Ranked> Default for Queue<E> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Ranked for (u8, u8, char) {
+        fn rank(&self) -> (u8, u8) {
+            (self.0, self.1)
+        }
+    }
+
+    #[test]
+    fn ties_are_broken_by_kind_then_node_then_insertion() {
+        let mut queue = Queue::new();
+        queue.push(Time(2), (0, 0, 'f'));
+        queue.push(Time(1), (1, 0, 'd'));
+        queue.push(Time(1), (0, 1, 'b'));
+        queue.push(Time(1), (0, 1, 'c'));
+        queue.push(Time(1), (0, 0, 'a'));
+        queue.push(Time(1), (1, 1, 'e'));
+        let order: String = std::iter::from_fn(|| queue.pop())
+            .map(|(_, e)| e.2)
+            .collect();
+        assert_eq!(order, "abcdef");
+    }
+
+    #[test]
+    fn what_goes_first_does_so_in_its_order() {
+        let mut queue = Queue::new();
+        queue.push(Time(1), (0, 1, 'c'));
+        queue.push_first(Time(1), (9, 9, 'a'));
+        queue.push_first(Time(1), (1, 0, 'b'));
+        let order: String = std::iter::from_fn(|| queue.pop())
+            .map(|(_, e)| e.2)
+            .collect();
+        assert_eq!(order, "abc");
+    }
+}

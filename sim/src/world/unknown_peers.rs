@@ -1,0 +1,101 @@
+//! Injects messages from another cluster or a replaced disk (P7).
+
+use quorate_core::raft::{Forwarded, Message, MessageBody};
+use quorate_core::store::{ClientRequest, Command, Content, Operation, Path, Put, When};
+use quorate_core::{Index, Input, LogId, Term};
+
+use super::World;
+use crate::check::Verdict;
+use crate::rng::Draw;
+
+impl World {
+    pub(super) fn expects_strangers(&mut self, seat: usize) -> bool {
+        let process = self.nodes[seat].process_mut().expect("it just spoke");
+        let expected = process.strangers > 0;
+        process.strangers = process.strangers.saturating_sub(1);
+        expected
+    }
+
+    /// P7: a message of another cluster, or from or to a disk that was replaced. It must change
+    /// nothing (DESIGN.md §4).
+    pub(super) fn stranger(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
+        let from = draw.place(self.nodes.len());
+        let (from_id, own) = (self.nodes[from].id, self.nodes[seat].id);
+        let local = self.nodes[seat].clock.read(self.now);
+        let disk = |id| self.birth.founder(id).expect("all are founders").disk;
+        let (mut from_disk, mut to_disk) = (disk(from_id), disk(own));
+        let mut birth = self.birth.hash();
+        match draw.below(3) {
+            0 => birth ^= 1,
+            1 => from_disk.0 ^= 1 << 64,
+            _ => to_disk.0 ^= 1 << 64,
+        }
+        let Some(process) = self.nodes[seat].process_mut() else {
+            return Ok(());
+        };
+        let raft = process.replica.raft();
+        let last = LogId {
+            term: raft.hard_state().term.next(),
+            index: Index(raft.last().index.0 + 9),
+        };
+        let (transfer, entries) = (true, [].into());
+        let append = MessageBody::Append {
+            previous: raft.last(),
+            entries,
+            committed: raft.last().index,
+            round: 0,
+        };
+        let vote = MessageBody::Vote { last, transfer };
+        let stolen = ClientRequest::Numbered {
+            client: 1,
+            sequence: 1 << 40,
+            acked: 1 << 39,
+        };
+        let put = Put {
+            path: Path::root().child(b"stranger"),
+            content: Content::Value("strange".into()),
+            when: When::Always,
+            ttl: None,
+        };
+        let command = Command {
+            client: Some(stolen),
+            admitted: None,
+            operation: Operation::Put(put),
+        };
+        let requests = vec![Forwarded {
+            ticket: 1,
+            command: command.into(),
+        }];
+        let nonce = process.nonce;
+        let index = Index(draw.below(1 + raft.committed().0));
+        let bodies = [
+            vote,
+            append,
+            MessageBody::TimeoutNow,
+            MessageBody::PreVote { last },
+            MessageBody::Propose { requests },
+            MessageBody::ProposeRefused {
+                tickets: (1..=process.taken).collect(),
+            },
+            MessageBody::ReadIndex {
+                nonce,
+                counts: true,
+            },
+            MessageBody::ReadIndexReply { nonce, index },
+        ];
+        let message = Message {
+            birth,
+            from_disk,
+            to_disk,
+            term: Term(raft.hard_state().term.0 + draw.below(3)),
+            body: draw.pick(&bodies).clone(),
+        };
+        let before = self.checks.strange(local, &process.replica);
+        let from = from_id;
+        process.strangers += 1;
+        let input = Input::Receive { from, message };
+        process.replica.step(local, input);
+        self.checks.spoke(seat, before, &process.replica)?;
+        self.take_turn(seat)
+    }
+}

@@ -1,0 +1,266 @@
+//! Opens, feeds, interrupts and resumes the clients' watches.
+
+use std::time::Duration;
+
+use quorate_core::{EndReason, Input, Revision, WatchId};
+
+use super::World;
+use crate::check::Verdict;
+use crate::faults::kind::Fault;
+use crate::rng::{Draw, Purpose};
+use crate::trace::labels;
+use crate::workload::client::Read;
+use crate::world::event::Event;
+
+/// How long a watcher waits before it asks how far it is, again and again.
+const MARK_INTERVAL: Duration = Duration::from_millis(700);
+
+/// Where more slices than that are read at a time, few runs have enough of them for a crowd.
+const CROWDED_SLICES_MAX: usize = 2;
+
+impl World {
+    /// Opens a watch, at `seat` or anywhere.
+    pub(super) fn open_stream(
+        &mut self,
+        client: usize,
+        stream: u64,
+        seat: Option<usize>,
+    ) -> Verdict {
+        let Some(state) = self.clients[client].streams.get_mut(&stream) else {
+            return Ok(());
+        };
+        if state.open.is_some() {
+            return Ok(());
+        }
+        state.opened += 1;
+        self.watches += 1;
+        let watch = WatchId(self.watches);
+        let mut draw = self.seed.draw(Purpose::Watcher, stream, state.opened);
+        let seat = seat.unwrap_or_else(|| draw.place(self.nodes.len()));
+        let (filter, since, credit) = (state.filter.clone(), state.next, state.pace.0);
+        let once = state.once;
+        self.mark_watch(seat, since);
+        let Some(process) = self.nodes[seat].process_mut() else {
+            let at = self.now + Duration::from_millis(draw.between(20, 500));
+            self.queue.push(at, Event::Open { client, stream });
+            return Ok(());
+        };
+        process.watches.insert(watch, (client, stream));
+        self.see_watch(seat, watch, || labels::watch(&filter, since));
+        self.checks
+            .streams
+            .opens(stream, watch, seat, &filter, since, once);
+        if let Some(state) = self.clients[client].streams.get_mut(&stream) {
+            state.open = Some((watch, seat));
+            state.credit = credit;
+        }
+        self.input(
+            seat,
+            Input::Watch {
+                watch,
+                filter,
+                since,
+                credit,
+            },
+        )
+    }
+
+    pub(super) fn watcher(&self, seat: usize, watch: WatchId) -> Option<(usize, u64)> {
+        self.nodes[seat].process()?.watches.get(&watch).copied()
+    }
+
+    pub(super) fn notify(
+        &mut self,
+        seat: usize,
+        watch: WatchId,
+        event: &quorate_core::store::Event,
+    ) -> Verdict {
+        self.see_event(seat, watch, event);
+        self.checks.notified(watch, event)?;
+        let Some((client, stream)) = self.watcher(seat, watch) else {
+            return Ok(());
+        };
+        match self.clients[client].notified(stream, event) {
+            Read::On => {}
+            Read::Enough => {
+                self.clients[client].streams.remove(&stream);
+                self.checks.streams.forgets(stream);
+                if let Some(process) = self.nodes[seat].process_mut() {
+                    process.watches.remove(&watch);
+                }
+                self.absorb(seat, Input::Unwatch { watch });
+            }
+            Read::Pause(pause) => {
+                // Once chaos has ended, nobody is slow.
+                let pause = if self.chaos_ended.is_some() {
+                    Duration::ZERO
+                } else {
+                    pause
+                };
+                let at = self.now + pause;
+                self.queue.push(
+                    at,
+                    Event::Credit {
+                        client,
+                        stream,
+                        watch,
+                    },
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the watcher of `watch` ask in a while how far it is.
+    pub(super) fn plan_mark(&mut self, seat: usize, watch: WatchId) {
+        if let Some((client, stream)) = self.watcher(seat, watch) {
+            let mark = Event::Mark {
+                client,
+                stream,
+                watch,
+            };
+            self.queue.push(self.now + MARK_INTERVAL, mark);
+        }
+    }
+
+    pub(super) fn ask_mark(&mut self, client: usize, stream: u64, watch: WatchId) -> Verdict {
+        let state = self.clients[client].streams.get(&stream);
+        match state.and_then(|state| state.open) {
+            Some((open, seat)) if open == watch => self.input(seat, Input::Progress { watch }),
+            _ => Ok(()),
+        }
+    }
+
+    /// A watcher is told how far it is, and goes on from there wherever it goes on.
+    pub(super) fn mark(&mut self, seat: usize, watch: WatchId, next: Revision) -> Verdict {
+        self.checks.marked(watch, next)?;
+        if let Some((client, stream)) = self.watcher(seat, watch)
+            && let Some(state) = self.clients[client].streams.get_mut(&stream)
+        {
+            state.next = Some(next);
+        }
+        self.plan_mark(seat, watch);
+        Ok(())
+    }
+
+    pub(super) fn grant(&mut self, client: usize, stream: u64, watch: WatchId) -> Verdict {
+        let Some(state) = self.clients[client].streams.get_mut(&stream) else {
+            return Ok(());
+        };
+        let Some((open, seat)) = state.open else {
+            return Ok(());
+        };
+        if open != watch {
+            return Ok(());
+        }
+        state.credit += state.pace.0;
+        let events = state.pace.0;
+        self.input(seat, Input::Credit { watch, events })
+    }
+
+    pub(super) fn watch_ends(
+        &mut self,
+        seat: usize,
+        watch: WatchId,
+        reason: EndReason,
+        resume: Revision,
+    ) -> Verdict {
+        self.see_watch(seat, watch, || format!("watch ends: {reason:?}"));
+        self.checks.watch_ends(watch, reason, resume)?;
+        let process = self.nodes[seat].process_mut().expect("it just spoke");
+        let Some((client, stream)) = process.watches.remove(&watch) else {
+            return Ok(());
+        };
+        if self.clients[client].ended(stream, reason, resume) {
+            let at = self.now + Duration::from_millis(20);
+            self.queue.push(at, Event::Open { client, stream });
+        } else {
+            self.checks.streams.forgets(stream);
+        }
+        Ok(())
+    }
+
+    /// K4, K6, K7: what befalls clients.
+    pub(super) fn strike_clients(&mut self, fault: Fault, draw: &mut Draw) -> Verdict {
+        let client = draw.place(self.options.clients);
+        let (clients, slowest) = if fault == Fault::K7 {
+            (0..self.options.clients, 20)
+        } else {
+            (client..client + 1, 500)
+        };
+        for client in clients {
+            let streams: Vec<u64> = self.clients[client].streams.keys().copied().collect();
+            let one = draw.place(streams.len().max(1));
+            for (place, &stream) in streams.iter().enumerate() {
+                if fault != Fault::K6 || place == one {
+                    self.cut_stream(client, stream)?;
+                    let at = self.now + Duration::from_millis(draw.between(1, slowest));
+                    self.queue.push(at, Event::Open { client, stream });
+                }
+            }
+        }
+        if fault == Fault::K4 {
+            self.dies(client);
+        }
+        Ok(())
+    }
+
+    /// A client's connection is gone, and the node that served its stream notices.
+    fn cut_stream(&mut self, client: usize, stream: u64) -> Verdict {
+        let state = self.clients[client].streams.get_mut(&stream);
+        let Some((watch, seat)) = state.and_then(|state| state.open.take()) else {
+            return Ok(());
+        };
+        self.checks.streams.drops(watch);
+        let process = self.nodes[seat].process_mut();
+        if process.is_some_and(|process| process.watches.remove(&watch).is_some()) {
+            return self.input(seat, Input::Unwatch { watch });
+        }
+        Ok(())
+    }
+
+    /// Watches want more slices of history of `seat` than it reads at a time. One that waits for
+    /// the last of them leaves; the other must get it all the same.
+    pub(crate) fn crowd(&mut self, seat: usize) -> Verdict {
+        let at_a_time = self.options.config.cold_slices_max;
+        let Some(process) = self.nodes[seat].process() else {
+            return Ok(());
+        };
+        let oldest = process.replica.store().oldest();
+        let slices = self.nodes[seat].kept_slices().into_iter();
+        let mut wanted: Vec<_> = slices
+            .filter(|slice| slice.sub == 0 && slice.revision >= oldest)
+            .map(|slice| slice.revision)
+            .take(at_a_time + 1)
+            .collect();
+        if wanted.len() <= at_a_time || at_a_time > CROWDED_SLICES_MAX {
+            return Ok(());
+        }
+        wanted.extend(wanted.last().copied());
+        let client = self.options.clients;
+        let mut last = 0;
+        for since in wanted {
+            last = self.clients[client].looks_back(since);
+            self.open_stream(client, last, Some(seat))?;
+            self.scan_history(seat)?;
+        }
+        self.cut_stream(client, last)?;
+        self.clients[client].streams.remove(&last);
+        self.checks.streams.forgets(last);
+        Ok(())
+    }
+
+    /// K4: a client dies, and another takes its place.
+    fn dies(&mut self, client: usize) {
+        let streams = std::mem::take(&mut self.clients[client].streams);
+        for stream in streams.into_keys() {
+            self.checks.streams.forgets(stream);
+        }
+        let pending = self.clients[client].pending.take();
+        self.clients[client].dies();
+        if let Some(pending) = pending {
+            self.checks.witness.closes(pending.operation);
+            self.schedule_begin(client);
+        }
+    }
+}
