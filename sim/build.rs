@@ -9,7 +9,7 @@ fn main() {
         output.status.success().then(|| said.trim().to_owned())
     };
     let commit = git(&["describe", "--always", "--dirty", "--abbrev=12"]);
-    let commit = commit.unwrap_or_else(|| "of no known commit".to_owned());
+    let commit = commit.unwrap_or_else(|| "unknown commit".to_owned());
     println!("cargo::rustc-env=QUORATE_COMMIT={commit}");
     println!("cargo::rerun-if-changed=src");
     println!("cargo::rerun-if-changed=../core/src");

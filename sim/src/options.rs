@@ -32,7 +32,7 @@ pub enum Profile {
     Tiny,
     /// A long time with next to nothing to do.
     LongQuiet,
-    /// The leader is killed every two election timeouts (SIMULATION.md T4).
+    /// The leader is killed every two election timeouts (T4).
     LeaderKiller,
     /// Leaders that do not know that they were gone, and many questions.
     Lease,
@@ -42,15 +42,13 @@ pub enum Profile {
     Stall,
     /// Clocks that nobody can rely on: times to live mean nothing, all else still holds.
     Drift,
-    /// Few operations of few clients, so that the whole store can be checked from outside at once
-    /// (SIMULATION.md §8.2).
+    /// Few operations of few clients, so that the whole store can be checked from outside at once.
     Whole,
     /// Leaders that are cut off, and logs damaged where they were written over, again and again.
     Rot,
     /// Syncs that fail.
     SyncError,
-    /// More damage than there are whole copies: a cluster may stop for good, and must not lie
-    /// (SIMULATION.md §3, beyond the fault atlas).
+    /// More damage than there are whole copies: a cluster may stop for good, and must not lie.
     Beyond,
 }
 
@@ -110,7 +108,10 @@ impl FromStr for Profile {
         let found = Self::ALL.into_iter().find(|profile| profile.name() == text);
         found.ok_or_else(|| {
             let names: Vec<_> = Self::ALL.into_iter().map(Self::name).collect();
-            format!("no profile `{text}`; there are {}", names.join(", "))
+            format!(
+                "unknown profile `{text}`; expected one of {}",
+                names.join(", ")
+            )
         })
     }
 }
@@ -151,7 +152,9 @@ impl FromStr for Run {
     /// `<profile>:<seed>`, or a seed of the swarm.
     fn from_str(text: &str) -> Result<Self, String> {
         let (profile, seed) = text.split_once(':').unwrap_or(("swarm", text));
-        let seed = seed.parse().map_err(|_| format!("`{seed}` is no seed"))?;
+        let seed = seed
+            .parse()
+            .map_err(|_| format!("invalid seed `{seed}`; expected an unsigned integer"))?;
         let profile = profile.parse()?;
         Ok(Self { profile, seed })
     }
@@ -512,7 +515,7 @@ impl fmt::Display for Options {
         writeln!(f, "quorate-sim {version}, {commit}")?;
         writeln!(
             f,
-            "run {}: {} members, {} clients, {} operations, one every {:?} each, patience {:?}",
+            "run {}: {} members, {} clients, {} operations, think time {:?}, client timeout {:?}",
             self.run,
             self.members,
             self.clients,
@@ -524,7 +527,7 @@ impl fmt::Display for Options {
         writeln!(f, "operations: {}", self.mix)?;
         writeln!(
             f,
-            "turn {:?}, segments of {} bytes",
+            "step latency {:?}, WAL segments of {} bytes",
             self.turn, self.segment_bytes
         )?;
         writeln!(f, "{:?}", self.config)?;

@@ -173,14 +173,20 @@ impl Plan {
     pub fn parse(text: &str) -> Result<Self, String> {
         let plan: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         if plan.format != FORMAT {
-            return Err(format!("it has format {}, not {FORMAT}", plan.format));
+            return Err(format!(
+                "unsupported plan format {}; expected {FORMAT}",
+                plan.format
+            ));
         }
         let members = plan.knobs.members;
         plan.knobs.check()?;
         for operation in &plan.operations {
             let PlannedOperation { client, wanted, .. } = operation;
             if *client >= plan.knobs.clients || wanted.seat >= members {
-                return Err(format!("client {client} asks n{}", wanted.seat));
+                return Err(format!(
+                    "client {client} or node n{} does not exist",
+                    wanted.seat
+                ));
             }
         }
         for PlannedFault { fault, .. } in &plan.faults {
@@ -190,7 +196,9 @@ impl Plan {
                 Place::Cluster | Place::Request(_) | Place::Snapshot(_) => true,
             };
             if !is_there {
-                return Err(format!("`{fault}` is none of {members} members'"));
+                return Err(format!(
+                    "`{fault}` names a node outside the {members} members"
+                ));
             }
         }
         Ok(plan)
@@ -202,10 +210,12 @@ impl Knobs {
     fn check(&self) -> Result<(), String> {
         let (members, segment) = (self.members, self.segment_bytes);
         if !(1..=7).contains(&members) {
-            return Err(format!("{members} members; there can be one to seven"));
+            return Err(format!("{members} members; expected 1 to 7"));
         }
         if segment == 0 || !segment.is_multiple_of(SECTOR as u64) {
-            return Err(format!("segment_bytes must be whole sectors of {SECTOR}"));
+            return Err(format!(
+                "segment_bytes must be a positive multiple of {SECTOR}"
+            ));
         }
         let is_restless = self.config.checkpoint_interval.is_zero();
         let low = self.config.too_low();

@@ -99,7 +99,7 @@ impl Draw {
     /// # Panics
     /// Where `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "nothing is below zero");
+        assert!(bound > 0, "the upper bound must be positive");
         // The high half of a widening product: biased by less than bound / 2^64.
         let product = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(product >> 64).expect("the high half of 128 bits fits 64")
@@ -147,7 +147,7 @@ impl Draw {
     }
 
     /// A number around `mean` with a long tail, up to 12 times the mean. From a table, since
-    /// logarithms differ between machines (SIMULATION.md §1.5).
+    /// logarithms differ between machines.
     pub fn skewed(&mut self, mean: u64) -> u64 {
         // Quantiles of the exponential distribution at 1/32, 3/32, … 31/32, in thousandths; the
         // last step is drawn out into a tail.

@@ -25,7 +25,7 @@ fn a_sweep_tells_its_pace_also_where_there_is_no_terminal() {
 fn the_last_seeds_are_swept_once() {
     let last = format!("sweep --profile whole --from {}", u64::MAX - 1);
     check(&format!("{last} --seeds 1"), 0, "\n1 seeds passed");
-    check(&format!("{last} --seeds 3"), 2, "there are no 3 seeds");
+    check(&format!("{last} --seeds 3"), 2, "overflows 64 bits");
 }
 
 #[test]
@@ -38,8 +38,8 @@ fn a_plan_is_written_run_and_drawn() {
 
 #[test]
 fn what_makes_no_sense_is_refused_and_named() {
-    check("run gale:1", 2, "no profile `gale`");
-    check("run 1 --trace --node 7", 2, "there is no n7");
+    check("run gale:1", 2, "unknown profile `gale`");
+    check("run 1 --trace --node 7", 2, "invalid --node 7");
     check("run --plan nowhere.json", 2, "nowhere.json");
     check("plan whole:1 -o no/where.json", 2, "no/where.json");
     check("show 1 --from 2 --to 1", 2, "--to is before --from");

@@ -167,14 +167,14 @@ impl Durability {
             let found = &self.images[seat];
             let known = found.owes.is_some_and(|owed| owed >= owes);
             ensure(known || found.last().index >= owes, "R11", &[seat], || {
-                format!("n{seat} had lost entries through {owes} and no longer knows")
+                format!("n{seat} forgot that its log needs repair through {owes}")
             })?;
         }
         let found = &self.images[seat];
         let (had, has) = (before.hard_state, found.hard_state);
         let voted = had.term < has.term || had.vote.is_none() || had == has;
         ensure(had.term <= has.term && voted, "R11", &[seat], || {
-            format!("n{seat} had {had:?} on its disk and comes back with {has:?}")
+            format!("n{seat} had persisted {had:?} but recovers {has:?}")
         })?;
         let last = before.last();
         // A write that was not acknowledged may have replaced the end of the log, and so may the
@@ -190,7 +190,7 @@ impl Durability {
             &[seat],
             || {
                 let end = found.last();
-                format!("n{seat} had {last} on its disk and comes back with a log through {end}")
+                format!("n{seat} had persisted {last} but recovers a log that ends at {end}")
             },
         )
     }
@@ -205,7 +205,7 @@ impl Durability {
             leads_in.is_none_or(|term| term == id.term),
             "R8",
             &[seat],
-            || format!("n{seat} leads in term {leads_in:?} and commits {id} by counting"),
+            || format!("n{seat}, leader of term {leads_in:?}, commits older {id} by counting"),
         )?;
         let holding: Vec<_> = (0..self.images.len())
             .filter(|&holder| {
@@ -228,7 +228,7 @@ impl Durability {
         let owes = self.images[seat].owes;
         ensure(owes.is_none(), "R10", &[seat], || {
             let last = self.images[seat].last();
-            format!("n{seat} vouches; its disk ends at {last}, and it had lost through {owes:?}")
+            format!("n{seat} votes or acks at {last} while needing repair through {owes:?}")
         })
     }
 
@@ -256,16 +256,13 @@ impl Durability {
         let holds = image.holds(last) || image.owes.is_some() || is_later;
         ensure(holds, "M8", &[seat, to], || {
             let has = image.last();
-            format!(
-                "n{seat} hands a log that ends at {last} over to n{to}, whose disk ends at {has}"
-            )
+            format!("n{seat} at {last} transfers leadership to n{to}, whose disk ends at {has}")
         })
     }
 }
 
 /// Whether who says this vouches: that it votes, that it holds entries and counts, or that nobody
-/// later leads as far as it knows. One that lost some of its log must not, until that is back
-/// (DESIGN.md §6).
+/// later leads as far as it knows. One that lost some of its log must not, until that is back.
 #[must_use]
 pub const fn vouches(body: &MessageBody) -> bool {
     match body {
@@ -306,7 +303,7 @@ pub fn survives(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
             .filter(|voter| voter.last() <= last)
             .count();
         ensure(voters < majority || image.holds(id), "R11", &[seat], || {
-            format!("after a power cut n{seat} can lead; its log ends at {last}, without {id}")
+            format!("after a power cut n{seat} is electable, but its log at {last} lacks {id}")
         })?;
     }
     Ok(())
@@ -330,7 +327,7 @@ pub fn misses_its_end(seat: usize, found: &Image, whole: &Image) -> Verdict {
 /// R10: it relies on that.
 pub fn all_synced(seat: usize, volatile: Option<String>) -> Verdict {
     ensure(volatile.is_none(), "R10", &[seat], || {
-        format!("n{seat} rests, and has never synced {volatile:?}")
+        format!("n{seat} is idle but never synced {volatile:?}")
     })
 }
 

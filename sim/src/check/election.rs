@@ -133,7 +133,7 @@ impl Election {
     pub fn promises(&mut self, seat: usize, term: Term, durable: Term) -> Verdict {
         self.promised[seat] = self.promised[seat].max(term);
         ensure(durable >= term, "R3", &[seat], || {
-            format!("n{seat} speaks in term {term}; its disk holds term {durable}")
+            format!("n{seat} sends a message in term {term}; its disk holds term {durable}")
         })
     }
 
@@ -157,7 +157,7 @@ impl Election {
         self.terms[seat] = term;
         let promised = self.promised[seat];
         ensure(term >= promised, "R3", &[seat], || {
-            format!("n{seat} made a promise in term {promised} and starts in {term}")
+            format!("n{seat} sent a message in term {promised} but restarts in {term}")
         })
     }
 
@@ -167,7 +167,7 @@ impl Election {
     /// M8: it wants to lead, and is about to leave.
     pub fn campaigns(seat: usize, term: Term, stops_in: Option<Term>) -> Verdict {
         ensure(stops_in.is_none_or(|at| term <= at), "M8", &[seat], || {
-            format!("n{seat} was asked to stop, and campaigns in term {term}")
+            format!("n{seat} campaigns in term {term} while shutting down")
         })
     }
 
@@ -190,7 +190,7 @@ impl Election {
         let (of, grants) = &self.grants[seat];
         let granted = if *of == term { grants.len() } else { 0 };
         ensure(granted + 1 > self.terms.len() / 2, "V2", &[seat], || {
-            format!("n{seat} asks for votes in term {term}, which {granted} others would give it")
+            format!("n{seat} campaigns in term {term} with only {granted} pre-votes from peers")
         })
     }
 
@@ -200,7 +200,7 @@ impl Election {
     /// R3: a later one is news to it, and it does not heed that (Raft §5.1).
     pub fn learns(seat: usize, told: Term, term: Term) -> Verdict {
         ensure(told <= term, "R3", &[seat], || {
-            format!("n{seat} was told of term {told} and stays in {term}")
+            format!("n{seat} received term {told} but stays in {term}")
         })
     }
 
@@ -210,7 +210,7 @@ impl Election {
     /// R16: it changed something.
     pub fn ignored(seat: usize, before: &Untouched, after: &Untouched) -> Verdict {
         ensure(before == after, "R16", &[seat], || {
-            format!("n{seat} was {before:?} and, after a message it is to ignore, is {after:?}")
+            format!("a message that n{seat} must ignore changed it from {before:?} to {after:?}")
         })
     }
 }

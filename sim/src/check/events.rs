@@ -49,7 +49,7 @@ impl Events {
         model: &Model,
     ) -> Verdict {
         let Some(event) = event.filter(|event| event.id.index().0 == index) else {
-            let what = format!("n{seat} counts {index} and has {event:?} there");
+            let what = format!("n{seat} has the wrong event at v2 index {index}: {event:?}");
             return Err(Violation::new("E3", &[seat], what));
         };
         if let Some((other, first)) = self.first.get(&index) {
@@ -69,7 +69,7 @@ impl Events {
             let path = append.directory.child(format!("{index:020}").as_bytes());
             ensure(event.path == path, "L8", &[seat], || {
                 format!(
-                    "n{seat} names a child in order {}, which is {path}",
+                    "n{seat} names an in-order key {} instead of {path}",
                     event.path
                 )
             })?;
@@ -90,7 +90,7 @@ impl Events {
         }
         let stamp = entry.map(|entry| entry.stamp);
         ensure(stamp == Some(event.at), "E5", &[seat], || {
-            format!("n{seat} dates {event:?}, whose entry is of {stamp:?}")
+            format!("n{seat} has the wrong time in {event:?}; its entry has {stamp:?}")
         })?;
         self.first.insert(index, (seat, event.clone()));
         Ok(())
@@ -102,7 +102,7 @@ impl Events {
     /// E3: an event that is not counted.
     pub fn ends(seat: usize, counter: u64, after: Option<&Arc<Event>>) -> Verdict {
         ensure(after.is_none(), "E3", &[seat], || {
-            format!("n{seat} counts {counter} and has {after:?} after it")
+            format!("n{seat} is at v2 index {counter} but has the later event {after:?}")
         })
     }
 
@@ -113,7 +113,7 @@ impl Events {
         for (_, (_, earlier)) in with_it.rev() {
             let is_taken = below(&event.path, &earlier.path).is_some();
             ensure(!is_taken, "T10", &[seat], || {
-                format!("n{seat} has {event:?}, which went with {earlier:?}")
+                format!("n{seat} has {event:?} for a key already removed by {earlier:?}")
             })?;
         }
         let Some((_, before)) = self.first.get(&(index - 1)) else {

@@ -96,7 +96,9 @@ impl Forwarding {
                     };
                 }
                 ensure(*outdated <= OUTDATED_MAX, "B4", &[seat], || {
-                    format!("n{seat} wants no answers through {acked} and needs none to {oldest}")
+                    format!(
+                        "n{seat} releases responses through {acked} but needs none before {oldest}"
+                    )
                 })?;
             }
             self.acknowledges(command)?;
@@ -127,7 +129,7 @@ impl Forwarding {
             };
             self.sent.insert((seat, *ticket), (term, now, early));
             ensure(early <= EARLY_MAX, "B5", &[seat], || {
-                format!("n{seat} passes on r{ticket} again and again; the last time was {before:?}")
+                format!("n{seat} resends forwarded write r{ticket} too fast; previously {before:?}")
             })?;
         }
         Ok(())
@@ -151,7 +153,7 @@ impl Forwarding {
             (*of, *since) = (term, now);
         }
         ensure(now.since(*since) <= patience, "V3", &[seat], || {
-            format!("n{seat} knows who leads in term {term}, and does not pass on what it has")
+            format!("n{seat} knows the leader of term {term} but does not forward its writes")
         })
     }
 
@@ -194,8 +196,8 @@ impl Forwarding {
             return Ok(());
         };
         let what = format!(
-            "n{seat} wants no answers through {acked} of {session}, as its number {number} says, \
-             and waits for {waiting}, which is {request}"
+            "n{seat} releases responses through {acked} of session {session} in write {number}, \
+             but still waits for {waiting} ({request})"
         );
         Err(Violation::new("L4", &[*seat], what))
     }

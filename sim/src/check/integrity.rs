@@ -9,7 +9,7 @@ use super::{Verdict, ensure};
 /// N13: it takes it for a message.
 pub fn message(from: usize, to: usize, is_refused: bool) -> Verdict {
     ensure(is_refused, "N13", &[from, to], || {
-        format!("a flipped bit in a message of n{from} to n{to} is not noticed")
+        format!("a flipped bit in a message from n{from} to n{to} went undetected")
     })
 }
 
@@ -19,7 +19,7 @@ pub fn message(from: usize, to: usize, is_refused: bool) -> Verdict {
 /// D14: it is not.
 pub fn snapshot(seat: usize, is_what_was_sent: bool) -> Verdict {
     ensure(is_what_was_sent, "D14", &[seat], || {
-        format!("n{seat} takes a damaged snapshot for a whole one")
+        format!("n{seat} accepts a corrupt snapshot")
     })
 }
 
@@ -29,7 +29,7 @@ pub fn snapshot(seat: usize, is_what_was_sent: bool) -> Verdict {
 /// P7: something is not what it was `before`.
 pub fn stranger(seat: usize, before: &Untouched, after: &Untouched) -> Verdict {
     ensure(before == after, "P7", &[seat], || {
-        format!("n{seat} was {before:?} and, after a stranger spoke, is {after:?}")
+        format!("an unknown peer changed n{seat} from {before:?} to {after:?}")
     })
 }
 

@@ -32,7 +32,7 @@ pub fn deposed(now: Time, lead: Lead, heard: &[Time], unit: Duration) -> Verdict
     let since = lead.since.max(quorum);
     ensure(now.since(since) <= unit * 2, "V8", &[lead.seat], || {
         format!(
-            "n{} leads in term {} at {now} and has heard of no quorum since {quorum}",
+            "n{} still leads term {} at {now} without quorum contact since {quorum}",
             lead.seat, lead.term
         )
     })
@@ -56,7 +56,7 @@ pub fn stalled(
     let since = hangs.max(lead.since).max(disturbed);
     ensure(now.since(since) <= unit * 3, "V8", &[lead.seat], || {
         format!(
-            "n{} leads in term {} at {now}, and its disk is of no use since {hangs}",
+            "n{} still leads term {} at {now} with its disk stalled or full since {hangs}",
             lead.seat, lead.term
         )
     })
@@ -73,7 +73,7 @@ pub fn aged(seat: usize, age: Duration, silence: Duration) -> Verdict {
         age + Duration::from_millis(50) >= least,
         "L6",
         &[seat],
-        || format!("n{seat} says that it is {age:?} behind, and heard of nobody for {silence:?}"),
+        || format!("n{seat} reports staleness {age:?} but had no peer contact for {silence:?}"),
     )
 }
 
@@ -84,7 +84,7 @@ pub fn aged(seat: usize, age: Duration, silence: Duration) -> Verdict {
 /// L6: it has forgotten something.
 pub fn remembers(seat: usize, before: Option<Instant>, now: Option<Instant>) -> Verdict {
     ensure(now >= before, "L6", &[seat], || {
-        format!("n{seat} heard of its leader at {before:?}, and says now that it was at {now:?}")
+        format!("the last leader contact of n{seat} moved back from {before:?} to {now:?}")
     })
 }
 
@@ -94,7 +94,7 @@ pub fn remembers(seat: usize, before: Option<Instant>, now: Option<Instant>) -> 
 /// V3: that is more than an election timeout, `unit`.
 pub fn fresh(seat: usize, age: Option<Duration>, unit: Duration) -> Verdict {
     ensure(age.is_some_and(|age| age <= unit), "V3", &[seat], || {
-        format!("all is well, and n{seat} says that it is {age:?} behind")
+        format!("n{seat} reports staleness {age:?} in a healthy cluster")
     })
 }
 

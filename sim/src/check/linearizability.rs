@@ -104,7 +104,7 @@ impl Witness {
         let counts = self.counts[key];
         ensure(counts.expired > 0, "L5", &[seat], || {
             let command: Command = postcard::from_bytes(key).expect("it was a command");
-            format!("n{seat} should know what became of {command:?}: {counts:?}")
+            format!("n{seat} needlessly reports an unknown outcome for {command:?}: {counts:?}")
         })
     }
 
@@ -142,11 +142,11 @@ impl Witness {
         let counts = *counts;
         if let (Some((session, number, _)), true) = (drawn(command), done) {
             ensure(self.given.insert((session, number)), "L4", &[], || {
-                format!("{command:?} is done a second time")
+                format!("{command:?} was applied twice")
             })?;
         }
         ensure(counts.handed_in > 0, "L5", &[], || {
-            format!("{command:?} is committed, and nobody asked for it")
+            format!("{command:?} was committed but never requested")
         })?;
         balanced(&asked, counts)
     }
@@ -170,7 +170,7 @@ impl Witness {
             return Err(Violation::new(
                 "L3",
                 &[seat],
-                format!("answered twice: {result:?}"),
+                format!("second response to one request: {result:?}"),
             ));
         };
         let Some(index) = self.holds(operation, seat, &open, result, ledger, model)? else {
@@ -241,12 +241,14 @@ impl Witness {
         };
         let index = header.index();
         ensure(index <= ledger.last(), "L6", &[seat], || {
-            format!("n{seat} answers at index {index}, which is not committed: {result:?}")
+            format!("n{seat} responds at uncommitted index {index}: {result:?}")
         })?;
         match asked {
             Asked::Write(command) => {
                 ensure(index > floor, "L3", &[seat], || {
-                    format!("{command:?} is at {index}; {floor} was shown before it was asked")
+                    format!(
+                        "{command:?} is at {index}, but {floor} was visible before its invocation"
+                    )
                 })?;
                 self.write(operation, seat, command, header, outcome, ledger, model)?;
             }
@@ -280,7 +282,7 @@ impl Witness {
         let is_expired = matches!(outcome, Err(error) if error.reason == Refusal::Expired);
         let has_number = matches!(command.client, Some(ClientRequest::Numbered { .. }));
         ensure(has_number || !is_expired, "L5", &[seat], || {
-            format!("{command:?} has no number, and its client is told that this expired")
+            format!("{command:?} has no sequence number but was rejected as expired")
         })?;
         let own = ledger.get(index).is_some_and(|entry| match &entry.payload {
             Payload::Command(committed) => as_asked(committed) == **command,
@@ -290,11 +292,11 @@ impl Witness {
             | Payload::Renew { .. } => false,
         });
         ensure(own, "L3", &[seat], || {
-            format!("n{seat} answers {command:?} with index {index}, which is another entry's")
+            format!("n{seat} responds to {command:?} with another entry's index {index}")
         })?;
         let claimant = *self.claims.entry(index).or_insert(operation);
         ensure(claimant == operation, "L3", &[seat], || {
-            format!("entry {index} is the answer to two operations")
+            format!("entry {index} acknowledges two operations")
         })?;
         let expected = model.answer(index);
         let revision = model.revision_at(index);
@@ -321,7 +323,7 @@ impl Witness {
         };
         ensure(agree && is_counted, id, &[seat], || {
             format!(
-                "{command:?} is answered {outcome:?} at {header:?}; the model says {expected:?} at \
+                "{command:?} returned {outcome:?} at {header:?}; expected {expected:?} at \
                  {revision:?}"
             )
         })
@@ -333,7 +335,7 @@ impl Witness {
 fn balanced(command: &Command, counts: Counts) -> Verdict {
     let open = counts.handed_in - counts.refused;
     ensure(counts.done <= open, "L5", &[], || {
-        format!("{command:?} was refused, or done too often: {counts:?}")
+        format!("{command:?} was applied more often than it was accepted: {counts:?}")
     })
 }
 
@@ -378,7 +380,7 @@ fn read(
         Consistency::Local { .. } => "L6",
     };
     ensure(fresh, id, &[seat], || {
-        format!("n{seat} answers {query:?} at {header:?}; {floor} was shown before it was asked")
+        format!("stale read: n{seat} serves {query:?} at {header:?} after {floor} was visible")
     })?;
     let revision = model.revision_at(index);
     let expected = model.get(index, &query.path, query.recursive);
@@ -398,7 +400,7 @@ fn read(
         Consistency::Linearizable => "L1",
     };
     ensure(agree, id, &[seat], || {
-        format!("{query:?} at {header:?} is answered {outcome:?}; the model says {expected:?}")
+        format!("{query:?} at {header:?} returned {outcome:?}; expected {expected:?}")
     })
 }
 

@@ -39,7 +39,7 @@ pub fn elected(
     let is_late = waited > unit * 12 + RECOVERY;
     ensure(leader.is_some() || !is_late, "V1", core, || {
         format!(
-            "after {waited:?} there is no leader in the core: {}",
+            "the healthy majority has no leader after {waited:?}: {}",
             states()
         )
     })
@@ -65,7 +65,7 @@ pub fn steady(core: &[usize], led: Option<Leader>, leads: Option<Leader>) -> Ver
 /// V2: nobody.
 pub fn still_led(core: &[usize], leads: Option<Leader>) -> Verdict {
     ensure(leads.is_some(), "V2", core, || {
-        "the core has no leader any more".to_owned()
+        "the healthy majority lost its leader".to_owned()
     })
 }
 
@@ -84,7 +84,7 @@ pub fn stays_apart(before: &[Apart], now: &[Apart], led: Term) -> Verdict {
             continue;
         };
         ensure(term <= before.max(led).next(), "V2", &[seat], || {
-            format!("n{seat}, cut off, went from term {before} to {term}")
+            format!("isolated n{seat} raised its term from {before} to {term}")
         })?;
     }
     Ok(())
@@ -112,7 +112,7 @@ pub fn served(
 /// V3: that is more than messages and syncs take, `most`: it has waited for a timer.
 pub fn prompt(probe: u64, took: Duration, most: Duration) -> Verdict {
     ensure(took <= most, "V3", &[], || {
-        format!("all is at rest, and the answer to probe {probe} took {took:?}")
+        format!("probe {probe} took {took:?} in an idle cluster")
     })
 }
 
@@ -134,7 +134,10 @@ pub fn converged(
     states: impl FnOnce() -> String,
 ) -> Verdict {
     ensure(seen, id, nodes, || {
-        format!("they are not equal after 20 E: {}", states())
+        format!(
+            "members did not converge in 20 election timeouts: {}",
+            states()
+        )
     })
 }
 
@@ -144,7 +147,7 @@ pub fn converged(
 /// V9: it was not repaired.
 pub fn repaired(seat: usize, owes: Option<Index>) -> Verdict {
     ensure(owes.is_none(), "V9", &[seat], || {
-        format!("n{seat} still owes its log through {owes:?}")
+        format!("n{seat} still needs log repair through {owes:?}")
     })
 }
 
@@ -154,7 +157,7 @@ pub fn repaired(seat: usize, owes: Option<Index>) -> Verdict {
 /// V9: it has all, and goes on as if it had not.
 pub fn whole(seat: usize, owes: Option<Index>, has: Index) -> Verdict {
     ensure(owes.is_none_or(|owes| owes > has), "V9", &[seat], || {
-        format!("n{seat} has its log through {has}, and still owes it through {owes:?}")
+        format!("n{seat} has its log through {has} but still awaits repair through {owes:?}")
     })
 }
 
@@ -166,7 +169,7 @@ pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
     let seat: Vec<usize> = waiting.iter().map(|(seat, _)| *seat).collect();
     ensure(waiting.is_none(), "V5", &seat, || {
         let what = waiting.map(|(_, what)| what).unwrap_or_default();
-        format!("it was never answered: {what}")
+        format!("a request never got a response: {what}")
     })
 }
 
@@ -176,7 +179,7 @@ pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
 /// V8: there is such a request. Whoever loses patience is told at once how things stand.
 pub fn told_at_once(seat: usize, open: Option<RequestId>) -> Verdict {
     ensure(open.is_none(), "V8", &[seat], || {
-        format!("n{seat} did not answer {open:?} when it was cancelled")
+        format!("n{seat} did not respond to cancelled request {open:?}")
     })
 }
 
@@ -187,7 +190,7 @@ pub fn told_at_once(seat: usize, open: Option<RequestId>) -> Verdict {
 /// V3: it has got that far.
 pub fn read_here(seat: usize, at_least: Revision, has: Revision) -> Verdict {
     ensure(at_least > has, "V3", &[seat], || {
-        format!("n{seat} is at {has}, and does not answer who asked for {at_least}")
+        format!("n{seat} is at {has} but does not serve a read with minimum index {at_least}")
     })
 }
 
@@ -197,10 +200,10 @@ pub fn read_here(seat: usize, at_least: Revision, has: Revision) -> Verdict {
 /// L3: there is such a request. W5: there is such a watch.
 pub fn leaves(seat: usize, request: Option<RequestId>, watch: Option<WatchId>) -> Verdict {
     ensure(request.is_none(), "L3", &[seat], || {
-        format!("n{seat} has stopped and never answered {request:?}")
+        format!("n{seat} shut down without responding to {request:?}")
     })?;
     ensure(watch.is_none(), "W5", &[seat], || {
-        format!("n{seat} has stopped and never ended {watch:?}")
+        format!("n{seat} shut down without ending {watch:?}")
     })
 }
 
@@ -211,7 +214,7 @@ pub fn leaves(seat: usize, request: Option<RequestId>, watch: Option<WatchId>) -
 /// V8: it is not within 6 E.
 pub fn copes(seat: usize, is_done: bool, waited: Duration, unit: Duration) -> Verdict {
     ensure(is_done || waited <= unit * 6, "V8", &[seat], || {
-        format!("the disk of n{seat} is full for {waited:?}; it leads, or nobody answers")
+        format!("the disk of n{seat} is full for {waited:?}; it still leads, or reads fail")
     })
 }
 
@@ -222,7 +225,7 @@ pub fn copes(seat: usize, is_done: bool, waited: Duration, unit: Duration) -> Ve
 /// V5: it does not come to an end within 4 E.
 pub fn stopped(seat: usize, is_gone: bool, waited: Duration, unit: Duration) -> Verdict {
     ensure(is_gone || waited <= unit * 4, "V5", &[seat], || {
-        format!("n{seat} was asked to stop, and has not after {waited:?}")
+        format!("n{seat} has not shut down after {waited:?}")
     })
 }
 
@@ -233,7 +236,7 @@ pub fn stopped(seat: usize, is_gone: bool, waited: Duration, unit: Duration) -> 
 /// M8: it left them without a leader, until they miss it.
 pub fn succeeded(seat: usize, led: Option<Term>, term: Option<Term>) -> Verdict {
     ensure(led.is_none() || term > led, "M8", &[seat], || {
-        format!("n{seat} led in {led:?} and has stopped, and nobody was to lead after it")
+        format!("n{seat}, leader in {led:?}, shut down without transferring leadership")
     })
 }
 
@@ -243,7 +246,7 @@ pub fn succeeded(seat: usize, led: Option<Term>, term: Option<Term>) -> Verdict 
 /// V5: it grows, and under load would never come to an end.
 pub fn rests(seat: usize, before: Index, last: Index) -> Verdict {
     ensure(last <= before, "V5", &[seat], || {
-        format!("n{seat} stops, and takes in entries from {before} to {last}")
+        format!("the log of n{seat} grows from {before} to {last} during shutdown")
     })
 }
 
@@ -253,7 +256,7 @@ pub fn rests(seat: usize, before: Index, last: Index) -> Verdict {
 /// V5: any. It will never learn what became of them, and would wait as long as their clients do.
 pub fn gave_up(seat: usize, writes: usize) -> Verdict {
     ensure(writes == 0, "V5", &[seat], || {
-        format!("n{seat} stops and hears nobody any more, and {writes} writes wait there")
+        format!("n{seat} is closed to peers for shutdown, but {writes} writes still wait")
     })
 }
 
@@ -263,7 +266,7 @@ pub fn gave_up(seat: usize, writes: usize) -> Verdict {
 /// M8: it does not know that somebody has.
 pub fn leaves_behind(seat: usize, leads: bool) -> Verdict {
     ensure(!leads, "M8", &[seat], || {
-        format!("n{seat} leaves, and has not seen another one lead")
+        format!("n{seat} exits before another member has become leader")
     })
 }
 
@@ -276,7 +279,7 @@ pub fn leaves_behind(seat: usize, leads: bool) -> Verdict {
 pub fn can_come(seat: usize, first: Option<LogId>, last: LogId) -> Verdict {
     let comes = first.is_none_or(|first| first.index > last.index && first.term >= last.term);
     ensure(comes, "V5", &[seat], || {
-        format!("an answer at n{seat} waits for {first:?}, and a snapshot through {last} came")
+        format!("a request at n{seat} waits for {first:?}, which {last} has superseded")
     })
 }
 
@@ -287,7 +290,7 @@ pub fn can_come(seat: usize, first: Option<LogId>, last: LogId) -> Verdict {
 pub fn told(behind: Option<(WatchId, usize)>) -> Verdict {
     let seat: Vec<usize> = behind.iter().map(|&(_, seat)| seat).collect();
     ensure(behind.is_none(), "V6", &seat, || {
-        format!("{behind:?} has not been given everything")
+        format!("{behind:?} has not received all its events")
     })
 }
 
@@ -309,7 +312,7 @@ pub fn handed_over(
     }
     let is_open = leads.is_none_or(|(now, _)| now == term) && waited <= unit * 3;
     ensure(is_open, "M8", nodes, || {
-        format!("in term {term} the lead was to go to n{to}; after {waited:?} it is {leads:?}")
+        format!("transfer to n{to} in term {term} failed: the leader is {leads:?} after {waited:?}")
     })?;
     Ok(false)
 }

@@ -91,7 +91,7 @@ impl Logs {
     ) -> Verdict {
         let Some(base) = chain_of(start, ledger) else {
             return ensure(false, "R4", &[seat], || {
-                format!("n{seat} starts after {start}, which is not of the ledger")
+                format!("n{seat} starts after uncommitted entry {start}")
             });
         };
         self.mirrors[seat] = Mirror {
@@ -107,7 +107,7 @@ impl Logs {
         };
         ensure(applied <= ledger.last(), "R7", &[seat], || {
             format!(
-                "n{seat} starts with {applied} applied of a ledger of {}",
+                "n{seat} starts with {applied} applied, but only {} is committed",
                 ledger.last()
             )
         })?;
@@ -133,11 +133,11 @@ impl Logs {
         let marks = self.marks[seat];
         let Some(chain) = chain_of(start, ledger) else {
             return ensure(false, "R15", &[seat], || {
-                format!("n{seat} installs a snapshot of {start}, which is not of the ledger")
+                format!("n{seat} installs a snapshot of uncommitted entry {start}")
             });
         };
         ensure(start.index > marks.committed, "R15", &[seat], || {
-            format!("n{seat} installs a snapshot of {start}, and had {marks:?}")
+            format!("n{seat} installs an outdated snapshot of {start} at {marks:?}")
         })?;
         self.mirrors[seat] = Mirror {
             base: (start, chain),
@@ -182,13 +182,13 @@ impl Logs {
             // What is cut since it differs is replaced at once.
             let is_replaced = term_at(first.index).is_some();
             ensure(!moved || is_replaced, "R15", &[seat], || {
-                format!("n{seat} begins after {start} and removes ({first} to {through})")
+                format!("n{seat} compacts through {start} and drops {first} to {through}")
             })?;
             ensure(!leads_since_before, "R5", &[seat], || {
-                format!("n{seat} leads and removes ({first} to {through}) of its own log")
+                format!("leader n{seat} truncates {first} to {through} from its own log")
             })?;
             ensure(first.index > committed, "R14", &[seat], || {
-                format!("n{seat} removes {first}, committed through {committed}")
+                format!("n{seat} truncates {first}, although {committed} is committed")
             })?;
         }
         while self.mirrors[seat].last().index < last.index {
@@ -209,9 +209,7 @@ impl Logs {
         let holds = last <= base || self.mirrors[seat].chain(last) == ledger.chain(last);
         ensure(holds, "R6", &[seat], || {
             let own = self.mirrors[seat].last();
-            format!(
-                "n{seat} leads in term {term}; its log (last {own}) lacks the ledger through {last}"
-            )
+            format!("n{seat} leads term {term}, but its log at {own} lacks committed entry {last}")
         })
     }
 
@@ -225,7 +223,9 @@ impl Logs {
             && marks.checkpointed <= marks.applied
             && marks.applied <= marks.committed
             && marks.committed <= marks.last;
-        ensure(ordered, "R9", &[seat], || format!("n{seat} has {marks:?}"))?;
+        ensure(ordered, "R9", &[seat], || {
+            format!("n{seat} has indexes out of order: {marks:?}")
+        })?;
         let forward = marks.committed >= before.committed && marks.applied >= before.applied;
         ensure(forward, "R9", &[seat], || {
             format!("n{seat} goes back from {before:?} to {marks:?}")
@@ -291,7 +291,7 @@ impl Logs {
         let cut = self.cuts[seat].take();
         let was_cut = cut.is_some_and(|cut| cut <= first.index);
         ensure(there != Some(first.term) || was_cut, "R14", &[seat], || {
-            format!("n{seat} writes {first} over itself, and removes what follows")
+            format!("n{seat} truncates its log at {first} without a conflict")
         })
     }
 
@@ -309,7 +309,10 @@ impl Logs {
             .entry(entry.id)
             .or_insert(Known { chain, seen: now });
         ensure(known.chain == chain, "R4", &[seat], || {
-            format!("n{seat} holds another log through {} than others", entry.id)
+            format!(
+                "the log of n{seat} through {} differs from its peers'",
+                entry.id
+            )
         })
     }
 }
@@ -342,7 +345,7 @@ pub fn in_force(
     });
     let due = changes.next().unwrap_or(founders);
     ensure(shown == due, "R12", &[seat], || {
-        format!("after {start} n{seat} has {shown:?} in force, instead of {due:?}")
+        format!("at {start}, n{seat} uses configuration {shown:?} instead of {due:?}")
     })
 }
 

@@ -108,7 +108,7 @@ impl Maintenance {
         let is_hasty = is_hasty && !self.stopping;
         self.hasty = if is_hasty { self.hasty + 1 } else { 0 };
         ensure(self.hasty <= HASTY_MAX, "B3", &[seat], || {
-            format!("n{seat} takes a checkpoint that has time, and did so before")
+            format!("n{seat} repeatedly takes checkpoints too early")
         })
     }
 
@@ -166,7 +166,7 @@ impl Maintenance {
         if self.unsealed {
             let since = *self.idle.get_or_insert(now);
             ensure(!lasts(since, 4 * config.seal_after), "D9", &[seat], || {
-                format!("the log of n{seat} rests since {since}, and is not sealed")
+                format!("the WAL of n{seat} is idle since {since} but not sealed")
             })?;
         }
         // One checkpoint at a time.
@@ -183,7 +183,7 @@ impl Maintenance {
             None => lasts(since, interval) || bytes > most && lasts(since, Duration::ZERO),
         };
         ensure(!is_late, "B2", &[seat], || {
-            format!("n{seat} has {bytes} bytes since {since} that no checkpoint takes")
+            format!("n{seat} has {bytes} bytes waiting for a checkpoint since {since}")
         })
     }
 }
@@ -194,7 +194,7 @@ impl Maintenance {
 /// W6: it is not what it says, and would be dropped before its time, or after it.
 pub fn closes(seat: usize, closed: &ClosedSlice) -> Verdict {
     ensure(is_itself(closed), "W6", &[seat], || {
-        format!("n{seat} closed a slice that is not as it says: {closed:?}")
+        format!("n{seat} closed a slice whose metadata is wrong: {closed:?}")
     })
 }
 

@@ -210,7 +210,7 @@ impl Checks {
                 }
             }
             Err(RequestError::Busy) => match open {
-                Some(open) => queues::refused(seat, "the questions", open, self.config.reads_max),
+                Some(open) => queues::refused(seat, "reads", open, self.config.reads_max),
                 None => queues::took_in(seat, welcome),
             },
             Err(
@@ -274,7 +274,7 @@ impl Checks {
             return Ok(());
         }
         if let (EndReason::Busy, Some((seat, open))) = (reason, self.streams.joined(watch)) {
-            queues::refused(seat, "the watches", open, self.config.watches_max)?;
+            queues::refused(seat, "watches", open, self.config.watches_max)?;
         }
         if let (EndReason::HistoryLost, Some((seat, _))) = (reason, self.streams.joined(watch)) {
             watch::lost(seat, watch, resume, self.seats[seat].oldest)?;

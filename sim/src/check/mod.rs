@@ -85,7 +85,7 @@ const ENTRY_BYTES: usize = 256;
 /// All checkers of a run.
 #[derive(Clone, Debug)]
 pub struct Checks {
-    /// Whether they look at all. What happens does not depend on it (SIMULATION.md X5).
+    /// Whether they look at all. What happens does not depend on it (X5).
     on: bool,
     /// Whole stores are compared with the model all the time, not now and then.
     closely: bool,
@@ -370,7 +370,7 @@ impl Checks {
                 let waits = replica.queues();
                 state.passed_on = Some(waits.forwarded_bytes);
                 let weight = command.weight() + ENTRY_BYTES;
-                // A leader that hands over, or has no room, may say that it is busy (DESIGN.md §6).
+                // A leader that hands over, or has no room, may say that it is busy.
                 let may_refuse = queues::may_refuse(&waits, weight, &self.config);
                 if !may_refuse && !replica.raft().is_handing_over() && !state.full {
                     state.welcome.insert(*request);

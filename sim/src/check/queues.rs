@@ -40,7 +40,7 @@ pub fn within(
         ("B1", "writes", queues.writes, config.proposals_max),
         (
             "B1",
-            "bytes to pass on",
+            "bytes to forward",
             queues.forwarded_bytes,
             2 * config.uncommitted_bytes_max + WRITE_BYTES,
         ),
@@ -69,13 +69,13 @@ pub fn within(
 pub fn waiting(seat: usize, (writes, reads): (usize, usize), config: &Config) -> Verdict {
     ensure(writes <= config.proposals_max, "B1", &[seat], || {
         format!(
-            "{writes} writes wait at n{seat}, not {}",
+            "{writes} writes wait at n{seat}; the limit is {}",
             config.proposals_max
         )
     })?;
     ensure(reads <= config.reads_max, "B4", &[seat], || {
         format!(
-            "{reads} questions wait at n{seat}, not {}",
+            "{reads} reads wait at n{seat}; the limit is {}",
             config.reads_max
         )
     })
@@ -88,7 +88,7 @@ pub fn waiting(seat: usize, (writes, reads): (usize, usize), config: &Config) ->
 pub fn takes_on(seat: usize, before: usize, now: usize, most: usize) -> Verdict {
     let fits = now <= before || before == 0 || now <= most;
     ensure(fits, "B1", &[seat], || {
-        format!("n{seat} had {before} bytes to pass on and takes in more: {now} of {most}")
+        format!("the forward queue of n{seat} grew from {before} to {now} bytes; limit {most}")
     })
 }
 
@@ -109,7 +109,7 @@ pub fn may_refuse(waits: &Queues, bytes: usize, config: &Config) -> bool {
 /// B1.
 pub fn took_in(seat: usize, free: bool) -> Verdict {
     ensure(!free, "B1", &[seat], || {
-        format!("n{seat} says that it is too busy for a write, and there is room")
+        format!("n{seat} rejects a write as busy although it has capacity")
     })
 }
 
@@ -120,10 +120,7 @@ pub fn took_in(seat: usize, free: bool) -> Verdict {
 pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
     let is_write = matches!(entry.payload, Payload::Command(_));
     ensure(!is_write, "D12", &[seat], || {
-        format!(
-            "n{seat} leads, its disk is full, and it takes in {}",
-            entry.id
-        )
+        format!("leader n{seat} accepts {} with a full disk", entry.id)
     })
 }
 
@@ -133,7 +130,7 @@ pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
 /// B4: they are fewer than the limit, of which some may be held free.
 pub fn refused(seat: usize, what: &str, open: usize, most: usize) -> Verdict {
     ensure(open >= most - most / 4, "B4", &[seat], || {
-        format!("n{seat} is too busy for one more of {what}, with {open} of {most}")
+        format!("n{seat} reports busy with only {open} of {most} {what}")
     })
 }
 
@@ -150,7 +147,7 @@ pub fn watches(seat: usize, queues: &Queues) -> Verdict {
     } = *queues;
     let is_tidy = unanswered == 0 && watched_paths <= watches;
     ensure(is_tidy, "B4", &[seat], || {
-        format!("n{seat} has watches that are gone: {queues:?}")
+        format!("n{seat} leaks closed watches: {queues:?}")
     })
 }
 
@@ -160,7 +157,7 @@ pub fn watches(seat: usize, queues: &Queues) -> Verdict {
 /// B4: that is more than it may.
 pub fn hot(seat: usize, held: u64, most: u64) -> Verdict {
     ensure(held <= most, "B4", &[seat], || {
-        format!("n{seat} keeps {held} bytes of history in memory that are on disk, not {most}")
+        format!("n{seat} caches {held} bytes of persisted history; the limit is {most}")
     })
 }
 
@@ -192,7 +189,7 @@ pub fn answers(
     let most = settings.requests_max.max(configured.0.saturating_sub(gone));
     let most = most.saturating_add(settings.requests_max);
     ensure(kept as u64 <= most, "B4", &[seat], || {
-        format!("n{seat} keeps {kept} answers, {entries} entries after it was told: {settings:?}")
+        format!("n{seat} caches {kept} responses {entries} entries after applying {settings:?}")
     })
 }
 

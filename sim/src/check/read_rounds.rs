@@ -108,12 +108,12 @@ impl ReadRounds {
         let mut asked = of.asked.iter();
         let overtaken = asked.find(|(_, place)| place.is_some_and(|place| place < answered));
         ensure(overtaken.is_none(), "V3", &[seat], || {
-            format!("n{seat} answers others, and not {overtaken:?}, who asked before")
+            format!("n{seat} serves later read-index requests before {overtaken:?}")
         })?;
         // What it owes may be of no use later: a snapshot came, or it looks for another leader.
         let (heard, told) = (std::mem::take(&mut of.heard), of.told);
         ensure(!follows || told >= heard, "V3", &[seat], || {
-            format!("n{seat} has answered its leader through round {told}, and heard of {heard}")
+            format!("n{seat} confirmed read round {told} but has received round {heard}")
         })
     }
 }

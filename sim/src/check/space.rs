@@ -36,8 +36,8 @@ const PAGE_BYTES: u64 = 4 << 10;
 pub fn retained(seat: usize, start: Index, own: Index, bytes: usize, most: usize) -> Verdict {
     ensure(start.next() >= own || bytes <= most, "B2", &[seat], || {
         format!(
-            "n{seat} needs its log from {own} on, and keeps {bytes} bytes from {} on; for its \
-             peers it may keep {most}",
+            "n{seat} needs its log from {own} but keeps {bytes} bytes from {}; the limit for \
+             lagging peers is {most}",
             start.next()
         )
     })
@@ -50,8 +50,8 @@ pub fn retained(seat: usize, start: Index, own: Index, bytes: usize, most: usize
 pub fn forgotten(seat: usize, gone: usize, bytes: usize, least: usize) -> Verdict {
     ensure(bytes + gone > least, "B2", &[seat], || {
         format!(
-            "n{seat} forgets {gone} bytes of its log that a peer may need, and keeps {bytes}; it \
-             is to keep {least}"
+            "n{seat} trims {gone} log bytes that a peer may need and keeps {bytes}; the minimum \
+             is {least}"
         )
     })
 }
@@ -63,9 +63,7 @@ pub fn forgotten(seat: usize, gone: usize, bytes: usize, least: usize) -> Verdic
 /// B2: there is such a one, and it would keep twice as much for ever.
 pub fn sent_all(seat: usize, sending: usize) -> Verdict {
     ensure(sending == 0, "B2", &[seat], || {
-        format!(
-            "n{seat} leads {sending} that have all, as if they still needed what follows a snapshot"
-        )
+        format!("n{seat} still retains log for {sending} finished snapshot transfers")
     })
 }
 
@@ -75,7 +73,7 @@ pub fn sent_all(seat: usize, sending: usize) -> Verdict {
 /// B2: it weighs something else, and too much of it is forgotten, or too little.
 pub fn counted(seat: usize, said: usize, weighs: usize) -> Verdict {
     ensure(said == weighs, "B2", &[seat], || {
-        format!("n{seat} counts {said} bytes of log, which weighs {weighs}")
+        format!("n{seat} accounts {said} bytes for a log of {weighs}")
     })
 }
 
@@ -142,7 +140,7 @@ impl Written {
         let most = 2 * self.bytes + 4 * segment;
         ensure(bytes <= most || self.is_behind, "B2", &[seat], || {
             let written = self.bytes;
-            format!("n{seat} has {bytes} bytes of log on disk; it needs what was {written} bytes")
+            format!("n{seat} uses {bytes} bytes of disk for {written} bytes of log")
         })
     }
 }
@@ -172,12 +170,12 @@ pub fn disk(
     let (segments, others): (Vec<_>, Vec<_>) = files.iter().partition(|(_, name)| is_segment(name));
     let stray = others.iter().find(|(_, name)| !is_needed(name));
     ensure(stray.is_none(), "B3", &[seat], || {
-        format!("n{seat} has a file on disk that nothing needs: {stray:?}")
+        format!("n{seat} leaked a file: {stray:?}")
     })?;
     let small = others.iter().filter(|(_, name)| is_small(name));
     let small: u64 = small.map(|(bytes, _)| bytes).sum();
     ensure(small <= SMALL_FILES_BYTES, "B3", &[seat], || {
-        format!("n{seat} has {small} bytes of lists and seals")
+        format!("n{seat} has {small} bytes of WAL metadata")
     })?;
     let bytes: u64 = segments.iter().map(|(bytes, _)| bytes).sum();
     ensure(bytes <= log + spare, "B3", &[seat], || {
@@ -191,7 +189,7 @@ pub fn disk(
 /// B3: more than that.
 pub fn snapshots(seat: usize, waiting: usize) -> Verdict {
     ensure(waiting <= 2, "B3", &[seat], || {
-        format!("n{seat} keeps {waiting} snapshots that it was sent")
+        format!("n{seat} keeps {waiting} received snapshots")
     })
 }
 

@@ -103,24 +103,24 @@ impl Kept {
         let wrong = |what: &str| {
             let (oldest, first) = (self.oldest, self.slices.first());
             let at = format!("{} of {} bytes", self.revision, self.bytes);
-            let what = format!("n{seat} at {at} keeps from {oldest}, {first:?}: {what}");
+            let what = format!("n{seat} at {at} retains history from {oldest}, {first:?}: {what}");
             Err(Violation::new("W6", &[seat], what))
         };
         let closed: u64 = self.slices.iter().map(|slice| slice.bytes).sum();
         let open = self.bytes.checked_sub(closed);
         let slice_max = limits.slice_bytes.min(limits.history_bytes / 2);
         if open.is_none_or(|open| open > slice_max) {
-            return wrong("the open slice is longer than one may be, or the bytes are not counted");
+            return wrong("the open slice is too large, or its bytes are not counted");
         }
         let Some(first) = self.slices.first() else {
             return if self.oldest.0 < by_count {
-                wrong("more events than are to be kept")
+                wrong("too many events are retained")
             } else {
                 Ok(())
             };
         };
         if self.oldest.0 != by_count.max(first.id.revision.0) {
-            return wrong("the oldest is not where count and slices put it");
+            return wrong("the oldest index does not match the retention settings");
         }
         // One may leave with each entry, however many are due.
         let was_first = before.slices.first().is_some_and(|it| it.id == first.id);
@@ -131,7 +131,7 @@ impl Kept {
                 || self.bytes > limits.history_bytes
                 || first.last_index.0 < by_count)
         {
-            return wrong("its first slice was to be dropped");
+            return wrong("the first slice should have been dropped");
         }
         let last_dropped = before
             .slices
@@ -143,7 +143,7 @@ impl Kept {
                     && slice.last_index.0 >= by_count
                     && self.bytes + slice.bytes <= limits.history_bytes / 8 * 7 =>
             {
-                wrong("the slice before was not to be dropped")
+                wrong("the previous slice should have been kept")
             }
             Some(_) | None => Ok(()),
         }
@@ -176,7 +176,7 @@ impl States {
         let revision = model.revision_at(index);
         ensure(revision == Some(shown.revision.0), "E5", &[seat], || {
             format!(
-                "at index {index}, n{seat} counts {}, the model {revision:?}",
+                "at index {index}, n{seat} has v2 index {}; expected {revision:?}",
                 shown.revision
             )
         })
@@ -210,7 +210,7 @@ impl States {
             let key = again.iter().find(|(key, row)| rows.get(*key) != Some(*row));
             let lost = rows.keys().find(|key| !again.contains_key(*key));
             let last = store.applied();
-            format!("n{seat} would save the snapshot of {last} as other rows: {key:x?}, {lost:x?}")
+            format!("n{seat} re-encodes the snapshot of {last} differently: {key:x?}, {lost:x?}")
         })?;
         let is_event = |key: &[u8]| matches!(RowKey::decode(key), Some(RowKey::Event(_)));
         let open = rows.iter().filter(|(key, _)| is_event(key));
@@ -219,7 +219,7 @@ impl States {
         let bytes = closed + open as u64;
         ensure(store.history_bytes() == bytes, "W6", &[seat], || {
             let counted = store.history_bytes();
-            format!("n{seat} counts {counted} bytes of history, of which there are {bytes}")
+            format!("n{seat} accounts {counted} bytes for a history of {bytes}")
         })?;
         let closed = store.slices().next().map(|slice| slice.id.revision);
         let open = rows.keys().find_map(|key| match RowKey::decode(key) {
@@ -247,7 +247,9 @@ impl States {
         // An entry forgets so many. Each is of a key that had an event of its own.
         let is_under_way = first.0 > Settings::TOMBSTONES_RETIRED_MAX as u64 + stale;
         ensure(stale == 0 || is_under_way, "B3", &[seat], || {
-            format!("n{seat} has {stale} tombstones of before {first}, where its history begins")
+            format!(
+                "n{seat} has {stale} tombstones older than its history, which starts at {first}"
+            )
         })
     }
 
@@ -282,7 +284,7 @@ impl States {
         Err(Violation::new(
             "E5",
             &[seat],
-            format!("at index {applied}, n{seat} holds {tree:?} at {path}; the model {expected:?}"),
+            format!("at index {applied}, n{seat} has {tree:?} at {path}; expected {expected:?}"),
         ))
     }
 
@@ -293,7 +295,7 @@ impl States {
     pub fn keeps(seat: usize, applied: Index, answers: usize, model: &Model) -> Verdict {
         let expected = model.kept(applied);
         ensure(expected == Some(answers), "E5", &[seat], || {
-            format!("at index {applied}, n{seat} keeps {answers} answers; the model {expected:?}")
+            format!("at index {applied}, n{seat} caches {answers} responses; expected {expected:?}")
         })
     }
 
@@ -307,7 +309,7 @@ impl States {
             seen.is_none_or(|seen| oldest.0 <= seen + 1),
             "W6",
             &[seat],
-            || format!("n{seat} keeps from {oldest} on at {applied}, which follows {seen:?}"),
+            || format!("n{seat} retains history from {oldest} at {applied}; previously {seen:?}"),
         )
     }
 
@@ -327,7 +329,7 @@ impl States {
         let expected = expected.map(|said| (said.member, &said.name, &said.client_urls));
         ensure(known.eq(expected), "E5", &[seat], || {
             let expected: Vec<_> = model.members(applied).collect();
-            format!("at index {applied}, n{seat} knows {members:?}; the model {expected:?}")
+            format!("at index {applied}, n{seat} has members {members:?}; expected {expected:?}")
         })
     }
 
@@ -344,7 +346,7 @@ impl States {
             && users.eq(&expected.users)
             && roles.eq(&expected.roles);
         ensure(is_same, "E5", &[seat], || {
-            format!("at index {applied}, n{seat} has {auth:?}; the model {expected:?}")
+            format!("at index {applied}, n{seat} has {auth:?}; expected {expected:?}")
         })
     }
 }
@@ -352,14 +354,14 @@ impl States {
 /// E5: within one process, statistics never fall.
 fn counts_on(seat: usize, before: &Tally, now: &Tally) -> Verdict {
     ensure(now.covers(before), "E5", &[seat], || {
-        format!("n{seat} counted {before:?}, and now {now:?}")
+        format!("the statistics of n{seat} fell from {before:?} to {now:?}")
     })
 }
 
 /// E5: what they lack of the model's, since they began later, stays the same.
 fn counts_all(seat: usize, lacked: Option<Tally>, lacks: Option<Tally>) -> Verdict {
     ensure(lacked == lacks, "E5", &[seat], || {
-        format!("the statistics of n{seat} lacked {lacked:?}, and now {lacks:?}")
+        format!("the statistics offset of n{seat} changed from {lacked:?} to {lacks:?}")
     })
 }
 

@@ -112,7 +112,7 @@ impl Checks {
         let state = &mut self.seats[seat];
         state.upkeep.saves(seat, now, &self.config)?;
         ensure(!state.switching, "E4", &[seat], || {
-            format!("n{seat} changes its tables while a snapshot takes their place")
+            format!("n{seat} takes a checkpoint while installing a snapshot")
         })?;
         let mut closed = changes.closed.iter();
         closed.try_for_each(|closed| maintenance::closes(seat, closed))

@@ -33,7 +33,7 @@ pub fn weighs(seat: usize, body: &MessageBody, bytes: usize) -> Verdict {
     let (each, fixed) = ENCODED_BYTES;
     let weight: usize = entries.iter().map(|entry| entry.weight() + each).sum();
     ensure(bytes <= weight + fixed, "B5", &[seat], || {
-        format!("n{seat} sends {bytes} bytes, in which entries of {weight}")
+        format!("n{seat} sends {bytes} bytes for entries accounted as {weight}")
     })
 }
 
@@ -76,7 +76,7 @@ impl Windows {
         *of = term;
         sent.insert(first.id);
         ensure(sent.len() <= BATCHES_MAX, "B5", &[seat], || {
-            format!("n{seat} sends {to} batch after batch in term {term}, and none is answered")
+            format!("n{seat} has too many unacknowledged batches to {to} in term {term}")
         })
     }
 
@@ -112,7 +112,7 @@ impl Orders {
         };
         self.0.insert((seat, to), (term, now, times));
         ensure(times <= ORDERS_MAX, "B5", &[seat], || {
-            format!("n{seat} wants {to} to be sent a snapshot again and again in term {term}")
+            format!("n{seat} repeatedly starts a snapshot for {to} in term {term}")
         })
     }
 
@@ -172,7 +172,7 @@ pub fn quiet(core: &[usize], members: usize, traffic: Traffic, config: &Config) 
     let votes = times(config.election_timeout / 2) * outside * core.len() as u64;
     let most = beats + votes + entries * MESSAGES_AN_ENTRY * peers;
     ensure(messages <= most, "B6", core, || {
-        format!("{messages} messages in {span:?} for {entries} entries; {most} would do")
+        format!("{messages} messages in {span:?} for {entries} entries; the limit is {most}")
     })
 }
 

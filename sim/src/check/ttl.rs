@@ -45,15 +45,15 @@ pub fn stamps(
     let (shown, passed) = (entry.stamp.since(stamp), entry.stamped.since(stamped));
     ensure(shown <= passed + grain, "T9", &[], || {
         format!(
-            "cluster time went on by {shown:?} before {}, true time by {passed:?}",
+            "cluster time advanced by {shown:?} before {}, true time by {passed:?}",
             entry.id
         )
     })?;
     let outage = outages.within(stamped, entry.stamped);
     ensure(shown + outage <= passed + grain, "T5", &[], || {
         format!(
-            "cluster time went on by {shown:?} before {}; of {passed:?} of true time nobody ran \
-             for {outage:?}",
+            "cluster time advanced by {shown:?} before {}, true time by {passed:?} including an \
+             outage of {outage:?}",
             entry.id
         )
     })
@@ -66,7 +66,7 @@ pub fn stamps(
 /// T9: it would stamp what it leads next by a log that is gone.
 pub fn anchored(seat: usize, clock: ClusterTime, last: Option<ClusterTime>) -> Verdict {
     ensure(last.is_none_or(|last| last == clock), "T9", &[seat], || {
-        format!("n{seat} has a log that ends at {last:?}, and goes on from {clock}")
+        format!("n{seat} resumes cluster time at {clock}, but its log ends at {last:?}")
     })
 }
 
@@ -88,7 +88,7 @@ pub fn runs(before: &Committed, entry: &Committed, grain: Duration) -> Verdict {
         &[],
         || {
             format!(
-                "cluster time went on by {shown:?} before {}, true time by {passed:?}",
+                "cluster time advanced by {shown:?} before {}, true time by {passed:?}",
                 entry.id
             )
         },
@@ -153,7 +153,7 @@ pub fn kept(seat: usize, tree: &Tree, found: &Found) -> Verdict {
     let due = expected.lease.map(|lease| lease.deadline);
     ensure(!is_same || deadline == due, "T5", &[seat], || {
         let path = &tree.path;
-        format!("n{seat} starts, and {path} is due at {deadline:?} instead of {due:?}")
+        format!("after n{seat} restarts, {path} expires at {deadline:?} instead of {due:?}")
     })?;
     let children = tree.children.iter().zip(&found.children);
     children.into_iter().try_for_each(|(t, f)| kept(seat, t, f))
@@ -177,7 +177,7 @@ pub fn renewed(
         let is_kept = after.get(path).map(|now| now.deadline) == Some(lease.deadline);
         ensure(!is_old || is_kept, "T5", &[], || {
             let now = after.get(path);
-            format!("{path} had {lease:?} when the log ended at {last}, and begins anew: {now:?}")
+            format!("{path} had {lease:?} at {last} and was wrongly renewed to {now:?}")
         })?;
     }
     Ok(())
@@ -197,7 +197,7 @@ impl Reported {
         let left = lease.deadline.since(now);
         ensure(left <= lease.granted, "T8", &[seat], || {
             let granted = lease.granted;
-            format!("n{seat} shows {path} with {left:?} left of {granted:?}")
+            format!("n{seat} reports TTL {left:?} for {path}, which was granted {granted:?}")
         })?;
         let before = self.0.insert(path.clone(), (lease.deadline, left));
         let before = before.filter(|before| before.0 == lease.deadline);
@@ -207,7 +207,7 @@ impl Reported {
             &[seat],
             || {
                 let before = before.map(|before| before.1);
-                format!("n{seat} shows {path} with {left:?} left, and showed {before:?} before")
+                format!("the TTL of {path} at n{seat} rose from {before:?} to {left:?}")
             },
         )
     }
@@ -258,8 +258,8 @@ pub fn expired(
     let error = grain * u32::try_from(measured).unwrap_or(u32::MAX);
     ensure(lived + error >= lease.granted + late, "T1", &[], || {
         format!(
-            "{path} was granted {:?} by {}, told {late:?} later, and expired by {} after \
-             {lived:?} of true time",
+            "{path} got TTL {:?} from {}, acknowledged {late:?} later, but {} expired it after \
+             {lived:?}",
             lease.granted, granting.id, expiry.id
         )
     })
@@ -326,7 +326,7 @@ pub fn together(
     let (before, at, left) = last;
     let is_early = !left && before.term == id.term && stamp.since(at) < interval;
     ensure(!is_early, "B6", &[], || {
-        format!("{id}, stamped {stamp}, takes what is due, and {before} did at {at}")
+        format!("expiry entry {id} at {stamp} follows {before} at {at} too closely")
     })
 }
 
@@ -340,7 +340,7 @@ pub fn overdue(model: &Model, now: Time, working: Working) -> Verdict {
         let due = working.since + slowest(left) + working.slack;
         ensure(now <= due, "T2", &[], || {
             format!(
-                "{path} was due at {} and is still there at {now}; it should have gone by {due}",
+                "{path} with deadline {} still exists at {now}; it had to expire by {due}",
                 lease.deadline
             )
         })?;
@@ -359,7 +359,7 @@ pub fn churned(model: &Model, ledger: &Ledger, now: Time, least: Duration) -> Ve
         let lived = now.since(granting.stamped);
         ensure(lived <= 3 * lease.granted.max(least), "T4", &[], || {
             format!(
-                "{path} was granted {:?} and is still there after {lived:?}",
+                "{path} with TTL {:?} still exists after {lived:?}",
                 lease.granted
             )
         })?;
@@ -376,7 +376,7 @@ pub fn keeps_time(core: &[usize], last: &Committed, now: Time, most: Duration) -
     let since = now.since(last.stamped);
     ensure(since <= most, "T5", core, || {
         format!(
-            "for {since:?} after {} the log does not tell the time",
+            "no entry recorded cluster time for {since:?} after {}",
             last.id
         )
     })

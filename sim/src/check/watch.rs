@@ -141,7 +141,7 @@ impl Streams {
             let credit = watch.credit;
             watch.credit = credit.saturating_sub(1);
             ensure(credit > 0, "W11", &[watch.seat], || {
-                format!("{watch:?} has no credit and is given {event:?}")
+                format!("{watch:?} receives {event:?} without credit")
             })?;
         }
         let verdict = self.delivers_in_order(watch, event, original, model);
@@ -162,23 +162,23 @@ impl Streams {
         let seat = of.seat;
         let index = event.id.index().0;
         let Some(change) = change_at(model, index) else {
-            let what = format!("{watch} is given {event:?}, which is not committed");
+            let what = format!("{watch} receives uncommitted {event:?}");
             return Err(Violation::new("W2", &[seat], what));
         };
         let is_replay = index <= of.history;
         let is_same = original.is_none_or(|original| original == event);
         ensure(!is_replay || is_same, "W4", &[seat], || {
-            format!("{watch} is given {event:?} from history, which was {original:?}")
+            format!("{watch} replays {event:?}; the original was {original:?}")
         })?;
         ensure(change.agrees(event), "W9", &[seat], || {
-            format!("{watch} is given {event:?} for {change:?}")
+            format!("{watch} receives {event:?} for {change:?}")
         })?;
         let filter = &stream.filter;
         ensure(
             model.wants(&filter.path, filter.recursive, change),
             "W8",
             &[seat],
-            || format!("{watch} of {filter:?} is given {event:?}"),
+            || format!("{watch} of {filter:?} receives unrelated {event:?}"),
         )?;
         let Some(next) = stream.next else {
             let what = format!("{watch} has not begun: {event:?}");
@@ -190,7 +190,7 @@ impl Streams {
             &[seat],
             || {
                 let asked = stream.asked;
-                format!("{watch} of {filter:?} begins at {asked:?} and is given {index}")
+                format!("{watch} of {filter:?} starts at {asked:?} but receives {index}")
             },
         )?;
         let id = if is_replay && next > of.history {
@@ -199,7 +199,7 @@ impl Streams {
             "W1"
         };
         ensure(index >= next, id, &[seat], || {
-            format!("{watch} of {filter:?} goes on from {next} and is given {index}")
+            format!("{watch} of {filter:?} is at {next} but receives {index}")
         })?;
         if let Some(missed) = first_missed(model, filter, next.max(of.looked + 1), index) {
             let id = if stream.once {
@@ -227,13 +227,13 @@ impl Streams {
 
     fn marks_in_order(&mut self, watch: WatchId, mark: Revision, model: &Model) -> Verdict {
         let Some((of, Stream { filter, next, .. })) = self.find(watch) else {
-            let what = format!("{watch} is not open and is marked at {mark}");
+            let what = format!("closed {watch} receives progress {mark}");
             return Err(Violation::new("W1", &[], what));
         };
         // It said that it had seen all through there.
         let from = next.unwrap_or_default().max(of.looked + 1);
         ensure(mark.0 >= from, "W13", &[of.seat], || {
-            format!("{watch} goes on from {from} and is marked at {mark}")
+            format!("{watch} is at {from} but receives progress {mark}")
         })?;
         if let Some(missed) = first_missed(model, filter, from, mark.0) {
             return Err(gap("W13", watch, of, filter, (from, mark.0), missed));
@@ -262,7 +262,7 @@ impl Streams {
             if !is_live(watch) {
                 ensure(goes_on || of.credit == 0, "V6", &[seat], || {
                     let credit = of.credit;
-                    format!("{watch} has credit for {credit} and waits for what will not come")
+                    format!("{watch} is stuck with credit for {credit} events")
                 })?;
                 continue;
             }
@@ -347,11 +347,11 @@ impl Streams {
         if let EndReason::Cleared { oldest } = reason {
             id = "W11";
             ensure(from < oldest.0, "W6", &[of.seat], || {
-                format!("{watch} goes on from {from} and is cleared; {oldest} is the oldest kept")
+                format!("{watch} at {from} is cleared, but history starts at {oldest}")
             })?;
         }
         ensure(resume.0 >= from, id, &[of.seat], || {
-            format!("{watch} goes on from {from} and is told to resume at {resume}")
+            format!("{watch} is at {from} but gets resume index {resume}")
         })?;
         if let Some(missed) = first_missed(model, &stream.filter, from, resume.0) {
             let range = (from, resume.0);
@@ -417,7 +417,7 @@ pub fn gets_on(seat: usize, needed: usize, reading: usize) -> Verdict {
 /// W6: what the watch had to see was not kept any more, and that is what it has to be told.
 pub fn lost(seat: usize, watch: WatchId, resume: Revision, oldest: Revision) -> Verdict {
     ensure(resume >= oldest, "W6", &[seat], || {
-        format!("{watch} resumes at {resume}; {oldest} was the oldest kept, and nothing was lost")
+        format!("{watch} falsely reports lost history at {resume}; it starts at {oldest}")
     })
 }
 
@@ -438,7 +438,7 @@ fn gap(
     (from, to): (u64, u64),
     missed: &Change,
 ) -> Violation {
-    let what = format!("{watch} of {filter:?} went on from {from} to {to} without {missed:?}");
+    let what = format!("{watch} of {filter:?} skipped {missed:?} between {from} and {to}");
     Violation::new(id, &[of.seat], what)
 }
 

@@ -10,7 +10,7 @@ use quorate_sim::options::{Profile, Run};
 use quorate_sim::search::exhaustive::Operations;
 use quorate_sim::trace::coverage::Mark;
 
-/// A whole quorate cluster in one thread, from one seed.
+/// Deterministic fault simulator for quorate clusters.
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) struct Arguments {
@@ -18,124 +18,126 @@ pub(crate) struct Arguments {
     pub command: Command,
 }
 
-/// What to run.
+/// The seed or plan to run.
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct Target {
-    /// `<profile>:<seed>`; a number alone is a seed of the swarm.
+    /// `<profile>:<seed>`; a bare number uses the swarm profile.
     pub run: Option<Run>,
-    /// A plan that was written before.
+    /// A plan file written by `plan` or `shrink`.
     #[arg(long)]
     pub plan: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Runs one seed, or a plan, twice, and says what came of it.
+    /// Run a seed or plan, then run it again to check determinism.
     Run {
         #[command(flatten)]
         what: Target,
-        /// Print the hash of the trace, alone on the last line.
+        /// Print the trace hash as the last line.
         #[arg(long)]
         hash: bool,
-        /// Print what happened, line by line.
+        /// Print every event.
         #[arg(long)]
         trace: bool,
-        /// Only lines of this node.
+        /// With --trace, print only the events of this node.
         #[arg(long)]
         node: Option<usize>,
-        /// Stop after so many steps.
+        /// Stop after this many steps.
         #[arg(long)]
         until: Option<u64>,
     },
-    /// Spells out what happens in a run, until something does not hold: knobs, faults, operations.
+    /// Write a run's parameters, faults and operations as a JSON plan, up to the first violation.
     Plan {
-        /// `<profile>:<seed>`; a number alone is a seed of the swarm.
+        /// `<profile>:<seed>`; a bare number uses the swarm profile.
         run: Run,
-        /// Where to write it; to the standard output, where no file is named.
+        /// Output file [default: standard output].
         #[arg(short, long)]
         output: Option<PathBuf>,
     },
-    /// Makes a failing run as small as it gets, and writes its plan.
+    /// Minimize a failing run and write its plan.
     Shrink {
         #[command(flatten)]
         what: Target,
-        /// Where to write it; to the standard output, where no file is named.
+        /// Output file [default: standard output].
         #[arg(short, long)]
         output: Option<PathBuf>,
-        /// How long it may take.
+        /// Time limit in seconds.
         #[arg(long, default_value_t = 60)]
         seconds: u32,
-        /// Take a rare situation for the failure, as `sweep` names it: how does it come about?
+        /// Treat reaching this coverage mark as the failure; `sweep` lists the marks.
         #[arg(long)]
         mark: Option<Mark>,
     },
-    /// Draws a picture of a run: a page with all that happened, opened where it failed.
+    /// Write an HTML space-time diagram of a run.
     Show {
         #[command(flatten)]
         what: Target,
-        /// The page [default: `<profile>-<seed>.html`, or the plan's name].
+        /// Output file [default: `<profile>-<seed>.html`, or named after the plan].
         #[arg(short, long)]
         output: Option<PathBuf>,
-        /// Stop after so many steps.
+        /// Stop after this many steps.
         #[arg(long)]
         until: Option<u64>,
-        /// Leave out what happened before, in seconds of true time.
-        #[arg(long, value_parser = moment)]
+        /// Start of the diagram, in simulated seconds.
+        #[arg(long, value_parser = parse_seconds)]
         from: Option<Time>,
-        /// Stop at that time, in seconds of true time.
-        #[arg(long, value_parser = moment)]
+        /// End of the diagram, in simulated seconds.
+        #[arg(long, value_parser = parse_seconds)]
         to: Option<Time>,
     },
-    /// Runs many seeds on all processors.
+    /// Run a range of seeds on all CPUs.
     Sweep {
-        /// How many.
+        /// Number of seeds.
         #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u64).range(1..))]
         seeds: u64,
-        /// The first.
+        /// First seed.
         #[arg(long, default_value_t = 0)]
         from: u64,
         /// Stop at the first failure.
         #[arg(long)]
         fail_fast: bool,
-        /// Only this profile.
+        /// Use only this profile [default: 80% swarm, the other profiles in turn].
         #[arg(long)]
         profile: Option<Profile>,
     },
-    /// Searches all orders of a little: three members, and so much that may happen to them.
+    /// Explore every event order of a three-member cluster within the given bounds.
     Exhaust {
-        /// Election timeouts that pass.
+        /// Maximum number of election timeouts.
         #[arg(long, default_value_t = 2)]
         elections: u8,
-        /// Times that a follower loses sight of its leader, and does not campaign.
+        /// Maximum number of times a follower loses contact with its leader without campaigning.
         #[arg(long, default_value_t = 1)]
         lapses: u8,
-        /// Crashes.
+        /// Maximum number of crashes.
         #[arg(long, default_value_t = 1)]
         crashes: u8,
-        /// Writes that are not durable at once.
+        /// Maximum number of delayed disk writes.
         #[arg(long, default_value_t = 1)]
         slow: u8,
-        /// Snapshots that arrive.
+        /// Maximum number of snapshot installs.
         #[arg(long, default_value_t = 0)]
         snapshots: u8,
-        /// No message is ever forgotten, whatever came of it.
+        /// Keep obsolete messages deliverable.
         #[arg(long)]
         late: bool,
-        /// Client operations in their order, a letter for each: w for a write, r for a read.
+        /// Client operations in order, one letter each: w for a write, r for a read.
         #[arg(long, default_value = "wr")]
         operations: Operations,
-        /// Entries in one append and in one write.
+        /// Maximum entries per append and per disk write.
         #[arg(long, default_value = "1")]
         batch: NonZeroUsize,
-        /// Give up after so many states, of somewhat less than a kilobyte each.
+        /// Give up after this many states; each takes under 1 KB of memory.
         #[arg(long, default_value_t = 10_000_000)]
         states: usize,
     },
 }
 
-fn moment(text: &str) -> Result<Time, String> {
-    let seconds = text.parse().map_err(|_| format!("`{text}` is no number"))?;
+fn parse_seconds(text: &str) -> Result<Time, String> {
+    let seconds = text
+        .parse()
+        .map_err(|_| format!("`{text}` is not a number"))?;
     let since = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
     Ok(Time(0) + since)
 }

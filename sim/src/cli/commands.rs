@@ -122,7 +122,7 @@ impl Target {
         match (&self.plan, self.run) {
             (Some(path), _) => Ok(Subject::Plan(path.clone(), Box::new(read_plan(path)?))),
             (None, Some(run)) => Ok(Subject::Seed(run)),
-            (None, None) => Err(io::Error::other("neither a seed nor a plan is named")),
+            (None, None) => Err(io::Error::other("specify a seed or --plan")),
         }
     }
 }
@@ -197,7 +197,10 @@ fn shrink(
     limit: Duration,
 ) -> io::Result<bool> {
     let Some(mut shrink) = Shrink::new(&subject.plan(), mark, limit) else {
-        writeln!(io::stderr(), "it holds: there is nothing to shrink")?;
+        writeln!(
+            io::stderr(),
+            "the run passes, so there is nothing to shrink"
+        )?;
         return Ok(true);
     };
     let told = |shrink: &Shrink| {
@@ -242,7 +245,10 @@ fn run_one(
 ) -> io::Result<bool> {
     let options = subject.options();
     if let Some(node) = node.filter(|&node| node >= options.members) {
-        let what = format!("there is no n{node}: the last is n{}", options.members - 1);
+        let what = format!(
+            "invalid --node {node}: the last node is {}",
+            options.members - 1
+        );
         return Err(io::Error::other(what));
     }
     writeln!(out, "{options}")?;
@@ -285,7 +291,7 @@ fn show(
     let page = diagram::page(&subject.options(), &report, &subject.replay());
     write_file(&path, &page)?;
     match &report.failure {
-        None => writeln!(out, "{} shows no failure", report.run)?,
+        None => writeln!(out, "{} passes", report.run)?,
         Some(failure) => writeln!(
             out,
             "{} at step {}, true time {}",
@@ -308,7 +314,7 @@ fn speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
     writeln!(
         out,
         "{} steps, {} entries, {} operations, {} snapshots, {} faults in {:.1?} simulated, {:.2?} \
-         real: {} times real time, {} operations/s a core",
+         real: {} times real time, {} operations/s per core",
         totals.steps,
         totals.entries,
         totals.operations,
@@ -329,7 +335,7 @@ fn run_many(
     fail_fast: bool,
 ) -> io::Result<bool> {
     if from.checked_add(seeds).is_none() {
-        let what = format!("there are no {seeds} seeds from {from} on: they have 64 bits");
+        let what = format!("--from {from} plus --seeds {seeds} overflows 64 bits");
         return Err(io::Error::other(what));
     }
     let progress = Progress::new(seeds);
@@ -351,16 +357,19 @@ fn run_many(
         "{passed} seeds passed, {failed} failed in {took:.1?}: {rate:.1} seeds/s"
     )?;
     writeln!(out, "{}", totals.marks)?;
-    writeln!(out, "faults that cannot happen yet: {}", NOT_YET.join(" "))?;
+    writeln!(out, "faults not implemented: {}", NOT_YET.join(" "))?;
     let lacking = match profile {
         None => totals.lacking(),
         Some(_) => Vec::new(),
     };
     if !lacking.is_empty() {
-        writeln!(out, "so many seeds must have seen: {}", lacking.join(" "))?;
+        writeln!(out, "missing required coverage: {}", lacking.join(" "))?;
     }
     if !totals.tally.is_decided() {
-        writeln!(out, "too much could not be decided")?;
+        writeln!(
+            out,
+            "the black-box checker left too many partitions undecided"
+        )?;
     }
     Ok(totals.failed == 0 && totals.tally.is_decided() && lacking.is_empty())
 }
@@ -373,7 +382,11 @@ fn exhaust(out: &mut impl Write, budget: Budget) -> io::Result<bool> {
     if let Some(failure) = &report.failure {
         writeln!(out, "{failure}")?;
     } else if !report.complete {
-        writeln!(out, "given up: there is more than {} states", budget.states)?;
+        writeln!(
+            out,
+            "search incomplete: more than {} states; raise --states",
+            budget.states
+        )?;
     }
     Ok(report.failure.is_none() && report.complete)
 }

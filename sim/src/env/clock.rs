@@ -72,7 +72,7 @@ pub const fn grain(dials: &Intensities) -> Duration {
 }
 
 /// The clocks of one node. The monotonic one has a new origin after each restart, since core must
-/// not depend on it; the wall clock is never shown to core at all (SIMULATION.md T3).
+/// not depend on it; the wall clock is never shown to core at all (T3).
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// The piece of the line that is in force: from this true time, before which it stands still …

@@ -299,7 +299,7 @@ impl Network {
                     (from, to) == (node, peer) || (from, to) == (peer, node)
                 })
             }
-            _ => unreachable!("{fault} does not strike the network"),
+            _ => unreachable!("{fault} is not a scheduled network fault"),
         };
         self.cuts.push(Cut {
             fault,

@@ -27,7 +27,7 @@ pub fn pause(unit: Duration, draw: &mut Draw) -> Duration {
 pub fn gap(kind: &Kind, intensity: u64, unit: Duration, draw: &mut Draw) -> Duration {
     assert!(
         intensity > 0 && kind.gap > 0,
-        "{} does not strike",
+        "{} is not a scheduled fault",
         kind.fault
     );
     let mean = u128::from(nanos(unit)) * u128::from(kind.gap) * 100 / u128::from(intensity);

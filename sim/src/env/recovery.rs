@@ -15,8 +15,7 @@ use crate::env::tables::{Tables, read_slice, remove_slices};
 pub enum Refusal {
     /// D12: no room for what the log needs first. It can be started once there is some.
     Full,
-    /// Its disk cannot be started from: a violation, unless the run goes beyond the fault atlas
-    /// (SIMULATION.md §3).
+    /// Its disk cannot be started from: a violation, unless the run goes beyond the fault atlas.
     Broken(String),
 }
 
@@ -101,7 +100,7 @@ pub fn recover_log(
     if let Some(damage) = &recovered.damage
         && !impaired
     {
-        return broken(format!("the log is damaged: {damage:?}"));
+        return broken(format!("the log is corrupt: {damage:?}"));
     }
     disk.borrow_mut().forget();
     let hard_state = recovered.hard_state;

@@ -190,7 +190,7 @@ impl Source {
     /// Where it does not say from where on.
     pub fn resume(&mut self, reply: SnapshotReply) {
         let SnapshotReply::From { cursor, have } = reply else {
-            panic!("to a header the answer is where to go on: {reply:?}");
+            panic!("expected a resume position after the header, got {reply:?}");
         };
         (self.cursor, self.have) = (cursor, have);
     }
@@ -203,7 +203,7 @@ impl Source {
         match self.cursor.clone() {
             Cursor::Slice { place, offset } => self.next_piece(place, offset),
             Cursor::Rows { after, count } => self.next_rows(after, count),
-            Cursor::End => panic!("nothing comes after the end"),
+            Cursor::End => panic!("frame after the end of the snapshot"),
         }
     }
 
@@ -313,7 +313,7 @@ impl Incoming {
             Part::Rows(rows) => {
                 let last = self.rows.last_key_value();
                 if last.is_some_and(|(last, _)| last[..] >= rows[0].0[..]) {
-                    return Err("rows that were there before");
+                    return Err("duplicate rows");
                 }
                 let rows = rows.into_iter();
                 self.rows

@@ -11,7 +11,7 @@ use quorate_core::wal::{Files, WalError, slice};
 use crate::env::disk::SimFiles;
 
 /// The tables of a checkpoint: a map with the promise of the real ones. Atomic, and durable when
-/// acknowledged (DESIGN.md §6, last point).
+/// acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {
     /// The rows. A snapshot on its way shares them.

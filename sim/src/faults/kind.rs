@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog;
 use crate::rng::Draw;
 
-/// One kind of fault, by its id in SIMULATION.md §3. A run draws its dials in this order: a new
+/// One kind of fault, by its id in the manual. A run draws its dials in this order: a new
 /// kind goes to the end, and leaves those of a kept seed as they were.
 #[expect(missing_docs, reason = "the tables of the families say what each is")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -102,7 +102,7 @@ impl FromStr for Fault {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut all = kinds().map(|kind| kind.fault);
         let found = all.find(|fault| fault.to_string() == text);
-        found.ok_or_else(|| format!("no fault `{text}`"))
+        found.ok_or_else(|| format!("unknown fault `{text}`"))
     }
 }
 
@@ -134,7 +134,7 @@ pub enum Shown {
     WithCrashes,
 }
 
-/// Kinds of SIMULATION.md that need what core does not have yet: changes of the members, and a
+/// Kinds that need what core does not have yet: changes of the members, and a
 /// second version of a format.
 pub const NOT_YET: [&str; 8] = ["M1", "M2", "M3", "M4", "M5", "M6", "M7", "P9"];
 
@@ -160,7 +160,7 @@ impl Intensities {
         Self([0; KINDS])
     }
 
-    /// Swarm (SIMULATION.md §4): a random half of the kinds is off, the others have an intensity of
+    /// Swarm: a random half of the kinds is off, the others have an intensity of
     /// their own.
     #[must_use]
     pub fn swarm(draw: &mut Draw) -> Self {
@@ -225,7 +225,9 @@ impl TryFrom<BTreeMap<Fault, u64>> for Intensities {
 
     fn try_from(turned: BTreeMap<Fault, u64>) -> Result<Self, String> {
         if let Some((fault, percent)) = turned.iter().find(|&(_, &percent)| percent > 100) {
-            return Err(format!("{fault} at {percent} %"));
+            return Err(format!(
+                "{fault} has intensity {percent}; the maximum is 100"
+            ));
         }
         let turned: Vec<_> = turned.into_iter().collect();
         Ok(Self::off().with(&turned))

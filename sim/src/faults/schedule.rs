@@ -64,7 +64,7 @@ impl FromStr for Place {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("`{text}` is no place");
+        let bad = || format!("invalid fault location `{text}`");
         let number = |text: &str, letter: char| {
             let digits = text.strip_prefix(letter);
             digits.and_then(|digits| digits.parse::<u64>().ok())
@@ -125,7 +125,7 @@ impl FromStr for Occasion {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("`{text}` is no fault, place and number");
+        let bad = || format!("invalid fault `{text}`; expected an ID, a location and a number");
         let mut words = text.split(' ');
         let mut word = || words.next().ok_or_else(bad);
         let (fault, place, count) = (word()?.parse()?, word()?.parse()?, word()?);

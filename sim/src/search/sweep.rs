@@ -139,7 +139,7 @@ pub fn explained(failure: &Failure, again: impl FnOnce(Instrumentation) -> Repor
         violation: crate::check::Violation::new(
             "X1",
             &[],
-            format!("it failed once and not again: {}", failure.violation),
+            format!("the failure did not reproduce: {}", failure.violation),
         ),
         step: failure.step,
         time: failure.time,

@@ -49,80 +49,80 @@ marks! {
     // Elections.
     TwoLeaders Due "two-leaders" "two live leaders of different terms",
     TwoCandidates Due "two-candidates" "two live candidates of one term",
-    PreVoteLost Due "pre-vote-lost" "a pre-candidate is refused and follows again",
-    VoteLost Due "vote-lost" "a candidate is refused and follows again",
-    VoteRefusedByLog Due "vote-refused-by-log" "no vote for one whose log is behind",
-    VoteRefusedByVote Due "vote-refused-by-vote" "no vote for a second one in a term",
-    VoteRefusedByLease Due "vote-refused-by-lease" "no vote while a leader is heard",
-    VoteReplayed Due "vote-replayed" "a vote of an older term comes again (N4)",
-    QuorumLost Due "quorum-lost" "a leader hears no quorum and steps down in its own term",
-    HandedOver Due "handed-over" "a leader is elected since the one before asked for it",
+    PreVoteLost Due "pre-vote-lost" "a pre-candidate is rejected and becomes a follower",
+    VoteLost Due "vote-lost" "a candidate is rejected and becomes a follower",
+    VoteRefusedByLog Due "vote-refused-by-log" "a candidate's log is too old for a vote",
+    VoteRefusedByVote Due "vote-refused-by-vote" "a second candidate in a term is rejected",
+    VoteRefusedByLease Due "vote-refused-by-lease" "a live leader's follower refuses to vote",
+    VoteReplayed Due "vote-replayed" "a vote from an earlier term is replayed (N4)",
+    QuorumLost Due "quorum-lost" "a leader loses its quorum and steps down",
+    HandedOver Due "handed-over" "a leadership transfer succeeds",
     // Logs.
     OlderTermCommitted Due "older-term-committed" "a later leader commits an older term's entry",
     TwoTruncated Due "two-truncated" "a member overwrites two entries or more",
-    LeaderTruncated Due "leader-truncated" "a member overwrites what it put there as leader",
-    ConfigurationTruncated NotYet "configuration-truncated" "a change of members is overwritten",
+    LeaderTruncated Due "leader-truncated" "a former leader's own entries are truncated",
+    ConfigurationTruncated NotYet "configuration-truncated" "a configuration is truncated",
     TwoConfigurationsTruncated NotYet "two-configurations-truncated"
-        "two changes of members are overwritten at once",
+        "two configurations are truncated at once",
     // Requests.
-    ReadDropped Due "read-dropped" "a leader steps down with questions open",
-    RepeatedInLog Due "repeated-in-log" "a request is committed twice, and done once",
+    ReadDropped Due "read-dropped" "a leader steps down with reads pending",
+    RepeatedInLog Due "repeated-in-log" "a request is committed twice and applied once",
     RetryAfterSnapshot Due "retry-after-snapshot" "a retry is answered from a snapshot's table",
-    AnswerForgotten Due "answer-forgotten" "a retry comes after its answer was forgotten",
+    AnswerForgotten Due "answer-forgotten" "a retry arrives after its response was evicted",
     NameForgotten Due "name-forgotten"
-        "a write comes too late under the name that its member gave to it",
+        "a forwarded write arrives after its request ID expired",
     ForwardOutlivesLeader Due "forward-outlives-leader"
-        "a write that was passed on is answered in a later term",
-    ForwardRefused Due "forward-refused" "a write that was passed on is refused there",
+        "a forwarded write completes in a later term",
+    ForwardRefused Due "forward-refused" "the leader rejects a forwarded write",
     WritesFull Due "writes-full" "a write is refused as busy",
-    ReadsFull Due "reads-full" "a question is refused as busy",
+    ReadsFull Due "reads-full" "a read is refused as busy",
     WatchesFull Due "watches-full" "a watch is refused as busy",
     DiskFullRefused Due "disk-full-refused" "a write is refused since the disk is full",
-    StoppingRefused Due "stopping-refused" "a request is refused since its member stops",
-    OutcomeUnknown Due "outcome-unknown" "a write is answered: nobody knows",
+    StoppingRefused Due "stopping-refused" "a request is refused during shutdown",
+    OutcomeUnknown Due "outcome-unknown" "a write ends with an unknown outcome",
     // Snapshots.
-    InstalledUnderWatches Due "installed-under-watches" "a snapshot comes under open watches",
-    InstalledTwice Due "installed-twice" "two snapshots are installed and nothing in between",
+    InstalledUnderWatches Due "installed-under-watches" "a snapshot arrives with watches open",
+    InstalledTwice Due "installed-twice" "two snapshots are installed back to back",
     InstalledInConfiguration NotYet "installed-in-configuration"
-        "a snapshot is installed during a change of members",
-    SnapshotResumed Due "snapshot-resumed" "a snapshot goes on where its stream broke off",
-    SnapshotDropped Due "snapshot-dropped" "a snapshot that came is of no use",
+        "a snapshot is installed during a membership change",
+    SnapshotResumed Due "snapshot-resumed" "an interrupted snapshot transfer resumes",
+    SnapshotDropped Due "snapshot-dropped" "a received snapshot is discarded",
     // Disks.
     TornRecovered Due "torn-recovered" "a member starts from torn sectors",
     ReorderedRecovered Due "reordered-recovered" "a member starts from sectors out of order",
-    DamageRecovered Due "damage-recovered" "a log with a bad synced record is whole again",
+    DamageRecovered Due "damage-recovered" "a corrupt log is repaired",
     SyncErrorRecovered Due "sync-error-recovered" "a member starts after a sync failed",
-    FullRecovered Due "full-recovered" "a disk was full, and the log goes on",
+    FullRecovered Due "full-recovered" "a member recovers from a full disk",
     AcknowledgedInFlight Due "acknowledged-in-flight"
-        "a power cut takes what was acknowledged from a disk that had not synced it",
+        "a power cut drops an acknowledged write from a disk that had not synced it",
     // Crashes at named points.
     CrashBetweenEffects Due "crash-between-effects" "a crash between two effects",
-    CrashInLogWrite Due "crash-in-log-write" "a crash in the midst of a write to the log",
+    CrashInLogWrite Due "crash-in-log-write" "a crash during a WAL write",
     CrashInRecovery Due "crash-in-recovery" "a crash in recovery",
-    CrashInSwitch Due "crash-in-switch" "a crash while a snapshot takes the place of the tables",
+    CrashInSwitch Due "crash-in-switch" "a crash while a snapshot replaces the tables",
     CrashInInstall Due "crash-in-install" "a crash when the tables are new and the log is old",
     CrashInCheckpoint Due "crash-in-checkpoint" "a crash during a checkpoint",
     CrashWhileStoring Due "crash-while-storing" "a crash while a snapshot is stored",
     CrashWhileSending Due "crash-while-sending" "a crash while a snapshot is sent",
-    CrashWhileImpaired Due "crash-while-impaired" "a crash before a damaged log is whole again",
+    CrashWhileImpaired Due "crash-while-impaired" "a crash during log repair",
     // Times to live.
     RefreshWithExpiry Due "refresh-with-expiry" "a refresh and an expiry in one batch",
     EqualDeadlines Due "equal-deadlines" "one entry expires two nodes with one deadline",
-    ExpiryAfterElection Due "expiry-after-election" "what a new leader does first is to expire",
+    ExpiryAfterElection Due "expiry-after-election" "a new leader starts by expiring keys",
     // Watches and history.
     WatchFromCleared Due "watch-from-cleared" "a watch from an index that is no longer kept",
-    WatchFromFuture Due "watch-from-future" "a watch from an index that is still to come",
-    WatchAcrossSnapshot Due "watch-across-snapshot" "a watch goes on over a snapshot",
+    WatchFromFuture Due "watch-from-future" "a watch from a future index",
+    WatchAcrossSnapshot Due "watch-across-snapshot" "a watch continues across a snapshot",
     SlowWatcherEnded Due "slow-watcher-ended" "a watch is ended since it was too slow",
-    HistoryMoved Due "history-moved" "the oldest event kept is another one",
+    HistoryMoved Due "history-moved" "old history is dropped",
     HistoryRead Due "history-read" "history is read back from disk",
     // Members.
-    LeaderRemovedItself NotYet "leader-removed-itself" "a leader leaves",
+    LeaderRemovedItself NotYet "leader-removed-itself" "a leader removes itself",
     LearnerPromoted NotYet "learner-promoted" "a learner is promoted under a partition",
     EmptyRefused Due "empty-refused" "a member comes back with a wiped disk, and is refused",
-    OneWayHealed Due "one-way-healed" "one that only heard, or only was heard, is back",
-    DamageRefused Beyond "damage-refused" "a member refuses to start from what is left of its disk",
-    NoCore Beyond "no-core" "too much is damaged for a majority that is whole",
+    OneWayHealed Due "one-way-healed" "a one-way partition heals",
+    DamageRefused Beyond "damage-refused" "a member refuses to start from a corrupt disk",
+    NoCore Beyond "no-core" "no majority has an intact log",
 }
 
 impl FromStr for Mark {
@@ -131,7 +131,7 @@ impl FromStr for Mark {
     fn from_str(text: &str) -> Result<Self, String> {
         let row = TABLE.iter().find(|row| row.name == text);
         row.map(|row| row.mark)
-            .ok_or_else(|| format!("no mark `{text}`"))
+            .ok_or_else(|| format!("unknown coverage mark `{text}`"))
     }
 }
 

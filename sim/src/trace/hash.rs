@@ -21,7 +21,7 @@ pub const ANSWERS: u8 = 104;
 pub const FOUNDED: u8 = 105;
 
 /// The hash of a run so far; equal runs have equal ones. Checks and printing do not feed it
-/// (SIMULATION.md X5).
+/// (X5).
 pub struct Trace {
     hasher: Xxh3,
     steps: u64,

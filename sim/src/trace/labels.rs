@@ -141,7 +141,7 @@ fn found(tree: &Tree) -> String {
             let names: Vec<_> = names
                 .map(|child| child.path.name().escape_ascii().to_string())
                 .collect();
-            format!("{} in it: {}", tree.children.len(), names.join(" "))
+            format!("{} children: {}", tree.children.len(), names.join(" "))
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::rng::{Draw, Purpose, Seed};
 
 /// A kind of operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "named as in SIMULATION.md §4")]
+#[expect(missing_docs, reason = "named after the v2 operations")]
 pub enum Kind {
     Get,
     StaleGet,
@@ -177,7 +177,7 @@ impl fmt::Display for Mix {
         }
         write!(
             f,
-            "keys={} named={}% ttl<={:?}",
+            "keys={} with-id={}% ttl<={:?}",
             self.keys, self.named, self.ttl_max
         )
     }

@@ -360,7 +360,10 @@ impl Founding {
                     let was_born = member.disk.born;
                     let same = member.disk.record == state.record;
                     ensure(!was_born || same, ID, &[place], || {
-                        format!("born with {:?}, it writes {state:?}", member.disk.record)
+                        format!(
+                            "already bootstrapped with {:?}, but writes {state:?}",
+                            member.disk.record
+                        )
                     })?;
                     member.writing = Some(state);
                 }
@@ -370,7 +373,7 @@ impl Founding {
                     let said = on_disk == Some(confirmation.hash) && born;
                     ensure(said, ID, &[place], || {
                         format!(
-                            "n{place} says {confirmation:?}; its disk has {:?}",
+                            "n{place} confirms {confirmation:?}, but its disk has {:?}",
                             member.disk
                         )
                     })?;
@@ -411,7 +414,7 @@ impl Founding {
             let never_held = |founder: &&Founder| !self.held.contains(&(founder.disk, hash));
             let missing = record.founders.iter().find(never_held);
             ensure(missing.is_none(), ID, &[], || {
-                format!("born with {record:?}, which {missing:?} never held")
+                format!("bootstrapped with {record:?}, which {missing:?} never stored")
             })?;
             if self.returned {
                 continue;
@@ -434,7 +437,7 @@ impl Founding {
         }
         let Some(record) = self.members.iter().find_map(|member| member.born.as_ref()) else {
             let waiting: Vec<_> = self.members.iter().map(|m| m.birth.waiting_for()).collect();
-            let what = format!("nobody is born; they wait for {waiting:?}");
+            let what = format!("no member finished bootstrap; waiting for {waiting:?}");
             return Err(Violation::new(ID, &[], what));
         };
         for (place, member) in self.members.iter().enumerate() {
@@ -448,7 +451,7 @@ impl Founding {
             };
             ensure(right, ID, &[place], || {
                 let (born, errors) = (&member.born, &member.errors);
-                format!("others are born with {record:?}; n{place} has {born:?} and {errors:?}")
+                format!("peers bootstrapped with {record:?}; n{place} has {born:?} and {errors:?}")
             })?;
         }
         Ok(())

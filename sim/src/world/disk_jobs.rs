@@ -58,7 +58,7 @@ impl World {
                 Ok(())
             }
             Err(error) => {
-                let what = format!("the log of n{seat} fails: {error}");
+                let what = format!("WAL error at n{seat}: {error}");
                 Err(Violation::new("wal", &[seat], what))
             }
         }

@@ -49,7 +49,7 @@ impl World {
         let message = match decode_message(packet) {
             Ok(message) => message,
             Err(error) => {
-                let what = format!("a message of n{from} to n{to} is refused: {error}");
+                let what = format!("cannot decode a message from n{from} to n{to}: {error}");
                 return Err(Violation::new("codec", &[from, to], what));
             }
         };
@@ -91,7 +91,7 @@ impl World {
             return;
         };
         self.log.line(self.now, self.trace.steps(), &[seat], || {
-            crate::trace::log::describe_input(seat, &input)
+            trace::log::describe_input(seat, &input)
         });
         self.checks
             .absorbs(self.now, seat, &input, &process.replica);
@@ -234,7 +234,7 @@ impl World {
     fn output(&mut self, seat: usize, output: Output) -> Verdict {
         let step = self.trace.steps();
         self.log.line(self.now, step, &[seat], || {
-            crate::trace::log::describe(seat, &output)
+            trace::log::describe(seat, &output)
         });
         self.mark_output(seat, &output);
         match output {
@@ -338,7 +338,7 @@ impl World {
             } if self.expects_strangers(seat) => Ok(()),
             Output::Fault { peer, fault } => {
                 // All peers here are honest.
-                let what = format!("n{seat} accuses {peer}: {fault}");
+                let what = format!("n{seat} reports a protocol violation by {peer}: {fault}");
                 Err(Violation::new("peer-fault", &[seat], what))
             }
         }

@@ -66,7 +66,7 @@ impl World {
         };
         let seat = stroke.seat();
         self.log.line(self.now, self.trace.steps(), &[seat], || {
-            format!("{fault} strikes n{seat}")
+            format!("inject {fault} at n{seat}")
         });
         self.see_strike(fault, seat);
         match fault {

@@ -234,7 +234,7 @@ impl World {
             let (founded, verdict) = match births {
                 true => {
                     let dials = &self.options.dials;
-                    crate::world::bootstrap::found(self.seed, dials, &mut self.marking.marks)
+                    bootstrap::found(self.seed, dials, &mut self.marking.marks)
                 }
                 false => (BootstrapStats::default(), Ok(())),
             };
@@ -289,11 +289,11 @@ impl World {
             return Err(Violation::new(
                 "V1",
                 &[],
-                "nothing will ever happen again".to_owned(),
+                "deadlock: no events are pending".to_owned(),
             ));
         };
         if self.trace.steps() > STEPS_MAX {
-            let what = format!("{} steps and no end", self.trace.steps());
+            let what = format!("livelock: still running after {} steps", self.trace.steps());
             return Err(Violation::new("V1", &[], what));
         }
         assert!(time >= self.now, "time goes back");

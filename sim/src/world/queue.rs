@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 use crate::env::clock::Time;
 
 /// Things due, ordered by (time, kind, node, insertion number): a total order, so that equal times
-/// replay equally (SIMULATION.md §1.4).
+/// replay equally.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<Due>>,
@@ -55,7 +55,7 @@ impl<E: Ranked> Queue<E> {
 
     fn push_ranked(&mut self, time: Time, (kind, node): (u8, u8), event: E) {
         self.inserted += 1;
-        assert!(self.inserted < 1 << 48, "more events than any run has");
+        assert!(self.inserted < 1 << 48, "event counter overflow");
         let tie = u64::from(kind) << 56 | u64::from(node) << 48 | self.inserted;
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);

@@ -254,7 +254,7 @@ impl World {
     ) -> Verdict {
         let process = self.nodes[seat].process_mut().expect("it just replied");
         let Some(Caller { letter, handed }) = process.requests.remove(&request) else {
-            let what = format!("n{seat} answers {request}, which is not open: {result:?}");
+            let what = format!("n{seat} responds to {request}, which is not pending: {result:?}");
             return Err(Violation::new("L3", &[seat], what));
         };
         let (operation, attempt) = (letter.operation, letter.attempt);

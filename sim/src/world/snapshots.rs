@@ -144,13 +144,13 @@ impl World {
         let SnapshotFrame::Header(header) =
             over_the_wire(SnapshotFrame::Header(source.header().clone()))
         else {
-            unreachable!("a header stays one");
+            unreachable!("a header decodes as a header");
         };
         let held = held.filter(|held| *held.assembly().header() == header);
         let resumes = held.as_ref().is_some_and(Incoming::has_begun);
         let incoming = held.map_or_else(|| Incoming::new(header, &files), Ok);
         let mut incoming = incoming.map_err(|what| {
-            let what = format!("n{} refuses an honest header: {what}", transfer.to);
+            let what = format!("n{} rejects a valid snapshot header: {what}", transfer.to);
             Violation::new("R15", &[transfer.to], what)
         })?;
         incoming.transfer = Some(number);
@@ -171,7 +171,7 @@ impl World {
         let incoming = process.incoming.as_mut().expect("it is attached");
         let frame = over_the_wire(source.frame());
         let is_whole = incoming.accept(frame).map_err(|what| {
-            let what = format!("n{to} refuses what comes next: {what}");
+            let what = format!("n{to} rejects a valid snapshot frame: {what}");
             Violation::new("R15", &[to], what)
         })?;
         if !is_whole {
@@ -206,7 +206,7 @@ impl World {
         let node = &self.nodes[from];
         let parcel = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
         let parcel = parcel.map_err(|error| {
-            let what = format!("n{from} lists a slice that it has not: {error:?}");
+            let what = format!("n{from} lists a missing slice: {error:?}");
             Violation::new("R15", &[from], what)
         })?;
         let fails = draw.percent(self.fates.dials.scale(Fault::D10, 25));
@@ -417,7 +417,7 @@ impl World {
                 return self.fail_transfer(number);
             }
             Err(what) => {
-                let what = format!("n{seat} refuses a snapshot that is whole: {what}");
+                let what = format!("n{seat} rejects an intact snapshot: {what}");
                 return Err(Violation::new("R15", &[seat], what));
             }
         };
@@ -547,7 +547,7 @@ impl World {
             .iter()
             .position(|parcel| parcel.tables.applied == last);
         let place = place.ok_or_else(|| {
-            let what = format!("n{seat} speaks of a snapshot of {last}, which it was never given");
+            let what = format!("n{seat} refers to a snapshot of {last} that it never received");
             Violation::new("R15", &[seat], what)
         })?;
         Ok(process.received.remove(place))

@@ -49,11 +49,7 @@ impl World {
         }
         if self.heal.is_some() && !film.is_healing {
             film.is_healing = true;
-            film.mark(
-                Sign::Heal,
-                None,
-                "chaos ends: no faults from here on".to_owned(),
-            );
+            film.mark(Sign::Heal, None, "heal phase begins".to_owned());
         }
         film.covers(lying);
         film.carries(carried);
@@ -79,7 +75,7 @@ impl World {
             {
                 film.message(Message {
                     arrived: Some(at),
-                    fate: "on its way".to_owned(),
+                    fate: "in flight".to_owned(),
                     ..message
                 });
             }
@@ -96,7 +92,7 @@ impl World {
         if let (Some(to), Some(film)) = (self.seat_of(to), self.scene.film())
             && let Some(message) = message(from, to, kind, &packet, film.now)
         {
-            let (step, fate) = (film.step, "about to leave".to_owned());
+            let (step, fate) = (film.step, "about to be sent".to_owned());
             film.message(Message {
                 step,
                 fate,
@@ -114,7 +110,7 @@ impl World {
                 let (fault, text) = if node.clock.is_suspended(self.now) {
                     (Fault::C5, "the machine is suspended, with its clock")
                 } else {
-                    (Fault::P5, "the process stands still")
+                    (Fault::P5, "the process is paused")
                 };
                 lying.push(((fault, seat, Time(0)), until, text.to_owned()));
             }
@@ -124,11 +120,11 @@ impl World {
             }
             if node.is_impaired() {
                 // It may have been D7 or D8 as well: the crash before says what was counted.
-                let text = "its log was damaged: it does not vote until that is repaired";
+                let text = "corrupt log: cannot vote until repaired";
                 lying.push(((Fault::D6, seat, Time(0)), Time(u64::MAX), text.to_owned()));
             }
             if let Some(until) = self.network.clogged(seat, self.now) {
-                let text = "its links are clogged".to_owned();
+                let text = "its links are stalled".to_owned();
                 lying.push(((Fault::N9, seat, Time(0)), until, text));
             }
             for cut in self.network.cuts(self.now) {
@@ -205,7 +201,7 @@ impl World {
         } else if let Some(fault) = cut {
             fault.to_string()
         } else if self.heal.as_ref().is_some_and(|heal| heal.loses(sent)) {
-            "it was of before the healing".to_owned()
+            "sent before the heal phase".to_owned()
         } else if self.nodes[to].process().is_none() {
             "the node is down".to_owned()
         } else {
@@ -235,7 +231,7 @@ impl World {
             text += &format!(" vote n{vote}");
         }
         if let Some(last) = write.install {
-            text += &format!(" log anew after {last}");
+            text += &format!(" log reset after {last}");
         }
         let mut indexes = (0, 0);
         if let (Some(first), Some(last)) = (write.entries.first(), write.entries.last()) {
@@ -354,7 +350,7 @@ impl World {
             return;
         };
         let text = if patience {
-            "no answer in time"
+            "timed out"
         } else {
             "the connection broke"
         };
@@ -456,7 +452,7 @@ fn see_log(film: &mut Recording, seat: usize, node: &Node) {
     let cut = if is_kept {
         String::new()
     } else {
-        format!("{was} is gone from the log, which ends at {}", now.last)
+        format!("{was} was truncated; the log ends at {}", now.last)
     };
     film.comes(seat, now, cut);
 }
@@ -488,20 +484,20 @@ fn seen_from(cut: &Cut, seat: usize, seats: usize) -> Option<String> {
     let mute = names(&|other| out(other) && !into(other));
     if let Some(kind) = cut.kind {
         let kind = MESSAGE_KINDS[usize::from(kind)];
-        return (!mute.is_empty()).then(|| format!("its messages «{kind}» are dropped"));
+        return (!mute.is_empty()).then(|| format!("its '{kind}' messages are dropped"));
     }
     let mut parts = Vec::new();
     if !both.is_empty() {
-        parts.push(format!("cut from {both}"));
+        parts.push(format!("partitioned from {both}"));
     }
     if !deaf.is_empty() {
-        parts.push(format!("does not hear {deaf}"));
+        parts.push(format!("cannot receive from {deaf}"));
     }
     if !mute.is_empty() {
-        parts.push(format!("is not heard by {mute}"));
+        parts.push(format!("cannot send to {mute}"));
     }
     if let Some(period) = cut.period {
-        parts.push(format!("in turns of {period:?}"));
+        parts.push(format!("flapping every {period:?}"));
     }
     let is_any = !(both.is_empty() && deaf.is_empty() && mute.is_empty());
     is_any.then(|| parts.join(", "))

@@ -17,7 +17,7 @@ impl World {
     }
 
     /// P7: a message of another cluster, or from or to a disk that was replaced. It must change
-    /// nothing (DESIGN.md §4).
+    /// nothing.
     pub(super) fn stranger(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
         let from = draw.place(self.nodes.len());
         let (from_id, own) = (self.nodes[from].id, self.nodes[seat].id);

@@ -65,8 +65,7 @@ fn text(history: &History, book: &Prepared, top: &Path, stuck: &Stuck) -> (&'sta
     let is_of_a_directory = blocked.iter().any(|op| is_wide(&records[op.record]));
     let id = if is_of_a_directory { "L2" } else { "L1" };
     let mut what = format!(
-        "what clients were told about {top} has no order: {} operations can be placed, then none \
-         of these fits:",
+        "the history of {top} is not linearizable: after {} operations, none of these fits:",
         stuck.placed
     );
     for op in &blocked {
@@ -91,7 +90,7 @@ fn text(history: &History, book: &Prepared, top: &Path, stuck: &Stuck) -> (&'sta
     before.sort_by_key(|op| (op.returned.min(u64::MAX - 1), op.record));
     before.dedup_by_key(|op| op.record);
     let from = before.len().saturating_sub(BEFORE_MAX);
-    what.push_str("\n  of the same and of what is above and below it, the last ones:");
+    what.push_str("\n  last operations on this path, its ancestors and descendants:");
     for op in &before[from..] {
         line(&mut what, &records[op.record]);
     }
@@ -116,7 +115,7 @@ fn line(what: &mut String, record: &Record) {
 fn gap(what: &mut String, book: &Prepared, index: u64, paths: &[(PathId, Option<Shown>)]) {
     let _ = write!(
         what,
-        "\n    whatever made the change {index}, of which answers show"
+        "\n    the unknown write at index {index}, observed as"
     );
     for &(path, _) in paths {
         let _ = write!(what, " {}", book.names.place(path).path);
@@ -127,7 +126,7 @@ fn asked(record: &Record) -> String {
     match &record.asked {
         Asked::Read(query) => {
             let how = if query.recursive {
-                "read all of"
+                "recursive read of"
             } else {
                 "read"
             };
@@ -143,7 +142,7 @@ fn asked(record: &Record) -> String {
 fn answer(record: &Record) -> String {
     match &record.answer {
         None => format!(
-            "no answer; taken in {} times, refused {} times",
+            "no response; delivered {} times, rejected {} times",
             record.handed_in, record.refused
         ),
         Some((_, Ok(Body::Changed(event)))) => event.to_string(),

@@ -39,7 +39,7 @@ use self::search::{Guide, Outcome, Search};
 use super::{Verdict, Violation};
 use crate::check::model::Change;
 
-/// The share of undecided partitions from which on a sweep fails (SIMULATION.md §8).
+/// The share of undecided partitions from which on a sweep fails.
 const UNDECIDED_PER_MILLE_MAX: u64 = 1;
 
 /// Of fewer partitions no share is looked at.

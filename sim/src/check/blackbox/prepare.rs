@@ -558,7 +558,7 @@ impl Binder<'_> {
         let history = self.history;
         let of = &history.records()[record];
         let Asked::Write(command) = &of.asked else {
-            unreachable!("reads leave nothing");
+            unreachable!("reads do not change state");
         };
         let seen = self.sightings.remove(&record).unwrap_or_default();
         let mut invoked = of.invoked;

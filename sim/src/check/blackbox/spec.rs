@@ -546,7 +546,7 @@ impl<'a> State<'a> {
 
     fn decide(&self, ask: &Ask) -> Result<Effect, Reason> {
         match *ask {
-            Ask::Get { .. } => unreachable!("a question changes nothing"),
+            Ask::Get { .. } => unreachable!("reads do not change state"),
             Ask::Put {
                 path,
                 content,

@@ -545,9 +545,9 @@ fn a_failure_names_the_shortest_beginning() {
     tale.write(51, 60, set("/a", "late"));
     tale.write(51, 60, set("/b", "apart"));
     let what = tale.verdict().expect_err("a stale read").what;
-    assert!(what.contains("told about /a"), "{what}");
+    assert!(what.contains("history of /a"), "{what}");
     assert!(
-        what.contains("from 0.000000s to 0.000000s: read all of /a"),
+        what.contains("from 0.000000s to 0.000000s: recursive read of /a"),
         "{what}"
     );
     assert!(!what.contains("late") && !what.contains("apart"), "{what}");

@@ -283,7 +283,7 @@ impl Model {
         Ok(self.found(at, path, node, depth))
     }
 
-    /// Whether a watch of `path` wants `change` (api/v2.md §10, DESIGN.md §8).
+    /// Whether a watch of `path` wants `change`.
     #[must_use]
     pub fn wants(&self, path: &Path, recursive: bool, change: &Change) -> bool {
         if !change.visible {

@@ -145,7 +145,7 @@ impl Model {
         self.make_parents(path, next);
         let mut kept = node.clone();
         if is_directory {
-            // api/v2.md, surprise 3.
+            // etcd behaves the same way.
             kept.modified = old.as_ref().expect("a directory is there").modified;
         }
         self.write(path, Some(kept));

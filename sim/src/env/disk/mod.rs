@@ -251,7 +251,7 @@ impl Disk {
 
     /// D6 to D10: a durable record of the log is no longer what was written, on a disk whose node
     /// is down. Never the last one before it is sealed: to lose that is to lose what nobody can
-    /// miss (SIMULATION.md §3, the fault atlas). `seams` times in a hundred it is where the
+    /// miss. `seams` times in a hundred it is where the
     /// log was last written over. Whether there was one to damage.
     pub fn damage(&mut self, fault: Fault, seams: u64, draw: &mut Draw) -> bool {
         let mut records = self.log_records();
@@ -459,7 +459,9 @@ impl Files for SimFiles {
         let offset = place(offset);
         let file = disk.view.files.get_mut(&inode).expect("named files exist");
         let Some(part) = file.get_mut(offset..offset + bytes.len()) else {
-            return Err(FileError::Other(format!("{name} was not allocated so far")));
+            return Err(FileError::Other(format!(
+                "write beyond the allocated size of {name}"
+            )));
         };
         part.copy_from_slice(bytes);
         for sector in sectors(&(offset..offset + bytes.len())) {

@@ -1,4 +1,4 @@
-// Words for what is pointed at.
+// Tooltip text for the item under the pointer.
 
 const standsAt = (seat, t) => {
   const list = course.get(seat) || [];
@@ -36,7 +36,7 @@ function facts(thing, t) {
       if (!thing.never) {
         add(thing.fate === '' ? 'absorbed' : 'due', end());
       }
-      if (thing.again) add('note', 'a copy: sent once, arrived again');
+      if (thing.again) add('note', 'duplicate');
       range();
       break;
     case 'role': case 'standing': case 'change': {
@@ -72,10 +72,10 @@ function facts(thing, t) {
     case 'writing':
       title = `${node(thing.seat)} disk: ${thing.text}`;
       add('for', JOBS[thing.job]);
-      add('handed over', seconds(thing.t0));
+      add('submitted', seconds(thing.t0));
       if (thing.open) add('durable', 'not yet');
       else if (thing.durable) add('durable', end());
-      else add('lost', `${seconds(thing.t1)}: nobody knows what of it survives`);
+      else add('lost', `${seconds(thing.t1)}: it may be partly lost`);
       range();
       break;
     case 'band':
@@ -89,7 +89,7 @@ function facts(thing, t) {
       add('at', seconds(thing.t0));
       break;
     case 'notice':
-      title = `${client(thing.client)} is told by ${node(thing.seat)}: ${thing.text}`;
+      title = `${client(thing.client)} receives from ${node(thing.seat)}: ${thing.text}`;
       add('at', seconds(thing.t0));
       break;
     case 'operation':

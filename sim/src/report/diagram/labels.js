@@ -1,4 +1,4 @@
-// Words in the picture: the weightiest first, none over another.
+// Places labels by priority, without overlap.
 
 let waiting = [];
 function addLabel(text, x, at, how) {

@@ -1,4 +1,4 @@
-// The ground of the picture: time, lanes, roles and faults.
+// Draws the time axis, lanes, roles and faults.
 
 const AXIS = 92, HEAD = 26, OVERVIEW = 64;
 const canvas = $('canvas'), overview = $('overview');

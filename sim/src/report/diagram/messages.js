@@ -1,4 +1,4 @@
-// Messages and snapshots between the lanes.
+// Draws messages and snapshot transfers.
 
 // An arrow ends at the edge of what a lane is.
 const edge = (lane, other) => {
@@ -31,7 +31,7 @@ function drawMessages() {
   }
 }
 
-const UNDECIDED = ['on its way', 'about to leave'];
+const UNDECIDED = ['in flight', 'about to be sent'];
 function drawMessage(message, dense) {
   const from = nodeLane(message.from), to = nodeLane(message.to);
   if (!from.on || !to.on) return;
@@ -41,11 +41,11 @@ function drawMessage(message, dense) {
   const isQuiet = message.kind.startsWith('heartbeat');
   let x0 = edge(from, to), x1 = edge(to, from), y0 = y(message.t0), y1 = y(message.t1);
   if (message.never) {
-    // It came to nothing on the way: nobody knows where.
-    x1 = x0 + (x1 - x0) * (message.fate === 'about to leave' ? .9 : .55);
+    // It failed on the way: nobody knows where.
+    x1 = x0 + (x1 - x0) * (message.fate === 'about to be sent' ? .9 : .55);
     y1 = y0 + 7;
   }
-  const isAhead = message.fate === 'on its way';
+  const isAhead = message.fate === 'in flight';
   if (y1 - y0 > 20000) y1 = y0 + 20000;
   pen.globalAlpha = isFailing || isPicked ? 1 : !isBright ? .1 : isAhead ? .3
     : (isQuiet ? .55 : .9) / (WEIGHT[message.kind] < 5 ? view.crowd : Math.sqrt(view.crowd));

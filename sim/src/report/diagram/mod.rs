@@ -105,7 +105,7 @@ fn failure(report: &Report, film: &Recording) -> Value {
     };
     let event = match &film.event {
         None => String::new(),
-        Some(Event::Deliver { to, from, .. }) => format!("n{to} hears n{from}"),
+        Some(Event::Deliver { to, from, .. }) => format!("n{to} receives from n{from}"),
         Some(event) => labels::cut(format!("{event:?}")),
     };
     json!({

@@ -1,4 +1,4 @@
-// Moving about, and pointing at things.
+// Panning, zooming and selection.
 
 let asked = false;
 function redraw() {

@@ -1,4 +1,4 @@
-// The whole run, beside the picture.
+// Draws the minimap of the whole run.
 
 function drawOverview() {
   const small = overview.getContext('2d');

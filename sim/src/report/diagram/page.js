@@ -1,4 +1,4 @@
-// The page around the picture.
+// The header and controls.
 
 function check(parent, text, on, act, colour) {
   const label = element('label');
@@ -32,7 +32,7 @@ function fillHead() {
     $('while').textContent = [whileText(), ...entriesNamed()].join(' ');
   } else {
     document.title = run.run;
-    title.append(run.run, ' ', element('span', 'shows no failure', 'held'));
+    title.append(run.run, ' ', element('span', 'passes', 'held'));
     title.append(element('small', `${run.steps} steps, ${seconds(END, 3)} of true time`));
     $('what').hidden = true;
   }
@@ -60,14 +60,14 @@ function named(text) {
 
 // What was being done when it showed.
 function whileText() {
-  const leaving = messages.find(one => one.fate === 'about to leave');
+  const leaving = messages.find(one => one.fate === 'about to be sent');
   if (leaving) {
-    return `While n${leaving.from} is about to send «${leaving.text}» to n${leaving.to}, `
+    return `While n${leaving.from} is about to send “${leaving.text}” to n${leaving.to}, `
       + `term ${leaving.term}.`;
   }
   const message = messages.find(one => failing(one.step) && one.fate === '');
   if (message) {
-    return `While n${message.to} absorbs «${message.text}» of n${message.from}, `
+    return `While n${message.to} handles “${message.text}” from n${message.from}, `
       + `term ${message.term}, sent ${span(message.t1 - message.t0)} before.`;
   }
   const operation = operations.find(one => failing(one.step));
@@ -82,7 +82,7 @@ function whileText() {
 
 function fillAside() {
   $('to-failure').textContent = failure ? 'the failure' : 'the beginning';
-  const kinds = [...run.kinds.slice(0, 12), 'heartbeat', 'heartbeat answer'];
+  const kinds = [...run.kinds.slice(0, 12), 'heartbeat', 'heartbeat reply'];
   const there = new Set(messages.map(message => message.kind));
   if (transfers.length) there.add('snapshot');
   for (const kind of kinds) {
@@ -116,7 +116,7 @@ function indexesNamed() {
 // The entries that the failure speaks of.
 function entriesNamed() {
   const found = indexesNamed().slice(0, 4).flatMap(index => entries.get(Number(index)) || []);
-  return found.slice(0, 4).map(({ index, term, text }) => `${index}@${term} is «${text}».`);
+  return found.slice(0, 4).map(({ index, term, text }) => `${index}@${term} is “${text}”.`);
 }
 
 // What the words of the failure name can be highlighted at once.
@@ -173,13 +173,13 @@ function fillLegend() {
     stroke(c, INK, 1.6, [[12, 4], [22, 14]]);
     stroke(c, INK, 1.6, [[12, 14], [22, 4]]);
   });
-  row('the ground of a lane: its term', c => TERMS.forEach((colour, place) =>
+  row('lane background: the term', c => TERMS.forEach((colour, place) =>
     box(c, colour, place * 6, 0, 5.4, 18)));
-  row('message; the slope is its time', c => {
+  row('message; the slope is its latency', c => {
     stroke(c, BLUE, 1.4, [[2, 4], [29, 13]]);
     box(c, BLUE, 27, 11, 4, 4);
   });
-  row('lost, with the fault that took it', c => {
+  row('lost, with the fault responsible', c => {
     stroke(c, BLUE, 1.3, [[2, 4], [25, 12]], [5, 4]);
     stroke(c, BLUE, 1.5, [[23, 9], [29, 15]]);
     stroke(c, BLUE, 1.5, [[23, 15], [29, 9]]);
@@ -197,9 +197,9 @@ function fillLegend() {
     stroke(c, GREEN, 3, [[10, 5], [24, 5]]);
     stroke(c, GREEN, 1.2, [[10, 13], [24, 13]]);
   });
-  row('a change: done · refused · unknown', c => [1, 2, 3].forEach((outcome, place) =>
+  row('write: done · refused · unknown', c => [1, 2, 3].forEach((outcome, place) =>
     box(c, OUTCOME[outcome], 2 + place * 11, 1, 9, 16)));
-  row('a question is hollow', c => {
+  row('reads are hollow', c => {
     box(c, GREEN, 13, 1, 8, 16);
     box(c, '#a9d3c6', 14.5, 2, 5, 14);
   });

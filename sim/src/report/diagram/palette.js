@@ -17,18 +17,18 @@ const PART = [
   { width: 6, fill: '#93a1b0' }, { width: 9, fill: '#f3c36f' }, { width: 11, fill: ORANGE },
   { width: 14, fill: BLUE }, { width: 0, fill: null }, { width: 6, fill: '#d5dbe2' },
 ];
-const OUTCOMES = ['no answer yet', 'done', 'refused', 'unknown'];
+const OUTCOMES = ['no response yet', 'done', 'refused', 'unknown'];
 const OUTCOME = ['#ffffff', GREEN, ORANGE, '#8b95a1'];
 const JOBS = ['log', 'checkpoint', 'received snapshot', 'install'];
 const KIND = {
-  'append': BLUE, 'append answer': CYAN, 'heartbeat': GREY, 'heartbeat answer': GREY,
-  'pre-vote': ORANGE, 'pre-vote answer': ORANGE, 'vote': ORANGE, 'vote answer': ORANGE,
+  'append': BLUE, 'append reply': CYAN, 'heartbeat': GREY, 'heartbeat reply': GREY,
+  'pre-vote': ORANGE, 'pre-vote reply': ORANGE, 'vote': ORANGE, 'vote reply': ORANGE,
   'timeout now': ORANGE, 'propose': PURPLE, 'propose refused': PURPLE, 'read index': GREEN,
-  'read index answer': GREEN, 'snapshot': BROWN,
+  'read index reply': GREEN, 'snapshot': BROWN,
 };
 // Which labels are drawn first, where there is not room for all.
 const WEIGHT = {
-  'vote': 6, 'vote answer': 6, 'timeout now': 6, 'pre-vote': 5, 'pre-vote answer': 5, 'append': 4,
-  'read index': 4, 'read index answer': 4, 'propose': 3, 'propose refused': 3, 'append answer': 3,
-  'snapshot': 6, 'heartbeat': 1, 'heartbeat answer': 0,
+  'vote': 6, 'vote reply': 6, 'timeout now': 6, 'pre-vote': 5, 'pre-vote reply': 5, 'append': 4,
+  'read index': 4, 'read index reply': 4, 'propose': 3, 'propose refused': 3, 'append reply': 3,
+  'snapshot': 6, 'heartbeat': 1, 'heartbeat reply': 0,
 };

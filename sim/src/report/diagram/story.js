@@ -1,4 +1,4 @@
-// What led here, as a list.
+// Lists the events that led to the failure.
 
 const story = [];
 {

@@ -1,4 +1,4 @@
-// The things that were seen, as the page uses them.
+// Decodes the recorded timeline.
 
 const failing = step => failure !== null && step > 0 && step === failure.began;
 const seconds = (t, digits = 6) => (t / 1e6).toFixed(digits) + ' s';
@@ -31,10 +31,10 @@ const messages = run.messages.map(([from, to, sent, arrived, step, kind, term, t
   // An answer that says nothing new belongs to a heartbeat.
   const told = new Map();
   for (const message of messages) {
-    if (message.kind !== 'append answer' || !/^matched/.test(message.text)) continue;
+    if (message.kind !== 'append reply' || !/^matched/.test(message.text)) continue;
     const link = message.from + '>' + message.to, known = told.get(link);
     if (known && known.term === message.term && message.through <= known.through) {
-      message.kind = 'heartbeat answer';
+      message.kind = 'heartbeat reply';
       message.after = message.through = 0;
     } else {
       if (known && known.term === message.term) message.after = known.through;
@@ -142,7 +142,7 @@ const marks = run.marks.map(([sign, seat, at, step, text]) => ({
 const transfers = run.transfers.map(([from, to, begun, ended, step, arrived, text]) => ({
   what: 'transfer', from, to, t0: begun, t1: ended < 0 ? END : ended, never: false, step,
   kind: 'snapshot', text: word(text), arrived: arrived === 1, term: 0,
-  fate: arrived === 1 ? '' : ended < 0 ? 'on its way' : 'came to nothing',
+  fate: arrived === 1 ? '' : ended < 0 ? 'in flight' : 'failed',
   through: Number((/of (\d+)@/.exec(word(text)) || [])[1] || 0), after: 0,
 }));
 for (const transfer of transfers) transfer.after = Math.max(0, transfer.through - 1);

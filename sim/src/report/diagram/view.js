@@ -1,4 +1,4 @@
-// What is shown: which piece of time, which lanes, which things in full strength.
+// The visible time range, lanes and highlights.
 
 const view = { t0: 0, t1: END };
 const lanes = [];

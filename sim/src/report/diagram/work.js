@@ -1,4 +1,4 @@
-// What disks and clients do.
+// Draws disk jobs and client operations.
 
 function drawWriting(writing) {
   const lane = nodeLane(writing.seat);

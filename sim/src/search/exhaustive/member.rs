@@ -271,7 +271,7 @@ impl Member {
         match output {
             Output::Persist(write) => {
                 checks.persists(seat, &write)?;
-                assert!(self.disk.writing.is_none(), "two writes on their way");
+                assert!(self.disk.writing.is_none(), "two writes in flight");
                 self.disk.writing = Some(write);
                 outcome.wrote = true;
                 if !outcome.slow {
@@ -302,7 +302,10 @@ impl Member {
             }
             Output::Reply { .. } => Ok(()),
             Output::Fault { peer, fault } => {
-                let what = format!("n{seat} accuses n{}: {fault}", cluster.seat_of(peer));
+                let what = format!(
+                    "n{seat} reports a protocol violation by n{}: {fault}",
+                    cluster.seat_of(peer)
+                );
                 Err(Violation::new("peer-fault", &[seat], what))
             }
             // They arrive without being asked for.
@@ -318,7 +321,10 @@ impl Member {
             | Output::Notify { .. }
             | Output::Progress { .. }
             | Output::WatchEnd { .. } => {
-                let what = format!("nothing in a search asks for {}", describe(seat, &output));
+                let what = format!(
+                    "unexpected output in an exhaustive search: {}",
+                    describe(seat, &output)
+                );
                 Err(Violation::new("search", &[seat], what))
             }
         }
@@ -358,15 +364,19 @@ impl fmt::Display for Happening<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Arrives { from, message } => {
-                write!(f, "hears n{from} @{} {}", message.term, message.body)
+                write!(
+                    f,
+                    "receives from n{from} @{} {}",
+                    message.term, message.body
+                )
             }
-            Self::TimesOut => write!(f, "has heard nothing for an election timeout"),
-            Self::Lapses => write!(f, "has heard nothing for the least election timeout"),
-            Self::Written => write!(f, "has written"),
-            Self::Asked { operation } => write!(f, "is asked operation {operation}"),
+            Self::TimesOut => write!(f, "reaches its election timeout"),
+            Self::Lapses => write!(f, "reaches the minimum election timeout"),
+            Self::Written => write!(f, "completes its write"),
+            Self::Asked { operation } => write!(f, "receives operation {operation}"),
             Self::Receives { store } => write!(f, "receives a snapshot of {}", store.applied()),
-            Self::Crashes { kept: false } => write!(f, "crashes, without what it was writing"),
-            Self::Crashes { kept: true } => write!(f, "crashes, with what it was writing"),
+            Self::Crashes { kept: false } => write!(f, "crashes and loses the write in flight"),
+            Self::Crashes { kept: true } => write!(f, "crashes and keeps the write in flight"),
         }
     }
 }
@@ -388,7 +398,7 @@ fn open(cluster: &Cluster, seat: usize, disk: &Disk, now: Instant, starts: u64) 
 
 fn through_codec(seat: usize, message: &Message) -> Result<Message, Violation> {
     decode_message(&encode_message(message)).map_err(|error| {
-        let what = format!("a message to n{seat} is refused: {error}");
+        let what = format!("cannot decode a message to n{seat}: {error}");
         Violation::new("codec", &[seat], what)
     })
 }
@@ -410,12 +420,12 @@ fn told(cluster: &Cluster, seat: usize, output: &Output) -> String {
     match output {
         Output::Send { to, message } => {
             let to = cluster.seat_of(*to);
-            format!("tells n{to} @{} {}", message.term, message.body)
+            format!("sends to n{to} @{} {}", message.term, message.body)
         }
         Output::Persist(write) => format!("writes {write}"),
         Output::Reply { request, result } => match result {
-            Ok(response) => format!("answers operation {}: {:?}", request.0, response.body),
-            Err(error) => format!("refuses operation {}: {error}", request.0),
+            Ok(response) => format!("completes operation {}: {:?}", request.0, response.body),
+            Err(error) => format!("rejects operation {}: {error}", request.0),
         },
         Output::Checkpoint(_)
         | Output::TrimLog { .. }

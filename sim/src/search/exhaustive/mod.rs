@@ -128,8 +128,8 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} states, {} transitions, depth {}; {} members, {} messages, {} pasts; {} operations \
-             answered, committed through {}",
+            "{} states, {} transitions, depth {}; {} member states, {} messages, {} histories; {} \
+             operations completed, committed through {}",
             self.states,
             self.transitions,
             self.depth,

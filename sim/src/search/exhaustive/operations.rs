@@ -51,7 +51,7 @@ impl FromStr for Operations {
         if is_known && text.len() <= usize::from(u8::MAX) {
             Ok(Self(text.to_owned()))
         } else {
-            Err("a letter for each: w for a write, r for a read".to_owned())
+            Err("expected one letter per operation: w for a write, r for a read".to_owned())
         }
     }
 }

@@ -33,16 +33,16 @@ pub struct Message {
 /// What the kinds of messages are called.
 pub const MESSAGE_KINDS: [&str; 13] = [
     "pre-vote",
-    "pre-vote answer",
+    "pre-vote reply",
     "vote",
-    "vote answer",
+    "vote reply",
     "append",
-    "append answer",
+    "append reply",
     "timeout now",
     "propose",
     "propose refused",
     "read index",
-    "read index answer",
+    "read index reply",
     "snapshot",
     "heartbeat",
 ];

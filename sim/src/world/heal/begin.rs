@@ -24,8 +24,7 @@ impl World {
         } else {
             members / 2 + 1
         };
-        // Of those that are whole there is a majority: damage spares one (SIMULATION.md §3, the
-        // fault atlas).
+        // Of those that are whole there is a majority: damage spares one.
         seats.sort_by_key(|&seat| self.nodes[seat].is_impaired());
         let whole = self.nodes.iter().filter(|node| !node.is_impaired());
         let is_stuck = whole.count() < members / 2 + 1;

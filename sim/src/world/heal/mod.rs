@@ -287,7 +287,7 @@ impl World {
         let unit = self.options.unit();
         liveness::served(&heal.core, waited, unit, heal.backlog, || {
             let probe = self.clients[self.options.clients].pending.as_ref();
-            format!("{probe:?} is not answered: {}", self.states(&heal.core))
+            format!("{probe:?} has no response: {}", self.states(&heal.core))
         })
     }
 
