@@ -1,28 +1,29 @@
-//! The server process: flags in, exit status out.
+//! The `quorate` executable: parses the configuration, handles signals and sets the exit status.
+
 #![forbid(unsafe_code)]
 
 use std::fmt::Display;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use quorate::args::{self, Asked, Options};
+use quorate::config::{self, Invocation, Options};
 use quorate::gateway::{self, Gateway, GatewayError};
-use quorate::logging;
 use quorate::server::{self, ServeError, Server};
+use quorate::telemetry::logging;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
 
 fn main() -> ExitCode {
-    let options = match args::parse(std::env::args_os().skip(1), std::env::vars_os()) {
-        Ok(Asked::Serve(options)) => *options,
-        Ok(Asked::Gateway(options)) => {
+    let options = match config::parse(std::env::args_os().skip(1), std::env::vars_os()) {
+        Ok(Invocation::Serve(options)) => *options,
+        Ok(Invocation::Gateway(options)) => {
             return match run_gateway(*options) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(error) => fail(&error),
             };
         }
-        Ok(Asked::Print(text)) => {
+        Ok(Invocation::Print(text)) => {
             // Whoever closed the pipe has read enough.
             let _ = io::stdout().write_all(text.as_bytes());
             return ExitCode::SUCCESS;

@@ -1,4 +1,4 @@
-//! Randomness from the system: for names that nobody may guess, and for choices.
+//! Random numbers from the operating system, for tokens, session IDs and endpoint selection.
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 

@@ -1,4 +1,4 @@
-//! A member and the server in front of it, from start to orderly end.
+//! Starts a member or proxy with its listeners, and shuts it down gracefully.
 
 use std::future::Future;
 use std::io;
@@ -15,14 +15,14 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
 
-use crate::app::App;
-use crate::args::{ClientTls, Cluster, Options, UsageError, Way};
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
-use crate::entrance::{Entrance, Inside};
+use crate::config::{BootstrapMethod, ClientTls, Cluster, Options, UsageError};
 use crate::http::{BindError, Listeners};
-use crate::logging::LogLevel;
 use crate::proxy::{self, Proxy, ProxyError};
-use crate::tls::{LaterTls, Tls, TlsError};
+use crate::router::{Backend, Router};
+use crate::state::App;
+use crate::telemetry::logging::LogLevel;
+use crate::tls::{DeferredTls, Tls, TlsError};
 
 /// How long clients get to take what is already theirs when the server stops.
 const GRACE: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ const OTHERS_MAX: usize = 64;
 
 /// How many election timeouts clients wait for a leader at the start. Without one they are served
 /// all the same then, what can be.
-const LEADER_PATIENCE: u32 = 4;
+const LEADER_WAIT_ELECTIONS: u32 = 4;
 
 /// How long clients of a proxy get to take what is theirs: most of them only wait for events.
 const PROXY_GRACE: Duration = Duration::from_secs(1);
@@ -130,8 +130,8 @@ impl Server {
         let load = |tls| Tls::load(tls, &options.data_dir).map(Arc::new);
         let given = client_tls.filter(|tls| tls.pair.is_some());
         let given = given.map(load).transpose()?;
-        let (entrance, tls) = (Entrance::new(), LaterTls::default());
-        let mut serving = Serving::begin(options, &entrance, &tls)?;
+        let (router, tls) = (Router::new(), DeferredTls::default());
+        let mut serving = Serving::begin(options, &router, &tls)?;
         if let Some(given) = given {
             serving.secure(&tls, given);
         }
@@ -139,7 +139,7 @@ impl Server {
         if !is_born {
             match founders(&options).await? {
                 Some(cluster) => options.cluster = cluster,
-                None => return Self::proxy(&options, serving, &entrance, &tls).await,
+                None => return Self::proxy(&options, serving, &router, &tls).await,
             }
         }
         let (node, mut running) = quorate_runtime::start(runtime_options(&options)).await?;
@@ -158,10 +158,10 @@ impl Server {
         tokio::spawn(announce(node.clone(), options.clone(), tell));
         tokio::select! {
             // Without a leader a member can still tell what it knows.
-            _ = tokio::time::timeout(LEADER_PATIENCE * options.election_timeout, told) => {}
+            _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, told) => {}
             ended = running.ended() => ended?,
         }
-        entrance.open(Inside::Member(Box::new(App::new(
+        router.open(Backend::Member(Box::new(App::new(
             node, &options, log_level,
         ))));
         let behind = Behind::Member(running);
@@ -172,8 +172,8 @@ impl Server {
     async fn proxy(
         options: &Options,
         mut serving: Serving,
-        entrance: &Entrance,
-        tls: &LaterTls,
+        router: &Router,
+        tls: &DeferredTls,
     ) -> Result<Self, ServeError> {
         let made = options.client_tls.as_ref().filter(|tls| tls.pair.is_none());
         if let Some(made) = made {
@@ -185,7 +185,7 @@ impl Server {
             read_only = options.proxy.is_read_only,
             "a proxy: it has no data, and asks the members"
         );
-        entrance.open(Inside::Proxy(proxy));
+        router.open(Backend::Proxy(proxy));
         let behind = Behind::Proxy(tasks);
         Ok(Self { serving, behind })
     }
@@ -239,17 +239,17 @@ impl Server {
 
 impl Serving {
     /// Takes the addresses, and whoever comes there.
-    fn begin(options: &Options, entrance: &Entrance, tls: &LaterTls) -> Result<Self, ServeError> {
+    fn begin(options: &Options, router: &Router, tls: &DeferredTls) -> Result<Self, ServeError> {
         let clients = Listeners::bind(&options.listen)?;
         let metrics = Listeners::bind(&options.listen_metrics)?;
         let (stop, stopped) = watch::channel(false);
         let (addresses, metrics_addresses) = (clients.addresses()?, metrics.addresses()?);
         let connections_max = options.connections_max;
-        let (for_all, for_metrics) = (entrance.clone(), entrance.for_metrics());
+        let (for_all, for_metrics) = (router.clone(), router.for_metrics());
         let (for_all, for_metrics) = (Arc::new(for_all), Arc::new(for_metrics));
-        let tls = LaterTls::clone(tls);
+        let tls = DeferredTls::clone(tls);
         let mut refreshing = JoinSet::new();
-        let (peers, for_peers, peer_tls) = peers(options, entrance, &mut refreshing)?;
+        let (peers, for_peers, peer_tls) = peers(options, router, &mut refreshing)?;
         let task = tokio::spawn(async move {
             let (stopping, ending) = (stopped.clone(), stopped.clone());
             tokio::join!(
@@ -268,7 +268,7 @@ impl Serving {
     }
 
     /// Handshakes are finished from now on.
-    fn secure(&mut self, later: &LaterTls, tls: Arc<Tls>) {
+    fn secure(&mut self, later: &DeferredTls, tls: Arc<Tls>) {
         self.refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
         let set = later.set(tls);
         assert!(set.is_ok(), "files are read once, and again by themselves");
@@ -279,14 +279,14 @@ impl Serving {
 /// there, whose ports are others.
 fn peers(
     options: &Options,
-    entrance: &Entrance,
+    router: &Router,
     refreshing: &mut JoinSet<()>,
-) -> Result<(Listeners, Arc<Entrance>, LaterTls), ServeError> {
+) -> Result<(Listeners, Arc<Router>, DeferredTls), ServeError> {
     let cluster = &options.cluster;
     let tls = ClientTls::for_peers(&cluster.tls);
     let is_served = !options.proxy.is_wanted && (tls.is_some() || cluster.scheme() == "http");
     let urls = if is_served { &*cluster.listen } else { &[] };
-    let later = LaterTls::default();
+    let later = DeferredTls::default();
     if let Some(tls) = tls {
         let tls = Arc::new(Tls::load(&tls, &options.data_dir)?);
         refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
@@ -296,8 +296,8 @@ fn peers(
         PeerTls::Files { allowed_cn, .. } => allowed_cn.clone(),
         PeerTls::SelfMade => None,
     };
-    let entrance = Arc::new(entrance.for_peers(common_name));
-    Ok((Listeners::bind_spare(urls), entrance, later))
+    let router = Arc::new(router.for_peers(common_name));
+    Ok((Listeners::bind_spare(urls), router, later))
 }
 
 /// The cluster with its founders; `None` for who is a proxy, or comes too late to be one of them.
@@ -325,7 +325,10 @@ async fn founders(options: &Options) -> Result<Option<Cluster>, BootstrapError> 
 
 /// Whether this process becomes a proxy where a discovery service has members enough.
 const fn may_be_late(cluster: &Cluster) -> bool {
-    matches!(cluster.way, Way::Discovery { or_exit: false, .. })
+    matches!(
+        cluster.way,
+        BootstrapMethod::Discovery { or_exit: false, .. }
+    )
 }
 
 /// Puts what the flags say into the log: limits that all members must share, and how this member
@@ -413,7 +416,7 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
         peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
         peer_tls: options.cluster.tls.clone(),
         format: options.cluster.may_format,
-        // As long as etcd waits (api/v2.md §18).
+        // As long as etcd waits.
         request_timeout: Duration::from_secs(5) + 2 * options.election_timeout,
         core,
         wal: WalLimits {

@@ -1,9 +1,7 @@
-//! etcd's discovery service: a directory in another store, where the members of a new cluster find
-//! each other (api/v2.md §16).
+//! Client for etcd's discovery protocol, which uses a directory in another cluster.
 //!
-//! Whoever sets it up writes how many there will be. Each member then writes down its name and
-//! URLs, and waits until all are there; the first so many, in the order they came, found the
-//! cluster.
+//! The operator stores the cluster size N there. Each member registers its name and peer URLs and
+//! waits. The first N to register become the initial members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +11,14 @@ use serde_json::Value;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::args::parse_members;
-use crate::caller::{Answer, Caller};
+use crate::config::parse_members;
+use crate::http::client::{Answer, ApiClient};
 
 /// How long the service may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for somebody else to come before looking again, in case nothing tells of it.
-const WATCH_PATIENCE: Duration = Duration::from_secs(60);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to leave a service alone that does not answer; twice as long each time.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -35,7 +33,7 @@ const KEY_EXISTS: u64 = 105;
 /// A token of a discovery service.
 #[derive(Debug)]
 pub(super) struct Discovery {
-    caller: Caller,
+    caller: ApiClient,
     url: String,
 }
 
@@ -121,7 +119,8 @@ pub enum DiscoveryError {
 
 impl Discovery {
     pub(super) fn new(url: &str) -> Result<Self, DiscoveryError> {
-        let caller = Caller::new(url.starts_with("https:"), None).map_err(DiscoveryError::Tls)?;
+        let caller =
+            ApiClient::new(url.starts_with("https:"), None).map_err(DiscoveryError::Tls)?;
         let url = url.trim_end_matches('/').to_owned();
         Ok(Self { caller, url })
     }
@@ -271,7 +270,7 @@ impl Discovery {
             self.url,
             index + 1
         );
-        let asked = self.caller.ask(Method::GET, &wait, "", WATCH_PATIENCE);
+        let asked = self.caller.ask(Method::GET, &wait, "", WATCH_TIMEOUT);
         if !matches!(asked.await, Ok(answer) if answer.status == StatusCode::OK) {
             sleep(PAUSE).await;
         }
@@ -282,7 +281,7 @@ impl Discovery {
         let url = format!("{}{path}", self.url);
         let mut pause = PAUSE;
         loop {
-            let asked = self.caller.ask(method.clone(), &url, form, PATIENCE);
+            let asked = self.caller.ask(method.clone(), &url, form, TIMEOUT);
             let reason = match asked.await {
                 Ok(answer) if !answer.status.is_server_error() => return Ok(answer),
                 Ok(answer) => answer.status.to_string(),

@@ -1,8 +1,8 @@
-//! How the founders of a new cluster are found where no flag lists them: by a discovery service, or
-//! in DNS. Of a member that is born none of this counts any more.
+//! Finds the initial members of a new cluster through a discovery service or DNS. Not used once the
+//! data directory is initialized.
 
 mod discovery;
-mod domain;
+mod srv;
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::info;
 
-use crate::args::{Cluster, UsageError, Way};
+use crate::config::{BootstrapMethod, Cluster, UsageError};
 use discovery::{Candidate, Discovery};
 
 pub use discovery::DiscoveryError;
 
 /// How long a proxy waits at its start for a word on its token.
-const TOKEN_PATIENCE: Duration = Duration::from_secs(5);
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why it is not known who founds the cluster. The operator acts.
 #[derive(Debug, thiserror::Error)]
@@ -44,9 +44,9 @@ pub async fn founders(
     member: &quorate_runtime::Options,
 ) -> Result<Cluster, BootstrapError> {
     match &cluster.way {
-        Way::Listed => Ok(cluster.clone()),
-        Way::Discovery { url, .. } => by_service(url, cluster, member).await,
-        Way::Dns { domain, name } => Ok(domain::founders(cluster, domain, name).await?),
+        BootstrapMethod::Listed => Ok(cluster.clone()),
+        BootstrapMethod::Discovery { url, .. } => by_service(url, cluster, member).await,
+        BootstrapMethod::Dns { domain, name } => Ok(srv::founders(cluster, domain, name).await?),
     }
 }
 
@@ -57,15 +57,15 @@ pub async fn founders(
 /// Nobody says so, in one line.
 pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     match &cluster.way {
-        Way::Listed => Ok(cluster.members.values().flatten().cloned().collect()),
-        Way::Discovery { url, .. } => {
+        BootstrapMethod::Listed => Ok(cluster.members.values().flatten().cloned().collect()),
+        BootstrapMethod::Discovery { url, .. } => {
             let discovery = Discovery::new(url).map_err(|error| error.to_string())?;
             discovery
                 .peer_urls()
                 .await
                 .map_err(|error| error.to_string())
         }
-        Way::Dns { domain, name } => domain::peer_urls(domain, name).await,
+        BootstrapMethod::Dns { domain, name } => srv::peer_urls(domain, name).await,
     }
 }
 
@@ -75,10 +75,10 @@ pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
 /// # Errors
 /// It is none.
 pub async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
-    if let Way::Discovery { url, .. } = &cluster.way {
+    if let BootstrapMethod::Discovery { url, .. } = &cluster.way {
         let discovery = Discovery::new(url)?;
         // Whoever does not answer is asked again later, for as long as it takes.
-        if let Ok(asked) = timeout(TOKEN_PATIENCE, discovery.peer_urls()).await {
+        if let Ok(asked) = timeout(TOKEN_TIMEOUT, discovery.peer_urls()).await {
             asked?;
         }
     }

@@ -1,15 +1,12 @@
-//! `quorate gateway`: a proxy of TCP that looks at nothing and keeps nothing.
+//! `quorate gateway`: a stateless TCP proxy that gives clients one stable address.
 //!
-//! Clients know its one address, and it knows where the members are. All connections go to one
-//! endpoint until that fails; whoever connects then notices no more than a moment's delay. What is
-//! under way when a member dies ends, as it would without a gateway: nobody but its client knows
-//! whether it may be asked again.
+//! All connections go to one endpoint until it fails; new connections then fail over. Connections
+//! to a failed member are closed, because only the client knows whether a retry is safe.
 
-mod flags;
+mod activity;
 mod pool;
-mod proof;
-mod side;
 mod source;
+mod verify;
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,19 +20,21 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-pub use flags::{Asked, Options, Source, parse};
+pub use crate::config::gateway::{Invocation, Options, Source, parse};
 
+use crate::net::tcp;
 use crate::random;
-use crate::tcp;
+use activity::LastActivity;
 use pool::{Endpoint, Pool};
-use proof::Prover;
-use side::Spoken;
 use source::Endpoints;
+use verify::Verifier;
 
+#[doc(hidden)]
+pub use Invocation as Asked;
 pub use source::SourceError;
 
 /// How long an endpoint may take to accept a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an endpoint may say nothing to a client that has said something. Members answer at
 /// once, or say after some seconds that they cannot.
@@ -85,7 +84,7 @@ struct Relay {
     /// Where clients are served.
     own: SocketAddr,
     pool: Mutex<Pool>,
-    prover: Prover,
+    prover: Verifier,
     names: Names,
     news: News<String>,
 }
@@ -110,7 +109,7 @@ impl Gateway {
         let relay = Arc::new(Relay {
             own,
             pool: Mutex::default(),
-            prover: Prover::new(&options, &endpoints)?,
+            prover: Verifier::new(&options, &endpoints)?,
             names,
             news: News::default(),
         });
@@ -249,9 +248,9 @@ impl Relay {
 
     /// Hands on what both sides say, until both have ended.
     async fn carry(&self, mut client: TcpStream, mut server: TcpStream, endpoint: &Endpoint) {
-        let (asks, answers) = (Spoken::default(), Spoken::default());
-        let mut client = side::listened(&mut client, &asks);
-        let mut server = side::listened(&mut server, &answers);
+        let (asks, answers) = (LastActivity::default(), LastActivity::default());
+        let mut client = activity::listened(&mut client, &asks);
+        let mut server = activity::listened(&mut server, &answers);
         let mut carrying = pin!(copy_bidirectional(&mut client, &mut server));
         let ended = loop {
             if let Ok(ended) = timeout(SILENCE_MAX, &mut carrying).await {
@@ -291,7 +290,7 @@ impl Relay {
             server.write_all(b"GET /version HTTP/1.0\r\n\r\n").await?;
             server.read_u8().await
         };
-        timeout(CONNECT_PATIENCE, answer).await.is_err()
+        timeout(CONNECT_TIMEOUT, answer).await.is_err()
     }
 
     /// # Errors
@@ -322,7 +321,7 @@ enum Unfit {
 async fn lead_back(names: &Names, own: SocketAddr, endpoints: &[Endpoint]) -> bool {
     for endpoint in endpoints {
         let place = endpoint.place();
-        let found = timeout(CONNECT_PATIENCE, addresses(names, own, &place)).await;
+        let found = timeout(CONNECT_TIMEOUT, addresses(names, own, &place)).await;
         if !matches!(found, Ok(Err(Unfit::Itself))) {
             return false;
         }
@@ -350,8 +349,8 @@ async fn connect(place: &str) -> Result<TcpStream, String> {
 async fn in_time<E: ToString>(
     connecting: impl Future<Output = Result<TcpStream, E>>,
 ) -> Result<TcpStream, String> {
-    match timeout(CONNECT_PATIENCE, connecting).await {
+    match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no connection within {CONNECT_PATIENCE:?}")),
+        Err(_) => Err(format!("no connection within {CONNECT_TIMEOUT:?}")),
     }
 }

@@ -1,6 +1,6 @@
-//! Which endpoint a connection goes to: the one that served the last, as long as it serves.
+//! Selects the endpoint for a connection, staying with the current one until it fails.
 
-use crate::dns::Target;
+use crate::net::dns::Target;
 
 /// Where connections can go.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Where a gateway's endpoints are: as flags list them, as DNS has them, as the cluster says.
+//! Finds and refreshes the gateway's endpoints from flags, DNS or the cluster's member list.
 
 use std::time::{Duration, Instant};
 
@@ -7,14 +7,14 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tracing::debug;
 
 use super::Relay;
-use super::flags::{Options, Source, target};
 use super::pool::Endpoint;
-use crate::caller::{Caller, MemberUrls};
-use crate::dns::{Dns, DnsError};
+use crate::config::gateway::{Options, Source, target};
+use crate::http::client::{ApiClient, MemberUrls};
+use crate::net::dns::{Dns, DnsError};
 use crate::random;
 
 /// How long DNS may take at the start, whatever is asked of it.
-const FIRST_PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Between two questions to a DNS that does not answer.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a member may take to name the others.
-const MEMBERS_PATIENCE: Duration = Duration::from_secs(3);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Nobody says where the endpoints are.
 #[derive(Debug, thiserror::Error)]
@@ -65,12 +65,12 @@ pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
             sleep(PAUSE).await;
         }
     };
-    let looked = timeout(FIRST_PATIENCE, looking).await;
+    let looked = timeout(FIRST_TIMEOUT, looking).await;
     looked
         .unwrap_or_else(|_| {
             Err(wrong.unwrap_or_else(|| DnsError::Unknown {
                 name: domain.clone(),
-                what: format!("no answer for {FIRST_PATIENCE:?}"),
+                what: format!("no answer for {FIRST_TIMEOUT:?}"),
             }))
         })
         .map_err(SourceError::from)
@@ -185,10 +185,10 @@ const fn is_unsure(error: &Option<DnsError>) -> bool {
 async fn members(options: &Options, relay: &Relay) -> Option<Vec<Endpoint>> {
     let order = relay.pool().order(random::below);
     for scheme in ["http", "https"] {
-        let caller = Caller::new(scheme == "https", options.trusted_ca.as_deref()).ok()?;
+        let caller = ApiClient::new(scheme == "https", options.trusted_ca.as_deref()).ok()?;
         for endpoint in &order {
             let url = format!("{scheme}://{}/v2/members", endpoint.place());
-            let asked = caller.ask(Method::GET, &url, "", MEMBERS_PATIENCE);
+            let asked = caller.ask(Method::GET, &url, "", MEMBERS_TIMEOUT);
             let Ok(answer) = asked.await else {
                 continue;
             };

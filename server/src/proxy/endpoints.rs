@@ -1,4 +1,4 @@
-//! The members as a proxy sees them: where they serve clients, and who failed a moment ago.
+//! The members' client URLs and their recent failures.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! One request on its way through a proxy: to one member after the other, until one answers.
+//! Forwards one request, trying members in turn until one responds.
 //!
-//! A request that may have arrived is sent again only if that changes nothing: a read, or a write
-//! that a quorate knows again by its number.
+//! A request that may have arrived is retried only if it is a read, or a write that the cluster
+//! deduplicates by request ID.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode, Uri};
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use tokio::sync::OwnedSemaphorePermit;
@@ -23,17 +23,17 @@ use tracing::{debug, warn};
 
 use super::Proxy;
 use super::endpoints::Url;
-use super::numbers::{Number, Numbers};
-use crate::body::{Body, Cut};
-use crate::caller::causes;
-use crate::health;
-use crate::reply::{Failure, Reply};
+use super::request_ids::{Number, Numbers};
+use crate::admin::health;
+use crate::http::body::{Aborted, Body};
+use crate::http::client::causes;
+use crate::http::reply::{Failure, Reply};
 use crate::v2::{headers, path};
 
 /// How long a member may take to begin its answer where no flag says so, and how long others are
 /// asked after one that cannot serve. A member that finds no leader says so after seven seconds;
 /// watches begin at once.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a member that is well takes to say so.
 const EXAMINATION: Duration = Duration::from_secs(2);
@@ -163,7 +163,7 @@ impl Proxy {
             let silence = match self.ask(&endpoint, request).await {
                 Ok(reply) => {
                     let is_unable = is_unable(request.target.path(), reply.status());
-                    if is_unable && may_be_repeated && began.elapsed() < ANSWER_PATIENCE {
+                    if is_unable && may_be_repeated && began.elapsed() < ANSWER_TIMEOUT {
                         unable = Some(reply);
                         continue;
                     }
@@ -223,7 +223,7 @@ impl Proxy {
             may_be_done: false,
         })?;
         request.headers_mut().append(header::VIA, self.via.clone());
-        let patience = self.read_timeout.unwrap_or(ANSWER_PATIENCE);
+        let patience = self.read_timeout.unwrap_or(ANSWER_TIMEOUT);
         let mut answer = pin!(self.for_clients.current().request(request));
         let mut answered = timeout(patience.min(SUSPICIOUS), &mut answer).await;
         if answered.is_err() && patience > SUSPICIOUS {
@@ -265,11 +265,10 @@ impl Proxy {
             self.endpoints().served(endpoint);
         }
         let mut reply = response.map(|body| {
-            Body::Relayed(Box::new(Relayed {
+            Body::streamed(Relayed {
                 body,
                 patience: self.read_timeout.map(Patience::new),
-                way: None,
-            }))
+            })
         });
         strip(reply.headers_mut());
         reply.extensions_mut().insert(Asked(Url::clone(endpoint)));
@@ -289,7 +288,7 @@ fn is_unable(path: &str, status: StatusCode) -> bool {
 /// The answer, which keeps its way to a member until it is read.
 fn holding(mut reply: Reply, way: OwnedSemaphorePermit) -> Reply {
     if let Body::Relayed(relayed) = reply.body_mut() {
-        relayed.way = Some(way);
+        relayed.hold(way);
     }
     reply
 }
@@ -324,12 +323,10 @@ fn strip(headers: &mut HeaderMap) {
 
 /// The body of a member's answer, piece by piece as it comes.
 #[derive(Debug)]
-pub struct Relayed {
+struct Relayed {
     body: Incoming,
     /// `--proxy-read-timeout`.
     patience: Option<Patience>,
-    /// That of the request it answers.
-    way: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
@@ -345,34 +342,35 @@ impl Patience {
     }
 }
 
-impl Relayed {
-    /// The next piece.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+impl http_body::Body for Relayed {
+    type Data = Bytes;
+    type Error = Aborted;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             if let Some(patience) = &mut self.patience {
                 *patience = Patience::new(patience.longest);
             }
-            return Poll::Ready(frame.map(|frame| frame.map_err(|_| Cut)));
+            return Poll::Ready(frame.map(|frame| frame.map_err(|_| Aborted)));
         }
         match &mut self.patience {
             Some(patience) => patience
                 .timer
                 .as_mut()
                 .poll(context)
-                .map(|()| Some(Err(Cut))),
+                .map(|()| Some(Err(Aborted))),
             None => Poll::Pending,
         }
     }
 
-    /// Whether nothing follows.
-    #[must_use]
-    pub fn is_over(&self) -> bool {
+    fn is_end_stream(&self) -> bool {
         self.body.is_end_stream()
     }
 
-    /// How long it will be.
-    #[must_use]
-    pub fn size_hint(&self) -> SizeHint {
+    fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
 }

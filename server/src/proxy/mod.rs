@@ -1,24 +1,15 @@
-//! `--proxy`: a server without a part in the cluster, which passes on what clients ask.
+//! `--proxy`: an HTTP proxy that forwards client requests without being a cluster member.
 //!
-//! Clients know its one address; it knows the members, and finds them again wherever they go. It
-//! understands HTTP, which a gateway does not, so a member that fails in the middle of a request is
-//! replaced without the client noticing.
-//!
-//! | file | what |
-//! |---|---|
-//! | `finder.rs`, `endpoints.rs` | who the members are; which of them is asked |
-//! | `forward.rs`, `upstream.rs` | one request on its way; connections and certificates |
-//! | `numbers.rs` | how members know a write that comes again |
-//! | `watches.rs`, `channel.rs` | watches that clients share; one of them, and who listens |
-//! | `own.rs`, `counts.rs` | where the proxy itself is; its metrics |
+//! It follows membership changes. Unlike the gateway it understands the API, so it can retry a
+//! request on another member and share one upstream watch among many clients.
 
-mod channel;
-mod counts;
+mod discovery;
 mod endpoints;
-mod finder;
 mod forward;
-mod numbers;
-mod own;
+mod metrics;
+mod request_ids;
+mod self_check;
+mod shared_watch;
 mod upstream;
 mod watches;
 
@@ -38,31 +29,31 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::access::Gatekeeper;
-use crate::app::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
-use crate::args::{Options, Trust};
-use crate::body::Intake;
-use crate::caller::Caller;
+use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
+use crate::config::{Options, Trust};
+use crate::http::access::AccessPolicy;
+use crate::http::body_reader::BodyReader;
+use crate::http::client::ApiClient;
+use crate::http::reply::{self, Failure, Reply};
 use crate::random;
-use crate::reply::{self, Failure, Reply};
 use crate::v2::error::{Code, Error};
 use crate::v2::keys;
 use crate::v2::watch::{self, Form};
-use counts::Counts;
+use discovery::{Finder, Found};
 use endpoints::Endpoints;
-use finder::{Finder, Found};
 use forward::Outgoing;
-use numbers::Numbers;
-use own::Own;
+use metrics::Counts;
+use request_ids::Numbers;
+use self_check::Own;
 use upstream::Upstream;
 use watches::Watches;
 
-pub use channel::Subscription;
-pub(crate) use finder::memory;
-pub use forward::Relayed;
+#[doc(hidden)]
+pub use crate::http::body::{EventBody as Subscription, StreamedBody as Relayed};
+pub(crate) use discovery::memory;
 
 /// How long clients wait at the start until the members are found.
-const FIRST_PATIENCE: Duration = Duration::from_secs(5);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often certificates are looked at.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
@@ -72,8 +63,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Proxy {
     is_read_only: bool,
     read_timeout: Option<Duration>,
-    gatekeeper: Gatekeeper,
-    intake: Intake,
+    gatekeeper: AccessPolicy,
+    intake: BodyReader,
     endpoints: Mutex<Endpoints>,
     /// Whether the members are quorates, which know a write again by its number.
     is_quorate: AtomicBool,
@@ -109,7 +100,7 @@ impl Proxy {
     ) -> Result<(Arc<Self>, JoinSet<()>), ProxyError> {
         let proxy = Arc::new(Self::new(options, listening).map_err(ProxyError)?);
         let mut finder = Finder::new(options);
-        let looked = timeout(FIRST_PATIENCE, finder.look(&proxy)).await;
+        let looked = timeout(FIRST_TIMEOUT, finder.look(&proxy)).await;
         let found = looked.unwrap_or(Found::Nobody);
         let mut tasks = JoinSet::new();
         let following = Arc::clone(&proxy);
@@ -132,8 +123,8 @@ impl Proxy {
         Ok(Self {
             is_read_only: flags.is_read_only,
             read_timeout: flags.read_timeout,
-            gatekeeper: Gatekeeper::new(options.cors.clone(), options.host_whitelist.clone()),
-            intake: Intake::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
+            gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
+            intake: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
             endpoints: Mutex::new(Endpoints::new(flags.failure_wait)),
             is_quorate: AtomicBool::new(false),
             numbers: Arc::new(Numbers::new()),
@@ -252,8 +243,8 @@ impl Proxy {
     }
 
     /// For questions of the proxy itself: to client URLs, and to peer URLs.
-    fn callers(&self) -> (Caller, Caller) {
-        let caller = |by: &Renewed<Upstream>| Caller::by((*by.current()).clone());
+    fn callers(&self) -> (ApiClient, ApiClient) {
+        let caller = |by: &Renewed<Upstream>| ApiClient::by((*by.current()).clone());
         (caller(&self.for_clients), caller(&self.for_peers))
     }
 

@@ -1,4 +1,4 @@
-//! How a proxy reaches members: with its certificates, as they are now, and in the time it has.
+//! Builds the proxy's HTTP client from its timeouts and current certificates.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use quorate_runtime::tls::{PemFile, Source};
 use rustls::RootCertStore;
 
-use crate::args::Trust;
-use crate::caller::{Carrier, Hosts, carrier};
-use crate::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
+use crate::config::Trust;
+use crate::http::client::{Hosts, HttpClient, carrier};
+use crate::net::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 
 /// Whom to believe, and how long to wait.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Read {
 
 impl Source for Upstream {
     type Read = Read;
-    type Made = Carrier;
+    type Made = HttpClient;
 
     fn name(&self) -> &'static str {
         "TLS files towards members"
@@ -51,7 +51,7 @@ impl Source for Upstream {
         })
     }
 
-    fn make(&self, read: &Read) -> Result<Carrier, String> {
+    fn make(&self, read: &Read) -> Result<HttpClient, String> {
         let roots = read.trusted_ca.as_ref().map(PemFile::roots);
         let pair = read.pair.as_ref();
         let pair = pair.map(|[cert, key]| Ok::<_, String>((cert.certificates()?, key.key()?)));

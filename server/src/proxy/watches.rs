@@ -1,7 +1,7 @@
-//! Watches that clients share: all those of one key cost the cluster one.
+//! Coalesces client watches on the same key into one upstream watch.
 //!
-//! A member says who each client is and how far the store is, and with that its answer begins. The
-//! events come from a watch of the proxy, which goes on with another member where one fails.
+//! A member authorizes each client and supplies its starting index. Events then come from the
+//! proxy's own watch, which resumes on another member after a failure.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
@@ -17,11 +17,11 @@ use quorate_core::store::Path;
 use tokio::time::{sleep, timeout};
 
 use super::Proxy;
-use super::channel::Channel;
 use super::forward::{Asked, Outgoing};
-use crate::body::Body;
+use super::shared_watch::Channel;
+use crate::http::body::{Body, EventBody};
+use crate::http::reply::Reply;
 use crate::random;
-use crate::reply::Reply;
 use crate::v2::event_stream::{self, Reader, Told};
 use crate::v2::headers;
 use crate::v2::params::Params;
@@ -138,7 +138,7 @@ impl Proxy {
                     let no_cache = HeaderValue::from_static("no-cache");
                     fields.insert(header::CACHE_CONTROL, no_cache);
                 }
-                reply.map(|_| Body::Shared(Box::new(subscription)))
+                reply.map(|_| Body::Shared(EventBody::boxed(subscription)))
             }
             None => self.forward(request).await,
         }

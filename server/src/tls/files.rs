@@ -1,4 +1,4 @@
-//! From files to what a handshake needs.
+//! Builds the TLS server configuration from certificate, key, CA and CRL files.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use tracing::warn;
 
 use super::H2;
-use crate::args::ClientTls;
+use crate::config::ClientTls;
 
 /// Where the certificates come from, and what is done with them.
 #[derive(Debug)]

@@ -1,12 +1,11 @@
-//! TLS towards clients: handshakes with whatever the files hold now.
+//! TLS for TCP listeners, with certificate reloading.
 //!
-//! New files count for new connections; none that stands, and no handshake that has begun, is cut
-//! off for them. Where clients must show a certificate no session is resumed, so that one which was
-//! revoked or has expired is not believed once more.
+//! Reloaded files apply to new connections only. Session resumption is disabled when client
+//! certificates are required, so that every connection is checked for expiry and revocation.
 
 mod files;
-mod made;
 mod refusal;
+mod self_signed;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -27,15 +26,15 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::{debug, warn};
 
-use crate::args::ClientTls;
+use crate::config::ClientTls;
 use files::Files;
 use refusal::Refusal;
 
 /// How long a client may take from its first byte to the end of the handshake.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long one that was refused may take to hear so.
-const PARTING_PATIENCE: Duration = Duration::from_secs(1);
+const PARTING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the files are looked at.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +57,10 @@ pub struct Tls {
 
 /// What is there once the files were read: those of `--auto-tls` are made when the data directory
 /// is this member's.
-pub type LaterTls = Arc<SetOnce<Arc<Tls>>>;
+pub type DeferredTls = Arc<SetOnce<Arc<Tls>>>;
+
+#[doc(hidden)]
+pub use DeferredTls as LaterTls;
 
 /// A client after the handshake.
 #[derive(Debug)]
@@ -82,7 +84,7 @@ impl Tls {
     pub fn load(tls: &ClientTls, data_dir: &Path) -> Result<Self, TlsError> {
         let pair = match &tls.pair {
             Some(pair) => Ok(pair.clone()),
-            None => made::pair(data_dir, &tls.hosts),
+            None => self_signed::pair(data_dir, &tls.hosts),
         };
         let files = pair.and_then(|pair| Renewed::load(Files::new(tls.clone(), pair)));
         Ok(Self {
@@ -121,10 +123,10 @@ impl Tls {
             // It is gone already.
             return None;
         };
-        match timeout(HANDSHAKE_PATIENCE, self.handshake(stream, here)).await {
+        match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, here)).await {
             Ok(Ok(secured)) => return Some(secured),
             Ok(Err(refusal)) => self.tell(client.ip(), &refusal),
-            Err(_) => self.tell(client.ip(), &Refusal::slow(HANDSHAKE_PATIENCE)),
+            Err(_) => self.tell(client.ip(), &Refusal::slow(HANDSHAKE_TIMEOUT)),
         }
         None
     }
@@ -180,7 +182,7 @@ async fn part(mut stream: TcpStream) {
         let mut rest = [0; 1024];
         while matches!(stream.read(&mut rest).await, Ok(1..)) {}
     };
-    let _ = timeout(PARTING_PATIENCE, reading).await;
+    let _ = timeout(PARTING_TIMEOUT, reading).await;
 }
 
 #[cfg(test)]

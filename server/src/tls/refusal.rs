@@ -1,4 +1,4 @@
-//! Why there is no TLS with a client, in words for whoever reads the log.
+//! Explains failed TLS handshakes for the log.
 
 use std::io;
 use std::time::Duration;

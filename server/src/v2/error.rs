@@ -1,11 +1,13 @@
-//! The error documents of the keys API (api/v2.md §6).
+//! The error documents of the keys API.
 
 use http::StatusCode;
 use quorate_core::store::{Path, Refusal, StoreError};
 use quorate_core::{RequestError, Revision};
 
 use super::json;
-use crate::body::IntakeError;
+use crate::auth::authorize::{DENIED, Denied};
+use crate::auth::passwords::PasswordError;
+use crate::http::body_reader::BodyError;
 
 /// An etcd error code. The number is the contract with clients; the message and the status hang on
 /// it.
@@ -215,11 +217,20 @@ impl From<RequestError> for Error {
     }
 }
 
-impl From<IntakeError> for Error {
-    fn from(error: IntakeError) -> Self {
+impl From<Denied> for Error {
+    fn from(denied: Denied) -> Self {
+        match denied {
+            Denied::Credentials => Self::new(Code::Unauthorized, DENIED),
+            Denied::Busy => Self::new(Code::Busy, PasswordError::Busy.to_string()),
+        }
+    }
+}
+
+impl From<BodyError> for Error {
+    fn from(error: BodyError) -> Self {
         let code = match error {
-            IntakeError::TooLarge | IntakeError::Slow | IntakeError::Broken => Code::InvalidForm,
-            IntakeError::Busy => Code::Busy,
+            BodyError::TooLarge | BodyError::Slow | BodyError::Broken => Code::InvalidForm,
+            BodyError::Busy => Code::Busy,
         };
         Self::new(code, error.to_string())
     }

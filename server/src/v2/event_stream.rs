@@ -1,4 +1,4 @@
-//! Server-sent events: a watch as browsers read it (api/v2.md §18).
+//! Server-sent events: a watch as browsers read it.
 //!
 //! ```text
 //! retry: 1000                     how long to wait before coming back, in milliseconds

@@ -1,4 +1,4 @@
-//! The headers of the v2 API (api/v2.md §5).
+//! The headers of the v2 API.
 
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue};

@@ -1,4 +1,4 @@
-//! Signs of life on watches with nothing to say (api/v2.md §18).
+//! Keepalive timer for idle watches.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

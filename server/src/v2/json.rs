@@ -1,5 +1,5 @@
 //! The JSON documents of the keys API, written straight into one buffer, byte for byte as Go writes
-//! them: field order, escapes and the line feed at the end (api/v2.md §1, §5).
+//! them: field order, escapes and the line feed at the end.
 
 use std::io::Write as _;
 
@@ -7,7 +7,8 @@ use quorate_core::store::{Action, Event, Lease, NodeState, Tree};
 use quorate_core::time::until_certain;
 use quorate_core::{ClusterTime, Revision};
 
-use super::date::Calendar;
+use crate::calendar::Calendar;
+pub use crate::http::json::string;
 
 /// Writes the document of an event: the answer to a write, and what watchers see.
 ///
@@ -126,8 +127,7 @@ fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calendar: &Calen
 
 /// What remains of a lease at `now`, rounded up.
 ///
-/// Cluster time stays behind true time by up to a thousandth, so that nothing expires early
-/// (SIMULATION.md §6). People count in true time: two seconds after a set of 100 they expect 98,
+/// Cluster time stays behind true time by up to a thousandth, so that nothing expires early. People count in true time: two seconds after a set of 100 they expect 98,
 /// not 98.002 rounded up.
 fn seconds_left(lease: &Lease, now: ClusterTime) -> u64 {
     let left = lease.deadline.since(now);
@@ -161,70 +161,6 @@ fn name(out: &mut Vec<u8>, name: &str) {
     out.extend_from_slice(b"\":");
 }
 
-/// Writes a string. Bytes that are no UTF-8 become U+FFFD, one each; what could end a script in a
-/// web page is escaped, as Go does.
-pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.reserve(bytes.len() + 2);
-    out.push(b'"');
-    for chunk in bytes.utf8_chunks() {
-        text(out, chunk.valid().as_bytes());
-        for _ in chunk.invalid() {
-            out.extend_from_slice(b"\\ufffd");
-        }
-    }
-    out.push(b'"');
-}
-
-/// Writes valid UTF-8, copying what needs no escape in runs as long as possible.
-fn text(out: &mut Vec<u8>, mut rest: &[u8]) {
-    let mut run = 0;
-    while let Some(&byte) = rest.get(run) {
-        if ESCAPED[usize::from(byte)] {
-            out.extend_from_slice(&rest[..run]);
-            escape(out, byte);
-            rest = &rest[run + 1..];
-            run = 0;
-        } else if let [0xe2, 0x80, last @ (0xa8 | 0xa9), ..] = rest[run..] {
-            out.extend_from_slice(&rest[..run]);
-            let _ = write!(out, "\\u20{:02x}", last - 0x80);
-            rest = &rest[run + 3..];
-            run = 0;
-        } else {
-            run += 1;
-        }
-    }
-    out.extend_from_slice(rest);
-}
-
-fn escape(out: &mut Vec<u8>, byte: u8) {
-    match byte {
-        b'"' => out.extend_from_slice(b"\\\""),
-        b'\\' => out.extend_from_slice(b"\\\\"),
-        b'\n' => out.extend_from_slice(b"\\n"),
-        b'\r' => out.extend_from_slice(b"\\r"),
-        b'\t' => out.extend_from_slice(b"\\t"),
-        other => {
-            let _ = write!(out, "\\u{other:04x}");
-        }
-    }
-}
-
-/// The bytes that never stand in a string as they are.
-const ESCAPED: [bool; 256] = {
-    let mut escaped = [false; 256];
-    let mut byte = 0;
-    while byte < 0x20 {
-        escaped[byte] = true;
-        byte += 1;
-    }
-    escaped[b'"' as usize] = true;
-    escaped[b'\\' as usize] = true;
-    escaped[b'<' as usize] = true;
-    escaped[b'>' as usize] = true;
-    escaped[b'&' as usize] = true;
-    escaped
-};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::store::{Audience, Path, Value};
@@ -234,26 +170,6 @@ mod tests {
     use super::*;
 
     const SECOND: u64 = 1_000_000_000;
-
-    fn check_string(bytes: &[u8], expected: &str) {
-        let mut out = Vec::new();
-        string(&mut out, bytes);
-        assert_eq!(String::from_utf8(out).unwrap(), expected);
-    }
-
-    #[test]
-    fn strings_are_escaped_as_go_does() {
-        check_string(b"", r#""""#);
-        check_string(b"plain", r#""plain""#);
-        check_string(
-            b"a\"b\\c\n\r\t\x01\x1f\x7f",
-            "\"a\\\"b\\\\c\\n\\r\\t\\u0001\\u001f\x7f\"",
-        );
-        check_string(b"<b>&", r#""\u003cb\u003e\u0026""#);
-        check_string("é\u{2028}x\u{2029}€".as_bytes(), "\"é\\u2028x\\u2029€\"");
-        check_string(b"a\xff\xe2\x80b", r#""a\ufffd\ufffd\ufffdb""#);
-        check_string("\u{2027}\u{202a}".as_bytes(), "\"\u{2027}\u{202a}\"");
-    }
 
     fn change(revision: u64) -> ChangeId {
         ChangeId {

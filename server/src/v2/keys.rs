@@ -1,4 +1,4 @@
-//! `/v2/keys`: reads and writes (api/v2.md §4–9).
+//! `/v2/keys`: reads and writes.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use ring::digest;
 use super::error::{Code, Error};
 use super::params::{self, Params};
 use super::{event_stream, headers, json, watch};
-use crate::admission::{self, Denied};
-use crate::app::App;
-use crate::args::LocalReads;
-use crate::progress::{Kind, Progress};
-use crate::reply::{self, Reply};
+use crate::auth::authorize::{self, Denied};
+use crate::config::LocalReads;
+use crate::http::reply::{self, Reply};
+use crate::state::App;
+use crate::telemetry::timing::{Kind, RequestTimer};
 
 /// The methods served.
 const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
@@ -32,7 +32,7 @@ pub async fn serve<B>(
     head: &Parts,
     key: &[u8],
     body: B,
-    progress: &mut Progress,
+    progress: &mut RequestTimer,
 ) -> Reply
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -54,7 +54,7 @@ async fn answer<B>(
     head: &Parts,
     key: &[u8],
     body: B,
-    progress: &mut Progress,
+    progress: &mut RequestTimer,
 ) -> Result<Reply, Error>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -73,7 +73,7 @@ where
     if !is_read {
         return write(app, head, access, &path, &params, progress).await;
     }
-    let leave = match app.admit(head, access).await {
+    let permit = match app.admit(head, access).await {
         Err(Denied::Busy) if params.wait && event_stream::is_wanted(&head.headers) => {
             return Ok(watch::put_off(&Denied::Busy.into()));
         }
@@ -84,7 +84,7 @@ where
     } else {
         get(app, path, &params, progress).await
     };
-    app.confirm(head, access, leave).await?;
+    app.confirm(head, access, permit).await?;
     answered
 }
 
@@ -95,26 +95,26 @@ async fn write(
     access: Access<'_>,
     path: &Path,
     params: &Params,
-    progress: &mut Progress,
+    progress: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     loop {
-        let leave = app.admit(head, access).await?;
+        let permit = app.admit(head, access).await?;
         let client = client_request(head)?;
         let is_named = client.is_some();
         let command = Command {
             client,
-            admitted: Some(leave.at()),
+            admitted: Some(permit.at()),
             operation: operation(&head.method, path.clone(), params),
         };
         let result = app.node.propose(command).await;
         progress.answered();
         match result {
-            Err(error) if admission::is_outdated(&error) => {}
+            Err(error) if authorize::is_outdated(&error) => {}
             answered => {
                 if is_named {
                     // It may be the answer to what came before: for whoever is here as the same
                     // user, and not just says so to a member that does not know of users yet.
-                    app.confirm(head, access, leave).await?;
+                    app.confirm(head, access, permit).await?;
                 }
                 let response = answered?;
                 app.calendar.observe(response.header.now);
@@ -153,7 +153,7 @@ fn path(key: &[u8]) -> Result<Path, Error> {
 /// The client's own name for a request, or that of the proxy it came through. It stays the same
 /// where users begin to count between two tries.
 fn client_request(head: &Parts) -> Result<Option<ClientRequest>, Error> {
-    let who = admission::claimed(head);
+    let who = authorize::claimed(head);
     let who = who.as_deref();
     if let Some(key) = head.headers.get(headers::IDEMPOTENCY_KEY) {
         let most = ClientRequest::OPAQUE_BYTES_MAX;
@@ -199,7 +199,7 @@ fn digest_for(who: Option<&str>, name: &[u8]) -> digest::Digest {
     sum.finish()
 }
 
-/// Which operation a request is (api/v2.md §7.1).
+/// Which operation a request is.
 fn operation(method: &Method, path: Path, params: &Params) -> Operation {
     match *method {
         Method::POST => Operation::Append(Append {
@@ -255,7 +255,7 @@ async fn get(
     app: &App,
     path: Path,
     params: &Params,
-    progress: &mut Progress,
+    progress: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     let local = params.quorum == Some(false) && app.local_reads == LocalReads::Asked;
     let query = Query {

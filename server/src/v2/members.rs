@@ -1,5 +1,4 @@
-//! `/v2/members` and `/v2/machines` (api/v2.md §12). Who the members are is served; changing that
-//! comes with several members, and is refused after etcd's own checks.
+//! `/v2/members` and `/v2/machines`: the cluster's member list.
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -9,9 +8,9 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::headers;
-use crate::about;
-use crate::app::App;
-use crate::reply::{self, Failure, Reply};
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+use crate::version;
 
 /// The methods served.
 const ALLOW: &str = "GET,POST,DELETE,PUT";
@@ -83,7 +82,7 @@ struct Peer {
 /// and `/version`.
 pub async fn for_peers(app: &App, head: &Parts) -> Reply {
     if head.uri.path() == "/version" {
-        return about::version(&head.method);
+        return version::serve(&head.method);
     }
     if head.method != Method::GET {
         return reply::not_allowed("GET");

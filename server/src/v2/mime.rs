@@ -1,5 +1,4 @@
-//! Media types as Go reads them: the type matters, and whether the rest is well-formed (api/v2.md
-//! §4).
+//! Parses `Content-Type` headers as Go does.
 
 /// The type of a `Content-Type`, without its parameters, which are only checked.
 ///

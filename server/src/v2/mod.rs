@@ -1,7 +1,6 @@
-//! The etcd v2 API (api/v2.md) over the node's commands, questions and watches.
+//! The etcd v2 API, translated to the node's commands, reads and watches.
 
 pub mod auth;
-pub mod date;
 pub mod error;
 pub mod event_stream;
 pub mod headers;
@@ -15,3 +14,6 @@ pub mod path;
 pub mod stats;
 pub mod token;
 pub mod watch;
+
+#[doc(hidden)]
+pub use crate::calendar as date;

@@ -1,4 +1,4 @@
-//! The parameters of `/v2/keys`: query and form, read and checked as etcd does (api/v2.md §4).
+//! The parameters of `/v2/keys`: query and form, read and checked as etcd does.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! From request path to key (api/v2.md §3).
+//! Decodes and normalizes request paths as Go's HTTP server does.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! `/v2/stats` (api/v2.md §13).
+//! `/v2/stats`: member, leader and store statistics.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,8 +10,8 @@ use quorate_runtime::Follower;
 use serde::Serialize;
 
 use super::date;
-use crate::app::App;
-use crate::reply::{self, Failure, Reply};
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
 
 /// This member, as its document shows it.
 #[derive(Debug, Serialize)]

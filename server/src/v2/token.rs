@@ -1,5 +1,4 @@
-//! `GET /new?size=N`: a token under which the members of another, new cluster find each other
-//! (api/v2.md §16), as the discovery service of etcd's makers gave them out.
+//! `GET /new?size=N`: creates a discovery token for bootstrapping another cluster.
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -7,11 +6,11 @@ use http::{HeaderValue, Method, StatusCode, header};
 use http_body_util::Full;
 
 use super::keys;
-use crate::access::OverTls;
-use crate::app::App;
-use crate::progress::Progress;
+use crate::http::access::OverTls;
+use crate::http::reply::{self, Reply};
 use crate::random;
-use crate::reply::{self, Reply};
+use crate::state::App;
+use crate::telemetry::timing::RequestTimer;
 
 /// Where tokens are: hidden from a listing of everything.
 const TOKENS: &str = "/_discovery";
@@ -20,7 +19,7 @@ const TOKENS: &str = "/_discovery";
 const SIZE: u64 = 3;
 
 /// Makes a token, and answers with its URL. Whoever asks needs to be let in to write it.
-pub async fn serve(app: &App, head: &Parts, progress: &mut Progress) -> Reply {
+pub async fn serve(app: &App, head: &Parts, progress: &mut RequestTimer) -> Reply {
     if !matches!(head.method, Method::GET | Method::PUT | Method::POST) {
         return reply::not_allowed("GET,PUT,POST");
     }
@@ -52,7 +51,13 @@ pub async fn serve(app: &App, head: &Parts, progress: &mut Progress) -> Reply {
 }
 
 /// Writes `size` to `key` for whoever sent `head`.
-async fn write(app: &App, head: &Parts, key: &str, size: u64, progress: &mut Progress) -> Reply {
+async fn write(
+    app: &App,
+    head: &Parts,
+    key: &str,
+    size: u64,
+    progress: &mut RequestTimer,
+) -> Reply {
     let mut put = head.clone();
     put.method = Method::PUT;
     put.uri = format!("/v2/keys{key}")

@@ -1,4 +1,4 @@
-//! `wait=true`: long polls, streams and server-sent events (api/v2.md §10, §18).
+//! `wait=true`: long polls, streams and server-sent events.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,15 +11,18 @@ use quorate_core::store::{Event, Filter, Header, Path};
 use quorate_core::{EndReason, RequestError, Revision};
 use quorate_runtime::{Notice, WatchEnd, WatchError, WatchItem, Watcher};
 
-use super::date::Calendar;
 use super::error::{Code, Error};
 use super::heartbeat::Heartbeat;
 use super::params::Params;
 use super::{event_stream, headers, json};
-use crate::app::App;
-use crate::body::{Body, Cut};
-use crate::counts::Open;
-use crate::reply::{self, Reply};
+use crate::calendar::Calendar;
+use crate::http::body::{Aborted, Body, EventBody, EventSource};
+use crate::http::reply::{self, Reply};
+use crate::state::App;
+use crate::telemetry::counters::Open;
+
+#[doc(hidden)]
+pub use crate::http::body::EventBody as Stream;
 
 /// How long server-sent events may be silent where their client does not say: less than what
 /// proxies put up with.
@@ -94,7 +97,7 @@ pub async fn serve(
         app.node.watch_once(filter, since).await
     };
     let (header, watcher) = standing.map_err(refusal)?;
-    let stream = Stream::new(app, watcher, form, params.heartbeat);
+    let stream = WatchStream::new(app, watcher, form, params.heartbeat);
     let reply = begun(app, &header, reply::JSON, stream);
     if asked
         .get(headers::EVENTS)
@@ -115,7 +118,7 @@ async fn serve_events(
 ) -> Reply {
     let mut reply = match begin_events(app, filter, since).await {
         Ok((header, watcher, first)) => {
-            let mut stream = Stream::new(app, watcher, Form::Events, heartbeat);
+            let mut stream = WatchStream::new(app, watcher, Form::Events, heartbeat);
             stream.opening = Some(event_stream::opening(&first));
             begun(app, &header, event_stream::TYPE, stream)
         }
@@ -158,9 +161,9 @@ async fn begin_events(
 }
 
 /// The answer with which a watch begins.
-fn begun(app: &App, header: &Header, kind: HeaderValue, stream: Stream) -> Reply {
+fn begun(app: &App, header: &Header, kind: HeaderValue, stream: WatchStream) -> Reply {
     app.calendar.observe(header.now);
-    let mut reply = Reply::new(Body::Watch(Box::new(stream)));
+    let mut reply = Reply::new(Body::Watch(EventBody::boxed(stream)));
     let fields = reply.headers_mut();
     fields.insert(header::CONTENT_TYPE, kind);
     headers::position(fields, header.revision, header);
@@ -172,7 +175,7 @@ fn begun(app: &App, header: &Header, kind: HeaderValue, stream: Stream) -> Reply
 /// Asked for the next piece only when the connection has room for it, so a client that does not
 /// read costs what fits into its connection, and a cursor.
 #[derive(Debug)]
-pub struct Stream {
+struct WatchStream {
     /// What comes before all events.
     opening: Option<Bytes>,
     /// Gone once nothing follows.
@@ -182,7 +185,7 @@ pub struct Stream {
     heartbeat: Option<Heartbeat>,
 }
 
-impl Stream {
+impl WatchStream {
     /// `heartbeat` is the longest silence that its client wants.
     fn new(app: &App, watcher: Watcher, form: Form, heartbeat: Option<Duration>) -> Self {
         Self {
@@ -194,14 +197,33 @@ impl Stream {
         }
     }
 
-    /// Whether nothing follows.
-    #[must_use]
-    pub const fn is_over(&self) -> bool {
+    /// An event, written once for all who watch it, in whichever form.
+    fn event(&self, notice: &Notice) -> Bytes {
+        let event = notice.rendered(|event: &Event| {
+            event_stream::event(event.id.index(), |out| {
+                json::event(out, event, &self.calendar);
+            })
+        });
+        self.form.shape(event)
+    }
+
+    /// The last words to a client that is cut off: where it can go on.
+    fn farewell(&self, end: &WatchEnd) -> Result<Bytes, Aborted> {
+        match self.form {
+            // Who waits for one event of a member that stops just asks the next one.
+            Form::Poll if end.reason == EndReason::Stopping => Err(Aborted),
+            Form::Poll | Form::Documents => Ok(Bytes::from(ended(end).document())),
+            Form::Events => Ok(last_block(end)),
+        }
+    }
+}
+
+impl EventSource for WatchStream {
+    fn is_over(&self) -> bool {
         self.watching.is_none()
     }
 
-    /// The next piece.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Cut>>> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Aborted>>> {
         if let Some(opening) = self.opening.take() {
             return Poll::Ready(Some(Ok(opening)));
         }
@@ -238,29 +260,9 @@ impl Stream {
             }
             None => {
                 self.watching = None;
-                Err(Cut)
+                Err(Aborted)
             }
         }))
-    }
-
-    /// An event, written once for all who watch it, in whichever form.
-    fn event(&self, notice: &Notice) -> Bytes {
-        let event = notice.rendered(|event: &Event| {
-            event_stream::event(event.id.index(), |out| {
-                json::event(out, event, &self.calendar);
-            })
-        });
-        self.form.shape(event)
-    }
-
-    /// The last words to a client that is cut off: where it can go on.
-    fn farewell(&self, end: &WatchEnd) -> Result<Bytes, Cut> {
-        match self.form {
-            // Who waits for one event of a member that stops just asks the next one.
-            Form::Poll if end.reason == EndReason::Stopping => Err(Cut),
-            Form::Poll | Form::Documents => Ok(Bytes::from(ended(end).document())),
-            Form::Events => Ok(last_block(end)),
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Users and roles (api/v2.md §15): that nobody gets round them, whichever member is asked.
+//! Users and roles: that nobody gets round them, whichever member is asked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! What quorate does better than etcd on purpose (DESIGN.md §8), each as a test.
+//! What quorate does better than etcd on purpose, each as a test.
 
 use crate::client::Client;
 use crate::harness::Served;

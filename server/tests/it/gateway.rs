@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate::gateway::{self, Asked, Gateway, GatewayError};
+use quorate::gateway::{self, Gateway, GatewayError, Invocation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -21,7 +21,7 @@ pub(crate) struct Running {
 
 async fn start(flags: &[String]) -> Result<Running, GatewayError> {
     let flags = flags.iter().map(OsString::from);
-    let Ok(Asked::Start(options)) = gateway::parse(flags) else {
+    let Ok(Invocation::Start(options)) = gateway::parse(flags) else {
         panic!("flags that are served");
     };
     let gateway = Gateway::start(*options).await?;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate::args::{self, Asked, Options};
-use quorate::logging::LogLevel;
+use quorate::config::{self, Invocation, Options};
 use quorate::server::{ServeError, Server};
+use quorate::telemetry::logging::LogLevel;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -106,8 +106,8 @@ fn options(data_dir: &Path, flags: &[&str]) -> Options {
     let advertise = "--advertise-client-urls=http://127.0.0.1:2379";
     let flags = SMALL.iter().chain(flags).chain([&advertise]);
     let args = flags.map(OsString::from).chain([data_dir_flag]);
-    match args::parse(args, []) {
-        Ok(Asked::Serve(options)) => *options,
+    match config::parse(args, []) {
+        Ok(Invocation::Serve(options)) => *options,
         other => panic!("{other:?}"),
     }
 }

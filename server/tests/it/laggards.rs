@@ -128,11 +128,7 @@ async fn the_largest_values_there_may_be_reach_a_laggard() {
 #[tokio::test]
 async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
     let (mut cluster, laggard) = with_laggard().await;
-    for words in [
-        "peer connected",
-        "receiving snapshot",
-        "receiving snapshot",
-    ] {
+    for words in ["peer connected", "receiving snapshot", "receiving snapshot"] {
         let since = cluster.log(laggard).len();
         cluster.run(laggard);
         cluster.logs(laggard, since, words).await;
@@ -149,9 +145,7 @@ async fn a_sender_that_is_killed_while_it_sends_is_replaced() {
     let (mut cluster, laggard) = with_laggard().await;
     let leader = cluster.leader().await;
     cluster.run(laggard);
-    cluster
-        .logs(laggard, 0, "receiving snapshot")
-        .await;
+    cluster.logs(laggard, 0, "receiving snapshot").await;
     cluster.kill(leader);
     cluster.run(leader);
     write(&cluster, "new").await;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::blocking::ask;
 use crate::cluster::Cluster;
 
-/// As long as a member waits for a quorum (api/v2.md §18).
+/// As long as a member waits for a quorum.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(5600);
 
 /// How much later than it should anything may be on a busy machine.

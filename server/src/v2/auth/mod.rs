@@ -1,7 +1,7 @@
-//! `/v2/auth`: managing users and roles (api/v2.md §15).
+//! `/v2/auth`: user and role management.
 //!
-//! What a request may change is decided on the users and roles of one moment, and done only if they
-//! are still the same when the change comes to its place in the log; otherwise it is decided again.
+//! A change is computed from a snapshot of the users and roles, and applied only if they are
+//! unchanged at its log position. Otherwise it is computed again.
 
 mod roles;
 mod users;
@@ -15,10 +15,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{headers, json};
-use crate::admission;
-use crate::app::App;
-use crate::passwords::PasswordError;
-use crate::reply::{self, Failure, Reply};
+use crate::auth::authorize;
+use crate::auth::passwords::PasswordError;
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
 
 /// The methods of one user or role, and of the switch.
 const ALLOW_ONE: &str = "GET,PUT,DELETE";
@@ -148,8 +148,8 @@ async fn look(
     head: &Parts,
     show: impl Fn(&Auth) -> Result<Vec<u8>, Failure>,
 ) -> Result<Reply, Failure> {
-    let leave = app.admit_root(head).await?;
-    Ok(reply::json(StatusCode::OK, show(leave.auth())?))
+    let permit = app.admit_root(head).await?;
+    Ok(reply::json(StatusCode::OK, show(permit.auth())?))
 }
 
 /// Does what only root may do.
@@ -159,20 +159,20 @@ async fn change(
     decide: impl Fn(&Auth) -> Result<Change, Failure>,
 ) -> Result<Reply, Failure> {
     loop {
-        let leave = app.admit_root(head).await?;
+        let permit = app.admit_root(head).await?;
         let Change {
             edits,
             status,
             document,
-        } = decide(leave.auth())?;
+        } = decide(permit.auth())?;
         let command = Command {
             client: None,
-            admitted: Some(leave.at()),
+            admitted: Some(permit.at()),
             operation: Operation::Authorize(edits),
         };
         match app.node.propose(command).await {
             Ok(_) => return Ok(reply::json(status, document)),
-            Err(error) if admission::is_outdated(&error) => {}
+            Err(error) if authorize::is_outdated(&error) => {}
             Err(error @ (RequestError::Busy | RequestError::DiskFull)) => {
                 return Err(Failure::busy(format!("quorate: {error}")));
             }

@@ -1,11 +1,11 @@
-//! Roles: what may be asked of them, and their documents.
+//! Validates changes to roles and encodes roles as JSON.
 
 use http::StatusCode;
 use quorate_core::store::{Auth, AuthEdit, Role};
 use serde::Deserialize;
 
 use super::{Change, check_list, check_name, json, names};
-use crate::reply::Failure;
+use crate::http::reply::Failure;
 
 /// What a `PUT` of a role says. Other fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]

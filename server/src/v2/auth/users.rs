@@ -1,11 +1,11 @@
-//! Users: what may be asked of them, and their documents.
+//! Validates changes to users and encodes users as JSON.
 
 use http::StatusCode;
 use quorate_core::store::{Auth, AuthEdit, User};
 use serde::Deserialize;
 
 use super::{Change, check_list, check_name, json, names, roles};
-use crate::reply::Failure;
+use crate::http::reply::Failure;
 
 /// What a `PUT` of a user says. Other fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -1,0 +1,85 @@
+//! `/debug/vars` and `/config/local/log`: process details and the runtime log level.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use http::header::{self, HeaderValue};
+use http::request::Parts;
+use http::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+
+/// `GET /debug/vars`: what the process is and does, for people.
+pub async fn variables(app: &App, method: &Method) -> Reply {
+    if *method != Method::GET {
+        return reply::not_allowed("GET");
+    }
+    let arguments: Vec<_> = std::env::args_os()
+        .map(|argument| argument.to_string_lossy().into_owned())
+        .collect();
+    let uptime = SystemTime::now().duration_since(app.started);
+    let raft = app.node.view().await.ok().map(|view| {
+        let status = view.status;
+        json!({
+            "id": status.id.to_string(),
+            "term": status.term.0,
+            "leader": status.leader.map(|leader| leader.to_string()),
+            "last": status.last.index.0,
+            "persisted": status.persisted.0,
+            "committed": status.committed.0,
+            "applied": status.applied.index.0,
+            "checkpointed": status.checkpointed.index.0,
+            "first": status.first.0,
+            "revision": status.revision.0,
+            "stateHash": format!("{:032x}", status.state_hash),
+        })
+    });
+    let variables = json!({
+        "cmdline": arguments,
+        "quorate": {
+            "version": env!("CARGO_PKG_VERSION"),
+            "uptimeSeconds": uptime.unwrap_or_default().as_secs(),
+            "raft": raft,
+        },
+    });
+    let mut document = serde_json::to_vec_pretty(&variables).expect("strings and numbers");
+    document.push(b'\n');
+    let kind = HeaderValue::from_static("application/json; charset=utf-8");
+    reply::full(StatusCode::OK, kind, document)
+}
+
+/// `PUT /config/local/log`: how much is logged from now on.
+pub async fn log_level<B>(app: &App, head: &Parts, body: B) -> Reply
+where
+    B: http_body::Body<Data = Bytes> + Unpin,
+{
+    #[derive(Deserialize)]
+    struct Wanted {
+        #[serde(rename = "Level", alias = "level", default)]
+        level: String,
+    }
+
+    if head.method != Method::PUT {
+        return reply::not_allowed("PUT");
+    }
+    if let Err(denied) = app.admit_root(head).await {
+        return Failure::from(denied).reply();
+    }
+    let waits = head.headers.contains_key(header::EXPECT);
+    let body = match app.intake.read(body, waits).await {
+        Ok(body) => body,
+        Err(error) => return Failure::bad(error.to_string()).reply(),
+    };
+    let wanted = match serde_json::from_slice::<Wanted>(&body) {
+        Ok(wanted) => wanted.level,
+        Err(_) => return Failure::bad("Invalid json body").reply(),
+    };
+    if app.log_level.set(&wanted) {
+        reply::empty(StatusCode::NO_CONTENT)
+    } else {
+        Failure::bad(format!("Invalid log level {wanted}")).reply()
+    }
+}

@@ -1,0 +1,21 @@
+//! `/metrics`: the member's registry in the Prometheus text format.
+
+use std::sync::Arc;
+
+use http::StatusCode;
+use http::header::HeaderValue;
+use quorate_runtime::CONTENT_TYPE;
+
+use crate::http::reply::{self, Reply};
+use crate::state::App;
+
+/// Any method; the text format 0.0.4 of Prometheus.
+pub async fn serve(app: &App) -> Reply {
+    // The registry shows the member as of its last view; one that is dead has no newer one.
+    let _ = app.node.view().await;
+    let process = Arc::clone(&app.process);
+    // Its numbers stay as they were if this fails.
+    let _ = tokio::task::spawn_blocking(move || process.look()).await;
+    let text = app.node.metrics().encode();
+    reply::full(StatusCode::OK, HeaderValue::from_static(CONTENT_TYPE), text)
+}

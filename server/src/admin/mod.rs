@@ -1,0 +1,5 @@
+//! Endpoints for operators and monitoring systems.
+
+pub mod debug;
+pub mod health;
+pub mod metrics;

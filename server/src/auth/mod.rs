@@ -1,0 +1,4 @@
+//! Authentication and authorization, independent of any API.
+
+pub mod authorize;
+pub mod passwords;

@@ -1,0 +1,389 @@
+//! Hashes and verifies passwords. Hashing is deliberately slow, so it runs on a blocking thread,
+//! one password at a time, and results are cached.
+//!
+//! - A wrong password delays the next attempt for that user, which limits guessing to a tenth of a
+//!   core per user. All unknown users share one queue.
+//! - Queues take turns, so guessing mostly delays the targeted user, and only on a cache miss.
+//! - Cache keys are HMACs under a per-process key. They cover the stored hash, so a password change
+//!   invalidates them.
+//! - A check and its penalty run to completion even if the client disconnects.
+//!
+//! Limitation: an unknown user takes as long to check as a native hash, but timing can distinguish
+//! users with imported hashes.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
+use std::mem;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use argon2::Argon2;
+use argon2::password_hash::phc::PasswordHash;
+use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
+use bcrypt::HashParts;
+use ring::hmac;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Outcomes remembered of each kind, at least.
+const REMEMBERED: usize = 8192;
+
+/// Queues by name. Names that share one only keep each other waiting.
+const LANES: usize = 64;
+
+/// Checks that may wait in one queue. Reached: [`PasswordError::Busy`].
+const WAITING_MAX: usize = 256;
+
+/// How long one may wait there. Over: the same.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// After a wrong password its queue rests for so many times as long as the check took.
+const REST: u32 = 9;
+
+/// Rounds of bcrypt, as powers of two, in hashes that are taken over. More take too long to check.
+const BCRYPT_COSTS: RangeInclusive<u32> = 4..=12;
+
+/// KiB of memory and passes of Argon2 beyond which a hash is not taken over.
+const ARGON2_MAX: (u32, u32) = (64 << 10, 4);
+
+/// What the password of somebody who does not exist is compared with, so that it takes as long.
+/// Nobody knows what it is the hash of.
+const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$\
+                      bm9ib2R5IGlzIGhlcmU$h1NfLrFPDz2tTzk0N9RZXLHdmBzv8r9uYAi8dPcXbSQ";
+
+/// Why a password was not looked at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PasswordError {
+    /// Too many wait for that. The client may try again.
+    #[error("quorate: too many passwords wait to be checked")]
+    Busy,
+    /// It is a hash itself, of a kind that nobody should have to check. The operator acts.
+    #[error("quorate: this hash of a password would take too long to check, or can never match")]
+    Unfit,
+}
+
+/// Checks passwords.
+#[derive(Debug)]
+pub struct Passwords {
+    key: hmac::Key,
+    names: RandomState,
+    lanes: [Lane; LANES],
+    /// Of names that nobody has.
+    nobody: Lane,
+    /// Of new passwords.
+    new: Lane,
+    bench: Arc<Bench>,
+}
+
+/// Where the work is done, one password at a time, and what came of it.
+#[derive(Debug)]
+struct Bench {
+    turn: Semaphore,
+    right: Mutex<Memory>,
+    wrong: Mutex<Memory>,
+}
+
+/// Those who wait for the same. One of them at a time waits for the bench.
+#[derive(Debug)]
+struct Lane {
+    head: Arc<Semaphore>,
+    waiting: AtomicUsize,
+}
+
+impl Default for Passwords {
+    fn default() -> Self {
+        let random = ring::rand::SystemRandom::new();
+        let key = hmac::Key::generate(hmac::HMAC_SHA256, &random);
+        Self {
+            key: key.expect("the system has random numbers"),
+            names: RandomState::new(),
+            lanes: std::array::from_fn(|_| Lane::default()),
+            nobody: Lane::default(),
+            new: Lane::default(),
+            bench: Arc::new(Bench {
+                turn: Semaphore::new(1),
+                right: Mutex::default(),
+                wrong: Mutex::default(),
+            }),
+        }
+    }
+}
+
+impl Passwords {
+    /// Whether this is the password of `name`, whose hash is `hash`; `None` where there is nobody
+    /// of that name.
+    ///
+    /// # Errors
+    /// It was not checked.
+    pub async fn is_right(
+        &self,
+        name: &str,
+        password: &[u8],
+        hash: Option<&str>,
+    ) -> Result<bool, PasswordError> {
+        let sum = self.sum(name, password, hash);
+        if let Some(known) = self.bench.recall(&sum) {
+            return Ok(known);
+        }
+        let lane = match hash {
+            Some(_) => {
+                let lane = self.names.hash_one(name) % LANES as u64;
+                &self.lanes[usize::try_from(lane).expect("there are few lanes")]
+            }
+            None => &self.nobody,
+        };
+        let head = lane.wait().await?;
+        // Many connections of one client come at once: the first one has answered for all.
+        if let Some(known) = self.bench.recall(&sum) {
+            return Ok(known);
+        }
+        let (password, hash) = (password.to_vec(), hash.unwrap_or(NOBODY).to_owned());
+        let bench = Arc::clone(&self.bench);
+        let check = tokio::spawn(async move {
+            let began = Instant::now();
+            let is_right = bench.work(move || verify(&password, &hash)).await;
+            let took = began.elapsed();
+            bench.remember(sum, is_right);
+            if !is_right {
+                tokio::spawn(async move {
+                    tokio::time::sleep(took * REST).await;
+                    drop(head);
+                });
+            }
+            is_right
+        });
+        Ok(check.await.expect("checking a password does not panic"))
+    }
+
+    /// What to keep of a new password. One that is a hash already is kept as it is, so that users
+    /// can be taken over from elsewhere.
+    ///
+    /// # Errors
+    /// See [`PasswordError`].
+    pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
+        if is_hash(&password)? {
+            return Ok(password);
+        }
+        let head = self.new.wait().await?;
+        let bench = Arc::clone(&self.bench);
+        let hash = tokio::spawn(async move {
+            let hash = bench.work(move || hash(password.as_bytes())).await;
+            drop(head);
+            hash
+        });
+        Ok(hash.await.expect("hashing a password does not panic"))
+    }
+
+    fn sum(&self, name: &str, password: &[u8], hash: Option<&str>) -> Sum {
+        let mut context = hmac::Context::with_key(&self.key);
+        for part in [name.as_bytes(), password, hash.unwrap_or(NOBODY).as_bytes()] {
+            context.update(&(part.len() as u64).to_le_bytes());
+            context.update(part);
+        }
+        let tag = context.sign();
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+}
+
+impl Bench {
+    async fn work<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let _turn = self.turn.acquire().await.expect("never closed");
+        let task = tokio::task::spawn_blocking(work);
+        task.await.expect("work on a password does not panic")
+    }
+
+    fn remember(&self, sum: Sum, is_right: bool) {
+        let memory = if is_right { &self.right } else { &self.wrong };
+        lock(memory).add(sum);
+    }
+
+    fn recall(&self, sum: &Sum) -> Option<bool> {
+        if lock(&self.right).recall(sum) {
+            return Some(true);
+        }
+        lock(&self.wrong).recall(sum).then_some(false)
+    }
+}
+
+impl Default for Lane {
+    fn default() -> Self {
+        Self {
+            head: Arc::new(Semaphore::new(1)),
+            waiting: AtomicUsize::new(0),
+        }
+    }
+}
+
+impl Lane {
+    /// Waits until nobody is before.
+    async fn wait(&self) -> Result<OwnedSemaphorePermit, PasswordError> {
+        let _place = Place::take(&self.waiting)?;
+        let head = Arc::clone(&self.head).acquire_owned();
+        let head = tokio::time::timeout(TIMEOUT, head).await;
+        let head = head.map_err(|_| PasswordError::Busy)?;
+        Ok(head.expect("never closed"))
+    }
+}
+
+type Sum = [u8; 32];
+
+/// Sums seen lately, in two generations: what was not asked for during one of them is forgotten.
+#[derive(Debug, Default)]
+struct Memory {
+    young: BTreeSet<Sum>,
+    old: BTreeSet<Sum>,
+}
+
+impl Memory {
+    fn recall(&mut self, sum: &Sum) -> bool {
+        if self.young.contains(sum) {
+            return true;
+        }
+        let known = self.old.remove(sum);
+        if known {
+            self.add(*sum);
+        }
+        known
+    }
+
+    fn add(&mut self, sum: Sum) {
+        if self.young.len() >= REMEMBERED {
+            self.old = mem::take(&mut self.young);
+        }
+        self.young.insert(sum);
+    }
+}
+
+fn lock(memory: &Mutex<Memory>) -> std::sync::MutexGuard<'_, Memory> {
+    memory.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A place among those that wait.
+struct Place<'a>(&'a AtomicUsize);
+
+impl<'a> Place<'a> {
+    fn take(waiting: &'a AtomicUsize) -> Result<Self, PasswordError> {
+        let place = Self(waiting);
+        if waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX {
+            Ok(place)
+        } else {
+            Err(PasswordError::Busy)
+        }
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn hash(password: &[u8]) -> String {
+    let hash: PasswordHash = Argon2::default()
+        .hash_password(password)
+        .expect("the system has random numbers, and the parameters are its own");
+    hash.to_string()
+}
+
+fn verify(password: &[u8], hash: &str) -> bool {
+    match PasswordHash::new(hash) {
+        Ok(hash) => Argon2::default().verify_password(password, &hash).is_ok(),
+        Err(_) => bcrypt::verify(password, hash).unwrap_or(false),
+    }
+}
+
+/// Whether a text is a hash as bcrypt or Argon2 write them.
+fn is_hash(text: &str) -> Result<bool, PasswordError> {
+    let is_fit = if let Ok(parts) = text.parse::<HashParts>() {
+        BCRYPT_COSTS.contains(&parts.get_cost())
+    } else if text.starts_with("$argon2")
+        && let Ok(hash) = PasswordHash::new(text)
+        && let Ok(parameters) = argon2::Params::try_from(&hash)
+    {
+        let (memory, passes) = ARGON2_MAX;
+        let is_known = argon2::Algorithm::new(hash.algorithm).is_ok() && hash.hash.is_some();
+        is_known && parameters.m_cost() <= memory && parameters.t_cost() <= passes
+    } else {
+        return Ok(false);
+    };
+    is_fit.then_some(true).ok_or(PasswordError::Unfit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As etcd stores it, for the password «rp».
+    const FROM_ETCD: &str = "$2a$10$7JWmjzdEWU.FiN3/9HibFO57c03Vxh9UPN1P12MGyfY9JKXthU81.";
+
+    #[tokio::test]
+    async fn a_password_is_right_or_wrong_whoever_made_its_hash() {
+        let passwords = Passwords::default();
+        let ours = passwords.hash("rp".into()).await.expect("no hash");
+        assert!(ours.starts_with("$argon2id$"), "{ours}");
+        for hash in [&ours, FROM_ETCD] {
+            for _ in 0..2 {
+                let right = passwords.is_right("root", b"rp", Some(hash)).await;
+                assert_eq!(right, Ok(true), "{hash}");
+            }
+        }
+        let wrong = passwords.is_right("root", b"rq", Some(&ours)).await;
+        assert_eq!(wrong, Ok(false));
+    }
+
+    #[tokio::test]
+    async fn what_has_begun_is_finished_though_the_client_hangs_up() {
+        let passwords = Passwords::default();
+        let asked = passwords.is_right("root", b"rq", Some(FROM_ETCD));
+        let hung_up = tokio::time::timeout(Duration::from_millis(1), asked).await;
+        assert!(hung_up.is_err(), "a check takes longer");
+        let head = passwords.lanes.iter().map(|lane| &lane.head);
+        let busy = head.filter(|head| head.available_permits() == 0);
+        assert_eq!(busy.count(), 1, "the next one at this name waits");
+        let again = passwords.is_right("root", b"rq", Some(FROM_ETCD)).await;
+        assert_eq!(again, Ok(false));
+    }
+
+    #[tokio::test]
+    async fn hashes_are_taken_over_unless_they_cost_too_much() {
+        let passwords = Passwords::default();
+        let kept = passwords.hash(FROM_ETCD.into()).await;
+        assert_eq!(kept.as_deref(), Ok(FROM_ETCD));
+        assert_eq!(is_hash(NOBODY), Ok(true));
+        for cost in ["$20$", "$03$"] {
+            let other = FROM_ETCD.replace("$10$", cost);
+            assert_eq!(is_hash(&other), Err(PasswordError::Unfit), "{other}");
+        }
+        let costly = NOBODY.replace("m=19456", "m=1945600");
+        assert_eq!(is_hash(&costly), Err(PasswordError::Unfit));
+        for text in ["", "rp", "$2a$10$short", "$argon2id$", "$1$abc$def"] {
+            assert_eq!(is_hash(text), Ok(false), "{text}");
+        }
+    }
+
+    #[test]
+    fn what_is_asked_for_is_not_forgotten() {
+        let mut memory = Memory::default();
+        let sum = |number: usize| {
+            let mut sum = [0; 32];
+            sum[..8].copy_from_slice(&number.to_le_bytes());
+            sum
+        };
+        for number in 0..10 * REMEMBERED {
+            memory.add(sum(number));
+            assert!(memory.recall(&sum(0)), "{number}");
+            assert!(memory.young.len() + memory.old.len() <= 2 * REMEMBERED);
+        }
+        assert!(!memory.recall(&sum(1)));
+    }
+
+    #[test]
+    fn only_so_many_wait() {
+        let waiting = AtomicUsize::new(WAITING_MAX - 1);
+        let place = Place::take(&waiting);
+        assert!(place.is_ok() && Place::take(&waiting).is_err());
+        drop(place);
+        assert!(Place::take(&waiting).is_ok());
+    }
+}

@@ -1,0 +1,188 @@
+//! Finds the initial members in the SRV records of `_quorate-server._tcp.DOMAIN` or etcd's
+//! equivalents.
+//!
+//! All members must derive the same list, and DNS carries no member names, so members are listed by
+//! address. Records may appear one by one, so they are used only once they stop changing.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::lookup_host;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::config::{Cluster, UsageError};
+use crate::net::dns::{Dns, DnsError, Target};
+
+/// How long records must have been the same.
+const STEADY: Duration = Duration::from_secs(2);
+
+/// How long to wait for records that are not there; twice as long each time.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The longest such pause.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// What DNS says of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Found {
+    /// `host:port` of each member.
+    places: BTreeSet<String>,
+    /// Where this one is.
+    own: String,
+}
+
+/// Why a look at DNS gave no cluster.
+#[derive(Debug)]
+enum Trouble {
+    /// That may change by itself.
+    Passing(String),
+    /// Somebody has to change something.
+    Lasting(UsageError),
+}
+
+/// Waits until `domain` says who founds the cluster.
+///
+/// # Errors
+/// It says so, and `cluster` does not fit that.
+pub(super) async fn founders(
+    cluster: &Cluster,
+    domain: &str,
+    name: &str,
+) -> Result<Cluster, UsageError> {
+    let (mut before, mut pause) = (None, PAUSE);
+    loop {
+        // What the system says of name servers may change, too.
+        let found = match Dns::of_system() {
+            Ok(dns) => look(&dns, cluster, domain, name).await,
+            Err(reason) => Err(Trouble::Passing(reason)),
+        };
+        match found {
+            Ok(found) if before.as_ref() == Some(&found) => {
+                return cluster_of(cluster, domain, found);
+            }
+            Ok(found) => {
+                info!(domain, members = ?found.places, "DNS names the founders of the cluster");
+                before = Some(found);
+                sleep(STEADY).await;
+            }
+            Err(Trouble::Lasting(error)) => return Err(error),
+            Err(Trouble::Passing(reason)) => {
+                warn!(
+                    reason,
+                    "DNS does not say yet who founds the cluster: asking again"
+                );
+                before = None;
+                sleep(pause).await;
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+        }
+    }
+}
+
+fn cluster_of(cluster: &Cluster, domain: &str, found: Found) -> Result<Cluster, UsageError> {
+    let scheme = cluster.scheme();
+    let member = |place: String| (place.clone(), vec![format!("{scheme}://{place}")]);
+    let members = found.places.into_iter().map(member).collect();
+    cluster.founded_by(members, found.own, format!("--discovery-srv {domain}"))
+}
+
+async fn look(dns: &Dns, cluster: &Cluster, domain: &str, name: &str) -> Result<Found, Trouble> {
+    let scheme = cluster.scheme();
+    let targets = match targets(dns, scheme, domain, name).await {
+        Ok(targets) => targets,
+        Err(error) => {
+            let other = if scheme == "http" { "https" } else { "http" };
+            return Err(match targets(dns, other, domain, name).await {
+                Ok(_) => Trouble::Lasting(UsageError::new(format!(
+                    "--discovery-srv: {domain} has members that speak {other}, and \
+                     --listen-peer-urls is {scheme}: all of them must speak the same"
+                ))),
+                Err(_) => Trouble::Passing(error.to_string()),
+            });
+        }
+    };
+    let places: BTreeSet<_> = targets.iter().map(Target::place).collect();
+    let own = own_place(&cluster.peer_urls, &places).await?;
+    Ok(Found { places, own })
+}
+
+/// Where the members of `domain` hear peers, whichever way they speak.
+pub(super) async fn peer_urls(domain: &str, name: &str) -> Result<Vec<String>, String> {
+    let dns = Dns::of_system()?;
+    let mut wrong = String::new();
+    for scheme in ["https", "http"] {
+        match targets(&dns, scheme, domain, name).await {
+            Ok(targets) => {
+                let url = |target: &Target| format!("{scheme}://{}", target.place());
+                return Ok(targets.iter().map(url).collect());
+            }
+            Err(error) => wrong = error.to_string(),
+        }
+    }
+    Err(wrong)
+}
+
+/// Where members are that speak `scheme`. Our own name for them goes first.
+async fn targets(
+    dns: &Dns,
+    scheme: &str,
+    domain: &str,
+    name: &str,
+) -> Result<Vec<Target>, DnsError> {
+    let ssl = if scheme == "https" { "-ssl" } else { "" };
+    let dash = if name.is_empty() { "" } else { "-" };
+    let service = |kind: &str| format!("{kind}-server{ssl}{dash}{name}");
+    match dns.targets(&service("quorate"), domain).await {
+        Ok(found) => Ok(found.all),
+        Err(_) => dns
+            .targets(&service("etcd"), domain)
+            .await
+            .map(|found| found.all),
+    }
+}
+
+/// Which of `places` is reached by one of `urls`: by its name, or else by its address.
+async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String, Trouble> {
+    let told: Vec<_> = urls
+        .iter()
+        .filter_map(|url| url.split_once("://"))
+        .collect();
+    let is_told = |place: &&String| {
+        told.iter()
+            .any(|(_, host)| host.eq_ignore_ascii_case(place))
+    };
+    if let Some(own) = places.iter().find(is_told) {
+        return Ok(own.clone());
+    }
+    let mut addresses: Vec<SocketAddr> = Vec::new();
+    for (_, host) in told {
+        addresses.extend(resolve(host).await?);
+    }
+    for place in places {
+        if resolve(place)
+            .await?
+            .iter()
+            .any(|address| addresses.contains(address))
+        {
+            return Ok(place.clone());
+        }
+    }
+    let places: Vec<_> = places.iter().map(String::as_str).collect();
+    Err(Trouble::Lasting(UsageError::new(format!(
+        "--discovery-srv: DNS has {} as members, and none of them is this one, {}: set \
+         --initial-advertise-peer-urls to its own",
+        places.join(", "),
+        urls.join(",")
+    ))))
+}
+
+async fn resolve(place: &str) -> Result<Vec<SocketAddr>, Trouble> {
+    match lookup_host(place).await {
+        Ok(addresses) => Ok(addresses.collect()),
+        Err(error) => Err(Trouble::Passing(format!(
+            "{place} cannot be resolved: {error}"
+        ))),
+    }
+}

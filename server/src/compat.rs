@@ -1,0 +1,87 @@
+//! Module paths and type names of version 0.1.0, re-exported so that existing programs compile.
+
+pub use crate::admin::health;
+pub use crate::auth::passwords;
+pub use crate::http::reply;
+pub use crate::net::dns;
+
+#[doc(hidden)]
+pub mod about {
+    pub use crate::admin::debug::{log_level, variables};
+    pub use crate::config::ETCD_VERSION;
+    pub use crate::version::serve as version;
+}
+
+#[doc(hidden)]
+pub mod access {
+    pub use crate::config::{Hosts, Origins};
+    pub use crate::http::access::{AccessPolicy as Gatekeeper, OverTls};
+}
+
+#[doc(hidden)]
+pub mod admission {
+    pub use crate::auth::authorize::{Denied, Permit as Leave, claimed, is_outdated};
+}
+
+#[doc(hidden)]
+pub mod app {
+    pub use crate::config::BODY_BYTES_MAX;
+    pub use crate::state::App;
+}
+
+#[doc(hidden)]
+pub mod args {
+    pub use crate::config::{
+        BootstrapMethod as Way, ClientTls, Cluster, Invocation as Asked, Listen, LocalReads,
+        LogFormat, Options, ProxyOptions as Proxying, Trust, UsageError, parse, parse_members,
+    };
+}
+
+#[doc(hidden)]
+pub mod body {
+    pub use crate::http::body::{Aborted as Cut, Body};
+    pub use crate::http::body_reader::{BodyError as IntakeError, BodyReader as Intake, pass_over};
+}
+
+#[doc(hidden)]
+pub mod counts {
+    pub use crate::telemetry::counters::{Counters as Counts, Open};
+}
+
+#[doc(hidden)]
+pub mod entrance {
+    pub use crate::router::{Backend as Inside, Router as Entrance};
+}
+
+#[doc(hidden)]
+pub mod logging {
+    pub use crate::telemetry::logging::{FlushGuard as Written, LogLevel, start};
+}
+
+#[doc(hidden)]
+pub mod metrics {
+    pub use crate::admin::metrics::serve;
+    pub use crate::telemetry::register;
+}
+
+#[doc(hidden)]
+pub mod process {
+    pub use crate::telemetry::process::ProcessMetrics as Process;
+}
+
+#[doc(hidden)]
+pub mod progress {
+    pub use crate::telemetry::timing::{
+        Kind, Phases, RequestTimer as Progress, SlowRequests, Times,
+    };
+}
+
+#[doc(hidden)]
+pub mod socket {
+    pub use crate::http::lenient::{Answering, Heard, LenientStream as Socket, Turn};
+}
+
+#[doc(hidden)]
+pub mod seldom {
+    pub type Seldom = quorate_runtime::LogThrottle;
+}

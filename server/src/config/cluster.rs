@@ -1,0 +1,388 @@
+//! Validates the bootstrap flags, peer URLs and peer TLS settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+use quorate_runtime::PeerTls;
+
+use super::UsageError;
+use super::flags::{Flags, Origins};
+use super::proxy;
+use super::tls::{first_given, pair};
+use super::urls::{
+    Listen, clean, has_address, is_everywhere, is_https, listens, member_urls, service_url,
+};
+
+/// This member's place in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cluster {
+    /// This member's name.
+    pub name: String,
+    /// What it tells peers, as URLs.
+    pub peer_urls: Vec<String>,
+    /// `--initial-cluster-token`.
+    pub token: String,
+    /// Whether an empty data directory may be formatted.
+    pub may_format: bool,
+    /// How the founders of a new cluster are found.
+    pub way: BootstrapMethod,
+    /// The founders, by name. Listed by `--initial-cluster`; without it, this member alone. None
+    /// where they are still to be found.
+    pub members: BTreeMap<String, Vec<String>>,
+    /// Under which of these names this member is.
+    pub listed_as: String,
+    /// What lists them, for messages.
+    pub listed_in: String,
+    /// Where peers are heard, as URLs.
+    pub listen_urls: Vec<String>,
+    /// The same, with what they stand for.
+    pub listen: Vec<Listen>,
+    /// How peers prove that the network may be theirs.
+    pub tls: PeerTls,
+    /// Where the flags that all this is from were given.
+    origins: Origins,
+}
+
+/// How the founders of a new cluster are found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BootstrapMethod {
+    /// By the flags themselves.
+    Listed,
+    /// `--discovery`.
+    Discovery {
+        /// The token.
+        url: String,
+        /// `--discovery-fallback`: who comes too late ends.
+        or_exit: bool,
+    },
+    /// `--discovery-srv`.
+    Dns {
+        /// The domain.
+        domain: String,
+        /// `--discovery-srv-name`, or nothing: what tells several clusters of a domain apart.
+        name: String,
+    },
+}
+
+impl Cluster {
+    pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
+        let name = flags.text("name").to_owned();
+        if name.contains(['=', ',', '/', '\0']) {
+            return Err(UsageError::new("--name must not contain '=', ',' or '/'"));
+        }
+        let advertised = flags.text("initial-advertise-peer-urls");
+        let told = member_urls("initial-advertise-peer-urls", advertised)?;
+        let listen_urls = member_urls("listen-peer-urls", flags.text("listen-peer-urls"))?;
+        let way = way(flags)?;
+        let members = if way != BootstrapMethod::Listed {
+            BTreeMap::new()
+        } else if flags.is_given("initial-cluster") {
+            parse_members(flags.text("initial-cluster"))?
+        } else {
+            BTreeMap::from([(name.clone(), told.clone())])
+        };
+        Ok(Self {
+            listed_as: name.clone(),
+            name,
+            peer_urls: told,
+            token: flags.text("initial-cluster-token").to_owned(),
+            may_format: flags.one_of("initial-cluster-state", [true, false]),
+            way,
+            members,
+            listed_in: "--initial-cluster".to_owned(),
+            tls: tls(flags, &listen_urls, warnings)?,
+            listen: listens("listen-peer-urls", listen_urls.clone())?,
+            listen_urls,
+            origins: flags.origins(),
+        })
+    }
+
+    /// Whether what is said of a new cluster holds together. Of a member that is born it does not
+    /// count any more.
+    ///
+    /// # Errors
+    /// What does not, in one line.
+    pub fn check_founders(&self) -> Result<(), UsageError> {
+        if self.way != BootstrapMethod::Listed {
+            return Ok(());
+        }
+        let checked = self.check_listed().and_then(|()| self.check_urls());
+        checked.map_err(|error| self.origins.name(error))
+    }
+
+    /// The same, with founders that were found: `listed_in` says where, and this one is there as
+    /// `listed_as`.
+    ///
+    /// # Errors
+    /// They cannot all reach each other.
+    pub fn founded_by(
+        &self,
+        members: BTreeMap<String, Vec<String>>,
+        listed_as: String,
+        listed_in: String,
+    ) -> Result<Self, UsageError> {
+        let found = Self {
+            members,
+            listed_as,
+            listed_in,
+            ..self.clone()
+        };
+        found.check_urls().map(|()| found)
+    }
+
+    /// What members speak with each other.
+    #[must_use]
+    pub fn scheme(&self) -> &'static str {
+        let is_tls = self.listen_urls.iter().any(|url| is_https(url));
+        if is_tls { "https" } else { "http" }
+    }
+
+    /// Whether this member is listed, with the URLs it tells.
+    fn check_listed(&self) -> Result<(), UsageError> {
+        let name = &self.name;
+        let Some(listed) = self.members.get(name) else {
+            let names: Vec<_> = self.members.keys().map(String::as_str).collect();
+            return Err(UsageError::new(format!(
+                "--initial-cluster does not name this member, {name:?}, but {}: give its name in \
+                 --name",
+                names.join(", ")
+            )));
+        };
+        let sorted = |urls: &[String]| {
+            let mut urls = urls.to_vec();
+            urls.sort();
+            urls.dedup();
+            urls
+        };
+        if sorted(listed) != sorted(&self.peer_urls) && !lead_alike(listed, &self.peer_urls) {
+            return Err(UsageError::new(format!(
+                "--initial-cluster has {} for this member, {name:?}, but \
+                 --initial-advertise-peer-urls is {}: they must be the same",
+                listed.join(","),
+                self.peer_urls.join(",")
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether the members can reach each other by their URLs.
+    fn check_urls(&self) -> Result<(), UsageError> {
+        self.check_distinct()?;
+        if self.members.len() == 1 {
+            return Ok(());
+        }
+        if let Some(url) = self
+            .members
+            .values()
+            .flatten()
+            .find(|url| is_everywhere(url))
+        {
+            return Err(UsageError::new(format!(
+                "{} has {url}, which is no address to connect to: give that of the member",
+                self.listed_in
+            )));
+        }
+        let is_tls = self.listen_urls.iter().any(|url| is_https(url));
+        let mut urls = self.members.values().flatten();
+        if let Some(other) = urls.find(|url| is_https(url) != is_tls) {
+            return Err(UsageError::new(format!(
+                "{} has {other}, and --listen-peer-urls is {}: all members speak http, or all \
+                 speak https",
+                self.listed_in,
+                self.listen_urls.join(",")
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_distinct(&self) -> Result<(), UsageError> {
+        let mut owners = BTreeMap::new();
+        for (name, urls) in &self.members {
+            for url in urls {
+                match owners.insert(url, name) {
+                    None => {}
+                    Some(other) if other == name => {
+                        return Err(UsageError::new(format!(
+                            "{} has {url} twice for {name:?}",
+                            self.listed_in
+                        )));
+                    }
+                    Some(other) => {
+                        return Err(UsageError::new(format!(
+                            "{} has {url} for both {other:?} and {name:?}: each member needs \
+                             URLs of its own",
+                            self.listed_in
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether each of these URLs leads where one of the others does, as far as a host is named here
+/// and given as an address there: etcd takes either. Asks the name service.
+fn lead_alike(some: &[String], others: &[String]) -> bool {
+    if !some.iter().chain(others).any(|url| has_address(url)) {
+        return false;
+    }
+    let places = |urls: &[String]| -> Vec<Place> { urls.iter().map(|url| place(url)).collect() };
+    let (some, others) = (places(some), places(others));
+    let is_among = |(tls, here): &Place, all: &[Place]| {
+        let mut all = all.iter();
+        all.any(|(other_tls, there)| other_tls == tls && !there.is_disjoint(here))
+    };
+    some.iter().all(|place| is_among(place, &others))
+        && others.iter().all(|place| is_among(place, &some))
+}
+
+/// Whether somebody speaks TLS there, and the addresses where.
+type Place = (bool, BTreeSet<SocketAddr>);
+
+fn place(url: &str) -> Place {
+    let host = url.split_once("://").map_or(url, |(_, host)| host);
+    let found = host.to_socket_addrs().map(Iterator::collect);
+    (is_https(url), found.unwrap_or_default())
+}
+
+/// How the founders are to be found.
+fn way(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
+    const WAYS: [&str; 3] = ["initial-cluster", "discovery", "discovery-srv"];
+    let given: Vec<_> = WAYS.into_iter().filter(|way| flags.is_given(way)).collect();
+    if let [one, other, ..] = given[..] {
+        return Err(UsageError::new(format!(
+            "--{one} and --{other} both say who founds the cluster: give one of them"
+        )));
+    }
+    match given.first() {
+        Some(&"discovery") => Ok(BootstrapMethod::Discovery {
+            url: service_url(flags.text("discovery"))?,
+            or_exit: flags.one_of("discovery-fallback", [true, false]),
+        }),
+        Some(&"discovery-srv") => {
+            let domain = flags.text("discovery-srv").trim_matches('.');
+            if domain.is_empty() || domain.contains(['/', ':', ' ', ',']) {
+                return Err(UsageError::new(format!(
+                    "--discovery-srv: {domain:?} is no domain, as example.com is"
+                )));
+            }
+            Ok(BootstrapMethod::Dns {
+                domain: domain.to_owned(),
+                name: flags.text("discovery-srv-name").to_owned(),
+            })
+        }
+        _ => Ok(BootstrapMethod::Listed),
+    }
+}
+
+/// Reads `name=url,name2=url2`; a name may come several times.
+///
+/// # Errors
+/// Anything else.
+pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageError> {
+    let mut members: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for member in text.split(',').map(str::trim).filter(|m| !m.is_empty()) {
+        let named = member.split_once('=').filter(|(name, _)| !name.is_empty());
+        let Some((name, url)) = named else {
+            return Err(UsageError::new(format!(
+                "--initial-cluster: {member:?} is not NAME=URL, as a=http://10.0.0.1:2380"
+            )));
+        };
+        member_urls("initial-cluster", url)?;
+        members.entry(name.to_owned()).or_default().push(clean(url));
+    }
+    Ok(members)
+}
+
+/// What is given besides the certificate itself: all of it restricts who may be a peer.
+struct Restrictions {
+    trusted_ca: Option<PathBuf>,
+    client_cert_auth: bool,
+    allowed_cn: Option<String>,
+}
+
+impl Restrictions {
+    fn of(flags: &Flags) -> Self {
+        let both = flags.path("peer-ca-file");
+        let allowed_cn = flags.is_given("peer-cert-allowed-cn");
+        Self {
+            client_cert_auth: flags.is_on("peer-client-cert-auth") || both.is_some(),
+            trusted_ca: flags.path("peer-trusted-ca-file").or(both),
+            allowed_cn: allowed_cn.then(|| flags.text("peer-cert-allowed-cn").to_owned()),
+        }
+    }
+
+    /// The first flag of them that was given.
+    fn first(&self) -> Option<&'static str> {
+        first_given([
+            ("peer-trusted-ca-file", self.trusted_ca.is_some()),
+            ("peer-client-cert-auth", self.client_cert_auth),
+            ("peer-cert-allowed-cn", self.allowed_cn.is_some()),
+        ])
+    }
+}
+
+/// How peers speak, by the URLs they are heard on.
+fn tls(
+    flags: &Flags,
+    listen: &[String],
+    warnings: &mut Vec<String>,
+) -> Result<PeerTls, UsageError> {
+    let refused = |why: String| Err(UsageError::new(why));
+    let secure = listen.iter().filter(|url| is_https(url)).count();
+    if secure != 0 && secure != listen.len() {
+        let urls = listen.join(",");
+        return refused(format!(
+            "--listen-peer-urls: {urls}: all of them must be http, or all https"
+        ));
+    }
+    let pair = pair(flags, "peer-")?;
+    let restrictions = Restrictions::of(flags);
+    let auto_tls = flags.is_on("peer-auto-tls");
+    if secure == 0 {
+        // A proxy has no peers, and checks members with these.
+        if proxy::is_wanted(flags) {
+            return Ok(PeerTls::SelfMade);
+        }
+        if let Some(flag) = restrictions.first() {
+            return refused(format!(
+                "--{flag} would protect nothing: --listen-peer-urls is http, so give https URLs \
+                 there, in --initial-advertise-peer-urls and in --initial-cluster"
+            ));
+        }
+        if pair.is_some() {
+            let text = "peer URLs are http, so --peer-cert-file and --peer-key-file are not used";
+            warnings.push(text.to_owned());
+        }
+        return Ok(PeerTls::SelfMade);
+    }
+    if auto_tls && pair.is_none() {
+        let text = "--peer-auto-tls: nobody checks the certificates of peers, which keeps nobody \
+                    out; --peer-cert-file and --peer-trusted-ca-file do";
+        warnings.push(text.to_owned());
+    }
+    if auto_tls && pair.is_some() {
+        warnings.push("--peer-auto-tls is not used: certificates are given".to_owned());
+    }
+    match (pair, restrictions.first()) {
+        (Some((cert, key)), _) => Ok(PeerTls::Files {
+            cert,
+            key,
+            trusted_ca: restrictions.trusted_ca,
+            client_cert_auth: restrictions.client_cert_auth,
+            allowed_cn: restrictions.allowed_cn,
+        }),
+        (None, None) if auto_tls => Ok(PeerTls::SelfMade),
+        (None, Some(flag)) if auto_tls => refused(format!(
+            "--{flag} cannot be served with --peer-auto-tls, whose certificates nobody can check: \
+             give --peer-cert-file and --peer-key-file"
+        )),
+        (None, _) => refused(
+            "--listen-peer-urls is https: give --peer-cert-file and --peer-key-file, or \
+             --peer-auto-tls"
+                .to_owned(),
+        ),
+    }
+}

@@ -1,0 +1,114 @@
+//! Parses the command line as Go does: one dash or two, `--flag=value` or `--flag value`. A boolean
+//! flag takes a value only after `=`.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+
+use super::flags::{Layer, Setting};
+use super::{UsageError, hints, table, values};
+
+/// Characters that word processors and web pages make of dashes.
+const LONG_DASHES: [char; 4] = ['\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
+
+/// Reads a command line without the program's name.
+///
+/// # Errors
+/// What is no flag, or a flag without its value.
+pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setting>, UsageError> {
+    let mut given: Vec<Setting> = Vec::new();
+    let mut args = args.into_iter().peekable();
+    while let Some(arg) = args.next() {
+        // A variable in quotes leaves an empty argument where it is empty.
+        if arg.is_empty() {
+            continue;
+        }
+        let Some((name, value)) = split(&arg) else {
+            return Err(stray(&arg.to_string_lossy(), given.last()));
+        };
+        let Some(flag) = table::find(&name) else {
+            return Err(unknown(&arg.to_string_lossy(), &name));
+        };
+        let value = match value {
+            Some(value) => value.to_owned(),
+            None if flag.is_switch() => OsString::from("true"),
+            None => args
+                .next_if(|next| split(next).is_none_or(|(name, _)| table::find(&name).is_none()))
+                .ok_or_else(|| UsageError::new(format!("--{name} needs a value")))?,
+        };
+        given.push(Setting {
+            flag,
+            value,
+            layer: Layer::Line,
+            origin: String::new(),
+        });
+    }
+    Ok(given)
+}
+
+/// The name of a flag, and the value after its `=`.
+fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
+    let bytes = arg.as_bytes().strip_prefix(b"-")?;
+    let bytes = bytes.strip_prefix(b"-").unwrap_or(bytes);
+    let end = bytes.iter().position(|&byte| byte == b'=');
+    let (name, value) = match end {
+        Some(end) => (&bytes[..end], Some(OsStr::from_bytes(&bytes[end + 1..]))),
+        None => (bytes, None),
+    };
+    Some((String::from_utf8_lossy(name).into_owned(), value))
+}
+
+/// A flag that is none.
+fn unknown(arg: &str, name: &str) -> UsageError {
+    if name.contains(char::is_whitespace) {
+        return UsageError::new(format!(
+            "{arg:?} is one argument: in a unit file write $FLAGS, not ${{FLAGS}} nor \"$FLAGS\", \
+             so that it becomes several"
+        ));
+    }
+    UsageError::new(match hints::near(name) {
+        Some(flag) => format!("unknown flag --{name}: did you mean --{}?", flag.name),
+        None => format!("unknown flag --{name}: see quorate --help"),
+    })
+}
+
+/// An argument that is neither a flag nor the value of `before`.
+fn stray(arg: &str, before: Option<&Setting>) -> UsageError {
+    let name = arg.split('=').next().unwrap_or_default();
+    if let Some(flag) = arg.strip_prefix(LONG_DASHES) {
+        let flag = flag.trim_start_matches(LONG_DASHES).trim_start_matches('-');
+        return UsageError::new(format!(
+            "{arg:?} begins with a long dash, as web pages have them: type --{flag}"
+        ));
+    }
+    if arg.trim().is_empty() {
+        return UsageError::new(
+            "an argument is a space: where a line goes on, its \\ must be the last character",
+        );
+    }
+    if name == "gateway" {
+        return UsageError::new(
+            "\"gateway\" must come first: quorate gateway start --endpoints=...",
+        );
+    }
+    if name == "grpc-proxy" {
+        return UsageError::new("\"grpc-proxy\" is of the v3 API, which is not served yet");
+    }
+    if let Some(Setting { flag, value, .. }) = before {
+        if flag.is_switch() && values::boolean(arg).is_ok() {
+            return UsageError::new(format!(
+                "{arg:?} is no flag: a switch has its value after \"=\", as --{}={arg}",
+                flag.name
+            ));
+        }
+        if value.as_bytes().ends_with(b",") || arg.starts_with(',') {
+            return UsageError::new(format!(
+                "{arg:?} is no flag: --{} ended at the space before it, so leave that out",
+                flag.name
+            ));
+        }
+    }
+    UsageError::new(match table::find(name) {
+        Some(_) => format!("{arg:?} is no flag: did you mean --{arg}?"),
+        None => format!("{arg:?} is no flag: see quorate --help"),
+    })
+}

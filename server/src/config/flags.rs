@@ -1,0 +1,267 @@
+//! Merges flag values from all sources by precedence, and provides typed access to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use super::UsageError;
+use super::table::{self, Flag, State};
+use super::{hints, values};
+
+/// One value of one flag.
+#[derive(Debug)]
+pub(super) struct Setting {
+    pub flag: &'static Flag,
+    pub value: OsString,
+    pub layer: Layer,
+    /// Where an operator finds it. Empty on the command line, which is seen at once.
+    pub origin: String,
+}
+
+/// Where flags are given. A later layer beats an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Layer {
+    File,
+    Etcd,
+    Quorate,
+    Line,
+}
+
+/// What scripts fill in only where it is wanted: left empty it asks for nothing.
+const OPTIONAL: [&str; 3] = ["discovery", "discovery-srv", "discovery-srv-name"];
+
+/// All flags: what was given, and the defaults of the rest.
+///
+/// The methods that read one panic if the table has no such flag: then no command line works.
+#[derive(Debug, Default)]
+pub(super) struct Flags(BTreeMap<&'static str, Setting>);
+
+impl Flags {
+    /// Adds one value. Of one layer the last counts.
+    ///
+    /// # Errors
+    /// The same layer has it under an older name, too.
+    pub(super) fn add(&mut self, given: Setting) -> Result<(), UsageError> {
+        let name = given.flag.current_name();
+        if let Some(other) = self.0.get(name) {
+            if other.layer > given.layer {
+                return Ok(());
+            }
+            if other.layer == given.layer && other.flag.name != given.flag.name {
+                let (one, other) = (other.flag.name, given.flag.name);
+                return Err(UsageError::new(format!(
+                    "--{one} and --{other} mean the same: give --{name} alone"
+                )));
+            }
+        }
+        self.0.insert(name, given);
+        Ok(())
+    }
+
+    /// Checks each value by itself, once all are there. Returns what had no effect.
+    ///
+    /// # Errors
+    /// The first that cannot be served.
+    pub(super) fn settle(&mut self) -> Result<Vec<&'static str>, UsageError> {
+        self.0
+            .retain(|name, given| !(given.value.is_empty() && OPTIONAL.contains(name)));
+        // As in etcd 2, who has a certificate speaks TLS.
+        let scheme = |certificate| {
+            if self.is_given(certificate) {
+                "https"
+            } else {
+                "http"
+            }
+        };
+        let (clients, peers) = (scheme("cert-file"), scheme("peer-cert-file"));
+        let mut without_effect = Vec::new();
+        for (name, given) in &mut self.0 {
+            match given.flag.state {
+                State::Ignored => without_effect.push(given.flag.name),
+                State::Refused => refuse(given)?,
+                State::Supported | State::Own | State::Renamed(_) => check(name, given)?,
+                State::Address(_) => {
+                    check(name, given)?;
+                    let scheme = if name.contains("peer") {
+                        peers
+                    } else {
+                        clients
+                    };
+                    let address = given.value.to_string_lossy();
+                    given.value = format!("{scheme}://{address}").into();
+                }
+            }
+        }
+        Ok(without_effect)
+    }
+
+    /// Whether somebody gave the flag.
+    pub(super) fn is_given(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// A flag as it was given, or its default.
+    pub(super) fn text(&self, name: &str) -> &str {
+        let given = self.0.get(name).and_then(|given| given.value.to_str());
+        given.unwrap_or(row(name).default)
+    }
+
+    /// A flag that is nothing by default.
+    pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
+        self.0.get(name).map(|given| PathBuf::from(&given.value))
+    }
+
+    /// Whether a switch is on.
+    pub(super) fn is_on(&self, name: &str) -> bool {
+        values::boolean(self.text(name)) == Ok(true)
+    }
+
+    /// A flag that has only some values: what those mean, in the table's order.
+    pub(super) fn one_of<T, const N: usize>(&self, name: &str, meanings: [T; N]) -> T {
+        let mut words = row(name).words().expect("a flag with words");
+        let place = words.position(|word| word == self.text(name));
+        let place = place.expect("a value that was checked");
+        let meaning = meanings.into_iter().nth(place);
+        meaning.expect("as many meanings as words")
+    }
+
+    /// A flag in the words of `read`.
+    ///
+    /// # Errors
+    /// It is something else.
+    pub(super) fn read<T>(
+        &self,
+        name: &str,
+        read: fn(&str) -> Result<T, String>,
+    ) -> Result<T, UsageError> {
+        let value = self.text(name);
+        read(value).map_err(|why| UsageError::new(format!("--{name}={value}: {why}")))
+    }
+
+    /// A flag in the words of `read`, if it is given.
+    ///
+    /// # Errors
+    /// It is something else.
+    pub(super) fn read_given<T>(
+        &self,
+        name: &str,
+        read: fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, UsageError> {
+        let given = self.is_given(name).then(|| self.read(name, read));
+        given.transpose()
+    }
+
+    /// A number in the words of `read`, that is in a range.
+    ///
+    /// # Errors
+    /// It is something else, or out of range.
+    pub(super) fn number<T: TryFrom<u64>>(
+        &self,
+        name: &str,
+        read: fn(&str) -> Result<u64, String>,
+        range: RangeInclusive<u64>,
+    ) -> Result<T, UsageError> {
+        let number = self.read(name, read)?;
+        let (least, most) = range.into_inner();
+        if number < least {
+            return Err(UsageError::new(format!(
+                "--{name} must be at least {least}"
+            )));
+        }
+        match T::try_from(number) {
+            Ok(number_here) if number <= most => Ok(number_here),
+            Ok(_) | Err(_) => Err(UsageError::new(format!("--{name} must be at most {most}"))),
+        }
+    }
+
+    /// Where flags were given that are not on the command line.
+    pub(super) fn origins(&self) -> Origins {
+        let elsewhere = self.0.iter().filter(|(_, given)| !given.origin.is_empty());
+        Origins(
+            elsewhere
+                .map(|(&name, given)| (name, given.origin.clone()))
+                .collect(),
+        )
+    }
+}
+
+fn row(name: &str) -> &'static Flag {
+    table::find(name).expect("a flag of the table")
+}
+
+/// Takes only what asks for nothing.
+fn refuse(given: &Setting) -> Result<(), UsageError> {
+    let flag = given.flag;
+    let value = given.value.to_string_lossy();
+    let is_default = if flag.is_switch() {
+        values::boolean(&value) == values::boolean(flag.default)
+    } else {
+        value == flag.default
+    };
+    if value.is_empty() || is_default {
+        return Ok(());
+    }
+    let only = match flag.default {
+        "" => String::new(),
+        default => format!("; only {default} is taken"),
+    };
+    let (name, why) = (flag.name, flag.text);
+    let text = format!("--{name}={value} is refused: {why}{only}");
+    Err(UsageError::new(text))
+}
+
+/// Checks a value that is served by what the table knows, and for what shells, unit files and
+/// editors leave in it.
+fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
+    let flag = row(name);
+    let wrong = |why: &str| {
+        let value = given.value.to_string_lossy();
+        Err(UsageError::new(format!("--{name}={value}: {why}")))
+    };
+    if given.value.is_empty() {
+        return Err(UsageError::new(format!("--{name} needs a value")));
+    }
+    let Some(value) = given.value.to_str() else {
+        return if flag.is_path() {
+            Ok(())
+        } else {
+            wrong("this is not UTF-8")
+        };
+    };
+    if let Some(why) = hints::leftover(value, flag.is_path()) {
+        return wrong(&why);
+    }
+    if flag.is_switch()
+        && let Err(why) = values::boolean(value)
+    {
+        return wrong(&why);
+    }
+    if let Some(mut words) = flag.words()
+        && words.all(|word| word != value)
+    {
+        let words = flag.takes.replace('|', ", ");
+        return wrong(&format!("expected one of {words}"));
+    }
+    Ok(())
+}
+
+/// Where flags were given, to be named beside what is wrong with them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Origins(BTreeMap<&'static str, String>);
+
+impl Origins {
+    /// Says of the flags that an error names where they were given.
+    pub(super) fn name(&self, error: UsageError) -> UsageError {
+        let words = error
+            .0
+            .split(|c: char| c != '-' && !c.is_ascii_alphanumeric());
+        let flags = words.filter_map(|word| word.strip_prefix("--"));
+        let found: BTreeSet<_> = flags.filter_map(|flag| self.0.get(flag)).collect();
+        if found.is_empty() {
+            return error;
+        }
+        let found: Vec<_> = found.into_iter().map(String::as_str).collect();
+        UsageError(format!("{} ({})", error.0, found.join("; ")))
+    }
+}

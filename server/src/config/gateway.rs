@@ -1,0 +1,292 @@
+//! Parses the command line of `quorate gateway`, a superset of `etcd gateway start`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgAction, Parser};
+
+use super::values::duration;
+use super::{LogFormat, UsageError};
+use crate::net::dns::Target;
+
+/// Where the members of a cluster are served to clients.
+const CLIENTS_PORT: u16 = 2379;
+
+/// A proxy of TCP that hides from clients where the members of a cluster are.
+#[derive(Debug, Parser)]
+#[command(name = "quorate gateway", bin_name = "quorate gateway")]
+struct Flags {
+    /// What to do with the gateway. There is nothing else, so it may be left out.
+    #[arg(value_parser = ["start"], hide_possible_values = true)]
+    start: Option<String>,
+
+    /// Where the members serve clients, separated by commas.
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379",
+        value_name = "HOST:PORT"
+    )]
+    endpoints: Vec<String>,
+
+    /// Where to listen for clients.
+    #[arg(long, default_value = "127.0.0.1:23790", value_name = "HOST:PORT")]
+    listen_addr: String,
+
+    /// The domain whose SRV records name the endpoints, instead of --endpoints.
+    #[arg(long, value_name = "DOMAIN")]
+    discovery_srv: Option<String>,
+
+    /// What these records have after etcd-client, where a domain has several clusters.
+    #[arg(
+        long,
+        default_value = "",
+        hide_default_value = true,
+        value_name = "NAME"
+    )]
+    discovery_srv_name: String,
+
+    /// Take endpoints of etcd-client-ssl as they are, whatever certificates they show.
+    #[arg(
+        long, action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+        default_value = "false", default_missing_value = "true", value_name = "BOOL"
+    )]
+    insecure_discovery: bool,
+
+    /// How long an endpoint that failed is left alone, as 1m or 30s.
+    #[arg(long, default_value = "1m", value_parser = duration, value_name = "TIME")]
+    retry_delay: Duration,
+
+    /// Who may sign the certificates of endpoints of etcd-client-ssl, in PEM [whom this system
+    /// trusts].
+    #[arg(long, value_name = "FILE")]
+    trusted_ca_file: Option<PathBuf>,
+
+    /// Ask the cluster for its members, and go where they say that clients are served.
+    #[arg(
+        long, action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+        default_value = "false", default_missing_value = "true", value_name = "BOOL"
+    )]
+    follow_members: bool,
+
+    /// How much is logged.
+    #[arg(long, default_value = "info", value_parser = ["debug", "info", "warn", "error"])]
+    log_level: String,
+
+    /// How it is logged: for people on a terminal, as JSON elsewhere.
+    #[arg(long, default_value = "auto", value_parser = ["auto", "human", "json"])]
+    log_format: String,
+}
+
+/// What a gateway needs to know to start.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Where to listen.
+    pub listen: String,
+    /// Where connections go.
+    pub source: Source,
+    /// How long an endpoint that failed is left alone.
+    pub retry_delay: Duration,
+    /// Who may sign certificates of endpoints that must show one.
+    pub trusted_ca: Option<PathBuf>,
+    /// Whether the cluster is asked for its members.
+    pub follow_members: bool,
+    /// How much is logged.
+    pub log_level: String,
+    /// How it is logged.
+    pub log_format: LogFormat,
+}
+
+/// Where endpoints come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// `--endpoints`.
+    Listed(Vec<Target>),
+    /// `--discovery-srv`.
+    Dns {
+        /// The domain.
+        domain: String,
+        /// What tells several clusters of it apart, or nothing.
+        name: String,
+        /// `--insecure-discovery`.
+        insecure: bool,
+    },
+}
+
+/// What the command line of a gateway asks for.
+#[derive(Debug)]
+pub enum Invocation {
+    /// To be one.
+    Start(Box<Options>),
+    /// To print this and end well.
+    Print(String),
+}
+
+/// Reads what follows `gateway`.
+///
+/// # Errors
+/// What cannot be served.
+pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, UsageError> {
+    let name = OsString::from("quorate gateway");
+    let flags = match Flags::try_parse_from(std::iter::once(name).chain(args)) {
+        Ok(flags) => flags,
+        Err(asked) if !asked.use_stderr() => return Ok(Invocation::Print(asked.to_string())),
+        Err(error) => {
+            let text = error.to_string();
+            let text = text.trim_start_matches("error: ");
+            let said = text
+                .lines()
+                .map(str::trim)
+                .take_while(|line| !line.starts_with("Usage"));
+            let said: Vec<_> = said.filter(|line| !line.is_empty()).collect();
+            return Err(UsageError::new(format!(
+                "gateway: {}; see quorate gateway --help",
+                said.join("; ")
+            )));
+        }
+    };
+    let domain = flags
+        .discovery_srv
+        .as_deref()
+        .map(|domain| domain.trim_matches('.'));
+    let source = match domain.filter(|domain| !domain.is_empty()) {
+        Some(domain) => Source::Dns {
+            domain: domain.to_owned(),
+            name: flags.discovery_srv_name,
+            insecure: flags.insecure_discovery,
+        },
+        None => {
+            let given = flags
+                .endpoints
+                .iter()
+                .map(|one| one.trim())
+                .filter(|one| !one.is_empty());
+            let targets: Vec<_> = given.map(target).collect::<Result<_, _>>()?;
+            if targets.is_empty() {
+                return Err(UsageError::new("gateway: --endpoints names no endpoint"));
+            }
+            Source::Listed(targets)
+        }
+    };
+    Ok(Invocation::Start(Box::new(Options {
+        listen: flags.listen_addr,
+        source,
+        retry_delay: flags.retry_delay,
+        trusted_ca: flags.trusted_ca_file,
+        follow_members: flags.follow_members,
+        log_level: flags.log_level,
+        log_format: match &*flags.log_format {
+            "human" => LogFormat::Human,
+            "json" => LogFormat::Json,
+            _ => LogFormat::Auto,
+        },
+    })))
+}
+
+/// An endpoint as people write it: `host`, `host:port`, or the URL of a member.
+pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
+    let wrong = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
+    let place = match text.split_once("://") {
+        Some(("http" | "https", place)) => place.trim_end_matches('/'),
+        Some(_) => return Err(wrong("an endpoint is HOST:PORT")),
+        None => text,
+    };
+    let (host, port) = match place.rsplit_once(':') {
+        // An address of IPv6 alone has colons and no port.
+        Some((host, _)) if host.contains(':') && !host.ends_with(']') => (place, None),
+        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
+        Some(_) | None => (place, None),
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    if host.is_empty() || host.contains(['/', ' ', '=']) {
+        return Err(wrong("an endpoint is HOST:PORT"));
+    }
+    let port = match port.map(str::parse) {
+        None => CLIENTS_PORT,
+        Some(Ok(port @ 1..)) => port,
+        Some(_) => return Err(wrong("this is no port")),
+    };
+    Ok(Target {
+        priority: 0,
+        weight: 1,
+        host: host.to_owned(),
+        port,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn asked(line: &str) -> Result<Invocation, UsageError> {
+        parse(line.split_whitespace().map(OsString::from))
+    }
+
+    fn options(line: &str) -> Options {
+        match asked(line) {
+            Ok(Invocation::Start(options)) => *options,
+            other => panic!("{line}: {other:?}"),
+        }
+    }
+
+    fn places(line: &str) -> Vec<String> {
+        match options(line).source {
+            Source::Listed(targets) => targets.iter().map(Target::place).collect(),
+            other @ Source::Dns { .. } => panic!("{line}: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_documents_command_lines_are_taken() {
+        let three = "infra0.example.com,infra1.example.com,infra2.example.com";
+        let expected = [0, 1, 2].map(|n| format!("infra{n}.example.com:2379"));
+        assert_eq!(places(&format!("start --endpoints={three}")), expected);
+        assert_eq!(places(&format!("--endpoints {three} start")), expected);
+        let found = options("--discovery-srv=example.com");
+        let expected = Source::Dns {
+            domain: "example.com".to_owned(),
+            name: String::new(),
+            insecure: false,
+        };
+        assert_eq!(found.source, expected);
+        assert_eq!(found.listen, "127.0.0.1:23790");
+        assert_eq!(found.retry_delay, Duration::from_secs(60));
+    }
+
+    #[test]
+    fn endpoints_are_written_in_many_ways() {
+        let line = "--endpoints=a,http://b:1,https://c:2/,::1,[::1]:3,10.0.0.1:4";
+        let expected = [
+            "a:2379",
+            "b:1",
+            "c:2",
+            "[::1]:2379",
+            "[::1]:3",
+            "10.0.0.1:4",
+        ];
+        assert_eq!(places(line), expected);
+        assert_eq!(places("start"), ["127.0.0.1:2379"]);
+    }
+
+    #[test]
+    fn what_cannot_be_served_is_refused_in_one_line() {
+        for (line, words) in [
+            ("stop", "'stop'"),
+            ("start --endpoint=a", "'--endpoints'"),
+            ("start --endpoints=a:b", "a:b: this is no port"),
+            ("start --endpoints=,", "no endpoint"),
+            ("start --endpoints=m0=http://a:1", "HOST:PORT"),
+            ("start --retry-delay=soon", "retry-delay"),
+        ] {
+            let error = asked(line).expect_err(line).to_string();
+            assert!(
+                error.contains(words) && !error.contains('\n'),
+                "{line}: {error}"
+            );
+        }
+        assert!(
+            matches!(asked("--help"), Ok(Invocation::Print(help)) if help.contains("--endpoints"))
+        );
+    }
+}

@@ -1,0 +1,129 @@
+//! Renders `--help` and `--version`.
+
+use std::fmt::Write as _;
+
+use super::table::{self, Flag, GROUPS, State};
+
+/// What clients and scripts that ask for etcd's version are told.
+pub const ETCD_VERSION: &str = "3.4.23";
+
+/// As wide as terminals are.
+const COLUMNS: usize = 100;
+
+/// Where help begins to describe a flag.
+const INDENT: usize = 41;
+
+const INTRODUCTION: &str = "\
+quorate: a strongly consistent key-value store that speaks the etcd v2 API
+
+Usage: quorate [--flag value | --flag=value]...
+       quorate gateway [start] --endpoints HOST:PORT,... (see quorate gateway --help)
+
+Without flags: one member on 127.0.0.1:2379, its data in default.quorate. Each flag can also be
+given in the environment, as QUORATE_FLAG_NAME or ETCD_FLAG_NAME, or in the file of --config-file;
+the command line beats the environment, which beats the file. The flags are etcd's; those with a
+star are quorate's own. What they are by default is in brackets.
+";
+
+/// The answer to `--help`.
+pub(super) fn help() -> String {
+    let mut help = INTRODUCTION.to_owned();
+    for (title, flags) in GROUPS {
+        let served = |flag: &&Flag| matches!(flag.state, State::Supported | State::Own);
+        let mut flags = flags.iter().filter(served).peekable();
+        if flags.peek().is_some() {
+            let _ = writeln!(help, "\n{title}:");
+        }
+        for flag in flags {
+            let star = if flag.state == State::Own { '*' } else { ' ' };
+            let value = if flag.words().is_some() {
+                "WORD"
+            } else {
+                flag.takes
+            };
+            let head = format!("{star} --{} {value}", flag.name);
+            let lines = wrap(&describe(flag), COLUMNS - INDENT);
+            let _ = writeln!(
+                help,
+                "{head:INDENT$}{}",
+                lines.join(&format!("\n{:INDENT$}", ""))
+            );
+        }
+    }
+    for (title, state) in [
+        ("Taken without effect", State::Ignored),
+        ("Known, but refused", State::Refused),
+    ] {
+        let flags: Vec<_> = table::all()
+            .filter(|flag| flag.state == state)
+            .map(Flag::written)
+            .collect();
+        let lines = wrap(&flags.join(" "), COLUMNS - 2);
+        let _ = writeln!(help, "\n{title}:\n  {}", lines.join("\n  "));
+    }
+    help
+}
+
+/// What a flag does, its values and its default.
+fn describe(flag: &Flag) -> String {
+    let text = flag.text.trim_end_matches('.');
+    let words = flag
+        .words()
+        .map(|words| words.collect::<Vec<_>>().join(", "));
+    let words = words.map_or_else(String::new, |words| format!(": {words}"));
+    match flag.default {
+        "" => format!("{text}{words}"),
+        _ if flag.is_switch() => format!("{text}{words}"),
+        default => format!("{text}{words} [{default}]"),
+    }
+}
+
+/// The answer to `--version`. Scripts look for etcd's in the words of its second line.
+pub(super) fn version() -> String {
+    let own = env!("CARGO_PKG_VERSION");
+    format!("quorate {own}\netcd Version: {ETCD_VERSION}\n")
+}
+
+/// Breaks a text between words.
+fn wrap(text: &str, columns: usize) -> Vec<String> {
+    let mut lines = vec![String::new()];
+    for word in text.split(' ') {
+        let last = lines.last_mut().expect("there is one from the beginning");
+        if last.is_empty() {
+            last.push_str(word);
+        } else if last.chars().count() + 1 + word.chars().count() <= columns {
+            last.push(' ');
+            last.push_str(word);
+        } else {
+            lines.push(word.to_owned());
+        }
+    }
+    lines
+}
+
+/// README's table of what becomes of etcd's flags.
+#[cfg(test)]
+pub(super) fn readme() -> String {
+    let mut rows: Vec<(String, Vec<String>)> = Vec::new();
+    let is_asked = |flag: &&Flag| matches!(flag.current_name(), "help" | "version");
+    for flag in table::all().filter(|flag| !is_asked(flag)) {
+        let fate = match flag.state {
+            State::Own => continue,
+            State::Supported => "served".to_owned(),
+            State::Ignored => "taken without effect, and named in one warning".to_owned(),
+            State::Refused => format!("refused: {}", flag.text),
+            State::Renamed(name) => format!("older name of `--{name}`"),
+            State::Address(name) => format!("older form of `--{name}`, with `HOST:PORT`"),
+        };
+        let name = format!("`{}`", flag.written());
+        match rows.iter_mut().find(|(known, _)| *known == fate) {
+            Some((_, names)) => names.push(name),
+            None => rows.push((fate, vec![name])),
+        }
+    }
+    let mut table = "| here | flags of etcd |\n|---|---|\n".to_owned();
+    for (fate, names) in rows {
+        let _ = writeln!(table, "| {fate} | {} |", names.join(", "));
+    }
+    table
+}

@@ -1,0 +1,97 @@
+//! Detects misspelled flags and quoting mistakes, to suggest a fix in error messages.
+
+use super::table::{self, Flag};
+
+/// The flag whose name was probably meant by `name`, which is none.
+pub(super) fn near(name: &str) -> Option<&'static Flag> {
+    let name = name.to_ascii_lowercase().replace('_', "-");
+    let far = |flag: &Flag| edits(&name, flag.name);
+    let near = table::all().min_by_key(|flag| far(flag))?;
+    // A letter in four, or it is another word.
+    (far(near) * 4 <= name.len()).then_some(near)
+}
+
+/// What shells, unit files and editors leave in a value, in words of what to do.
+pub(super) fn leftover(value: &str, is_path: bool) -> Option<String> {
+    const QUOTES: [char; 2] = ['"', '\''];
+
+    let unreplaced = value.match_indices('$').map(|(at, _)| &value[at..]);
+    let unreplaced = unreplaced.into_iter().find(|rest| {
+        let next = rest[1..].chars().next();
+        next.is_some_and(|next| matches!(next, '{' | '(') || next.is_ascii_uppercase())
+    });
+    if let Some(variable) = unreplaced {
+        let end = variable.find(['}', ')', ',', ':', '/']);
+        let variable = end.map_or(variable, |end| {
+            variable[..=end].trim_end_matches([',', ':', '/'])
+        });
+        Some(format!("nobody has put a value in the place of {variable}"))
+    } else if value.starts_with(QUOTES) || value.ends_with(QUOTES) {
+        Some("the quotes came along: leave them out where this is written".to_owned())
+    } else if value.ends_with('\r') {
+        Some("the file that this is from has the line ends of Windows".to_owned())
+    } else if is_path && value.starts_with('~') {
+        Some("no shell has replaced the ~: write the whole path".to_owned())
+    } else {
+        None
+    }
+}
+
+/// How many letters to add, drop, change or swap with the next one.
+fn edits(one: &str, other: &str) -> usize {
+    let (one, other) = (one.as_bytes(), other.as_bytes());
+    let mut before = Vec::new();
+    let mut last: Vec<_> = (0..=other.len()).collect();
+    for (row, a) in one.iter().enumerate() {
+        let mut now = vec![row + 1];
+        for (column, b) in other.iter().enumerate() {
+            let change = last[column] + usize::from(a != b);
+            let mut least = change.min(last[column + 1] + 1).min(now[column] + 1);
+            if row > 0 && column > 0 && *a == other[column - 1] && one[row - 1] == *b {
+                least = least.min(before[column - 1] + 1);
+            }
+            now.push(least);
+        }
+        before = std::mem::replace(&mut last, now);
+    }
+    last[other.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_are_counted() {
+        for (one, other, expected) in [
+            ("", "abc", 3),
+            ("name", "name", 0),
+            ("nmae", "name", 1),
+            ("data", "data-dir", 4),
+            ("ca", "abc", 3),
+            ("kitten", "sitting", 3),
+        ] {
+            assert_eq!(edits(one, other), expected, "{one} {other}");
+            assert_eq!(edits(other, one), expected, "{other} {one}");
+        }
+    }
+
+    #[test]
+    fn only_what_is_near_was_meant() {
+        let near = |name| near(name).map(|flag| flag.name);
+        assert_eq!(near("nmae"), Some("name"));
+        assert_eq!(near("DATA_DIR"), Some("data-dir"));
+        assert_eq!(near("listen-clients-url"), Some("listen-client-urls"));
+        // What Kubernetes and images set beside it.
+        for other in [
+            "port",
+            "service-host",
+            "port-2379-tcp",
+            "ver",
+            "endpoints",
+            "unsupported-arch",
+        ] {
+            assert_eq!(near(other), None, "{other}");
+        }
+    }
+}

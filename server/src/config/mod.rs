@@ -1,0 +1,118 @@
+//! Parses and validates the configuration: etcd's flags and quorate's own.
+//!
+//! `table` lists every flag. Values come from the command line, the environment and a file, in that
+//! order of precedence. `flags` merges them and validates each one; `options` and `cluster`
+//! validate combinations.
+
+mod access;
+mod cluster;
+mod command_line;
+mod environment;
+mod file;
+mod flags;
+pub(crate) mod gateway;
+mod help;
+mod hints;
+mod options;
+mod proxy;
+mod table;
+mod tls;
+mod urls;
+mod values;
+
+use std::ffi::OsString;
+
+pub(crate) use access::origin;
+pub use access::{Hosts, Origins};
+pub use cluster::{BootstrapMethod, Cluster, parse_members};
+pub use help::ETCD_VERSION;
+pub(crate) use options::BODIES_BYTES_MAX;
+pub use options::{BODY_BYTES_MAX, LocalReads, LogFormat, Options};
+pub use proxy::{ProxyOptions, Trust};
+pub use tls::ClientTls;
+pub use urls::Listen;
+
+use flags::{Flags, Setting};
+
+/// What the command line asks for.
+#[derive(Debug)]
+pub enum Invocation {
+    /// Serve.
+    Serve(Box<Options>),
+    /// Be a gateway.
+    Gateway(Box<gateway::Options>),
+    /// Print this and end well.
+    Print(String),
+}
+
+/// Flags that cannot be served: one line that says why.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct UsageError(String);
+
+impl UsageError {
+    pub(crate) fn new(text: impl Into<String>) -> Self {
+        Self(text.into().replace(char::is_control, " "))
+    }
+}
+
+/// Reads the command line `args`, without the program's name, the environment, and the file that
+/// one of them names.
+///
+/// # Errors
+/// Anything that cannot be served, in one line.
+pub fn parse(
+    args: impl IntoIterator<Item = OsString>,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<Invocation, UsageError> {
+    let mut args = args.into_iter().peekable();
+    if args.next_if(|first| first == "gateway").is_some() {
+        return Ok(match gateway::parse(args)? {
+            gateway::Invocation::Start(options) => Invocation::Gateway(options),
+            gateway::Invocation::Print(text) => Invocation::Print(text),
+        });
+    }
+    let line = command_line::read(args)?;
+    match line
+        .iter()
+        .map(|given| given.flag.current_name())
+        .find(|name| matches!(*name, "help" | "version"))
+    {
+        Some("help") => return Ok(Invocation::Print(help::help())),
+        Some(_) => return Ok(Invocation::Print(help::version())),
+        None => {}
+    }
+    let (variables, unknown) = environment::read(environment)?;
+    let mut flags = Flags::default();
+    let options = collect(&mut flags, variables.into_iter().chain(line), unknown)
+        .and_then(|warnings| Options::check(&flags, warnings));
+    let options = options.map_err(|error| flags.origins().name(error))?;
+    Ok(Invocation::Serve(Box::new(options)))
+}
+
+/// Puts all that is given into `flags`. Returns what to warn about.
+fn collect(
+    flags: &mut Flags,
+    given: impl Iterator<Item = Setting>,
+    unknown: Option<String>,
+) -> Result<Vec<String>, UsageError> {
+    for given in given {
+        flags.add(given)?;
+    }
+    if let Some(path) = flags.path("config-file") {
+        for given in file::read(&path)? {
+            flags.add(given)?;
+        }
+    }
+    let without_effect = flags.settle()?;
+    let mut warnings = Vec::new();
+    if !without_effect.is_empty() {
+        let without_effect = without_effect.join(" --");
+        warnings.push(format!("flags without effect here: --{without_effect}"));
+    }
+    warnings.extend(unknown);
+    Ok(warnings)
+}
+
+#[cfg(test)]
+mod tests;

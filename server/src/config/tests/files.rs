@@ -1,0 +1,182 @@
+//! Tests of `--config-file`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::*;
+
+/// A file that is removed when it is not used any more.
+struct File(PathBuf);
+
+impl File {
+    fn new(name: &str, text: &str) -> Self {
+        let name = format!("quorate-args-{}-{name}", std::process::id());
+        let path = std::env::temp_dir().join(name);
+        std::fs::write(&path, text).expect("a file for tests");
+        Self(path)
+    }
+
+    fn flag(&self) -> String {
+        format!("--config-file={}", self.0.display())
+    }
+}
+
+impl Drop for File {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// What etcd's own sample says.
+const SAMPLE: &str = include_str!("../../../testdata/etcd.yml");
+
+#[test]
+fn etcds_sample_is_served() {
+    let sample = File::new("sample.yml", SAMPLE);
+    let options = options(&[&sample.flag()], &[]);
+    assert_eq!(options.cluster.name, "default");
+    assert_eq!(options.listen[0].url, "http://localhost:2379");
+    assert_eq!(options.cluster.check_founders(), Ok(()));
+    assert_eq!(options.warnings.len(), 1, "{:?}", options.warnings);
+    assert!(options.warnings[0].starts_with("flags without effect here: --"));
+}
+
+#[test]
+fn sections_and_lists_are_flags_in_both_formats() {
+    let yaml = "
+name: a
+heartbeat-interval: 50
+listen-peer-urls: [https://127.0.0.1:1, https://127.0.0.1:2]
+history-age: 1h
+peer-transport-security:
+  cert-file: c.pem
+  key-file: k.pem
+  client-cert-auth: true
+  trusted-ca-file: ca.pem
+";
+    let toml = "
+name = 'a'
+heartbeat-interval = 50
+listen-peer-urls = ['https://127.0.0.1:1', 'https://127.0.0.1:2']
+history-age = '1h'
+[peer-transport-security]
+cert-file = 'c.pem'
+key-file = 'k.pem'
+client-cert-auth = true
+trusted-ca-file = 'ca.pem'
+";
+    for (name, text) in [("both.yml", yaml), ("both.toml", toml)] {
+        let file = File::new(name, text);
+        let options = options(&[&file.flag()], &[]);
+        assert_eq!(options.cluster.name, "a", "{name}");
+        assert_eq!(options.heartbeat_interval.as_millis(), 50);
+        assert_eq!(options.history_age, Some(Duration::from_secs(3600)));
+        assert_eq!(options.cluster.listen.len(), 2);
+        let tls = PeerTls::Files {
+            cert: "c.pem".into(),
+            key: "k.pem".into(),
+            trusted_ca: Some("ca.pem".into()),
+            client_cert_auth: true,
+            allowed_cn: None,
+        };
+        assert_eq!(options.cluster.tls, tls);
+    }
+}
+
+#[test]
+fn a_flag_beats_the_environment_and_that_a_file() {
+    let file = File::new("weight.yml", "name: file\nhistory-events: 7\ncors: x\n");
+    let path = file.0.to_str().expect("UTF-8");
+    let variables = [("ETCD_CONFIG_FILE", path), ("ETCD_CORS", "*")];
+    let given = options(&[], &variables);
+    assert_eq!(given.cluster.name, "file");
+    let variables = [variables[0], variables[1], ("ETCD_NAME", "environment")];
+    assert_eq!(options(&[], &variables).cluster.name, "environment");
+    let given = options(&["--name=line"], &variables);
+    assert_eq!(given.cluster.name, "line");
+    assert_eq!(given.history_events, Some(7));
+}
+
+#[test]
+fn mistakes_in_a_file_name_it_and_the_key() {
+    for (name, text, expected) in [
+        (
+            "a.yml",
+            "initial-clutser: a=http://h:1",
+            "FILE: unknown key initial-clutser: did you mean initial-cluster?",
+        ),
+        (
+            "b.yml",
+            "peer-transport-security:\n  cret-file: x",
+            "FILE: unknown key cret-file in peer-transport-security: did you mean cert-file?",
+        ),
+        ("c.toml", "zzzzzz = 1", "FILE: unknown key zzzzzz"),
+        ("d.yml", "config-file: x", "FILE: unknown key config-file"),
+        (
+            "e.yml",
+            "debug: maybe",
+            "--debug=maybe: expected true or false (FILE has debug)",
+        ),
+        (
+            "f.yml",
+            "heartbeat-interval: [1, 2]",
+            "--heartbeat-interval=1,2: expected a number of milliseconds (FILE has \
+             heartbeat-interval)",
+        ),
+        (
+            "g.yml",
+            "name:\n  first: x",
+            "FILE: name: expected one value, not keys below it",
+        ),
+        (
+            "h.yml",
+            "client-transport-security: true",
+            "FILE: client-transport-security: expected keys like cert-file below it",
+        ),
+        (
+            "i.yml",
+            "client-transport-security:\n  client-cert-auth: true",
+            "--client-cert-auth would protect nothing: --listen-client-urls is http, so give https \
+             URLs there and in --advertise-client-urls (FILE has client-cert-auth in \
+             client-transport-security)",
+        ),
+        (
+            "j.conf",
+            "#[Member]\nETCD_NAME=\"a\"\n",
+            "FILE: \"ETCD_NAME=\\\"a\\\"\" is a variable of the environment: give the file to \
+             systemd as EnvironmentFile=, or write it as `name: value`",
+        ),
+        (
+            "k.yml",
+            "just words",
+            "FILE: expected lines like `name: value`",
+        ),
+        (
+            "l.toml",
+            "name = 'a'\nname = 'b'\n",
+            "FILE: line 2: duplicate key",
+        ),
+    ] {
+        let file = File::new(name, text);
+        let error = asked(&[&file.flag()], &[]).expect_err(text).to_string();
+        let error = error.replace(file.0.to_str().expect("UTF-8"), "FILE");
+        assert_eq!(error, expected, "{text}");
+    }
+}
+
+#[test]
+fn a_file_that_cannot_be_read_is_named() {
+    let error = asked(&["--config-file=/nowhere/etcd.yml"], &[]).expect_err("no file");
+    assert!(
+        error
+            .to_string()
+            .starts_with("/nowhere/etcd.yml: No such file"),
+        "{error}"
+    );
+    let twice = File::new("twice.yml", "name: a\nname: b\n");
+    let error = asked(&[&twice.flag()], &[]).expect_err("a key twice");
+    assert!(error.to_string().contains("duplicate entry"), "{error}");
+    let tab = File::new("tab.yml", "name: a\n\tcors: x\n");
+    let error = asked(&[&tab.flag()], &[]).expect_err("a tab");
+    assert!(error.to_string().contains("line 2"), "{error}");
+}

@@ -1,0 +1,244 @@
+//! Validates the client TLS flags.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use quorate_runtime::PeerTls;
+use rustls::SupportedCipherSuite;
+use rustls::crypto::ring::ALL_CIPHER_SUITES;
+use rustls::pki_types::ServerName;
+
+use super::UsageError;
+use super::flags::Flags;
+use super::proxy;
+use super::urls::{Listen, host, is_https};
+
+/// TLS towards clients.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClientTls {
+    /// `--cert-file` and `--key-file`, in PEM. Without them, for `--auto-tls`, a certificate is
+    /// made and kept in the data directory.
+    pub pair: Option<(PathBuf, PathBuf)>,
+    /// The hosts that clients are told to ask for: what the certificate must be for.
+    pub hosts: Vec<ServerName<'static>>,
+    /// `--trusted-ca-file`: who may sign the certificates of clients, in PEM. Without it, those
+    /// whom this system trusts.
+    pub trusted_ca: Option<PathBuf>,
+    /// `--client-cert-auth`: the common name of a client's certificate is its user.
+    pub client_cert_auth: bool,
+    /// `--client-cert-allowed-hostname`.
+    pub allowed_host: Option<ServerName<'static>>,
+    /// `--client-crl-file`.
+    pub revoked: Option<PathBuf>,
+    /// What may be spoken: `--cipher-suites`, or everything.
+    pub cipher_suites: Vec<SupportedCipherSuite>,
+}
+
+impl ClientTls {
+    pub(super) fn check(
+        flags: &Flags,
+        listen: &[Listen],
+        metrics: &[Listen],
+        told: &[String],
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<Self>, UsageError> {
+        let ca_file = flags.path("ca-file");
+        let auto_tls = flags.is_on("auto-tls");
+        let tls = Self {
+            pair: pair(flags, "")?,
+            hosts: told.iter().filter_map(|url| secure_host(url)).collect(),
+            client_cert_auth: flags.is_on("client-cert-auth") || ca_file.is_some(),
+            trusted_ca: flags.path("trusted-ca-file").or(ca_file),
+            allowed_host: allowed_host(flags)?,
+            revoked: flags.path("client-crl-file"),
+            cipher_suites: cipher_suites(flags, warnings)?,
+        };
+        let is_given = tls.pair.is_some();
+        if !listen.iter().chain(metrics).any(Listen::is_https) {
+            let is_proxy = proxy::is_wanted(flags);
+            // A proxy checks members with it.
+            let trusted_ca = tls.trusted_ca.clone().filter(|_| !is_proxy);
+            if let Some(flag) = (Self { trusted_ca, ..tls }).restriction() {
+                return Err(UsageError::new(format!(
+                    "--{flag} would protect nothing: --listen-client-urls is http, so give https \
+                     URLs there and in --advertise-client-urls"
+                )));
+            }
+            if !is_proxy && is_given || auto_tls || flags.is_given("cipher-suites") {
+                let text = "client URLs are http, so the flags for their TLS are not used";
+                warnings.push(text.to_owned());
+            }
+            return Ok(None);
+        }
+        if !is_given && !auto_tls {
+            return Err(UsageError::new(
+                "--listen-client-urls is https: give --cert-file and --key-file, or --auto-tls",
+            ));
+        }
+        if is_given && auto_tls {
+            warnings.push("--auto-tls is not used: certificates are given".to_owned());
+        }
+        if let Some(flag) = tls.restriction() {
+            warnings.extend(tls.gaps(flag, listen));
+        }
+        Ok(Some(tls))
+    }
+
+    /// How peers are answered by TCP. Nothing where no file says how: they have no certificate that
+    /// anybody could check.
+    #[must_use]
+    pub fn for_peers(tls: &PeerTls) -> Option<Self> {
+        let PeerTls::Files {
+            cert,
+            key,
+            trusted_ca,
+            client_cert_auth,
+            allowed_cn,
+        } = tls
+        else {
+            return None;
+        };
+        Some(Self {
+            pair: Some((cert.clone(), key.clone())),
+            hosts: Vec::new(),
+            trusted_ca: trusted_ca.clone(),
+            client_cert_auth: *client_cert_auth || allowed_cn.is_some(),
+            allowed_host: None,
+            revoked: None,
+            cipher_suites: ALL_CIPHER_SUITES.to_vec(),
+        })
+    }
+
+    /// Whether clients must show a certificate.
+    #[must_use]
+    pub fn asks(&self) -> bool {
+        self.restriction().is_some()
+    }
+
+    /// The first flag that restricts who may be a client.
+    fn restriction(&self) -> Option<&'static str> {
+        first_given([
+            ("client-cert-auth", self.client_cert_auth),
+            ("trusted-ca-file", self.trusted_ca.is_some()),
+            ("client-crl-file", self.revoked.is_some()),
+            ("client-cert-allowed-hostname", self.allowed_host.is_some()),
+        ])
+    }
+
+    /// Where others get in than `flag` lets one think.
+    fn gaps(&self, flag: &str, listen: &[Listen]) -> Vec<String> {
+        let mut gaps = Vec::new();
+        if self.trusted_ca.is_none() {
+            gaps.push(format!(
+                "--{flag} without --trusted-ca-file: clients need a certificate of any CA that \
+                 this system trusts"
+            ));
+        }
+        let is_open = |listen: &&Listen| !listen.is_https() && !listen.is_loopback();
+        if let Some(open) = listen.iter().find(is_open) {
+            let url = &open.url;
+            gaps.push(format!(
+                "--{flag} does not protect {url}, where clients need no certificate"
+            ));
+        }
+        gaps
+    }
+}
+
+/// The first of these flags that was given.
+pub(super) fn first_given<const N: usize>(
+    flags: [(&'static str, bool); N],
+) -> Option<&'static str> {
+    let mut flags = flags.into_iter();
+    flags.find_map(|(flag, given)| given.then_some(flag))
+}
+
+/// A certificate and its key, which come together or not at all. Their flags begin with `whose`.
+pub(super) fn pair(flags: &Flags, whose: &str) -> Result<Option<(PathBuf, PathBuf)>, UsageError> {
+    let file = |which| flags.path(&format!("{whose}{which}-file"));
+    let lonely = |given, missing| {
+        let text = format!("--{whose}{given}-file needs --{whose}{missing}-file beside it");
+        Err(UsageError::new(text))
+    };
+    match (file("cert"), file("key")) {
+        (Some(cert), Some(key)) => Ok(Some((cert, key))),
+        (Some(_), None) => lonely("cert", "key"),
+        (None, Some(_)) => lonely("key", "cert"),
+        (None, None) => Ok(None),
+    }
+}
+
+/// The host that a client asks for by this URL, if it is `https` and not all hosts.
+fn secure_host(url: &str) -> Option<ServerName<'static>> {
+    let host = host(url);
+    let is_any = host
+        .parse()
+        .is_ok_and(|address: IpAddr| address.is_unspecified());
+    let counts = is_https(url) && !is_any;
+    counts.then(|| ServerName::try_from(host.to_owned()).ok())?
+}
+
+fn allowed_host(flags: &Flags) -> Result<Option<ServerName<'static>>, UsageError> {
+    const FLAG: &str = "client-cert-allowed-hostname";
+    if !flags.is_given(FLAG) {
+        return Ok(None);
+    }
+    let host = flags.text(FLAG);
+    let parsed = ServerName::try_from(host.to_owned());
+    let wrong = |_| format!("--{FLAG}={host}: expected a host or an address");
+    parsed.map(Some).map_err(|e| UsageError::new(wrong(e)))
+}
+
+/// As etcd does it: what is named counts for TLS 1.2, and 1.3, whose suites are all good, keeps
+/// them. Those of 1.3 may be named too, and count alone then.
+fn cipher_suites(
+    flags: &Flags,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<SupportedCipherSuite>, UsageError> {
+    if !flags.is_given("cipher-suites") {
+        return Ok(ALL_CIPHER_SUITES.to_vec());
+    }
+    let list = flags.text("cipher-suites");
+    let named: Vec<_> = list
+        .split(',')
+        .map(str::trim)
+        .filter(|n| !n.is_empty())
+        .collect();
+    let is_named = |suite: &&SupportedCipherSuite| named.iter().any(|name| is_called(suite, name));
+    let mut chosen: Vec<_> = ALL_CIPHER_SUITES.iter().filter(is_named).copied().collect();
+    let is_unknown = |name: &&str| !chosen.iter().any(|suite| is_called(suite, name));
+    let unknown: Vec<_> = named.iter().copied().filter(is_unknown).collect();
+    if chosen.is_empty() {
+        let all: Vec<_> = ALL_CIPHER_SUITES.iter().map(name).collect();
+        return Err(UsageError::new(format!(
+            "--cipher-suites={list}: none of them is served, only {}",
+            all.join(",")
+        )));
+    }
+    if !unknown.is_empty() {
+        let unknown = unknown.join(" ");
+        warnings.push(format!(
+            "--cipher-suites: not served, so not spoken: {unknown}"
+        ));
+    }
+    if !chosen.iter().any(|suite| suite.tls13().is_some()) {
+        chosen.extend(
+            ALL_CIPHER_SUITES
+                .iter()
+                .filter(|suite| suite.tls13().is_some()),
+        );
+    }
+    Ok(chosen)
+}
+
+fn is_called(suite: &SupportedCipherSuite, called: &str) -> bool {
+    let name = name(suite);
+    // Go once called some of them without their hash.
+    name == called || name.strip_suffix("_SHA256") == Some(called)
+}
+
+/// The name that the standard gives it.
+fn name(suite: &SupportedCipherSuite) -> String {
+    let name = suite.suite().as_str().unwrap_or_default();
+    name.replace("TLS13_", "TLS_")
+}

@@ -1,0 +1,225 @@
+//! Parses and validates listen and advertise URLs.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use super::UsageError;
+
+/// One URL to listen on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listen {
+    /// As it was given.
+    pub url: String,
+    /// What it stands for: `localhost` means 127.0.0.1 and ::1, the second where there is one.
+    pub addresses: Vec<SocketAddr>,
+}
+
+impl Listen {
+    /// Whether clients speak TLS there.
+    #[must_use]
+    pub fn is_https(&self) -> bool {
+        is_https(&self.url)
+    }
+
+    pub(super) fn is_loopback(&self) -> bool {
+        let mut addresses = self.addresses.iter();
+        addresses.all(|address| address.ip().is_loopback())
+    }
+}
+
+/// A URL taken apart.
+struct Url<'a> {
+    host: &'a str,
+    port: u16,
+}
+
+/// The URLs in `urls`.
+pub(super) fn member_urls(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
+    let urls = split(flag, urls)?;
+    for url in &urls {
+        parse(flag, url)?;
+    }
+    Ok(urls)
+}
+
+/// The URL of a token of a discovery service.
+pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
+    const FORM: &str = "http://host:2379/v2/keys/discovery/TOKEN";
+    let url = clean(url);
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let (host, path) = rest.split_once('/').unwrap_or_default();
+    let is_whole = matches!(scheme, "http" | "https") && !host.is_empty() && !path.is_empty();
+    if !is_whole || url.parse::<http::Uri>().is_err() {
+        return Err(UsageError::new(format!(
+            "--discovery: {url:?} is not the URL of a token, as {FORM} is"
+        )));
+    }
+    Ok(url)
+}
+
+/// The same URL, written in one way.
+pub(super) fn clean(url: &str) -> String {
+    url.trim().trim_end_matches('/').to_owned()
+}
+
+/// Whether a URL that was checked says that TLS is spoken.
+pub(super) fn is_https(url: &str) -> bool {
+    url.starts_with("https://")
+}
+
+/// The host of a URL that was checked, without the brackets of IPv6.
+pub(super) fn host(url: &str) -> &str {
+    let host = parse("", url).map_or("", |url| url.host);
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
+    bare.unwrap_or(host)
+}
+
+/// What `urls`, which were checked, stand for.
+pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, UsageError> {
+    let mut listens: Vec<Listen> = Vec::new();
+    for url in urls {
+        let addresses = addresses(flag, &url)?;
+        let same = |other: &&Listen| {
+            let pairs = other
+                .addresses
+                .iter()
+                .flat_map(|one| addresses.iter().map(move |a| (one, a)));
+            is_https(&other.url) == is_https(&url) && pairs.into_iter().any(|(a, b)| overlap(a, b))
+        };
+        if let Some(other) = listens.iter().find(same) {
+            return Err(UsageError::new(format!(
+                "--{flag}: {} and {url} want the same port of the same address: leave one out",
+                other.url
+            )));
+        }
+        listens.push(Listen { url, addresses });
+    }
+    Ok(listens)
+}
+
+/// Whether only one of two addresses can be listened on.
+fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
+    let (a, b) = (one.ip(), other.ip());
+    let is_everywhere = a.is_unspecified() || b.is_unspecified();
+    one.port() == other.port()
+        && one.port() != 0
+        && (a == b || is_everywhere && a.is_ipv4() == b.is_ipv4())
+}
+
+/// Says if clients are told URLs that they cannot reach.
+pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<String> {
+    let ip = |url: &str| host_address(url.split_once("://")?.1.rsplit_once(':')?.0);
+    if let Some(url) = advertised.iter().find(|url| is_everywhere(url)) {
+        return Some(format!(
+            "clients are told {url}, which is no address to connect to: give one in \
+             --advertise-client-urls"
+        ));
+    }
+    let mut addresses = listen.iter().flat_map(|listen| &listen.addresses);
+    let is_local = addresses.all(|address| address.ip().is_loopback());
+    let is_remote = |url: &&String| ip(url).is_some_and(|ip| !ip.is_loopback());
+    let url = advertised.iter().find(is_remote).filter(|_| is_local)?;
+    let listen: Vec<_> = listen.iter().map(|listen| listen.url.as_str()).collect();
+    Some(format!(
+        "clients are told {url}, but only this machine reaches {}: give --listen-client-urls, too",
+        listen.join(",")
+    ))
+}
+
+/// Whether a URL that was checked means every address, and so none to connect to.
+pub(super) fn is_everywhere(url: &str) -> bool {
+    address(url).is_some_and(|ip| ip.is_unspecified())
+}
+
+/// Whether a URL that was checked gives its host as an address, and not by name.
+pub(super) fn has_address(url: &str) -> bool {
+    address(url).is_some()
+}
+
+fn address(url: &str) -> Option<IpAddr> {
+    let (_, place) = url.split_once("://")?;
+    let (host, _) = place.rsplit_once(':')?;
+    host_address(host)
+}
+
+fn split(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
+    let mut split: Vec<String> = Vec::new();
+    for url in urls.split(',').map(clean).filter(|url| !url.is_empty()) {
+        if !split.contains(&url) {
+            split.push(url);
+        }
+    }
+    if split.is_empty() {
+        return Err(UsageError::new(format!("--{flag} names no URL")));
+    }
+    Ok(split)
+}
+
+/// Takes `http://host:port` apart.
+fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
+    const SCHEMES: &str = "http:// or https://";
+    let wrong = |why: &str| UsageError::new(format!("--{flag}: {url}: {why}"));
+    if url.contains(|c: char| c.is_whitespace() || c == ';') {
+        return Err(wrong("between URLs goes a comma, and nothing else"));
+    }
+    let rest = match url.split_once("://") {
+        Some(("http" | "https", rest)) => rest,
+        Some(("unix" | "unixs", _)) => return Err(wrong("unix sockets are not served")),
+        Some(_) => return Err(wrong(&format!("a URL must begin with {SCHEMES}"))),
+        None => {
+            let why = format!("a URL must begin with {SCHEMES}: did you mean http://{url}?");
+            return Err(wrong(&why));
+        }
+    };
+    if rest.contains('/') {
+        return Err(wrong("a URL must not contain a path"));
+    }
+    let (host, port) = match rest.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, port),
+        Some(_) | None => {
+            let usual = if flag.contains("client") { 2379 } else { 2380 };
+            return Err(wrong(&format!(
+                "the port is missing: did you mean {url}:{usual}?"
+            )));
+        }
+    };
+    if host.contains(':') && !host.starts_with('[') {
+        return Err(wrong(
+            "an address of IPv6 needs brackets, as in http://[::1]:2379",
+        ));
+    }
+    match port.parse() {
+        Ok(port) if !host.is_empty() => Ok(Url { host, port }),
+        Ok(_) | Err(_) => Err(wrong("a URL must have the form http://host:port")),
+    }
+}
+
+fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageError> {
+    let Url { host, port, .. } = parse(flag, url)?;
+    let hosts = if host == "localhost" {
+        vec![
+            IpAddr::from(Ipv4Addr::LOCALHOST),
+            IpAddr::from(Ipv6Addr::LOCALHOST),
+        ]
+    } else if let Some(host) = host_address(host) {
+        vec![host]
+    } else {
+        return Err(UsageError::new(format!(
+            "--{flag}: {url}: listening needs an IP address or localhost, not a name; 0.0.0.0 is \
+             every address"
+        )));
+    };
+    Ok(hosts
+        .into_iter()
+        .map(|host| SocketAddr::new(host, port))
+        .collect())
+}
+
+/// A host that is an address.
+fn host_address(host: &str) -> Option<IpAddr> {
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
+    bare.unwrap_or(host).parse().ok()
+}

@@ -1,0 +1,196 @@
+//! Verifies that endpoints found in DNS present a certificate for the discovery domain.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate_runtime::tls::{PemFile, provider};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{
+    AlertDescription, ClientConfig, DigitallySignedStruct, Error as TlsError, SignatureScheme,
+};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::source::{Endpoints, SourceError};
+use super::{CONNECT_TIMEOUT, connect};
+use crate::config::gateway::{Options, Source};
+use crate::net::dns::Target;
+
+/// Has endpoints of `_etcd-client-ssl` prove that they are of the domain that names them.
+#[derive(Debug)]
+pub(super) struct Verifier {
+    domain: String,
+    trusted_ca: Option<PathBuf>,
+}
+
+impl Verifier {
+    /// # Errors
+    /// The CAs cannot be read that are needed to check `endpoints`.
+    pub(super) fn new(options: &Options, endpoints: &Endpoints) -> Result<Self, SourceError> {
+        let domain = match &options.source {
+            Source::Dns { domain, .. } => domain.clone(),
+            Source::Listed(_) => String::new(),
+        };
+        let prover = Self {
+            domain,
+            trusted_ca: options.trusted_ca.clone(),
+        };
+        if endpoints.all.iter().any(|endpoint| endpoint.must_prove) {
+            prover.witness().map_err(SourceError::System)?;
+        }
+        Ok(prover)
+    }
+
+    /// Whether the certificate at `target` is for its host, or for the domain that names it.
+    ///
+    /// # Errors
+    /// It is not, in one line.
+    pub(super) async fn check(&self, target: &Target) -> Result<(), String> {
+        let by_host = shake(self.witness()?, target, &target.host).await;
+        let Err(error) = by_host else {
+            return Ok(());
+        };
+        let by_domain = shake(self.witness()?, target, &self.domain).await;
+        by_domain.map_err(|_| error)
+    }
+
+    /// The CAs are read each time, for the file may have changed.
+    fn witness(&self) -> Result<Witness, String> {
+        let roots = PemFile::read_ca(self.trusted_ca.as_deref(), "--trusted-ca-file")?.roots()?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
+        Ok(Witness {
+            verifier: verifier.build().map_err(|error| error.to_string())?,
+            has_seen: AtomicBool::new(false),
+        })
+    }
+}
+
+/// Checks one certificate as any client would, and remembers whether it was right.
+#[derive(Debug)]
+struct Witness {
+    verifier: Arc<WebPkiServerVerifier>,
+    has_seen: AtomicBool,
+}
+
+/// A handshake with `target` as `name`, and no more.
+async fn shake(witness: Witness, target: &Target, name: &str) -> Result<(), String> {
+    let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
+    let witness = Arc::new(witness);
+    let builder = ClientConfig::builder_with_provider(provider());
+    let builder = builder.with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| error.to_string())?.dangerous();
+    let tls = builder.with_custom_certificate_verifier(Arc::clone(&witness) as _);
+    let tls = TlsConnector::from(Arc::new(tls.with_no_client_auth()));
+    let stream = connect(&target.place()).await?;
+    let Ok(shaken) = timeout(CONNECT_TIMEOUT, tls.connect(name, stream)).await else {
+        return Err(format!("no TLS within {CONNECT_TIMEOUT:?}"));
+    };
+    match shaken {
+        Ok(_) => Ok(()),
+        // It is sure of itself, and wants to be sure of the client.
+        Err(error) if wants_certificate(&error) && witness.has_seen.load(Ordering::Relaxed) => {
+            Ok(())
+        }
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Whether a server complains of the client's certificate.
+fn wants_certificate(error: &std::io::Error) -> bool {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
+    matches!(
+        inner,
+        Some(TlsError::AlertReceived(
+            AlertDescription::CertificateRequired | AlertDescription::BadCertificate
+        ))
+    )
+}
+
+impl Witness {
+    /// The last word of a server: that it has the key of its certificate.
+    fn hear(
+        &self,
+        signature: Result<HandshakeSignatureValid, TlsError>,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        self.has_seen.store(signature.is_ok(), Ordering::Relaxed);
+        signature
+    }
+}
+
+impl ServerCertVerifier for Witness {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, TlsError> {
+        let verifier = &self.verifier;
+        verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        self.hear(self.verifier.verify_tls12_signature(message, cert, dss))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        self.hear(self.verifier.verify_tls13_signature(message, cert, dss))
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Whoever complains of the client before it has shown who it is has proved nothing.
+    #[tokio::test]
+    async fn an_alert_is_no_proof() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let port = listener.local_addr().expect("an address").port();
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut hello = [0; 4096];
+                let _ = client.read(&mut hello).await;
+                // A fatal alert: bad_certificate (RFC 8446 §6.2).
+                let _ = client.write_all(&[21, 3, 3, 0, 2, 2, 42]).await;
+            }
+        });
+        let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).expect("a certificate");
+        let path = std::env::temp_dir().join(format!("quorate-proof-{port}.pem"));
+        std::fs::write(&path, ca.cert.pem()).expect("written");
+        let prover = Verifier {
+            domain: "example.com".to_owned(),
+            trusted_ca: Some(path.clone()),
+        };
+        let target = Target {
+            host: "127.0.0.1".to_owned(),
+            port,
+            priority: 0,
+            weight: 0,
+        };
+        let checked = prover.check(&target).await;
+        std::fs::remove_file(path).expect("still there");
+        assert!(checked.is_err());
+    }
+}

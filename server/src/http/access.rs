@@ -1,0 +1,207 @@
+//! Enforces `--cors` and `--host-whitelist`. Both protect against foreign web pages in a browser
+//! that can reach this server; neither restricts other programs.
+
+use std::time::{Duration, Instant};
+
+use http::header::{self, HeaderMap, HeaderValue};
+use http::request::Parts;
+use quorate_runtime::LogThrottle;
+use tracing::warn;
+
+use super::reply::{self, Reply};
+use crate::config::{Hosts, Origins, origin};
+
+/// What pages may do, and with which headers: as in etcd.
+const CORS: [(header::HeaderName, &str); 2] = [
+    (
+        header::ACCESS_CONTROL_ALLOW_METHODS,
+        "POST, GET, OPTIONS, PUT, DELETE",
+    ),
+    (
+        header::ACCESS_CONTROL_ALLOW_HEADERS,
+        "accept, content-type, authorization",
+    ),
+];
+
+/// The longest name that can be one (RFC 1035 §2.3.4), and so the longest repeated to its sender.
+const NAME_BYTES_MAX: usize = 255;
+
+/// An extension of requests that came by TLS: no page gets a certificate for a name of this server.
+#[derive(Clone, Copy, Debug)]
+pub struct OverTls;
+
+/// What the flags say, applied to requests.
+#[derive(Debug)]
+pub struct AccessPolicy {
+    origins: Origins,
+    hosts: Hosts,
+    complaints: LogThrottle,
+}
+
+impl AccessPolicy {
+    /// Heeds what the flags say.
+    #[must_use]
+    pub const fn new(origins: Origins, hosts: Hosts) -> Self {
+        Self {
+            origins,
+            hosts,
+            complaints: LogThrottle::new(1, Duration::from_secs(10)),
+        }
+    }
+
+    /// The answer to a request for a name that this server does not have. A page that had its own
+    /// name resolved to this machine asks for that name: the browser takes both for one site.
+    #[must_use]
+    pub fn refuse(&self, head: &Parts) -> Option<Reply> {
+        let Hosts::Listed(names) = &self.hosts else {
+            return None;
+        };
+        if head.extensions.get::<OverTls>().is_some() {
+            return None;
+        }
+        let host = host(head);
+        if names.contains(&host) {
+            return None;
+        }
+        if let Some(left_out) = self.complaints.admit(Instant::now()) {
+            warn!(
+                host,
+                left_out, "refused a request for a name that is not in --host-whitelist"
+            );
+        }
+        Some(reply::misdirected(&host))
+    }
+
+    /// Tells the browser whether the page may read the answer.
+    pub fn allow(&self, head: &Parts, fields: &mut HeaderMap) {
+        let allowed = match &self.origins {
+            Origins::Any => HeaderValue::from_static("*"),
+            Origins::Listed(origins) => {
+                // Caches must not give the answer for one page to another.
+                fields.insert(header::VARY, HeaderValue::from_static("Origin"));
+                let asking = head.headers.get(header::ORIGIN);
+                let named = asking.and_then(|asking| origin(asking.to_str().ok()?));
+                match (asking, named) {
+                    (Some(asking), Some(named)) if origins.contains(&named) => asking.clone(),
+                    (Some(_) | None, Some(_) | None) => return,
+                }
+            }
+        };
+        fields.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
+        for (name, value) in CORS {
+            fields.insert(name, HeaderValue::from_static(value));
+        }
+    }
+}
+
+/// The name that was asked for, in lower case, without a port.
+fn host(head: &Parts) -> String {
+    let given = head.headers.get(header::HOST);
+    let given = given.and_then(|given| given.to_str().ok());
+    // HTTP/2 has it in the URL, and there it counts first in HTTP/1.1 too (RFC 9112 §3.2.2).
+    let given = head.uri.host().or(given).unwrap_or_default();
+    let name = match given.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        Some(_) | None => given,
+    };
+    let bare = name
+        .strip_prefix('[')
+        .and_then(|name| name.strip_suffix(']'));
+    let name = bare.unwrap_or(name).chars().take(NAME_BYTES_MAX);
+    name.collect::<String>().to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Request;
+
+    use super::*;
+
+    fn head(uri: &str, fields: &[(&str, &str)]) -> Parts {
+        let mut request = Request::get(uri);
+        for (name, value) in fields {
+            request = request.header(*name, *value);
+        }
+        request.body(()).expect("a request").into_parts().0
+    }
+
+    fn allowed(cors: &str, origin: &str) -> Option<String> {
+        let access = AccessPolicy::new(Origins::parse(cors).expect("origins"), Hosts::Any);
+        let mut fields = HeaderMap::new();
+        access.allow(&head("/", &[("Origin", origin)]), &mut fields);
+        let allowed = fields.get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+        assert_eq!(
+            fields.contains_key(header::ACCESS_CONTROL_ALLOW_METHODS),
+            allowed.is_some()
+        );
+        allowed.map(|value| value.to_str().expect("ASCII").to_owned())
+    }
+
+    #[test]
+    fn pages_are_known_by_where_they_come_from() {
+        let listed = "http://a.com:80, https://B.com/,http://[::1]:8080";
+        for origin in ["http://a.com", "https://b.com", "http://[::1]:8080"] {
+            assert_eq!(allowed(listed, origin).as_deref(), Some(origin));
+        }
+        for origin in [
+            "https://a.com",
+            "http://a.com:81",
+            "http://a.com.evil",
+            "null",
+            "",
+        ] {
+            assert_eq!(allowed(listed, origin), None, "{origin}");
+        }
+        assert_eq!(allowed("*", "http://a.com").as_deref(), Some("*"));
+        for wrong in [
+            "",
+            "a.com",
+            "ftp://a.com",
+            "http://a.com/x",
+            "http://a.com,*",
+            "http://",
+        ] {
+            assert!(Origins::parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn names_are_compared_without_port_and_case() {
+        let access = |hosts| AccessPolicy::new(Origins::Any, Hosts::parse(hosts));
+        let listed = access("localhost, Example.com,::1,10.0.0.1");
+        for host in [
+            "localhost",
+            "LOCALHOST:2379",
+            "example.com:1",
+            "[::1]:2379",
+            "10.0.0.1",
+        ] {
+            assert!(
+                listed.refuse(&head("/", &[("Host", host)])).is_none(),
+                "{host}"
+            );
+        }
+        for host in [
+            "evil.com",
+            "localhost.evil.com:2379",
+            "",
+            "::2",
+            "localhost:x",
+        ] {
+            assert!(
+                listed.refuse(&head("/", &[("Host", host)])).is_some(),
+                "{host}"
+            );
+        }
+        // What HTTP/2 asks for stands in the URL, and wins.
+        let both = head("http://evil.com/", &[("Host", "localhost")]);
+        assert!(listed.refuse(&both).is_some());
+        for any in ["*", "", "localhost,*"] {
+            assert!(
+                access(any)
+                    .refuse(&head("/", &[("Host", "evil.com")]))
+                    .is_none()
+            );
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! HTTP client for requests to other members and to discovery services.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use std::{io, vec};
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HeaderMap, SERVER};
+use http::{Method, Request, StatusCode, Uri};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use quorate_runtime::Names;
+use quorate_runtime::tls::{PemFile, provider};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::time::timeout;
+use tower_service::Service;
+
+/// How long it takes at most to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The largest answer that is read.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+
+/// Carries requests to other servers. Connections are kept for the next one.
+pub(crate) type HttpClient = Client<HttpsConnector<HttpConnector<Hosts>>, Full<Bytes>>;
+
+/// Where the hosts of URLs are.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Hosts(Names);
+
+impl Service<Name> for Hosts {
+    type Response = vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, host: Name) -> Self::Future {
+        let names = self.0.clone();
+        // The port is that of the URL.
+        Box::pin(async move { Ok(names.addresses(&format!("{host}:0")).await?.into_iter()) })
+    }
+}
+
+/// A certificate chain, and the key to it.
+pub(crate) type Pair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+
+/// Asks other servers, and reads what they say.
+#[derive(Clone, Debug)]
+pub(crate) struct ApiClient(HttpClient);
+
+/// What a server said.
+#[derive(Clone, Debug)]
+pub(crate) struct Answer {
+    pub(crate) status: StatusCode,
+    /// `X-Etcd-Index`; 0 where there is none.
+    pub(crate) index: u64,
+    /// Whether the server is a quorate.
+    pub(crate) is_quorate: bool,
+    /// Null where it is no JSON.
+    pub(crate) body: Value,
+}
+
+impl ApiClient {
+    /// Believes servers that the CAs at `trusted_ca` vouch for, or those that this system trusts;
+    /// that file is read only if `uses_tls`.
+    ///
+    /// # Errors
+    /// It cannot be read, in one line.
+    pub(crate) fn new(uses_tls: bool, trusted_ca: Option<&Path>) -> Result<Self, String> {
+        let roots = if uses_tls {
+            PemFile::read_ca(trusted_ca, "--trusted-ca-file")?.roots()?
+        } else {
+            RootCertStore::empty()
+        };
+        let mut http = HttpConnector::new_with_resolver(Hosts::default());
+        http.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        Ok(Self(carrier(http, roots, None)?))
+    }
+
+    /// Asks by this way.
+    pub(crate) const fn by(carrier: HttpClient) -> Self {
+        Self(carrier)
+    }
+
+    /// Asks, and waits for the whole answer for as long as `patience`.
+    ///
+    /// # Errors
+    /// There is none, in one line.
+    pub(crate) async fn ask(
+        &self,
+        method: Method,
+        url: &str,
+        form: &str,
+        patience: Duration,
+    ) -> Result<Answer, String> {
+        let uri: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
+        let mut request = Request::builder().method(method).uri(uri);
+        if !form.is_empty() {
+            request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        }
+        let request = request.body(Full::from(form.to_owned()));
+        let request = request.expect("a method, a URI and a header");
+        let asking = async {
+            let answer = self.0.request(request).await.map_err(|e| causes(&e))?;
+            let (head, body) = answer.into_parts();
+            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+            let body = body.map_err(|error| causes(&*error))?.to_bytes();
+            let index = head.headers.get("X-Etcd-Index");
+            Ok(Answer {
+                status: head.status,
+                is_quorate: is_quorate(&head.headers),
+                index: index
+                    .and_then(|index| index.to_str().ok()?.parse().ok())
+                    .unwrap_or(0),
+                body: serde_json::from_slice(&body).unwrap_or(Value::Null),
+            })
+        };
+        let late = |_| format!("no answer for {patience:?}");
+        timeout(patience, asking).await.map_err(late)?
+    }
+}
+
+/// Reaches servers by `http`, with TLS where a URL wants it: believes those that `roots` vouch for,
+/// and shows them `pair`.
+///
+/// # Errors
+/// The key is not that of the certificate, in one line.
+pub(crate) fn carrier(
+    mut http: HttpConnector<Hosts>,
+    roots: RootCertStore,
+    pair: Option<Pair>,
+) -> Result<HttpClient, String> {
+    let tls = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(roots);
+    let tls = match pair {
+        Some((certs, key)) => tls
+            .with_client_auth_cert(certs, key)
+            .map_err(|error| error.to_string())?,
+        None => tls.with_no_client_auth(),
+    };
+    http.enforce_http(false);
+    let https = HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_or_http()
+        .enable_http1()
+        .wrap_connector(http);
+    Ok(Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .build(https))
+}
+
+/// Whether an answer with these headers is that of a quorate.
+pub(crate) fn is_quorate(headers: &HeaderMap) -> bool {
+    let server = headers.get(SERVER);
+    server.is_some_and(|server| server.as_bytes().starts_with(b"quorate/"))
+}
+
+/// The URLs of members, in an answer of `/v2/members` or of a peer's `/members`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct MemberUrls {
+    /// Where they hear each other.
+    #[serde(rename = "PeerURLs")]
+    pub(crate) peers: Vec<String>,
+    /// Where they serve clients.
+    #[serde(rename = "ClientURLs")]
+    pub(crate) clients: Vec<String>,
+}
+
+impl MemberUrls {
+    pub(crate) fn read(body: &Value) -> Self {
+        let urls = |kind: &str| {
+            let urls = members(body).flat_map(|member| member[kind].as_array());
+            let urls = urls.flatten().filter_map(Value::as_str);
+            urls.map(str::to_owned).collect()
+        };
+        Self {
+            peers: urls("peerURLs"),
+            clients: urls("clientURLs"),
+        }
+    }
+
+    /// Whether every member in an answer has said where it serves clients.
+    pub(crate) fn are_whole(body: &Value) -> bool {
+        members(body).all(|member| member["clientURLs"].get(0).is_some())
+    }
+}
+
+fn members(body: &Value) -> impl Iterator<Item = &Value> {
+    let members = body.as_array().or_else(|| body["members"].as_array());
+    members.into_iter().flatten()
+}
+
+/// An error with all that it came from: the outermost one says little.
+pub(crate) fn causes(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(error) = source {
+        let more = error.to_string();
+        if !text.contains(&more) {
+            text = format!("{text}: {more}");
+        }
+        source = error.source();
+    }
+    text
+}

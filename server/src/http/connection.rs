@@ -1,0 +1,366 @@
+//! Serves one connection: detects TLS, HTTP/1.1 or HTTP/2 from its first bytes, and limits header
+//! size, idle time and write buffers, so that a slow client delays only itself.
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use http_body::{Frame, SizeHint};
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::access::OverTls;
+use super::body::{Aborted, Body};
+use super::lenient::LenientStream;
+use super::reply::{self, Reply};
+use crate::tls::{CommonName, DeferredTls};
+
+/// How long a connection may stay without a whole request head: the first one, the next one, or
+/// one that never ends.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// The longest request line and headers, and what HTTP/1 buffers of a body or an answer. A larger
+/// head gets 431, a longer request line 414.
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// The longest headers of HTTP/2, in its own count.
+const HEADER_LIST_BYTES: u32 = 64 << 10;
+
+/// Requests and watches in flight on one connection of HTTP/2.
+const STREAMS_MAX: u32 = 1024;
+
+/// What HTTP/2 holds of one answer that its client does not take.
+const SEND_BYTES: usize = 64 << 10;
+
+/// What begins HTTP/2 (RFC 9113 §3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// As much of it as begins no request of HTTP/1 that is answered.
+const PREFACE_TELLS: usize = 6;
+
+/// What begins TLS: a record of its handshake (RFC 8446 §5.1). No request begins with it.
+const TLS_BEGINS: u8 = 22;
+
+/// When the server stops: how long a connection that has said nothing yet may take to begin. What
+/// is on its way then is answered, not cut off.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
+
+/// Responds to the requests that listeners receive.
+pub trait Handler: Clone + Send + Sync + 'static {
+    /// Responds to one request.
+    fn handle<B>(&self, request: Request<B>) -> impl Future<Output = Reply> + Send
+    where
+        B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static;
+}
+
+/// What the connections of one listener share.
+#[derive(Clone)]
+pub(super) struct Service<H> {
+    pub(super) handler: Arc<H>,
+    /// Whether plain HTTP is allowed.
+    pub(super) http: bool,
+    /// Present if TLS is allowed.
+    pub(super) tls: Option<DeferredTls>,
+    pub(super) stop: watch::Receiver<bool>,
+}
+
+pub(super) async fn connection(
+    stream: TcpStream,
+    service: Service<impl Handler>,
+    slot: OwnedSemaphorePermit,
+) {
+    // Nagle's algorithm would hold events of a stream back.
+    if let Err(error) = stream.set_nodelay(true) {
+        debug!(%error, "no nodelay");
+    }
+    let Service {
+        handler,
+        http,
+        tls,
+        stop,
+    } = service;
+    let begun = until_shutdown(stop.clone(), timeout(HEAD_TIMEOUT, opening(&stream))).await;
+    let Some(Ok(Ok(opening))) = begun else {
+        return;
+    };
+    let session = Session {
+        handler,
+        speaks_tls: false,
+        name: None,
+        needs_tls: !http,
+    };
+    let served = match (opening, tls) {
+        // In a box, or every connection would have room for TLS.
+        (Protocol::Tls, Some(tls)) => Box::pin(secured(stream, &tls, session, stop)).await,
+        (Protocol::Http2, _) => serve_http2(stream, session, stop).await,
+        (Protocol::Http1 | Protocol::Tls, _) => serve_http1(stream, session, stop).await,
+    };
+    if let Err(error) = served {
+        debug!(%error, "a connection broke");
+    }
+    drop(slot);
+}
+
+async fn secured(
+    stream: TcpStream,
+    tls: &DeferredTls,
+    session: Session<impl Handler>,
+    stop: watch::Receiver<bool>,
+) -> hyper::Result<()> {
+    let accepted = async {
+        let tls = timeout(HEAD_TIMEOUT, tls.wait()).await.ok()?;
+        tls.accept(stream).await
+    };
+    let accepted = until_shutdown(stop.clone(), accepted).await;
+    let Some(Some(secured)) = accepted else {
+        return Ok(());
+    };
+    let session = Session {
+        speaks_tls: true,
+        name: secured.name,
+        needs_tls: false,
+        ..session
+    };
+    if secured.is_http_2 {
+        serve_http2(secured.stream, session, stop).await
+    } else {
+        serve_http1(secured.stream, session, stop).await
+    }
+}
+
+/// What comes of `beginning`, unless the server stops and has waited a little for it.
+async fn until_shutdown<T>(
+    mut stop: watch::Receiver<bool>,
+    beginning: impl Future<Output = T>,
+) -> Option<T> {
+    let shutdown = async {
+        let _ = stop.wait_for(|&stop| stop).await;
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
+    };
+    tokio::select! {
+        begun = beginning => Some(begun),
+        () = shutdown => None,
+    }
+}
+
+/// How a client begins.
+enum Protocol {
+    Http1,
+    Http2,
+    Tls,
+}
+
+/// Looks at the first bytes without taking them. Costs an idle connection no buffer.
+async fn opening(stream: &TcpStream) -> io::Result<Protocol> {
+    let mut first = [0; PREFACE.len()];
+    loop {
+        let seen = stream.peek(&mut first).await?;
+        if seen == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if first[0] == TLS_BEGINS {
+            return Ok(Protocol::Tls);
+        }
+        let same = first[..seen] == PREFACE[..seen];
+        if !same && first[..seen.min(PREFACE_TELLS)] != PREFACE[..seen.min(PREFACE_TELLS)] {
+            return Ok(Protocol::Http1);
+        }
+        // All of it, since who serves it would wait for the rest of it without end.
+        if !same || seen == PREFACE.len() {
+            return Ok(Protocol::Http2);
+        }
+        // What was seen stays there, so the stream would be ready at once, again and again.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Where the requests of one connection are answered.
+#[derive(Clone)]
+struct Session<H> {
+    handler: Arc<H>,
+    /// Whether the client does.
+    speaks_tls: bool,
+    /// Whom the client's certificate names.
+    name: Option<CommonName>,
+    /// Whether the client should have spoken TLS.
+    needs_tls: bool,
+}
+
+impl<H: Handler> Session<H> {
+    async fn respond<B>(&self, mut request: Request<B>) -> Reply
+    where
+        B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static,
+    {
+        if self.needs_tls {
+            return reply::bad_request(": only TLS is spoken on this port, so ask for https://");
+        }
+        if self.speaks_tls {
+            request.extensions_mut().insert(OverTls);
+        }
+        if let Some(name) = &self.name {
+            request.extensions_mut().insert(name.clone());
+        }
+        self.handler.handle(request).await
+    }
+}
+
+async fn serve_http1<S>(
+    stream: S,
+    session: Session<impl Handler>,
+    mut stop: watch::Receiver<bool>,
+) -> hyper::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let socket = LenientStream::new(stream);
+    let turn = socket.turn();
+    let service = service_fn(move |request: Request<Incoming>| {
+        let session = session.clone();
+        let answering = turn.answer();
+        let request = request.map(|body| turn.hear(body));
+        async move {
+            let reply = session.respond(request).await;
+            // A client that said its last may still wait for all of its answer. Of one that watches
+            // nothing else tells that it has gone.
+            let is_long = http_body::Body::size_hint(reply.body()).exact().is_none();
+            let _open = if is_long {
+                answering.let_go();
+                None
+            } else {
+                Some(answering)
+            };
+            Ok::<_, Infallible>(reply.map(|body| Held { body, _open }))
+        }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(BUFFER_BYTES)
+        // Scripts look for X-Etcd-Index as etcd spells it.
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(socket), service);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        // What has come already is read before the connection is asked to end.
+        biased;
+        served = connection.as_mut() => return served,
+        _ = stop.wait_for(|&stop| stop) => connection.as_mut().graceful_shutdown(),
+    }
+    connection.await
+}
+
+async fn serve_http2<S>(
+    stream: S,
+    session: Session<impl Handler>,
+    mut stop: watch::Receiver<bool>,
+) -> hyper::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let requests = Requests::default();
+    let begun = requests.clone();
+    let service = service_fn(move |request| {
+        let session = session.clone();
+        let open = begun.begin();
+        async move {
+            let reply = session.respond(request).await;
+            Ok::<_, Infallible>(reply.map(|body| Held { body, _open: open }))
+        }
+    });
+    let connection = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .keep_alive_interval(HEAD_TIMEOUT)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEADER_LIST_BYTES)
+        .max_send_buf_size(SEND_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        served = connection.as_mut() => return served,
+        _ = stop.wait_for(|&stop| stop) => {}
+        () = requests.idle() => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    if requests.begun.load(Ordering::Relaxed) > 0 {
+        return connection.await;
+    }
+    // Who has not even sent the preface, behind TLS, would be waited for without end.
+    timeout(HEAD_TIMEOUT, connection).await.unwrap_or(Ok(()))
+}
+
+/// The requests of one connection of HTTP/2: how many there were, and how many are not yet over.
+#[derive(Clone, Debug, Default)]
+struct Requests {
+    begun: Arc<AtomicU64>,
+    open: Arc<AtomicU64>,
+}
+
+/// A request that is not yet over; counted as over when dropped.
+struct Open(Arc<AtomicU64>);
+
+impl Requests {
+    fn begin(&self) -> Open {
+        self.begun.fetch_add(1, Ordering::Relaxed);
+        self.open.fetch_add(1, Ordering::Relaxed);
+        Open(Arc::clone(&self.open))
+    }
+
+    /// Waits until there was none for about as long as a connection of HTTP/1 may be idle.
+    async fn idle(&self) {
+        let mut before = None;
+        loop {
+            let begun = self.begun.load(Ordering::Relaxed);
+            let open = self.open.load(Ordering::Relaxed);
+            if open == 0 && before == Some(begun) {
+                return;
+            }
+            before = (open == 0).then_some(begun);
+            tokio::time::sleep(HEAD_TIMEOUT).await;
+        }
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The body of an answer, and the request that is over with it.
+struct Held<T> {
+    body: Body,
+    _open: T,
+}
+
+impl<T: Unpin> http_body::Body for Held<T> {
+    type Data = Bytes;
+    type Error = Aborted;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

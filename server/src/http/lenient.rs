@@ -1,0 +1,354 @@
+//! Adapts HTTP/1 input that Go's server accepts and hyper would not:
+//!
+//! - A client may half-close the connection after its request, as `nc` does. hyper would treat that
+//!   as a disconnect and drop the response, so the end of input is held back.
+//! - A request line may contain unescaped quotes, angle brackets, backticks, `#` and non-ASCII
+//!   bytes, as in `curl -g 'http://…?prevValue={"a":1}'`. They are percent-encoded.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::{Buf, Bytes};
+use http_body::{Body, Frame, SizeHint};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// A connection, read leniently.
+#[derive(Debug)]
+pub struct LenientStream<S> {
+    stream: S,
+    turn: Turn,
+    /// Whether what comes next belongs to a request line.
+    in_line: bool,
+    /// What was read and is still to be handed on.
+    left: Bytes,
+}
+
+/// Whose turn it is to speak; known to who reads and to who answers.
+#[derive(Clone, Debug, Default)]
+pub struct Turn(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// A request is being answered.
+    answering: bool,
+    /// Who answers it waits for more of its body.
+    starving: bool,
+    /// It was answered, and some of that may not have left yet.
+    leaving: bool,
+    /// Since the last answer something was read.
+    listening: bool,
+    /// Who reads, and was not told that the client has said its last.
+    reader: Option<Waker>,
+}
+
+/// A request that is being answered, until dropped: then the answer leaves.
+#[derive(Debug)]
+pub struct Answering(Turn);
+
+/// The body of a request; tells when there is too little of it.
+#[derive(Debug)]
+pub struct Heard<B> {
+    body: B,
+    turn: Turn,
+}
+
+impl<S> LenientStream<S> {
+    /// Reads from `stream`.
+    #[must_use]
+    pub fn new(stream: S) -> Self {
+        Self {
+            stream,
+            turn: Turn::default(),
+            in_line: false,
+            left: Bytes::new(),
+        }
+    }
+
+    /// For who answers.
+    #[must_use]
+    pub fn turn(&self) -> Turn {
+        self.turn.clone()
+    }
+
+    /// Takes in what was just read, and returns it escaped where it has to be.
+    fn escaped(&mut self, read: &[u8]) -> Option<Vec<u8>> {
+        self.in_line |= self.turn.begins_to_listen() && begins_request(read);
+        if !self.in_line {
+            return None;
+        }
+        let end = read.iter().position(|&byte| byte == b'\n');
+        self.in_line = end.is_none();
+        let (line, rest) = read.split_at(end.unwrap_or(read.len()));
+        if !line.iter().any(|&byte| is_escaped(byte)) {
+            return None;
+        }
+        let mut escaped = Vec::with_capacity(read.len() + 64);
+        for &byte in line {
+            if is_escaped(byte) {
+                escaped.extend_from_slice(format!("%{byte:02X}").as_bytes());
+            } else {
+                escaped.push(byte);
+            }
+        }
+        escaped.extend_from_slice(rest);
+        Some(escaped)
+    }
+
+    fn hand_on(&mut self, buffer: &mut ReadBuf<'_>) {
+        let length = self.left.len().min(buffer.remaining());
+        buffer.put_slice(&self.left[..length]);
+        self.left.advance(length);
+    }
+}
+
+/// Whether a request may begin so: with a method, as far as it goes.
+fn begins_request(read: &[u8]) -> bool {
+    let method = read.split(|&byte| byte == b' ').next().unwrap_or_default();
+    !method.is_empty() && method.iter().all(u8::is_ascii_uppercase)
+}
+
+/// Go's server takes these as they are; `http::Uri` refuses them, or ends at them.
+const fn is_escaped(byte: u8) -> bool {
+    matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 128..)
+}
+
+impl Turn {
+    /// A request is here, perhaps not yet all of it.
+    #[must_use]
+    pub fn answer(&self) -> Answering {
+        self.with(|state| state.answering = true);
+        Answering(self.clone())
+    }
+
+    /// The body of that request.
+    pub fn hear<B>(&self, body: B) -> Heard<B> {
+        Heard {
+            body,
+            turn: self.clone(),
+        }
+    }
+
+    /// Something was read. Whether it is the first since the last answer, where a request may
+    /// begin.
+    fn begins_to_listen(&self) -> bool {
+        self.with(|state| !std::mem::replace(&mut state.listening, true))
+    }
+
+    /// The client has said its last. Whether that can wait until it is answered.
+    fn puts_off_end(&self, context: &Context<'_>) -> bool {
+        self.with(|state| {
+            let waits = state.answering && !state.starving || state.leaving;
+            state.reader = waits.then(|| context.waker().clone());
+            waits
+        })
+    }
+
+    /// All that was said has left.
+    fn has_left(&self) {
+        let reader = self.with(|state| {
+            let was_leaving = std::mem::take(&mut state.leaving);
+            state.reader.take_if(|_| was_leaving)
+        });
+        Self::wake(reader);
+    }
+
+    fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        // Nothing panics with it, and it would be whole in any case.
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut state)
+    }
+
+    fn wake(reader: Option<Waker>) {
+        if let Some(reader) = reader {
+            reader.wake();
+        }
+    }
+}
+
+impl Answering {
+    /// Of an answer that may go on for ever nobody waits for the end.
+    pub fn let_go(self) {
+        let turn = self.0.clone();
+        drop(self);
+        turn.has_left();
+    }
+}
+
+impl Drop for Answering {
+    fn drop(&mut self) {
+        self.0.with(|state| {
+            *state = State {
+                leaving: true,
+                reader: state.reader.take(),
+                ..State::default()
+            };
+        });
+    }
+}
+
+impl<B: Body + Unpin> Body for Heard<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(context);
+        let reader = self.turn.with(|state| {
+            state.starving = polled.is_pending();
+            state.reader.take_if(|_| state.starving)
+        });
+        Turn::wake(reader);
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.left.is_empty() {
+            let before = buffer.filled().len();
+            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+            let read = &buffer.filled()[before..];
+            if read.is_empty() {
+                return match buffer.remaining() > 0 && self.turn.puts_off_end(context) {
+                    true => Poll::Pending,
+                    false => Poll::Ready(Ok(())),
+                };
+            }
+            let Some(escaped) = self.escaped(read) else {
+                return Poll::Ready(Ok(()));
+            };
+            buffer.set_filled(before);
+            self.left = escaped.into();
+        }
+        self.hand_on(buffer);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for LenientStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        self.turn.has_left();
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    /// What comes out of a socket that these come into, one after the other.
+    async fn passed(pieces: &[&[u8]]) -> String {
+        let (mut client, server) = tokio::io::duplex(1 << 10);
+        let mut socket = LenientStream::new(server);
+        let mut passed = Vec::new();
+        for piece in pieces {
+            client.write_all(piece).await.expect("there is room");
+            // Less than comes at once.
+            let mut some = [0; 7];
+            let length = socket.read(&mut some).await.expect("there is more");
+            passed.extend_from_slice(&some[..length]);
+        }
+        drop(client);
+        socket.read_to_end(&mut passed).await.expect("it ends");
+        String::from_utf8(passed).expect("it is escaped")
+    }
+
+    #[tokio::test]
+    async fn a_request_line_is_escaped_and_nothing_else() {
+        let request = b"PUT /a#b?prevValue={\"\xe4\"} HTTP/1.1\r\nX: \"<>\r\n\r\nGET /\"";
+        let expected = "PUT /a%23b?prevValue={%22%E4%22} HTTP/1.1\r\nX: \"<>\r\n\r\nGET /\"";
+        assert_eq!(passed(&[request]).await, expected);
+        let (first, second) = request.split_at(21);
+        assert_eq!(passed(&[first, second]).await, expected);
+        let body = "{\"a\": 1}\n";
+        assert_eq!(passed(&[body.as_bytes()]).await, body);
+    }
+
+    #[tokio::test]
+    async fn the_next_request_line_is_escaped_once_there_is_an_answer() {
+        let (mut client, server) = tokio::io::duplex(1 << 10);
+        let mut socket = LenientStream::new(server);
+        let mut read = [0; 64];
+        let turn = socket.turn();
+        for (sent, expected) in [("GET /<", "GET /%3C"), ("\nGET /<", "\nGET /<")] {
+            client
+                .write_all(sent.as_bytes())
+                .await
+                .expect("there is room");
+            let length = socket.read(&mut read).await.expect("there is more");
+            assert_eq!(&read[..length], expected.as_bytes());
+        }
+        turn.answer().let_go();
+        client.write_all(b"GET /<").await.expect("there is room");
+        let length = socket.read(&mut read).await.expect("there is more");
+        assert_eq!(&read[..length], b"GET /%3C");
+    }
+
+    #[tokio::test]
+    async fn the_end_waits_for_the_answer() {
+        let (client, server) = tokio::io::duplex(1 << 10);
+        let mut socket = LenientStream::new(server);
+        drop(client);
+        let answering = socket.turn().answer();
+        let mut byte = [0];
+        let mut end = Box::pin(socket.read(&mut byte));
+        let is_put_off =
+            std::future::poll_fn(|context| Poll::Ready(end.as_mut().poll(context).is_pending()));
+        assert!(is_put_off.await);
+        answering.let_go();
+        assert_eq!(end.await.expect("it ends"), 0);
+
+        // All of it has to leave.
+        drop(socket.turn().answer());
+        let mut end = Box::pin(socket.read(&mut byte));
+        let is_put_off =
+            std::future::poll_fn(|context| Poll::Ready(end.as_mut().poll(context).is_pending()));
+        assert!(is_put_off.await);
+        drop(end);
+        socket.flush().await.expect("nothing is in the way");
+        assert_eq!(socket.read(&mut byte).await.expect("it ends"), 0);
+    }
+}

@@ -1,0 +1,221 @@
+//! Binds listen URLs and accepts connections up to a limit.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_runtime::News;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::connection::{Handler, Service, connection};
+use crate::config::Listen;
+use crate::net::tcp;
+use crate::tls::DeferredTls;
+
+/// How long accepting rests when the process has no more file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Where clients are served.
+#[derive(Debug)]
+pub struct Listeners(Vec<Listener>);
+
+/// An address that is listened on, and what may be spoken there.
+#[derive(Debug)]
+struct Listener {
+    address: SocketAddr,
+    listener: TcpListener,
+    http: bool,
+    https: bool,
+}
+
+impl Listeners {
+    /// Begins to listen, once on each address, however many URLs have it. Of a URL that stands for
+    /// several addresses, those of a family that the machine does not have are left out.
+    ///
+    /// # Errors
+    /// An address that cannot be listened on, in one line.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub fn bind(urls: &[Listen]) -> Result<Self, BindError> {
+        let mut listeners = Vec::new();
+        for url in urls {
+            let mut first = None;
+            let mut is_open = false;
+            for &address in &url.addresses {
+                match open(&mut listeners, address) {
+                    Ok(bound) => {
+                        bound.http |= !url.is_https();
+                        bound.https |= url.is_https();
+                        is_open = true;
+                    }
+                    Err(error) if is_absent(&error) => {
+                        first.get_or_insert(BindError { address, error });
+                    }
+                    Err(error) => return Err(BindError { address, error }),
+                }
+            }
+            if let Some(error) = first
+                && !is_open
+            {
+                return Err(error);
+            }
+        }
+        Ok(Self(listeners))
+    }
+
+    /// As [`Listeners::bind`], but leaves out what cannot be listened on: nobody depends on it.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    #[must_use]
+    pub fn bind_spare(urls: &[Listen]) -> Self {
+        let mut listeners = Vec::new();
+        for url in urls {
+            match Self::bind(std::slice::from_ref(url)) {
+                Ok(bound) => listeners.extend(bound.0),
+                Err(BindError { address, error }) => info!(
+                    listen_peer = %address,
+                    %error,
+                    "the port is not free for TCP: proxies cannot ask there who the members are"
+                ),
+            }
+        }
+        Self(listeners)
+    }
+
+    /// The addresses listened on.
+    ///
+    /// # Errors
+    /// The system does not tell.
+    pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        let listeners = self.0.iter();
+        listeners.map(|bound| bound.listener.local_addr()).collect()
+    }
+
+    /// Serves until `stop` turns true, then lets every connection finish what it has begun.
+    /// Returns when the last one is gone or `grace` is over. Whoever begins a handshake waits for
+    /// `tls`.
+    pub async fn serve(
+        self,
+        handler: &Arc<impl Handler>,
+        tls: &DeferredTls,
+        connections_max: usize,
+        stop: watch::Receiver<bool>,
+        grace: Duration,
+    ) {
+        let most = connections_max.min(Semaphore::MAX_PERMITS);
+        let slots = Arc::new(Semaphore::new(most));
+        let mut tasks = Vec::new();
+        for bound in self.0 {
+            let service = Service {
+                handler: Arc::clone(handler),
+                http: bound.http,
+                tls: bound.https.then(|| DeferredTls::clone(tls)),
+                stop: stop.clone(),
+            };
+            tasks.push(tokio::spawn(accept(
+                bound.listener,
+                service,
+                Arc::clone(&slots),
+            )));
+        }
+        for task in tasks {
+            // A panic was reported where it happened.
+            let _ = task.await;
+        }
+        let all = u32::try_from(most).unwrap_or(u32::MAX);
+        if timeout(grace, slots.acquire_many(all)).await.is_err() {
+            warn!("clients that did not finish in time are cut off");
+        }
+    }
+}
+
+/// An address that cannot be listened on.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot serve clients on {address}: {}", explain(.error))]
+pub struct BindError {
+    address: SocketAddr,
+    error: io::Error,
+}
+
+fn explain(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::AddrInUse {
+        "another process listens there, or another URL of this one: end it, or choose another port \
+         in --listen-client-urls"
+            .to_owned()
+    } else if error.kind() == io::ErrorKind::AddrNotAvailable {
+        "this machine has no such address: give one of its own in --listen-client-urls, or 0.0.0.0 \
+         for all of them"
+            .to_owned()
+    } else {
+        error.to_string()
+    }
+}
+
+/// Whether the machine has no such address at all.
+fn is_absent(error: &io::Error) -> bool {
+    let no_family = rustix::io::Errno::AFNOSUPPORT.raw_os_error();
+    error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(no_family)
+}
+
+/// The door at this address, which is opened if it is not yet.
+fn open(listeners: &mut Vec<Listener>, address: SocketAddr) -> io::Result<&mut Listener> {
+    let known = listeners.iter().position(|bound| bound.address == address);
+    let slot = match known {
+        Some(slot) => slot,
+        None => {
+            listeners.push(Listener {
+                address,
+                listener: tcp::listen(address)?,
+                http: false,
+                https: false,
+            });
+            listeners.len() - 1
+        }
+    };
+    Ok(&mut listeners[slot])
+}
+
+async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots: Arc<Semaphore>) {
+    let news = News::default();
+    loop {
+        if slots.available_permits() == 0 && news.is_news("full") {
+            warn!(
+                "there are as many connections as there may be: whoever comes waits until one ends \
+                 (--max-connections; probes have room of their own at --listen-metrics-urls)"
+            );
+        }
+        let accepted = async {
+            let slot = Arc::clone(&slots).acquire_owned().await;
+            let slot = slot.expect("the semaphore is never closed");
+            listener.accept().await.map(|(stream, _)| (stream, slot))
+        };
+        let accepted = tokio::select! {
+            accepted = accepted => accepted,
+            _ = service.stop.wait_for(|&stop| stop) => break,
+        };
+        match accepted {
+            Ok((stream, slot)) => {
+                tokio::spawn(connection(stream, service.clone(), slot));
+            }
+            Err(error) => {
+                // A connection that was reset while it waited, or no file descriptors left.
+                if news.is_news("refused") {
+                    warn!(%error, "connections cannot be accepted");
+                }
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+    // Those the system has taken in already may have sent all of a request.
+    while let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await
+        && let Ok(slot) = Arc::clone(&slots).try_acquire_owned()
+    {
+        tokio::spawn(connection(stream, service.clone(), slot));
+    }
+}

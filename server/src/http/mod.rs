@@ -1,0 +1,14 @@
+//! HTTP server and client plumbing, independent of any API.
+
+pub mod access;
+pub mod body;
+pub mod body_reader;
+pub(crate) mod client;
+mod connection;
+pub(crate) mod json;
+pub mod lenient;
+mod listener;
+pub mod reply;
+
+pub use connection::Handler;
+pub use listener::{BindError, Listeners};

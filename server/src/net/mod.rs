@@ -1,0 +1,4 @@
+//! Sockets and DNS.
+
+pub mod dns;
+pub(crate) mod tcp;

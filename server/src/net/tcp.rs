@@ -1,0 +1,115 @@
+//! TCP listeners and outgoing connections, with keepalive.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use rustix::net::sockopt;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// Connections the system takes in before the server does. Beyond it a client's first packet is
+/// dropped, and it tries again a second later.
+const BACKLOG: u32 = 4096;
+
+/// How long a connection may say nothing before the system asks whether anybody is there: a watch
+/// may be silent for days, and its client may have lost its power.
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// How often the system asks in vain before the connection is broken.
+pub(crate) const KEEPALIVE_RETRIES: u32 = 4;
+
+/// How much earlier than the next one an address is tried (RFC 8305 §5).
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Connects with the first of `addresses` that accepts. One that says nothing, as a machine without
+/// power, only costs a moment.
+///
+/// # Errors
+/// What was wrong with the last of them, or that there is none.
+pub(crate) async fn connect(
+    addresses: impl IntoIterator<Item = SocketAddr>,
+) -> io::Result<TcpStream> {
+    let mut addresses = addresses.into_iter();
+    let mut trying = JoinSet::new();
+    let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    loop {
+        let next = addresses.next();
+        let is_last = next.is_none();
+        if let Some(address) = next {
+            trying.spawn(TcpStream::connect(address));
+        }
+        tokio::select! {
+            tried = trying.join_next() => match tried {
+                Some(Ok(Ok(stream))) => return Ok(stream),
+                Some(Ok(Err(error))) => failure = error,
+                Some(Err(error)) => failure = error.into(),
+                None => return Err(failure),
+            },
+            () = sleep(HEAD_START), if !is_last => {}
+        }
+    }
+}
+
+/// Listens at `address`, also where connections of a server that just ended are not gone yet.
+///
+/// # Errors
+/// What the system says.
+///
+/// # Panics
+/// Outside a tokio runtime.
+pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    socket.set_reuseaddr(true)?;
+    // Connections inherit it.
+    keep_alive(&socket)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Has the system find out when the other side is gone without a word.
+///
+/// # Errors
+/// What the system says.
+pub(crate) fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
+    sockopt::set_socket_keepalive(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, KEEPALIVE)?;
+    sockopt::set_tcp_keepintvl(socket, KEEPALIVE)?;
+    sockopt::set_tcp_keepcnt(socket, KEEPALIVE_RETRIES)?;
+    Ok(())
+}
+
+/// Whether whoever connects to `to` finds this process, which listens at `own`.
+pub(crate) fn leads_back(own: SocketAddr, to: SocketAddr) -> bool {
+    let can_bind = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
+    // Only addresses of this machine can be bound, unless it is told to allow more: then even one
+    // that is nobody's (RFC 5737).
+    let foreign = Ipv4Addr::new(192, 0, 2, 1).into();
+    let is_here = |ip: IpAddr| ip.is_loopback() || can_bind(ip) && !can_bind(foreign);
+    to.port() == own.port()
+        && (to.ip() == own.ip() || own.ip().is_unspecified() && is_here(to.ip()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_are_kept_alive() {
+        let listener = listen(([127, 0, 0, 1], 0).into()).expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let _client = TcpStream::connect(address).await.expect("a connection");
+        let (accepted, _) = listener.accept().await.expect("a connection");
+        assert_eq!(sockopt::socket_keepalive(&accepted), Ok(true));
+        assert_eq!(sockopt::tcp_keepidle(&accepted), Ok(KEEPALIVE));
+        assert_eq!(sockopt::tcp_keepcnt(&accepted), Ok(KEEPALIVE_RETRIES));
+    }
+}

@@ -1,0 +1,241 @@
+//! Finds members from flags, DNS and the saved list, then keeps the list current by asking them.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use http::Method;
+use quorate_runtime::News;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use super::Proxy;
+use crate::bootstrap;
+use crate::config::{BootstrapMethod, Cluster, Options};
+use crate::http::client::{ApiClient, MemberUrls};
+
+/// How long a member may take to name the others.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long whoever names members besides may take: DNS, or a discovery service.
+const NAMING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Between two looks while no member answers. Twice as long each time while some answer, and one
+/// has not said yet where it serves clients: it may never start.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How many members were found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    Nobody,
+    /// All that have said where they serve clients, and not all have.
+    Some,
+    All,
+}
+
+/// Whom to ask who the members are.
+enum Witnesses {
+    /// Those whose client URLs are known.
+    Clients,
+    /// Those whose peer URLs are known.
+    Peers,
+    /// Those that flags name, or whom they say to ask.
+    Named,
+}
+
+/// What a member says.
+struct Answer {
+    urls: MemberUrls,
+    is_quorate: bool,
+    /// Every member has a client URL.
+    is_whole: bool,
+}
+
+/// What names the members to a proxy that starts, beside what it remembers.
+#[derive(Debug)]
+pub(super) struct Finder {
+    cluster: Cluster,
+    /// Whether flags name members that are asked before those that are remembered: who changes them
+    /// wants the proxy to change.
+    are_named: bool,
+    interval: Duration,
+    known: MemberUrls,
+    memory: PathBuf,
+    news: News<&'static str>,
+}
+
+impl Finder {
+    /// Begins with what the last proxy in this data directory knew.
+    pub(super) fn new(options: &Options) -> Self {
+        let memory = memory(&options.data_dir);
+        let known = match fs::read(&memory) {
+            Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
+                let path = memory.display();
+                warn!(%path, %error, "what this proxy remembered is unreadable: it looks anew");
+                MemberUrls::default()
+            }),
+            Err(_) => MemberUrls::default(),
+        };
+        Self {
+            cluster: options.cluster.clone(),
+            are_named: match options.cluster.way {
+                BootstrapMethod::Dns { .. } => true,
+                BootstrapMethod::Listed => options.proxy.names_members,
+                BootstrapMethod::Discovery { .. } => false,
+            },
+            interval: options.proxy.refresh_interval,
+            known,
+            memory,
+            news: News::default(),
+        }
+    }
+
+    /// Keeps `proxy` up to date, for ever, after a first look.
+    pub(super) async fn follow(mut self, proxy: &Proxy, mut found: Found) {
+        let mut pause = PAUSE;
+        loop {
+            pause = match found {
+                Found::Nobody => PAUSE,
+                Found::Some => self.interval.min(2 * pause),
+                Found::All => self.interval,
+            };
+            tokio::select! {
+                () = sleep(pause) => {}
+                // Not at once: many clients may find out together.
+                () = proxy.lost.notified() => sleep(PAUSE.min(pause)).await,
+            }
+            found = self.look(proxy).await;
+        }
+    }
+
+    /// Looks once.
+    pub(super) async fn look(&mut self, proxy: &Proxy) -> Found {
+        let answer = match self.ask(proxy).await {
+            Ok(answer) => answer,
+            Err(reasons) => {
+                if self.news.is_news("nobody") {
+                    warn!(
+                        ?reasons,
+                        known = ?self.known.clients,
+                        "no member says who the members are: the proxy goes on with those it \
+                         knows, and asks again"
+                    );
+                }
+                return Found::Nobody;
+            }
+        };
+        proxy.becomes(&answer.urls.clients, answer.is_quorate);
+        if answer.urls != self.known {
+            if let Err(error) = write(&self.memory, &answer.urls) {
+                let path = self.memory.display();
+                warn!(%path, %error, "the proxy will not remember the members after a restart");
+            }
+            self.known = answer.urls;
+        }
+        if answer.is_whole {
+            Found::All
+        } else {
+            Found::Some
+        }
+    }
+
+    /// # Errors
+    /// Why each of them does not say.
+    async fn ask(&self, proxy: &Proxy) -> Result<Answer, Vec<String>> {
+        let (for_clients, for_peers) = proxy.callers();
+        let mut witnesses = [Witnesses::Clients, Witnesses::Peers, Witnesses::Named];
+        if self.are_named {
+            witnesses.rotate_right(1);
+        }
+        let mut reasons = Vec::new();
+        for these in witnesses {
+            let asked = match these {
+                Witnesses::Clients => ask_all(&for_clients, self.known.clients.clone()).await,
+                Witnesses::Peers => ask_all(&for_peers, self.known.peers.clone()).await,
+                Witnesses::Named => ask_all(&for_peers, self.named().await).await,
+            };
+            match asked {
+                Ok(answer) => return Ok(answer),
+                Err(more) => reasons.extend(more),
+            }
+        }
+        Err(reasons)
+    }
+
+    /// Where peers are, in the words of flags and whom they say to ask.
+    async fn named(&self) -> Vec<String> {
+        let named = timeout(NAMING_TIMEOUT, bootstrap::peer_urls(&self.cluster)).await;
+        let late = |_| Err(format!("no answer for {NAMING_TIMEOUT:?}"));
+        named.unwrap_or_else(late).unwrap_or_else(|reason| {
+            if self.news.is_news("unnamed") {
+                warn!(reason, "nobody names the members");
+            }
+            Vec::new()
+        })
+    }
+}
+
+/// Where a proxy keeps what it knows: where etcd's does, in its form.
+pub(crate) fn memory(data_dir: &Path) -> PathBuf {
+    data_dir.join("proxy/cluster")
+}
+
+/// Asks all of them, and takes the first answer.
+///
+/// # Errors
+/// Why each of them does not say.
+async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<Answer, Vec<String>> {
+    let mut asking = JoinSet::new();
+    for url in urls {
+        let caller = caller.clone();
+        asking.spawn(async move { ask(&caller, &url).await });
+    }
+    let mut reasons = Vec::new();
+    while let Some(asked) = asking.join_next().await {
+        match asked {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(reason)) => reasons.push(reason),
+            // A panic was reported where it happened.
+            Err(_) => {}
+        }
+    }
+    Err(reasons)
+}
+
+/// Asks as a peer is asked, or as clients ask: one URL may serve both.
+///
+/// # Errors
+/// It does not say, in one line.
+async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
+    for path in ["/members", "/v2/members"] {
+        let url = format!("{}{path}", url.trim_end_matches('/'));
+        match caller.ask(Method::GET, &url, "", TIMEOUT).await {
+            Ok(answer) => {
+                let urls = MemberUrls::read(&answer.body);
+                // A cluster that was just born may not know yet where its members serve clients.
+                if !urls.clients.is_empty() {
+                    return Ok(Answer {
+                        urls,
+                        is_quorate: answer.is_quorate,
+                        is_whole: MemberUrls::are_whole(&answer.body),
+                    });
+                }
+            }
+            Err(reason) => return Err(format!("{url}: {reason}")),
+        }
+    }
+    Err(format!("{url}: it names no member that serves clients"))
+}
+
+/// Whole or not at all.
+fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
+    let directory = path.parent().expect("a file in a directory");
+    fs::create_dir_all(directory)?;
+    let new = path.with_extension("new");
+    fs::write(&new, serde_json::to_vec(urls)?)?;
+    fs::rename(&new, path)?;
+    info!(path = %path.display(), members = ?urls.clients, "the proxy remembers the members");
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! Request and watch metrics of the proxy.
+
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+
+use http::{Method, StatusCode};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use quorate_runtime::encode_metrics;
+
+use crate::telemetry::process::ProcessMetrics;
+
+/// Counters since the start of the process.
+#[derive(Debug)]
+pub(super) struct Counts {
+    registry: Mutex<Registry>,
+    process: ProcessMetrics,
+    requests: Family<MethodLabel, Counter>,
+    handled: Family<StatusLabel, Counter>,
+    dropped: Family<MethodLabel, Counter>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct MethodLabel {
+    method: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StatusLabel {
+    code: u16,
+    method: &'static str,
+}
+
+impl Counts {
+    /// All at zero.
+    pub(super) fn new(data_dir: PathBuf) -> Self {
+        let mut registry = Registry::default();
+        let (requests, handled, dropped) =
+            (Family::default(), Family::default(), Family::default());
+        registry.register(
+            "etcd_proxy_requests",
+            "Requests of clients, by method",
+            Family::clone(&requests),
+        );
+        registry.register(
+            "etcd_proxy_handled",
+            "Requests that were answered, by method and status",
+            Family::clone(&handled),
+        );
+        registry.register(
+            "etcd_proxy_dropped",
+            "Requests that no member answered, by method",
+            Family::clone(&dropped),
+        );
+        let process = ProcessMetrics::registered(&mut registry, data_dir);
+        Self {
+            registry: Mutex::new(registry),
+            process,
+            requests,
+            handled,
+            dropped,
+        }
+    }
+
+    /// Somebody asks.
+    pub(super) fn asked(&self, method: &Method) {
+        let method = name(method);
+        self.requests.get_or_create(&MethodLabel { method }).inc();
+    }
+
+    /// It has its answer.
+    pub(super) fn answered(&self, method: &Method, status: StatusCode) {
+        let (method, code) = (name(method), status.as_u16());
+        let label = StatusLabel { code, method };
+        self.handled.get_or_create(&label).inc();
+    }
+
+    /// No member had one.
+    pub(super) fn dropped(&self, method: &Method) {
+        let method = name(method);
+        self.dropped.get_or_create(&MethodLabel { method }).inc();
+    }
+
+    /// All of it, in the text format of Prometheus.
+    pub(super) fn text(&self) -> String {
+        self.process.look();
+        encode_metrics(&self.registry.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Clients may ask with any word, and each would be kept.
+fn name(method: &Method) -> &'static str {
+    const KNOWN: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS"];
+    let known = KNOWN.into_iter().find(|known| method == known);
+    known.unwrap_or("other")
+}

@@ -1,0 +1,228 @@
+//! Dispatches requests to the member or proxy, and queues them while the server is starting.
+
+mod routes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderValue, Request, StatusCode, header};
+use tokio::sync::SetOnce;
+use tokio::time::timeout;
+
+use crate::admin::health;
+use crate::admin::metrics;
+use crate::http::Handler;
+use crate::http::body_reader::pass_over;
+use crate::http::reply::{self, Failure, Reply};
+use crate::proxy::Proxy;
+use crate::state::App;
+use crate::tls::CommonName;
+use crate::v2::members;
+
+/// How long a request may wait for the member to serve. Other founders may take days.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Where requests arrive. Until there is an answer to them, probes get theirs and everybody else
+/// waits.
+#[derive(Clone, Debug)]
+pub struct Router {
+    backend: Arc<SetOnce<Backend>>,
+    audience: Audience,
+}
+
+/// Who answers.
+#[derive(Debug)]
+pub enum Backend {
+    /// A member.
+    Member(Box<App>),
+    /// Other servers, through this one.
+    Proxy(Arc<Proxy>),
+}
+
+/// Who asks here.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Audience {
+    Clients,
+    /// Those of `--listen-metrics-urls`, who see how the member is and nothing that is in it.
+    Scrapers,
+    /// Those of `--listen-peer-urls`: proxies that know members by these. With a name they must
+    /// show a certificate for it.
+    Peers(Option<String>),
+}
+
+impl Router {
+    /// Closed as yet.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            backend: Arc::new(SetOnce::new()),
+            audience: Audience::Clients,
+        }
+    }
+
+    /// Another one to the same member, with metrics and probes alone.
+    #[must_use]
+    pub fn for_metrics(&self) -> Self {
+        self.of(Audience::Scrapers)
+    }
+
+    /// Another one to the same member, which tells who the members are to whoever has a certificate
+    /// of this common name, or to everybody.
+    #[must_use]
+    pub fn for_peers(&self, common_name: Option<String>) -> Self {
+        self.of(Audience::Peers(common_name))
+    }
+
+    fn of(&self, audience: Audience) -> Self {
+        let backend = Arc::clone(&self.backend);
+        Self { backend, audience }
+    }
+
+    /// Answers are there from now on.
+    ///
+    /// # Panics
+    /// The second time.
+    pub fn open(&self, backend: Backend) {
+        let opened = self.backend.set(backend);
+        assert!(opened.is_ok(), "a server begins to serve once");
+    }
+
+    /// Answers a request, whichever version of HTTP it came by.
+    pub async fn respond<B>(&self, request: Request<B>) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        let (head, mut body) = request.into_parts();
+        let waits = head.headers.contains_key(header::EXPECT);
+        let reply = self.answer(Request::from_parts(head, &mut body)).await;
+        if !waits {
+            pass_over(&mut body).await;
+        }
+        reply
+    }
+
+    async fn answer<B>(&self, request: Request<B>) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        let (head, body) = request.into_parts();
+        if let Some(status) = beyond(&head) {
+            return reply::signed(reply::empty(status));
+        }
+        if !self.audience.may_ask(&head) {
+            return reply::not_found();
+        }
+        let backend = match self.backend.get() {
+            Some(backend) => backend,
+            None => match health::early(&head) {
+                Some(reply) => return reply,
+                // Who has lost patience cannot be told from who waits.
+                None => match timeout(STARTUP_TIMEOUT, self.backend.wait()).await {
+                    Ok(backend) => backend,
+                    Err(_) => return not_yet(),
+                },
+            },
+        };
+        match (backend, &self.audience) {
+            (Backend::Member(app), Audience::Scrapers) => match head.uri.path() {
+                "/metrics" => metrics::serve(app).await,
+                _ => app.probe(&head).await,
+            },
+            (Backend::Member(app), Audience::Peers(common_name)) => {
+                let shown = head.extensions.get::<CommonName>();
+                let is_peer = |name: &String| shown.is_some_and(|shown| *shown.0 == **name);
+                let reply = if common_name.as_ref().is_none_or(is_peer) {
+                    members::for_peers(app, &head).await
+                } else {
+                    reply::empty(StatusCode::FORBIDDEN)
+                };
+                reply::signed(reply)
+            }
+            _ => backend.respond(Request::from_parts(head, body)).await,
+        }
+    }
+}
+
+/// What is asked of HTTP that nobody here can do: a body in an encoding that would be taken for
+/// none, or an expectation other than to be told to go on.
+fn beyond(head: &Parts) -> Option<StatusCode> {
+    let is_other = |name, known: &[u8]| {
+        let value = head.headers.get(name);
+        value.is_some_and(|value: &HeaderValue| !value.as_bytes().eq_ignore_ascii_case(known))
+    };
+    if is_other(header::TRANSFER_ENCODING, b"chunked") {
+        Some(StatusCode::NOT_IMPLEMENTED)
+    } else if is_other(header::EXPECT, b"100-continue") {
+        Some(StatusCode::EXPECTATION_FAILED)
+    } else {
+        None
+    }
+}
+
+fn not_yet() -> Reply {
+    let text = "quorate: the member starts, or waits for the other members of a new cluster";
+    reply::signed(Failure::busy(text).reply())
+}
+
+impl Backend {
+    async fn respond<B>(&self, request: Request<B>) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        match self {
+            Self::Member(app) => app.respond(request).await,
+            Self::Proxy(proxy) => proxy.respond(request).await,
+        }
+    }
+}
+
+impl Audience {
+    /// Whether this is served here at all.
+    fn may_ask(&self, head: &Parts) -> bool {
+        let path = head.uri.path();
+        match self {
+            Self::Clients => true,
+            Self::Scrapers => {
+                let first = path.split('/').nth(1).unwrap_or_default();
+                matches!(path, "/metrics" | "/health") || matches!(first, "livez" | "readyz")
+            }
+            Self::Peers(_) => matches!(path, "/members" | "/version"),
+        }
+    }
+}
+
+impl Handler for Router {
+    fn handle<B>(&self, request: Request<B>) -> impl Future<Output = Reply> + Send
+    where
+        B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static,
+    {
+        self.respond(request)
+    }
+}
+
+impl Default for Router {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_http_cannot_do_here_is_refused() {
+        let asked = |name: &str, value: &str| {
+            let request = Request::put("/v2/keys/a").header(name, value).body(());
+            beyond(&request.expect("a request").into_parts().0)
+        };
+        assert_eq!(asked("Transfer-Encoding", "Chunked"), None);
+        assert_eq!(asked("Expect", "100-continue"), None);
+        let gzip = asked("Transfer-Encoding", "gzip, chunked");
+        assert_eq!(gzip, Some(StatusCode::NOT_IMPLEMENTED));
+        let miracle = asked("Expect", "a miracle");
+        assert_eq!(miracle, Some(StatusCode::EXPECTATION_FAILED));
+    }
+}

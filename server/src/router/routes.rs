@@ -1,0 +1,130 @@
+//! The route table of a member: maps each request path to its handler.
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, Request, StatusCode, Version, header};
+
+use crate::admin::{debug, health, metrics};
+use crate::http::body::Body;
+use crate::http::reply::{self, Reply};
+use crate::state::App;
+use crate::telemetry::timing::RequestTimer;
+use crate::v2::{auth, keys, members, path, stats, token};
+use crate::version;
+
+impl App {
+    /// Answers a request, whichever version of HTTP it came by.
+    pub async fn respond<B>(&self, request: Request<B>) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        let (head, body) = request.into_parts();
+        let reply = match self.gatekeeper.refuse(&head) {
+            Some(refusal) => refusal,
+            None => {
+                let mut reply = self.serve(&head, body).await;
+                self.gatekeeper.allow(&head, reply.headers_mut());
+                reply
+            }
+        };
+        reply::signed(reply)
+    }
+
+    /// Answers, and counts what that took. A watch takes as long as its client likes.
+    async fn serve<B>(&self, head: &Parts, body: B) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        let mut progress = RequestTimer::begin();
+        let reply = self.route(head, body, &mut progress).await;
+        if !matches!(reply.body(), Body::Watch(_)) {
+            let times = progress.end();
+            self.counts.request(reply.status(), &times);
+            // A probe is slow where there is no leader, and says so itself.
+            if !health::is_probe(head.uri.path()) {
+                self.slow.look(head, reply.status(), &times);
+            }
+        }
+        reply
+    }
+
+    async fn route<B>(&self, head: &Parts, body: B, progress: &mut RequestTimer) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        if head.version == Version::HTTP_11 && !head.headers.contains_key(header::HOST) {
+            return reply::bad_request(": missing required Host header");
+        }
+        let Ok(path) = path::decode(head.uri.path().as_bytes()) else {
+            return reply::bad_request("");
+        };
+        if head.method == Method::OPTIONS {
+            return reply::empty(StatusCode::OK);
+        }
+        if let Some(clean) = path::cleaned(&path) {
+            return redirect(head, &clean);
+        }
+        if let Some(key) = below(&path, b"/v2/keys") {
+            return keys::serve(self, head, key, body, progress).await;
+        }
+        if let Some(rest) = below(&path, b"/v2/members") {
+            return members::serve(self, head, rest, body).await;
+        }
+        if let Some(rest) = below(&path, b"/v2/auth") {
+            return auth::serve(self, head, rest, body).await;
+        }
+        if below(&path, b"/livez")
+            .or(below(&path, b"/readyz"))
+            .is_some()
+        {
+            return self.probe(head).await;
+        }
+        match &*path {
+            b"/v2/machines" => members::machines(self, &head.method).await,
+            b"/v2/stats/self" => stats::member(self, &head.method).await,
+            b"/v2/stats/store" => stats::store(self, &head.method).await,
+            b"/v2/stats/leader" => stats::leader(self, &head.method).await,
+            b"/new" => token::serve(self, head, progress).await,
+            b"/version" => version::serve(&head.method),
+            b"/health" => self.probe(head).await,
+            b"/metrics" => metrics::serve(self).await,
+            b"/debug/vars" => debug::variables(self, &head.method).await,
+            b"/config/local/log" => debug::log_level(self, head, body).await,
+            _ => reply::not_found(),
+        }
+    }
+
+    /// Says how the member is, on any of the paths for that.
+    pub(crate) async fn probe(&self, head: &Parts) -> Reply {
+        let path = head.uri.path().as_bytes();
+        if let Some(which) = below(path, b"/livez") {
+            health::live(self, head, which).await
+        } else if let Some(which) = below(path, b"/readyz") {
+            health::ready(self, head, which).await
+        } else {
+            health::health(self, &head.method).await
+        }
+    }
+}
+
+/// What follows `prefix` in `path`: nothing, or a slash and more.
+fn below<'a>(path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+    let rest = path.strip_prefix(prefix)?;
+    (rest.is_empty() || rest[0] == b'/').then_some(rest)
+}
+
+fn redirect(head: &Parts, clean: &[u8]) -> Reply {
+    let mut location = Vec::with_capacity(clean.len() + 64);
+    path::encode(clean, &mut location);
+    if let Some(query) = head.uri.query() {
+        location.push(b'?');
+        for &byte in query.as_bytes() {
+            match byte {
+                b'!'..=b'~' => location.push(byte),
+                _ => location.extend_from_slice(format!("%{byte:02x}").as_bytes()),
+            }
+        }
+    }
+    let location = String::from_utf8(location).expect("everything but ASCII is escaped");
+    reply::redirect(&head.method, &location)
+}

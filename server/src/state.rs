@@ -1,0 +1,116 @@
+//! State shared by all request handlers of a member.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use http::HeaderValue;
+use http::request::Parts;
+use quorate_core::store::Access;
+use quorate_runtime::Node;
+
+use crate::auth::authorize::{Authorizer, Denied, Permit};
+use crate::auth::passwords::Passwords;
+use crate::calendar::Calendar;
+use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Options};
+use crate::http::access::AccessPolicy;
+use crate::http::body_reader::BodyReader;
+use crate::telemetry;
+use crate::telemetry::counters::Counters;
+use crate::telemetry::logging::LogLevel;
+use crate::telemetry::process::ProcessMetrics;
+use crate::telemetry::timing::SlowRequests;
+
+/// What the endpoints of one server share.
+#[derive(Debug)]
+pub struct App {
+    /// The member that is served.
+    pub node: Node,
+    /// How it is called.
+    pub name: String,
+    /// Who may ask.
+    pub gatekeeper: AccessPolicy,
+    /// The cluster's id, as a header.
+    pub cluster_id: HeaderValue,
+    /// When `quorum=false` is heeded.
+    pub local_reads: LocalReads,
+    /// The largest value written, in bytes.
+    pub value_bytes_max: usize,
+    /// Reads bodies.
+    pub intake: BodyReader,
+    /// Turns cluster time into dates.
+    pub calendar: Arc<Calendar>,
+    /// What is counted here.
+    pub counts: Counters,
+    /// What the system knows of this process.
+    pub process: Arc<ProcessMetrics>,
+    /// Tells of requests that take long.
+    pub slow: SlowRequests,
+    /// When the server started.
+    pub started: SystemTime,
+    /// Sets how much is logged.
+    pub log_level: LogLevel,
+    /// Checks who somebody is.
+    pub passwords: Passwords,
+}
+
+impl App {
+    /// Serves `node`.
+    #[must_use]
+    pub fn new(node: Node, options: &Options, log_level: LogLevel) -> Self {
+        let cluster_id = format!("{:x}", node.cluster_id());
+        let data_dir = options.data_dir.clone();
+        let (counts, process) = telemetry::register(&node, options.extensive_metrics, data_dir);
+        Self {
+            gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
+            name: options.cluster.name.clone(),
+            cluster_id: HeaderValue::try_from(cluster_id).expect("hexadecimal digits"),
+            node,
+            local_reads: options.local_reads,
+            value_bytes_max: options.value_bytes_max,
+            intake: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
+            calendar: Arc::default(),
+            counts,
+            process,
+            slow: SlowRequests::new(options.slow_requests),
+            started: SystemTime::now(),
+            log_level,
+            passwords: Passwords::default(),
+        }
+    }
+
+    /// Authorizes an access to a key.
+    ///
+    /// # Errors
+    /// See [`Denied`].
+    pub async fn admit(&self, head: &Parts, access: Access<'_>) -> Result<Permit, Denied> {
+        self.authorizer().admit(head, access).await
+    }
+
+    /// Authorizes a request that needs the root role.
+    ///
+    /// # Errors
+    /// See [`Denied`].
+    pub async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
+        self.authorizer().admit_root(head).await
+    }
+
+    /// Authorizes a completed read again if users or roles changed after `permit` was granted.
+    ///
+    /// # Errors
+    /// See [`Denied`].
+    pub async fn confirm(
+        &self,
+        head: &Parts,
+        access: Access<'_>,
+        permit: Permit,
+    ) -> Result<(), Denied> {
+        self.authorizer().confirm(head, access, permit).await
+    }
+
+    const fn authorizer(&self) -> Authorizer<'_> {
+        Authorizer {
+            node: &self.node,
+            passwords: &self.passwords,
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Counters for key requests, open watches and health checks. The store counts writes.
+//!
+//! Label sets are resolved once at startup to keep lookups off the request path.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use http::StatusCode;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+
+use crate::telemetry::timing::{Kind, Times};
+
+/// Counters since the start of the process.
+#[derive(Debug)]
+pub struct Counters {
+    /// Of one key or directory, and of all below.
+    reads: [Reads; 2],
+    watchers: Arc<AtomicU64>,
+    /// By the number of their kind.
+    requests: [Requests; Kind::ALL.len()],
+    failed: Family<FailureLabel, Counter>,
+    healthy: Counter,
+    unhealthy: Counter,
+    /// Body, member and answer, where they are wanted.
+    phases: Option<[Histogram; 3]>,
+}
+
+/// Reads that found something, and those that did not.
+#[derive(Debug)]
+struct Reads {
+    done: Counter,
+    failed: Counter,
+}
+
+/// Requests of one kind.
+#[derive(Debug)]
+struct Requests {
+    received: Counter,
+    seconds: Histogram,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ActionLabel {
+    action: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct KindLabel {
+    method: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FailureLabel {
+    code: u16,
+    method: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PhaseLabel {
+    phase: &'static str,
+}
+
+/// A watch that is open; counted as closed when dropped.
+#[derive(Debug)]
+pub struct Open(Arc<AtomicU64>);
+
+impl Counters {
+    /// All at zero. `extensive` ones cost a little with each request.
+    pub fn registered(registry: &mut Registry, extensive: bool) -> Self {
+        let failed = Family::default();
+        registry.register(
+            "etcd_http_failed",
+            "Requests for keys that were refused, watches aside, by method and status",
+            failed.clone(),
+        );
+        let healthy = Counter::default();
+        registry.register(
+            "etcd_server_health_success",
+            "Answers of /health that were good",
+            healthy.clone(),
+        );
+        let unhealthy = Counter::default();
+        registry.register(
+            "etcd_server_health_failures",
+            "Answers of /health that were bad",
+            unhealthy.clone(),
+        );
+        Self {
+            reads: reads(registry),
+            watchers: Arc::default(),
+            requests: requests(registry),
+            failed,
+            healthy,
+            unhealthy,
+            phases: extensive.then(|| phases(registry)),
+        }
+    }
+
+    /// A key or directory was read, or was not there.
+    pub fn read(&self, recursive: bool, done: bool) {
+        let reads = &self.reads[usize::from(recursive)];
+        if done {
+            reads.done.inc();
+        } else {
+            reads.failed.inc();
+        }
+    }
+
+    /// A request that is no watch was answered.
+    pub fn request(&self, status: StatusCode, times: &Times) {
+        let Some((kind, parts)) = &times.parts else {
+            return;
+        };
+        let requests = &self.requests[*kind as usize];
+        requests.received.inc();
+        if status.is_client_error() || status.is_server_error() {
+            let (code, method) = (status.as_u16(), kind.label());
+            let label = FailureLabel { code, method };
+            self.failed.get_or_create(&label).inc();
+        } else {
+            requests.seconds.observe(times.whole.as_secs_f64());
+        }
+        if let Some(phases) = &self.phases {
+            for (phase, took) in phases.iter().zip([parts.body, parts.member, parts.answer]) {
+                phase.observe(took.as_secs_f64());
+            }
+        }
+    }
+
+    /// Somebody asked whether this member is well.
+    pub fn health(&self, is_well: bool) {
+        if is_well {
+            self.healthy.inc();
+        } else {
+            self.unhealthy.inc();
+        }
+    }
+
+    /// A watch began.
+    #[must_use]
+    pub fn watcher(&self) -> Open {
+        self.watchers.fetch_add(1, Ordering::Relaxed);
+        Open(Arc::clone(&self.watchers))
+    }
+
+    /// Reads that found something, and those that did not.
+    #[must_use]
+    pub fn reads(&self) -> (u64, u64) {
+        let [one, all] = &self.reads;
+        (
+            one.done.get() + all.done.get(),
+            one.failed.get() + all.failed.get(),
+        )
+    }
+
+    /// Watches open now.
+    #[must_use]
+    pub fn watchers(&self) -> u64 {
+        self.watchers.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn reads(registry: &mut Registry) -> [Reads; 2] {
+    let done = Family::<ActionLabel, Counter>::default();
+    let failed = Family::<ActionLabel, Counter>::default();
+    registry.register(
+        "etcd_debugging_store_reads",
+        "Reads of keys and directories, by whether all below was wanted",
+        done.clone(),
+    );
+    registry.register(
+        "etcd_debugging_store_reads_failed",
+        "Reads of what was not there",
+        failed.clone(),
+    );
+    ["get", "getRecursive"].map(|action| {
+        let label = ActionLabel { action };
+        Reads {
+            done: done.get_or_create_owned(&label),
+            failed: failed.get_or_create_owned(&label),
+        }
+    })
+}
+
+fn requests(registry: &mut Registry) -> [Requests; Kind::ALL.len()] {
+    let received = Family::<KindLabel, Counter>::default();
+    registry.register(
+        "etcd_http_received",
+        "Requests for keys that were understood, watches aside, by method",
+        received.clone(),
+    );
+    let seconds = Family::<KindLabel, Histogram, _>::new_with_constructor(times);
+    let requests = Kind::ALL.map(|kind| {
+        let method = kind.label();
+        let label = KindLabel { method };
+        Requests {
+            received: received.get_or_create_owned(&label),
+            seconds: seconds.get_or_create_owned(&label),
+        }
+    });
+    registry.register(
+        "etcd_http_successful_duration_seconds",
+        "How long those took that were not refused",
+        seconds,
+    );
+    requests
+}
+
+fn phases(registry: &mut Registry) -> [Histogram; 3] {
+    let seconds = Family::<PhaseLabel, Histogram, _>::new_with_constructor(times);
+    let phases = ["body", "member", "answer"]
+        .map(|phase| seconds.get_or_create_owned(&PhaseLabel { phase }));
+    registry.register(
+        "quorate_http_phase_seconds",
+        "How long requests for keys took to arrive, to be answered by the member, to be written",
+        seconds,
+    );
+    phases
+}
+
+/// etcd's buckets for requests.
+fn times() -> Histogram {
+    Histogram::new(exponential_buckets(0.0005, 2.0, 13))
+}

@@ -1,0 +1,37 @@
+//! Logging, and the metrics that the server adds to those of the member.
+
+pub mod counters;
+pub mod logging;
+pub mod process;
+pub mod timing;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use quorate_runtime::Node;
+
+use counters::Counters;
+use process::ProcessMetrics;
+
+/// Registers what is counted here with the metrics of the member.
+#[must_use]
+pub fn register(
+    node: &Node,
+    extensive: bool,
+    data_dir: PathBuf,
+) -> (Counters, Arc<ProcessMetrics>) {
+    node.metrics().register(|registry| {
+        let build = Family::<[(&str, &str); 1], Gauge>::default();
+        build
+            .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
+            .set(1);
+        registry.register("quorate_build_info", "The version that runs", build);
+        let counts = Counters::registered(registry, extensive);
+        (
+            counts,
+            Arc::new(ProcessMetrics::registered(registry, data_dir)),
+        )
+    })
+}

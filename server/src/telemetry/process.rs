@@ -1,0 +1,155 @@
+//! The standard Prometheus process metrics, and free disk space.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use rustix::fs::statvfs;
+use rustix::param::clock_ticks_per_second;
+use rustix::process::{Resource, getrlimit};
+use rustix::time::{ClockId, Timespec, clock_gettime};
+
+/// Read when somebody asks. What the system does not tell stays as it was.
+#[derive(Debug)]
+pub struct ProcessMetrics {
+    data_dir: PathBuf,
+    cpu_seconds: Counter<f64, AtomicU64>,
+    resident: Gauge,
+    virtual_memory: Gauge,
+    open_files: Gauge,
+    files_max: Gauge,
+    disk_free: Gauge,
+}
+
+impl ProcessMetrics {
+    /// Of this process, whose data is in `data_dir`.
+    pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
+        let all = Self {
+            data_dir,
+            cpu_seconds: Counter::default(),
+            resident: Gauge::default(),
+            virtual_memory: Gauge::default(),
+            open_files: Gauge::default(),
+            files_max: Gauge::default(),
+            disk_free: Gauge::default(),
+        };
+        registry.register(
+            "process_cpu_seconds",
+            "Processor time used, in seconds",
+            all.cpu_seconds.clone(),
+        );
+        let gauges = [
+            (
+                "process_resident_memory_bytes",
+                "Memory in use, in bytes",
+                &all.resident,
+            ),
+            (
+                "process_virtual_memory_bytes",
+                "Memory asked for, in bytes",
+                &all.virtual_memory,
+            ),
+            ("process_open_fds", "Files open", &all.open_files),
+            ("process_max_fds", "Files that may be open", &all.files_max),
+            (
+                "quorate_disk_free_bytes",
+                "Bytes free on the disk of the data directory",
+                &all.disk_free,
+            ),
+        ];
+        for (name, help, gauge) in gauges {
+            registry.register(name, help, gauge.clone());
+        }
+        let started = Gauge::<f64, AtomicU64>::default();
+        if let Some(since) = started_at() {
+            started.set(since.as_secs_f64());
+        }
+        registry.register(
+            "process_start_time_seconds",
+            "When this process began, in seconds since 1970",
+            started,
+        );
+        all
+    }
+
+    /// Reads how it is now. Takes longer with thousands of open files.
+    pub fn look(&self) {
+        let cpu = elapsed(clock_gettime(ClockId::ProcessCPUTime)).as_secs_f64();
+        let bits = self.cpu_seconds.inner();
+        bits.store(cpu.to_bits(), Ordering::Relaxed);
+        if let Ok(status) = fs::read_to_string("/proc/self/status") {
+            for (field, gauge) in [
+                ("VmRSS:", &self.resident),
+                ("VmSize:", &self.virtual_memory),
+            ] {
+                if let Some(bytes) = kibibytes(&status, field) {
+                    gauge.set(bytes);
+                }
+            }
+        }
+        if let Ok(files) = fs::read_dir("/proc/self/fd") {
+            // One of them is the directory that is being read.
+            set(&self.open_files, files.count().saturating_sub(1) as u64);
+        }
+        set(
+            &self.files_max,
+            getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
+        );
+        if let Ok(disk) = statvfs(&self.data_dir) {
+            let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+            set(&self.disk_free, free);
+        }
+    }
+}
+
+fn set(gauge: &Gauge, number: u64) {
+    gauge.set(i64::try_from(number).unwrap_or(i64::MAX));
+}
+
+/// A field of `/proc/self/status`, in bytes.
+fn kibibytes(status: &str, field: &str) -> Option<i64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+    let number: i64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
+    number.checked_mul(1024)
+}
+
+/// When this process began, since 1970. The system counts from when it was booted.
+fn started_at() -> Option<Duration> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    // The name of the program may contain anything, so what follows it is found from the end.
+    let (_, fields) = stat.rsplit_once(") ")?;
+    let ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
+    let began = Duration::from_millis(ticks * 1000 / clock_ticks_per_second().max(1));
+    let age = elapsed(clock_gettime(ClockId::Boottime)).checked_sub(began)?;
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    now.ok()?.checked_sub(age)
+}
+
+fn elapsed(time: Timespec) -> Duration {
+    Duration::try_from(time).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_process_is_seen() {
+        let process = ProcessMetrics::registered(&mut Registry::default(), "/".into());
+        process.look();
+        assert!(process.cpu_seconds.get() > 0.0);
+        assert!(process.resident.get() > 1 << 20);
+        assert!(process.virtual_memory.get() >= process.resident.get());
+        let files = process.open_files.get();
+        assert!(files >= 3 && files <= process.files_max.get(), "{files}");
+        assert!(process.disk_free.get() > 0);
+        let began = SystemTime::UNIX_EPOCH + started_at().expect("the system tells");
+        let age = SystemTime::now().duration_since(began).expect("it is over");
+        // Of the whole test run, at most.
+        assert!(age < Duration::from_secs(24 * 3600), "{age:?}");
+    }
+}

@@ -1,0 +1,65 @@
+//! Generates the `--auto-tls` certificate and keeps it in the data directory, as etcd does.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use rcgen::{CertificateParams, DnType, KeyPair};
+use rustls::pki_types::ServerName;
+use tracing::info;
+
+/// Where the certificate and its key are. Makes both, for these hosts and this machine, if they are
+/// not there yet.
+pub(super) fn pair(
+    data_dir: &Path,
+    hosts: &[ServerName<'_>],
+) -> Result<(PathBuf, PathBuf), String> {
+    let directory = data_dir.join("fixtures/client");
+    let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
+    if cert.exists() && key.exists() {
+        return Ok((cert, key));
+    }
+    let (new_cert, new_key) = make(hosts).map_err(|e| format!("cannot make a certificate: {e}"))?;
+    let at = |path: &Path| {
+        let path = path.display().to_string();
+        move |error: io::Error| format!("{path}: {error}")
+    };
+    let made = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory);
+    made.map_err(at(&directory))?;
+    // The certificate last: where it is there, its key is.
+    write(&key, &new_key).map_err(at(&key))?;
+    write(&cert, &new_cert).map_err(at(&cert))?;
+    info!(certificate = %cert.display(), "made a certificate for clients to trust");
+    Ok((cert, key))
+}
+
+fn make(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> {
+    let mut names: Vec<String> = hosts
+        .iter()
+        .map(|host| host.to_str().into_owned())
+        .collect();
+    names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    names.sort();
+    names.dedup();
+    let mut params = CertificateParams::new(names)?;
+    params
+        .distinguished_name
+        .push(DnType::CommonName, "quorate");
+    let key = KeyPair::generate()?;
+    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+}
+
+/// Whole or not at all, and for nobody else to read.
+fn write(path: &Path, text: &str) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut options = File::options();
+    let options = options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(&new)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&new, path)
+}
