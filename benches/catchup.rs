@@ -117,7 +117,7 @@ fn leader(cluster: &Cluster) -> io::Result<usize> {
             return Ok(place);
         }
     }
-    Err(io::Error::other("nobody leads"))
+    Err(io::Error::other("no leader"))
 }
 
 fn puts(requests: usize, keys: usize) -> Load {

@@ -1,15 +1,15 @@
-# From the top of the project: docker build -f server/dist/Dockerfile -t quorate .
+# From the repository root: docker build -f server/dist/Dockerfile -t quorate .
 
 FROM rust:1-slim-bookworm AS build
 WORKDIR /quorate
 COPY . .
 RUN ["cargo", "build", "--release", "--locked", "--package", "quorate"]
-# Made here, since the image has nothing to make it with: who owns it may write to the volume.
+# The final image has no tools, so create the data directory here.
 RUN ["install", "--directory", "--mode=0700", "/data"]
 
 FROM busybox:1.37-musl AS tools
 
-# A C library and certificates of the usual authorities; no shell.
+# Provides libc and CA certificates, but no shell.
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /quorate/target/release/quorate /usr/local/bin/quorate
 COPY --from=build --chown=nonroot:nonroot /data /data
@@ -18,8 +18,7 @@ COPY --from=tools /bin/wget /usr/local/bin/wget
 USER nonroot
 VOLUME /data
 EXPOSE 2379/tcp 2380/udp
-# Flags are variables here too, and can also follow the name of the image. Those of etcd, so that
-# both `-e ETCD_…` and `-e QUORATE_…` replace them.
+# ETCD_* has the lowest precedence, so `-e ETCD_…`, `-e QUORATE_…` and flags all override these.
 ENV ETCD_DATA_DIR=/data \
     ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
     ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379 \

@@ -1,4 +1,4 @@
-# Rules for Prometheus: rule_files in its configuration. README says how to scrape.
+# Prometheus alerting rules; list this file under rule_files. See docs/operations.md.
 groups:
   - name: quorate
     rules:
@@ -8,20 +8,20 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
+          summary: "{{ $labels.instance }} has no leader"
           description: >-
-            Writes and linearizable reads wait there. A majority of the members has to run and to
-            reach each other.
+            Writes and linearizable reads are blocked on this member. Check that a majority of the
+            members is running and connected.
 
       - alert: QuorateLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 4
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} sees one leader after the other"
+          summary: "{{ $labels.instance }} sees frequent leader changes"
           description: >-
-            Each change costs clients about an election timeout. Look for slow disks, a slow network,
-            or processors that do not keep up.
+            Each change stalls clients for about one election timeout. Check for slow disks, network
+            latency and CPU starvation.
 
       - alert: QuorateMemberUnreachable
         expr: etcd_network_active_peers == 0
@@ -29,9 +29,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has no connection with {{ $labels.peer }}"
+          summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}"
           description: >-
-            One member less, or a network between them that does not let UDP through.
+            The peer is down, or the network blocks UDP on the peer port.
 
       - alert: QuorateMemberLags
         expr: quorate_follower_lag_entries > 10000
@@ -39,10 +39,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.peer }} lacks {{ $value }} entries of the log"
+          summary: "{{ $labels.peer }} is {{ $value }} log entries behind"
           description: >-
-            It is down, or slower than what is written. Until it has caught up the cluster has one
-            member less to lose.
+            The follower is down or cannot keep up with writes. The cluster tolerates one failure
+            fewer until it catches up.
 
       - alert: QuorateDiskSlow
         expr: >-
@@ -52,9 +52,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The log of {{ $labels.instance }} takes {{ $value }} s to sync"
+          summary: "WAL fsync on {{ $labels.instance }} takes {{ $value }} s"
           description: >-
-            Writes wait for it. Something else may use the disk, or it is about to fail.
+            Writes wait for fsync. Check for competing I/O or a failing disk.
 
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
@@ -63,8 +63,8 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
-            It leads no more and stores nothing new; reads go on. It heals by itself once there is
-            room.
+            The member refuses new data but still serves reads. It recovers automatically once space
+            is freed.
 
       - alert: QuorateDiskFills
         expr: quorate_disk_free_bytes < 1073741824
@@ -74,16 +74,17 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
           description: >-
-            At the end of it writes are refused.
+            Writes will be refused when it is full. Free space or lower --history-bytes.
 
       - alert: QuorateCheckpointsFail
         expr: increase(quorate_checkpoints_failed_total[30m]) > 1
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot write its tables"
+          summary: "Checkpoints are failing on {{ $labels.instance }}"
           description: >-
-            Nothing is lost, but the log grows until one is written. Its own log says why.
+            No data is lost, but the WAL grows until a checkpoint succeeds. See the member's log for
+            the cause.
 
       - alert: QuorateRequestsRefused
         expr: >-
@@ -93,9 +94,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value | humanizePercentage }} of all requests"
+          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of requests"
           description: >-
-            There is no majority, no room on the disk, or more to do than it can.
+            Check for a lost quorum, a full disk or overload.
 
       - alert: QuoratePeerCertificates
         expr: increase(quorate_peer_refused_total{reason=~"tls.*"}[10m]) > 0
@@ -103,10 +104,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: a certificate between members does not hold"
+          summary: "Peer TLS handshakes are failing on {{ $labels.instance }}"
           description: >-
-            The reason is {{ $labels.reason }}. Connections that stand go on, so this may show only
-            when the next member starts. The log says whose it is.
+            Reason: {{ $labels.reason }}. Established connections keep working, so an outage may
+            follow only at the next restart. The log names the peer.
 
       - alert: QuoratePeersRefused
         expr: increase(quorate_peer_refused_total{reason!~"tls.*"}[10m]) > 0
@@ -114,10 +115,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} and another member do not take each other"
+          summary: "Peer connections are being refused on {{ $labels.instance }}"
           description: >-
-            The reason is {{ $labels.reason }}: a member whose disk was wiped, one of another
-            cluster, or a stranger. The log says who.
+            Reason: {{ $labels.reason }}. The peer has a wiped disk, belongs to another cluster or
+            is unknown. The log names it.
 
       - alert: QuorateFilesRunOut
         expr: process_open_fds / process_max_fds > 0.8 and on (instance) quorate_build_info
@@ -125,6 +126,6 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} may soon open no more files"
+          summary: "{{ $labels.instance }} is running out of file descriptors"
           description: >-
-            Each connection of a client is one. Raise LimitNOFILE, or lower --max-connections.
+            Each client connection uses one. Raise LimitNOFILE or lower --max-connections.

@@ -76,7 +76,7 @@ fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
     let (_, _written) = logging::start(&options.log_level, options.log_format);
     // Each takes two: one for the client, one for the member.
     let connections = server::raise_files().saturating_sub(64) / 2;
-    info!(connections, "a gateway, with room for so many");
+    info!(connections, "starting gateway");
     let runtime = tokio::runtime::Runtime::new()?;
     let served = runtime.block_on(async {
         let mut stop = std::pin::pin!(stop_signal()?);
@@ -113,6 +113,6 @@ fn stop_signal() -> io::Result<impl Future<Output = ()>> {
 /// Tells systemd, where it wants to know.
 fn notify(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        warn!(%error, "systemd cannot be told how this process is");
+        warn!(%error, "cannot notify systemd");
     }
 }

@@ -96,8 +96,8 @@ pub enum ServeError {
     Fatal(#[from] Fatal),
     /// The member would run out of files.
     #[error(
-        "only {files} files may be open at once, and a member needs {least}: raise the limit \
-         (ulimit -n, or LimitNOFILE= of systemd)"
+        "the open file limit is {files}, but a member needs at least {least}; raise it with \
+         ulimit -n or systemd's LimitNOFILE="
     )]
     Files {
         /// How many may be open.
@@ -122,7 +122,9 @@ impl Server {
         let is_proxy = options.proxy.is_wanted;
         let is_born = !is_proxy && quorate_runtime::is_born(&options.data_dir);
         if is_born {
-            info!("this member is born: what flags say of a new cluster does not count any more");
+            info!(
+                "data directory already initialized; ignoring --initial-* and --discovery* flags"
+            );
         } else if !is_proxy {
             options.cluster.check_founders()?;
         }
@@ -147,7 +149,7 @@ impl Server {
             member = %node.id(),
             cluster = format_args!("{:x}", node.cluster_id()),
             data_dir = %options.data_dir.display(),
-            "the member runs"
+            "member started"
         );
         // A certificate that is made here is kept in the data directory, which is taken only now.
         let made = client_tls.filter(|tls| tls.pair.is_none());
@@ -181,10 +183,7 @@ impl Server {
             serving.secure(tls, Arc::new(Tls::load(made, &directory)?));
         }
         let (proxy, tasks) = Proxy::start(options, serving.addresses.clone()).await?;
-        info!(
-            read_only = options.proxy.is_read_only,
-            "a proxy: it has no data, and asks the members"
-        );
+        info!(read_only = options.proxy.is_read_only, "proxy started");
         router.open(Backend::Proxy(proxy));
         let behind = Behind::Proxy(tasks);
         Ok(Self { serving, behind })
@@ -271,7 +270,7 @@ impl Serving {
     fn secure(&mut self, later: &DeferredTls, tls: Arc<Tls>) {
         self.refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
         let set = later.set(tls);
-        assert!(set.is_ok(), "files are read once, and again by themselves");
+        assert!(set.is_ok(), "TLS is configured only once");
     }
 }
 
@@ -290,7 +289,7 @@ fn peers(
     if let Some(tls) = tls {
         let tls = Arc::new(Tls::load(&tls, &options.data_dir)?);
         refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
-        assert!(later.set(tls).is_ok(), "a new one is empty");
+        assert!(later.set(tls).is_ok(), "peer TLS is configured only once");
     }
     let common_name = match &cluster.tls {
         PeerTls::Files { allowed_cn, .. } => allowed_cn.clone(),
@@ -311,12 +310,12 @@ async fn founders(options: &Options) -> Result<Option<Cluster>, BootstrapError> 
     }
     let may_be_late = may_be_late(cluster);
     if may_be_late && proxy::memory(&options.data_dir).exists() {
-        info!("this process came too late to be a member, and has been a proxy since");
+        info!("starting as a proxy: discovery found the cluster full on an earlier start");
         return Ok(None);
     }
     match bootstrap::founders(cluster, &runtime_options(options)).await {
         Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. })) if may_be_late => {
-            warn!("{full}, and another --data-dir; this is a proxy of the full one now");
+            warn!("{full} and --data-dir; falling back to proxy mode");
             Ok(None)
         }
         found => found.map(Some),
@@ -362,13 +361,13 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
                         age = ?new.history_age,
                         bytes = new.history_bytes,
                         events = new.history_events,
-                        "all members keep as much history as the flags of this one say"
+                        "applied this member's history limits to the cluster"
                     );
                 }
                 continue;
             }
             Err(RequestError::Stopping) => return,
-            Err(error) => debug!(%error, "this member is not announced yet"),
+            Err(error) => debug!(%error, "cannot publish this member's attributes yet"),
         }
         if leader.is_some_and(|leader| leader != node.id()) {
             // Dropped, it tells as well.
@@ -444,7 +443,7 @@ pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
         warn!(
             files,
             connections = room,
-            "few files may be open, so few connections too"
+            "the open file limit reduces --max-connections; raise ulimit -n"
         );
     }
     Ok(room.min(wanted))

@@ -59,24 +59,24 @@ pub async fn health(app: &App, method: &Method) -> Reply {
 pub async fn live(app: &App, head: &Parts, which: &[u8]) -> Reply {
     // One that has stopped or died ends its process by itself.
     let is_stuck = tokio::time::timeout(STUCK, app.node.view()).await.is_err();
-    let failure = is_stuck.then_some("it does not answer");
+    let failure = is_stuck.then_some("not responding");
     report("livez", head, which, &[Check::new("member", failure)])
 }
 
 /// `GET /readyz`: whether clients are served, and if not, why.
 pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
     let Ok(Ok(view)) = tokio::time::timeout(HEALTHY, app.node.view()).await else {
-        let failure = Some("it stops, or does not answer in time");
+        let failure = Some("shutting down or not responding");
         return report("readyz", head, which, &[Check::new("member", failure)]);
     };
     let status = &view.status;
-    let nobody = status.leader.is_none().then_some("nobody leads");
+    let nobody = status.leader.is_none().then_some("no leader");
     let damage = status.repairing.map(|through| {
-        format!("damaged, and so without a vote until the leader has repaired it through {through}")
+        format!("corrupted; cannot vote until the leader has repaired it through index {through}")
     });
     let full = view
         .is_full
-        .then_some("full: writes are refused, reads go on");
+        .then_some("full; writes are refused, reads still work");
     let checks = [
         Check::new("member", None::<&str>),
         Check::new("leader", nobody),
@@ -101,7 +101,7 @@ pub fn early(head: &Parts) -> Option<Reply> {
     };
     let failure = match probe {
         "livez" => None,
-        "readyz" => Some("it starts, or waits for the other members of a new cluster"),
+        "readyz" => Some("starting, or waiting for the other initial members"),
         _ => return None,
     };
     let checks = [Check::new("member", failure)];
@@ -119,7 +119,7 @@ async fn read(app: &App) -> Result<(), String> {
         // That nothing is there is an answer as good as any.
         Ok(Ok(_) | Err(RequestError::Store { .. })) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer in {HEALTHY:?}")),
+        Err(_) => Err(format!("timed out after {HEALTHY:?}")),
     }
 }
 

@@ -56,10 +56,10 @@ const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$\
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
     /// Too many wait for that. The client may try again.
-    #[error("quorate: too many passwords wait to be checked")]
+    #[error("quorate: too many pending password checks")]
     Busy,
     /// It is a hash itself, of a kind that nobody should have to check. The operator acts.
-    #[error("quorate: this hash of a password would take too long to check, or can never match")]
+    #[error("quorate: the password hash is malformed or its cost is too high")]
     Unfit,
 }
 

@@ -69,12 +69,12 @@ struct Entry {
 pub enum DiscoveryError {
     /// Nobody said how many members there will be.
     #[error(
-        "--discovery: {0}/_config/size is not there: write the number of members to it, or take a \
-         new token, as GET /new?size=3 of a quorate gives"
+        "--discovery: {0}/_config/size does not exist; set it to the cluster size, or create a \
+         token with GET /new?size=3 on a quorate server"
     )]
     NoSize(String),
     /// What is said there is no number of members.
-    #[error("--discovery: {url}/_config/size is {found:?}, not a number of members")]
+    #[error("--discovery: {url}/_config/size is {found:?}; expected a positive number of members")]
     BadSize {
         /// The token.
         url: String,
@@ -83,8 +83,8 @@ pub enum DiscoveryError {
     },
     /// All members are there without this one.
     #[error(
-        "--discovery: {url}: the cluster is full, with {size} members: take a new token for a new \
-         cluster"
+        "--discovery: {url}: the cluster is full, with {size} members; to start a new cluster, \
+         use a new token"
     )]
     Full {
         /// The token.
@@ -94,9 +94,9 @@ pub enum DiscoveryError {
     },
     /// Somebody else goes by the same name, or is reached there.
     #[error(
-        "--discovery: {url}: duplicate: {what} is registered there by another member, or by this \
-         one before its data directory was emptied: change --name and \
-         --initial-advertise-peer-urls, or take a new token"
+        "--discovery: {url}: duplicate: {what} is already registered, by another member or by \
+         this one before its data directory was emptied; change --name and \
+         --initial-advertise-peer-urls, or use a new token"
     )]
     Duplicate {
         /// The token.
@@ -105,7 +105,7 @@ pub enum DiscoveryError {
         what: String,
     },
     /// Something else is there.
-    #[error("--discovery: {url} is no token of a discovery service: {what}")]
+    #[error("--discovery: {url} is not a discovery token: {what}")]
     Foreign {
         /// What was asked.
         url: String,
@@ -186,8 +186,8 @@ impl Discovery {
                 warn!(
                     url = self.url,
                     ?known,
-                    "this member is registered otherwise, which is corrected: others that have \
-                     read it and wait have to be started again"
+                    "updating this member's discovery registration; restart any waiting members \
+                     that have read the old one"
                 );
             }
             self.write(candidate, known.is_some()).await?;
@@ -212,7 +212,10 @@ impl Discovery {
             let now = register.size - founders.len();
             if now != missing {
                 missing = now;
-                info!(url = self.url, missing, "waiting for other members to come");
+                info!(
+                    url = self.url,
+                    missing, "waiting for other members to register"
+                );
             }
             self.wait_for_change(register.index).await;
             register = self.read().await?;
@@ -287,10 +290,7 @@ impl Discovery {
                 Ok(answer) => answer.status.to_string(),
                 Err(error) => error,
             };
-            warn!(
-                url,
-                reason, "the discovery service does not answer: trying again"
-            );
+            warn!(url, reason, "discovery request failed; retrying");
             sleep(pause).await;
             pause = PAUSE_MAX.min(2 * pause);
         }
@@ -303,7 +303,7 @@ impl Discovery {
         }
         let message = answer.body["message"].as_str();
         Err(self.foreign(format!(
-            "it answers {}{}",
+            "the server returned {}{}",
             answer.status,
             message.map_or_else(String::new, |message| format!(", {message:?}"))
         )))
@@ -312,7 +312,9 @@ impl Discovery {
     fn entry(&self, node: &Value) -> Result<Entry, DiscoveryError> {
         let (key, value) = (node["key"].as_str(), node["value"].as_str());
         let (Some(key), Some(value)) = (key, value) else {
-            return Err(self.foreign("there is something else in it".to_owned()));
+            return Err(
+                self.foreign("it contains an entry that is not a member registration".to_owned())
+            );
         };
         let members = parse_members(value)
             .ok()
@@ -320,9 +322,8 @@ impl Discovery {
         Ok(Entry {
             id: key.rsplit('/').next().unwrap_or_default().to_owned(),
             created: node["createdIndex"].as_u64().unwrap_or(0),
-            members: members.ok_or_else(|| {
-                self.foreign(format!("{key} is {value:?}, not NAME=URL of a member"))
-            })?,
+            members: members
+                .ok_or_else(|| self.foreign(format!("{key} is {value:?}; expected NAME=URL")))?,
         })
     }
 

@@ -93,7 +93,7 @@ async fn by_service(
     let discovery = Discovery::new(url)?;
     info!(
         url,
-        "asking the discovery service for the members of this cluster"
+        "querying the discovery service for the initial members"
     );
     if !quorate_runtime::is_formatted(&member.data_dir) {
         // Who comes too late needs no directory.

@@ -63,7 +63,7 @@ pub(super) async fn founders(
                 return cluster_of(cluster, domain, found);
             }
             Ok(found) => {
-                info!(domain, members = ?found.places, "DNS names the founders of the cluster");
+                info!(domain, members = ?found.places, "found the initial members in DNS");
                 before = Some(found);
                 sleep(STEADY).await;
             }
@@ -71,7 +71,7 @@ pub(super) async fn founders(
             Err(Trouble::Passing(reason)) => {
                 warn!(
                     reason,
-                    "DNS does not say yet who founds the cluster: asking again"
+                    "cannot find the initial members in DNS yet; retrying"
                 );
                 before = None;
                 sleep(pause).await;
@@ -96,8 +96,8 @@ async fn look(dns: &Dns, cluster: &Cluster, domain: &str, name: &str) -> Result<
             let other = if scheme == "http" { "https" } else { "http" };
             return Err(match targets(dns, other, domain, name).await {
                 Ok(_) => Trouble::Lasting(UsageError::new(format!(
-                    "--discovery-srv: {domain} has members that speak {other}, and \
-                     --listen-peer-urls is {scheme}: all of them must speak the same"
+                    "--discovery-srv: {domain} lists {other} members, but --listen-peer-urls is \
+                     {scheme}; all members must use the same scheme"
                 ))),
                 Err(_) => Trouble::Passing(error.to_string()),
             });
@@ -171,8 +171,8 @@ async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String,
     }
     let places: Vec<_> = places.iter().map(String::as_str).collect();
     Err(Trouble::Lasting(UsageError::new(format!(
-        "--discovery-srv: DNS has {} as members, and none of them is this one, {}: set \
-         --initial-advertise-peer-urls to its own",
+        "--discovery-srv: the SRV records list {}, but not this member ({}); set \
+         --initial-advertise-peer-urls to one of them",
         places.join(", "),
         urls.join(",")
     ))))

@@ -144,8 +144,7 @@ impl Cluster {
         let Some(listed) = self.members.get(name) else {
             let names: Vec<_> = self.members.keys().map(String::as_str).collect();
             return Err(UsageError::new(format!(
-                "--initial-cluster does not name this member, {name:?}, but {}: give its name in \
-                 --name",
+                "--initial-cluster does not list this member, {name:?}; set --name to one of: {}",
                 names.join(", ")
             )));
         };
@@ -179,7 +178,8 @@ impl Cluster {
             .find(|url| is_everywhere(url))
         {
             return Err(UsageError::new(format!(
-                "{} has {url}, which is no address to connect to: give that of the member",
+                "{} has {url}, a wildcard address that peers cannot connect to; use the member's \
+                 own address",
                 self.listed_in
             )));
         }
@@ -187,8 +187,8 @@ impl Cluster {
         let mut urls = self.members.values().flatten();
         if let Some(other) = urls.find(|url| is_https(url) != is_tls) {
             return Err(UsageError::new(format!(
-                "{} has {other}, and --listen-peer-urls is {}: all members speak http, or all \
-                 speak https",
+                "{} has {other}, but --listen-peer-urls is {}; all members must use the same \
+                 scheme",
                 self.listed_in,
                 self.listen_urls.join(",")
             )));
@@ -253,7 +253,7 @@ fn way(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
     let given: Vec<_> = WAYS.into_iter().filter(|way| flags.is_given(way)).collect();
     if let [one, other, ..] = given[..] {
         return Err(UsageError::new(format!(
-            "--{one} and --{other} both say who founds the cluster: give one of them"
+            "--{one} and --{other} are mutually exclusive; choose one bootstrap method"
         )));
     }
     match given.first() {
@@ -265,7 +265,7 @@ fn way(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
             let domain = flags.text("discovery-srv").trim_matches('.');
             if domain.is_empty() || domain.contains(['/', ':', ' ', ',']) {
                 return Err(UsageError::new(format!(
-                    "--discovery-srv: {domain:?} is no domain, as example.com is"
+                    "--discovery-srv: {domain:?} is not a domain name such as example.com"
                 )));
             }
             Ok(BootstrapMethod::Dns {
@@ -287,7 +287,7 @@ pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageE
         let named = member.split_once('=').filter(|(name, _)| !name.is_empty());
         let Some((name, url)) = named else {
             return Err(UsageError::new(format!(
-                "--initial-cluster: {member:?} is not NAME=URL, as a=http://10.0.0.1:2380"
+                "--initial-cluster: {member:?} is not NAME=URL, such as a=http://10.0.0.1:2380"
             )));
         };
         member_urls("initial-cluster", url)?;
@@ -335,7 +335,7 @@ fn tls(
     if secure != 0 && secure != listen.len() {
         let urls = listen.join(",");
         return refused(format!(
-            "--listen-peer-urls: {urls}: all of them must be http, or all https"
+            "--listen-peer-urls: {urls}: cannot mix http and https"
         ));
     }
     let pair = pair(flags, "peer-")?;
@@ -348,7 +348,7 @@ fn tls(
         }
         if let Some(flag) = restrictions.first() {
             return refused(format!(
-                "--{flag} would protect nothing: --listen-peer-urls is http, so give https URLs \
+                "--{flag} would protect nothing: --listen-peer-urls is http; use https URLs \
                  there, in --initial-advertise-peer-urls and in --initial-cluster"
             ));
         }
@@ -359,12 +359,12 @@ fn tls(
         return Ok(PeerTls::SelfMade);
     }
     if auto_tls && pair.is_none() {
-        let text = "--peer-auto-tls: nobody checks the certificates of peers, which keeps nobody \
-                    out; --peer-cert-file and --peer-trusted-ca-file do";
+        let text = "--peer-auto-tls encrypts peer traffic but does not authenticate peers; use \
+             --peer-cert-file and --peer-trusted-ca-file for that";
         warnings.push(text.to_owned());
     }
     if auto_tls && pair.is_some() {
-        warnings.push("--peer-auto-tls is not used: certificates are given".to_owned());
+        warnings.push("ignoring --peer-auto-tls because --peer-cert-file is set".to_owned());
     }
     match (pair, restrictions.first()) {
         (Some((cert, key)), _) => Ok(PeerTls::Files {
@@ -376,11 +376,11 @@ fn tls(
         }),
         (None, None) if auto_tls => Ok(PeerTls::SelfMade),
         (None, Some(flag)) if auto_tls => refused(format!(
-            "--{flag} cannot be served with --peer-auto-tls, whose certificates nobody can check: \
-             give --peer-cert-file and --peer-key-file"
+            "--{flag} cannot be used with --peer-auto-tls, whose certificates cannot be \
+             verified; set --peer-cert-file and --peer-key-file"
         )),
         (None, _) => refused(
-            "--listen-peer-urls is https: give --peer-cert-file and --peer-key-file, or \
+            "--listen-peer-urls is https: set --peer-cert-file and --peer-key-file, or \
              --peer-auto-tls"
                 .to_owned(),
         ),

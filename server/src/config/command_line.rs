@@ -61,8 +61,8 @@ fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
 fn unknown(arg: &str, name: &str) -> UsageError {
     if name.contains(char::is_whitespace) {
         return UsageError::new(format!(
-            "{arg:?} is one argument: in a unit file write $FLAGS, not ${{FLAGS}} nor \"$FLAGS\", \
-             so that it becomes several"
+            "{arg:?} was passed as one argument; in a systemd unit, write $FLAGS instead of \
+             ${{FLAGS}} or \"$FLAGS\""
         ));
     }
     UsageError::new(match hints::near(name) {
@@ -77,12 +77,12 @@ fn stray(arg: &str, before: Option<&Setting>) -> UsageError {
     if let Some(flag) = arg.strip_prefix(LONG_DASHES) {
         let flag = flag.trim_start_matches(LONG_DASHES).trim_start_matches('-');
         return UsageError::new(format!(
-            "{arg:?} begins with a long dash, as web pages have them: type --{flag}"
+            "{arg:?} begins with a typographic dash; type --{flag}"
         ));
     }
     if arg.trim().is_empty() {
         return UsageError::new(
-            "an argument is a space: where a line goes on, its \\ must be the last character",
+            "an argument is only whitespace; remove any space after a line-continuation \\",
         );
     }
     if name == "gateway" {
@@ -91,24 +91,25 @@ fn stray(arg: &str, before: Option<&Setting>) -> UsageError {
         );
     }
     if name == "grpc-proxy" {
-        return UsageError::new("\"grpc-proxy\" is of the v3 API, which is not served yet");
+        return UsageError::new("\"grpc-proxy\" requires the v3 API, which is not supported");
     }
     if let Some(Setting { flag, value, .. }) = before {
         if flag.is_switch() && values::boolean(arg).is_ok() {
             return UsageError::new(format!(
-                "{arg:?} is no flag: a switch has its value after \"=\", as --{}={arg}",
+                "unexpected argument {arg:?}: a boolean flag takes its value after \"=\", as in \
+                 --{}={arg}",
                 flag.name
             ));
         }
         if value.as_bytes().ends_with(b",") || arg.starts_with(',') {
             return UsageError::new(format!(
-                "{arg:?} is no flag: --{} ended at the space before it, so leave that out",
+                "unexpected argument {arg:?}: remove the space from the value of --{}",
                 flag.name
             ));
         }
     }
     UsageError::new(match table::find(name) {
-        Some(_) => format!("{arg:?} is no flag: did you mean --{arg}?"),
-        None => format!("{arg:?} is no flag: see quorate --help"),
+        Some(_) => format!("unexpected argument {arg:?}: did you mean --{arg}?"),
+        None => format!("unexpected argument {arg:?}: see quorate --help"),
     })
 }

@@ -34,7 +34,8 @@ pub(super) fn read(
                     let meant = flag.name.to_ascii_uppercase().replace('-', "_");
                     if table::restricts(flag) {
                         return Err(UsageError::new(format!(
-                            "{variable} names no flag: did you mean {prefix}_{meant}?"
+                            "unknown environment variable {variable}: did you mean \
+                             {prefix}_{meant}?"
                         )));
                     }
                     format!("{variable} (not {prefix}_{meant}?)")
@@ -46,7 +47,7 @@ pub(super) fn read(
     unknown.sort();
     let unknown = (!unknown.is_empty()).then(|| {
         let unknown = unknown.join(" ");
-        format!("variables of the environment that name no flag: {unknown}")
+        format!("ignoring unknown environment variables: {unknown}")
     });
     Ok((given, unknown))
 }

@@ -65,8 +65,8 @@ impl File<'_> {
         let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
         if let Some(line) = first.filter(|line| is_variable(line)) {
             return Err(self.wrong(format_args!(
-                "{line:?} is a variable of the environment: give the file to systemd as \
-                 EnvironmentFile=, or write it as `name: value`"
+                "{line:?} is an environment variable; pass the file to systemd as \
+                 EnvironmentFile=, or rewrite it as `name: value`"
             )));
         }
         if self.0.extension().is_none_or(|format| format != "toml") {
@@ -108,7 +108,7 @@ impl File<'_> {
             return Err(self.wrong(format_args!("unknown key {place}{meant}")));
         };
         let Some(value) = scalar(value) else {
-            let what = format_args!("{place}: expected one value, not keys below it");
+            let what = format_args!("{place}: expected a value, not a mapping");
             return Err(self.wrong(what));
         };
         Ok((!value.is_empty()).then(|| Setting {

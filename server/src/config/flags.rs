@@ -51,7 +51,7 @@ impl Flags {
             if other.layer == given.layer && other.flag.name != given.flag.name {
                 let (one, other) = (other.flag.name, given.flag.name);
                 return Err(UsageError::new(format!(
-                    "--{one} and --{other} mean the same: give --{name} alone"
+                    "--{one} and --{other} are aliases; use only --{name}"
                 )));
             }
         }
@@ -204,7 +204,7 @@ fn refuse(given: &Setting) -> Result<(), UsageError> {
     }
     let only = match flag.default {
         "" => String::new(),
-        default => format!("; only {default} is taken"),
+        default => format!("; only {default} is accepted"),
     };
     let (name, why) = (flag.name, flag.text);
     let text = format!("--{name}={value} is refused: {why}{only}");
@@ -226,7 +226,7 @@ fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
         return if flag.is_path() {
             Ok(())
         } else {
-            wrong("this is not UTF-8")
+            wrong("invalid UTF-8")
         };
     };
     if let Some(why) = hints::leftover(value, flag.is_path()) {

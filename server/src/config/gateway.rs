@@ -13,15 +13,15 @@ use crate::net::dns::Target;
 /// Where the members of a cluster are served to clients.
 const CLIENTS_PORT: u16 = 2379;
 
-/// A proxy of TCP that hides from clients where the members of a cluster are.
+/// A TCP proxy that gives clients one stable address for a cluster.
 #[derive(Debug, Parser)]
 #[command(name = "quorate gateway", bin_name = "quorate gateway")]
 struct Flags {
-    /// What to do with the gateway. There is nothing else, so it may be left out.
+    /// Optional subcommand, accepted for compatibility with etcd.
     #[arg(value_parser = ["start"], hide_possible_values = true)]
     start: Option<String>,
 
-    /// Where the members serve clients, separated by commas.
+    /// Comma-separated client addresses of the members.
     #[arg(
         long,
         value_delimiter = ',',
@@ -30,15 +30,15 @@ struct Flags {
     )]
     endpoints: Vec<String>,
 
-    /// Where to listen for clients.
+    /// Address to listen on for clients.
     #[arg(long, default_value = "127.0.0.1:23790", value_name = "HOST:PORT")]
     listen_addr: String,
 
-    /// The domain whose SRV records name the endpoints, instead of --endpoints.
+    /// Domain whose DNS SRV records list the endpoints; replaces --endpoints.
     #[arg(long, value_name = "DOMAIN")]
     discovery_srv: Option<String>,
 
-    /// What these records have after etcd-client, where a domain has several clusters.
+    /// Suffix of the SRV service name, for domains with several clusters.
     #[arg(
         long,
         default_value = "",
@@ -47,34 +47,33 @@ struct Flags {
     )]
     discovery_srv_name: String,
 
-    /// Take endpoints of etcd-client-ssl as they are, whatever certificates they show.
+    /// Do not verify the certificates of endpoints found in etcd-client-ssl records.
     #[arg(
         long, action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true", value_name = "BOOL"
     )]
     insecure_discovery: bool,
 
-    /// How long an endpoint that failed is left alone, as 1m or 30s.
+    /// How long to avoid an endpoint after it fails, such as 1m or 30s.
     #[arg(long, default_value = "1m", value_parser = duration, value_name = "TIME")]
     retry_delay: Duration,
 
-    /// Who may sign the certificates of endpoints of etcd-client-ssl, in PEM [whom this system
-    /// trusts].
+    /// CA certificates for verifying etcd-client-ssl endpoints (PEM) [the system's CAs].
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
 
-    /// Ask the cluster for its members, and go where they say that clients are served.
+    /// Keep the endpoints in sync with the client URLs in the cluster's member list.
     #[arg(
         long, action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true", value_name = "BOOL"
     )]
     follow_members: bool,
 
-    /// How much is logged.
+    /// Log level.
     #[arg(long, default_value = "info", value_parser = ["debug", "info", "warn", "error"])]
     log_level: String,
 
-    /// How it is logged: for people on a terminal, as JSON elsewhere.
+    /// Log format; auto is human on a terminal and json otherwise.
     #[arg(long, default_value = "auto", value_parser = ["auto", "human", "json"])]
     log_format: String,
 }
@@ -164,7 +163,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
                 .filter(|one| !one.is_empty());
             let targets: Vec<_> = given.map(target).collect::<Result<_, _>>()?;
             if targets.is_empty() {
-                return Err(UsageError::new("gateway: --endpoints names no endpoint"));
+                return Err(UsageError::new("gateway: --endpoints lists no endpoint"));
             }
             Source::Listed(targets)
         }
@@ -189,7 +188,7 @@ pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
     let wrong = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
     let place = match text.split_once("://") {
         Some(("http" | "https", place)) => place.trim_end_matches('/'),
-        Some(_) => return Err(wrong("an endpoint is HOST:PORT")),
+        Some(_) => return Err(wrong("expected HOST:PORT")),
         None => text,
     };
     let (host, port) = match place.rsplit_once(':') {
@@ -200,12 +199,12 @@ pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
     };
     let host = host.trim_start_matches('[').trim_end_matches(']');
     if host.is_empty() || host.contains(['/', ' ', '=']) {
-        return Err(wrong("an endpoint is HOST:PORT"));
+        return Err(wrong("expected HOST:PORT"));
     }
     let port = match port.map(str::parse) {
         None => CLIENTS_PORT,
         Some(Ok(port @ 1..)) => port,
-        Some(_) => return Err(wrong("this is no port")),
+        Some(_) => return Err(wrong("invalid port")),
     };
     Ok(Target {
         priority: 0,
@@ -274,7 +273,7 @@ mod tests {
         for (line, words) in [
             ("stop", "'stop'"),
             ("start --endpoint=a", "'--endpoints'"),
-            ("start --endpoints=a:b", "a:b: this is no port"),
+            ("start --endpoints=a:b", "a:b: invalid port"),
             ("start --endpoints=,", "no endpoint"),
             ("start --endpoints=m0=http://a:1", "HOST:PORT"),
             ("start --retry-delay=soon", "retry-delay"),

@@ -19,10 +19,10 @@ quorate: a strongly consistent key-value store that speaks the etcd v2 API
 Usage: quorate [--flag value | --flag=value]...
        quorate gateway [start] --endpoints HOST:PORT,... (see quorate gateway --help)
 
-Without flags: one member on 127.0.0.1:2379, its data in default.quorate. Each flag can also be
-given in the environment, as QUORATE_FLAG_NAME or ETCD_FLAG_NAME, or in the file of --config-file;
-the command line beats the environment, which beats the file. The flags are etcd's; those with a
-star are quorate's own. What they are by default is in brackets.
+Without flags, runs a single member on 127.0.0.1:2379 with its data in default.quorate. Any flag
+can also be set as QUORATE_FLAG_NAME or ETCD_FLAG_NAME, or in --config-file. The command line
+overrides the environment, which overrides the file. Flags marked * are specific to quorate; the
+others are etcd's. Defaults are in brackets.
 ";
 
 /// The answer to `--help`.
@@ -51,8 +51,8 @@ pub(super) fn help() -> String {
         }
     }
     for (title, state) in [
-        ("Taken without effect", State::Ignored),
-        ("Known, but refused", State::Refused),
+        ("Accepted but ignored", State::Ignored),
+        ("Not supported", State::Refused),
     ] {
         let flags: Vec<_> = table::all()
             .filter(|flag| flag.state == state)
@@ -85,7 +85,7 @@ pub(super) fn version() -> String {
 }
 
 /// Breaks a text between words.
-fn wrap(text: &str, columns: usize) -> Vec<String> {
+pub(super) fn wrap(text: &str, columns: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
         let last = lines.last_mut().expect("there is one from the beginning");
@@ -99,31 +99,4 @@ fn wrap(text: &str, columns: usize) -> Vec<String> {
         }
     }
     lines
-}
-
-/// README's table of what becomes of etcd's flags.
-#[cfg(test)]
-pub(super) fn readme() -> String {
-    let mut rows: Vec<(String, Vec<String>)> = Vec::new();
-    let is_asked = |flag: &&Flag| matches!(flag.current_name(), "help" | "version");
-    for flag in table::all().filter(|flag| !is_asked(flag)) {
-        let fate = match flag.state {
-            State::Own => continue,
-            State::Supported => "served".to_owned(),
-            State::Ignored => "taken without effect, and named in one warning".to_owned(),
-            State::Refused => format!("refused: {}", flag.text),
-            State::Renamed(name) => format!("older name of `--{name}`"),
-            State::Address(name) => format!("older form of `--{name}`, with `HOST:PORT`"),
-        };
-        let name = format!("`{}`", flag.written());
-        match rows.iter_mut().find(|(known, _)| *known == fate) {
-            Some((_, names)) => names.push(name),
-            None => rows.push((fate, vec![name])),
-        }
-    }
-    let mut table = "| here | flags of etcd |\n|---|---|\n".to_owned();
-    for (fate, names) in rows {
-        let _ = writeln!(table, "| {fate} | {} |", names.join(", "));
-    }
-    table
 }

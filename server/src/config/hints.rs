@@ -25,13 +25,15 @@ pub(super) fn leftover(value: &str, is_path: bool) -> Option<String> {
         let variable = end.map_or(variable, |end| {
             variable[..=end].trim_end_matches([',', ':', '/'])
         });
-        Some(format!("nobody has put a value in the place of {variable}"))
+        Some(format!("the variable {variable} was not expanded"))
     } else if value.starts_with(QUOTES) || value.ends_with(QUOTES) {
-        Some("the quotes came along: leave them out where this is written".to_owned())
+        Some("the value includes literal quotes; remove them".to_owned())
     } else if value.ends_with('\r') {
-        Some("the file that this is from has the line ends of Windows".to_owned())
+        Some(
+            "the value ends in a carriage return; convert its file to Unix line endings".to_owned(),
+        )
     } else if is_path && value.starts_with('~') {
-        Some("no shell has replaced the ~: write the whole path".to_owned())
+        Some("~ was not expanded; use an absolute path".to_owned())
     } else {
         None
     }

@@ -108,7 +108,9 @@ fn collect(
     let mut warnings = Vec::new();
     if !without_effect.is_empty() {
         let without_effect = without_effect.join(" --");
-        warnings.push(format!("flags without effect here: --{without_effect}"));
+        warnings.push(format!(
+            "ignoring flags that have no effect in quorate: --{without_effect}"
+        ));
     }
     warnings.extend(unknown);
     Ok(warnings)

@@ -219,8 +219,9 @@ fn timing(flags: &Flags) -> Result<(Duration, Duration), UsageError> {
     let election = flags.read("election-timeout", values::millis)?;
     if heartbeat.is_zero() || election / 5 < heartbeat || election > ELECTION_MAX {
         return Err(UsageError::new(format!(
-            "--election-timeout must be at least five times --heartbeat-interval, which must be \
-             above 0, and at most 50000: they are {} and {} ms",
+            "invalid --election-timeout ({} ms) or --heartbeat-interval ({} ms): the interval \
+             must be above 0, and the timeout at least five times the interval and at most 50000 \
+             ms",
             election.as_millis(),
             heartbeat.as_millis()
         )));

@@ -10,6 +10,7 @@ use super::*;
 
 mod files;
 mod mistakes;
+mod reference;
 mod tls;
 
 fn asked(args: &[&str], environment: &[(&str, &str)]) -> Result<Invocation, UsageError> {
@@ -120,8 +121,9 @@ fn what_has_no_effect_is_taken_with_one_warning() {
     assert_eq!(
         given.warnings,
         [
-            "flags without effect here: --auto-compaction-retention --max-wals --snapshot-count",
-            "variables of the environment that name no flag: ETCD_UNKNOWN_THING",
+            "ignoring flags that have no effect in quorate: --auto-compaction-retention \
+             --max-wals --snapshot-count",
+            "ignoring unknown environment variables: ETCD_UNKNOWN_THING",
         ]
     );
 }
@@ -162,11 +164,11 @@ fn what_cannot_be_served_is_refused_in_one_line() {
     );
     check_refused(
         &["--discovery-srv", "http://example.com"],
-        "--discovery-srv: \"http://example.com\" is no domain, as example.com is",
+        "--discovery-srv: \"http://example.com\" is not a domain name such as example.com",
     );
     check_refused(
         &["--enable-v2=false"],
-        "--enable-v2=false is refused: the v2 API is what quorate serves; only true is taken",
+        "--enable-v2=false is refused: the v2 API cannot be disabled; only true is accepted",
     );
 }
 
@@ -231,7 +233,7 @@ fn what_is_not_utf_8_is_called_so() {
     use std::os::unix::ffi::OsStringExt as _;
     let bad = OsString::from_vec(b"--name=\xff".to_vec());
     let error = parse([bad], []).expect_err("no name");
-    assert!(error.to_string().contains("not UTF-8"), "{error}");
+    assert!(error.to_string().contains("invalid UTF-8"), "{error}");
 }
 
 #[test]
@@ -250,7 +252,7 @@ fn urls_to_listen_on_are_addresses() {
             "http://127.0.0.1:x",
             "a URL must have the form http://host:port",
         ),
-        ("unix://x", "unix sockets are not served"),
+        ("unix://x", "unix sockets are not supported"),
         ("http://127.0.0.1:1/x", "a URL must not contain a path"),
     ] {
         let expected = format!("--listen-client-urls: {url}: {why}");
@@ -287,7 +289,7 @@ fn founders_are_read_from_the_initial_cluster() {
     assert_eq!(alone.members["x"], ["http://localhost:2380"]);
     for text in ["a", "=http://h:1"] {
         let expected =
-            format!("--initial-cluster: {text:?} is not NAME=URL, as a=http://10.0.0.1:2380");
+            format!("--initial-cluster: {text:?} is not NAME=URL, such as a=http://10.0.0.1:2380");
         check_refused(&["--name=a", "--initial-cluster", text], &expected);
     }
 }
@@ -321,8 +323,8 @@ fn a_cluster_that_contradicts_itself_is_not_founded() {
     );
     check_founders_refused(
         &of_three(&["--initial-cluster=a=http://h:1,a=http://h:4,b=https://h:2"]),
-        "--initial-cluster has https://h:2, and --listen-peer-urls is \
-         http://127.0.0.1:1,http://127.0.0.1:4: all members speak http, or all speak https",
+        "--initial-cluster has https://h:2, but --listen-peer-urls is \
+         http://127.0.0.1:1,http://127.0.0.1:4; all members must use the same scheme",
     );
 }
 
@@ -362,17 +364,15 @@ fn contradictions_about_tls_between_peers_are_refused() {
     let https = "--listen-peer-urls=https://127.0.0.1:1";
     check_refused(
         &[https],
-        "--listen-peer-urls is https: give --peer-cert-file and --peer-key-file, or \
-         --peer-auto-tls",
+        "--listen-peer-urls is https: set --peer-cert-file and --peer-key-file, or --peer-auto-tls",
     );
     check_refused(
         &[https, "--peer-cert-file=c"],
-        "--peer-cert-file needs --peer-key-file beside it",
+        "--peer-cert-file needs --peer-key-file",
     );
     check_refused(
         &["--listen-peer-urls=https://127.0.0.1:1,http://127.0.0.1:2"],
-        "--listen-peer-urls: https://127.0.0.1:1,http://127.0.0.1:2: all of them must be http, or \
-         all https",
+        "--listen-peer-urls: https://127.0.0.1:1,http://127.0.0.1:2: cannot mix http and https",
     );
     for flag in [
         "--peer-trusted-ca-file=ca",
@@ -381,13 +381,13 @@ fn contradictions_about_tls_between_peers_are_refused() {
     ] {
         let name = flag.split('=').next().expect("a name");
         let expected = format!(
-            "{name} would protect nothing: --listen-peer-urls is http, so give https URLs \
-             there, in --initial-advertise-peer-urls and in --initial-cluster"
+            "{name} would protect nothing: --listen-peer-urls is http; use https URLs there, in \
+             --initial-advertise-peer-urls and in --initial-cluster"
         );
         check_refused(&[flag], &expected);
         let expected = format!(
-            "{name} cannot be served with --peer-auto-tls, whose certificates nobody can check: \
-             give --peer-cert-file and --peer-key-file"
+            "{name} cannot be used with --peer-auto-tls, whose certificates cannot be verified; \
+             set --peer-cert-file and --peer-key-file"
         );
         check_refused(&[https, "--peer-auto-tls", flag], &expected);
     }
@@ -458,15 +458,4 @@ fn the_table_holds_together() {
             "--{name} may keep somebody out, so it is served or refused"
         );
     }
-}
-
-#[test]
-fn readme_has_the_table_of_flags() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md");
-    let readme = std::fs::read_to_string(path).expect("README");
-    let table = help::readme();
-    assert!(
-        readme.contains(&table),
-        "README's «Coming from etcd 2» is now:\n\n{table}"
-    );
 }

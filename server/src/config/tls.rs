@@ -60,23 +60,23 @@ impl ClientTls {
             let trusted_ca = tls.trusted_ca.clone().filter(|_| !is_proxy);
             if let Some(flag) = (Self { trusted_ca, ..tls }).restriction() {
                 return Err(UsageError::new(format!(
-                    "--{flag} would protect nothing: --listen-client-urls is http, so give https \
+                    "--{flag} would protect nothing: --listen-client-urls is http; use https \
                      URLs there and in --advertise-client-urls"
                 )));
             }
             if !is_proxy && is_given || auto_tls || flags.is_given("cipher-suites") {
-                let text = "client URLs are http, so the flags for their TLS are not used";
+                let text = "client URLs are http, so the client TLS flags are not used";
                 warnings.push(text.to_owned());
             }
             return Ok(None);
         }
         if !is_given && !auto_tls {
             return Err(UsageError::new(
-                "--listen-client-urls is https: give --cert-file and --key-file, or --auto-tls",
+                "--listen-client-urls is https: set --cert-file and --key-file, or --auto-tls",
             ));
         }
         if is_given && auto_tls {
-            warnings.push("--auto-tls is not used: certificates are given".to_owned());
+            warnings.push("ignoring --auto-tls because --cert-file is set".to_owned());
         }
         if let Some(flag) = tls.restriction() {
             warnings.extend(tls.gaps(flag, listen));
@@ -130,8 +130,8 @@ impl ClientTls {
         let mut gaps = Vec::new();
         if self.trusted_ca.is_none() {
             gaps.push(format!(
-                "--{flag} without --trusted-ca-file: clients need a certificate of any CA that \
-                 this system trusts"
+                "--{flag} without --trusted-ca-file: client certificates from any of the \
+                 system's CAs are accepted"
             ));
         }
         let is_open = |listen: &&Listen| !listen.is_https() && !listen.is_loopback();
@@ -157,7 +157,7 @@ pub(super) fn first_given<const N: usize>(
 pub(super) fn pair(flags: &Flags, whose: &str) -> Result<Option<(PathBuf, PathBuf)>, UsageError> {
     let file = |which| flags.path(&format!("{whose}{which}-file"));
     let lonely = |given, missing| {
-        let text = format!("--{whose}{given}-file needs --{whose}{missing}-file beside it");
+        let text = format!("--{whose}{given}-file needs --{whose}{missing}-file");
         Err(UsageError::new(text))
     };
     match (file("cert"), file("key")) {
@@ -211,14 +211,14 @@ fn cipher_suites(
     if chosen.is_empty() {
         let all: Vec<_> = ALL_CIPHER_SUITES.iter().map(name).collect();
         return Err(UsageError::new(format!(
-            "--cipher-suites={list}: none of them is served, only {}",
+            "--cipher-suites={list}: no supported suite; choose from {}",
             all.join(",")
         )));
     }
     if !unknown.is_empty() {
         let unknown = unknown.join(" ");
         warnings.push(format!(
-            "--cipher-suites: not served, so not spoken: {unknown}"
+            "--cipher-suites: ignoring unsupported suites: {unknown}"
         ));
     }
     if !chosen.iter().any(|suite| suite.tls13().is_some()) {

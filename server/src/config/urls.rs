@@ -50,7 +50,7 @@ pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
     let is_whole = matches!(scheme, "http" | "https") && !host.is_empty() && !path.is_empty();
     if !is_whole || url.parse::<http::Uri>().is_err() {
         return Err(UsageError::new(format!(
-            "--discovery: {url:?} is not the URL of a token, as {FORM} is"
+            "--discovery: {url:?} is not a token URL such as {FORM}"
         )));
     }
     Ok(url)
@@ -89,7 +89,7 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
         };
         if let Some(other) = listens.iter().find(same) {
             return Err(UsageError::new(format!(
-                "--{flag}: {} and {url} want the same port of the same address: leave one out",
+                "--{flag}: {} and {url} use the same address and port; remove one",
                 other.url
             )));
         }
@@ -112,7 +112,7 @@ pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<St
     let ip = |url: &str| host_address(url.split_once("://")?.1.rsplit_once(':')?.0);
     if let Some(url) = advertised.iter().find(|url| is_everywhere(url)) {
         return Some(format!(
-            "clients are told {url}, which is no address to connect to: give one in \
+            "advertising {url}, a wildcard address that clients cannot connect to; set \
              --advertise-client-urls"
         ));
     }
@@ -122,7 +122,7 @@ pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<St
     let url = advertised.iter().find(is_remote).filter(|_| is_local)?;
     let listen: Vec<_> = listen.iter().map(|listen| listen.url.as_str()).collect();
     Some(format!(
-        "clients are told {url}, but only this machine reaches {}: give --listen-client-urls, too",
+        "advertising {url} but listening only on loopback ({}); set --listen-client-urls too",
         listen.join(",")
     ))
 }
@@ -151,7 +151,7 @@ fn split(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
         }
     }
     if split.is_empty() {
-        return Err(UsageError::new(format!("--{flag} names no URL")));
+        return Err(UsageError::new(format!("--{flag} contains no URL")));
     }
     Ok(split)
 }
@@ -161,11 +161,11 @@ fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     const SCHEMES: &str = "http:// or https://";
     let wrong = |why: &str| UsageError::new(format!("--{flag}: {url}: {why}"));
     if url.contains(|c: char| c.is_whitespace() || c == ';') {
-        return Err(wrong("between URLs goes a comma, and nothing else"));
+        return Err(wrong("separate URLs with commas only"));
     }
     let rest = match url.split_once("://") {
         Some(("http" | "https", rest)) => rest,
-        Some(("unix" | "unixs", _)) => return Err(wrong("unix sockets are not served")),
+        Some(("unix" | "unixs", _)) => return Err(wrong("unix sockets are not supported")),
         Some(_) => return Err(wrong(&format!("a URL must begin with {SCHEMES}"))),
         None => {
             let why = format!("a URL must begin with {SCHEMES}: did you mean http://{url}?");
@@ -186,7 +186,7 @@ fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     };
     if host.contains(':') && !host.starts_with('[') {
         return Err(wrong(
-            "an address of IPv6 needs brackets, as in http://[::1]:2379",
+            "an IPv6 address needs brackets, as in http://[::1]:2379",
         ));
     }
     match port.parse() {

@@ -56,8 +56,8 @@ pub enum GatewayError {
     },
     /// All endpoints are the gateway itself.
     #[error(
-        "gateway: --endpoints lead back to this gateway at {0}: choose another --listen-addr, or \
-         name the members"
+        "gateway: --endpoints point back to this gateway at {0}; change --listen-addr, or list \
+         the members' addresses"
     )]
     Itself(SocketAddr),
     /// Nobody says where the endpoints are.
@@ -169,7 +169,7 @@ async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usi
     loop {
         let has_room = connections.len() < connections_max;
         if !has_room && relay.news.is_news("full".to_owned()) {
-            warn!("few files may be open (ulimit -n): clients wait until others are gone");
+            warn!("connection limit reached; new clients wait (raise ulimit -n)");
         }
         tokio::select! {
             accepted = listener.accept(), if has_room => match accepted {
@@ -179,7 +179,7 @@ async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usi
                 }
                 Err(error) => {
                     if relay.news.is_news("accept".to_owned()) {
-                        warn!(%error, "no connection can be taken in");
+                        warn!(%error, "cannot accept connections");
                     }
                     sleep(ACCEPT_PAUSE).await;
                 }
@@ -196,7 +196,7 @@ async fn look_after(relay: &Relay, retry_delay: Duration) {
         let down = relay.pool().down();
         for endpoint in down {
             if relay.connect(&endpoint).await.is_ok() {
-                info!(endpoint = endpoint.place(), "the endpoint is back");
+                info!(endpoint = endpoint.place(), "endpoint recovered");
                 relay.pool().is_back(&endpoint);
             }
         }
@@ -233,16 +233,13 @@ impl Relay {
                     let place = endpoint.place();
                     self.pool().failed(&endpoint);
                     if self.news.is_news(place.clone()) {
-                        warn!(
-                            endpoint = place,
-                            reason, "the endpoint fails: trying another one"
-                        );
+                        warn!(endpoint = place, reason, "endpoint failed; trying another");
                     }
                 }
             }
         }
         if self.news.is_news(String::new()) {
-            warn!("no endpoint can be reached: clients are turned away");
+            warn!("no endpoint is reachable; closing client connections");
         }
     }
 
@@ -270,14 +267,14 @@ impl Relay {
             if is_mute {
                 warn!(
                     endpoint = endpoint.place(),
-                    "the endpoint takes connections and does not answer: others go to another \
-                     one; restart it if it hangs"
+                    "endpoint accepts connections but does not respond; routing new connections \
+                     elsewhere (restart it if it hangs)"
                 );
                 self.pool().failed(endpoint);
                 break carrying.await;
             }
         };
-        debug!(?ended, endpoint = endpoint.place(), "a connection ended");
+        debug!(?ended, endpoint = endpoint.place(), "connection closed");
     }
 
     /// Whether an endpoint does not even answer a question that every member answers at once: a
@@ -311,7 +308,7 @@ impl Relay {
 /// Why an endpoint cannot be used.
 #[derive(Debug, thiserror::Error)]
 enum Unfit {
-    #[error("it is this gateway itself")]
+    #[error("the endpoint is this gateway itself")]
     Itself,
     #[error(transparent)]
     System(#[from] io::Error),
@@ -351,6 +348,6 @@ async fn in_time<E: ToString>(
 ) -> Result<TcpStream, String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no connection within {CONNECT_TIMEOUT:?}")),
+        Err(_) => Err(format!("connection timed out after {CONNECT_TIMEOUT:?}")),
     }
 }

@@ -29,7 +29,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// DNS does not.
-    #[error("gateway: {0}: put them there, or name the endpoints in --endpoints")]
+    #[error("gateway: {0}; add the SRV records, or use --endpoints")]
     Dns(#[from] DnsError),
     /// They cannot be asked for, or not be checked.
     #[error("gateway: {0}")]
@@ -70,7 +70,7 @@ pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
         .unwrap_or_else(|_| {
             Err(wrong.unwrap_or_else(|| DnsError::Unknown {
                 name: domain.clone(),
-                what: format!("no answer for {FIRST_TIMEOUT:?}"),
+                what: format!("timed out after {FIRST_TIMEOUT:?}"),
             }))
         })
         .map_err(SourceError::from)
@@ -121,7 +121,10 @@ async fn again(options: &Options, known: Endpoints) -> Endpoints {
         Err(error) => Err(error),
     };
     found.unwrap_or_else(|error| {
-        debug!(error, "the endpoints stay what they were");
+        debug!(
+            error,
+            "cannot refresh the endpoints; keeping the current list"
+        );
         Endpoints {
             valid_until: Some(Instant::now() + PAUSE),
             ..known

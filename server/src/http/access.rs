@@ -66,7 +66,7 @@ impl AccessPolicy {
         if let Some(left_out) = self.complaints.admit(Instant::now()) {
             warn!(
                 host,
-                left_out, "refused a request for a name that is not in --host-whitelist"
+                left_out, "refused a request whose host is not in --host-whitelist"
             );
         }
         Some(reply::misdirected(&host))

@@ -32,10 +32,10 @@ pub enum BodyError {
     #[error("http: POST too large")]
     TooLarge,
     /// Nothing came for half a minute, or little for long.
-    #[error("the body did not arrive in time")]
+    #[error("timed out reading the request body")]
     Slow,
     /// The connection broke, or its framing is wrong.
-    #[error("the body is broken")]
+    #[error("the request body is malformed or truncated")]
     Broken,
     /// The bodies being read hold all the memory they may.
     #[error("quorate: too busy")]

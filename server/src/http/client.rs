@@ -128,7 +128,7 @@ impl ApiClient {
                 body: serde_json::from_slice(&body).unwrap_or(Value::Null),
             })
         };
-        let late = |_| format!("no answer for {patience:?}");
+        let late = |_| format!("timed out after {patience:?}");
         timeout(patience, asking).await.map_err(late)?
     }
 }

@@ -84,7 +84,7 @@ pub(super) async fn connection(
 ) {
     // Nagle's algorithm would hold events of a stream back.
     if let Err(error) = stream.set_nodelay(true) {
-        debug!(%error, "no nodelay");
+        debug!(%error, "cannot set TCP_NODELAY");
     }
     let Service {
         handler,
@@ -109,7 +109,7 @@ pub(super) async fn connection(
         (Protocol::Http1 | Protocol::Tls, _) => serve_http1(stream, session, stop).await,
     };
     if let Err(error) = served {
-        debug!(%error, "a connection broke");
+        debug!(%error, "connection failed");
     }
     drop(slot);
 }
@@ -205,7 +205,7 @@ impl<H: Handler> Session<H> {
         B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static,
     {
         if self.needs_tls {
-            return reply::bad_request(": only TLS is spoken on this port, so ask for https://");
+            return reply::bad_request(": this port requires TLS; use https://");
         }
         if self.speaks_tls {
             request.extensions_mut().insert(OverTls);

@@ -81,7 +81,8 @@ impl Listeners {
                 Err(BindError { address, error }) => info!(
                     listen_peer = %address,
                     %error,
-                    "the port is not free for TCP: proxies cannot ask there who the members are"
+                    "cannot listen on the peer port over TCP; the member list is not available \
+                     there"
                 ),
             }
         }
@@ -130,7 +131,7 @@ impl Listeners {
         }
         let all = u32::try_from(most).unwrap_or(u32::MAX);
         if timeout(grace, slots.acquire_many(all)).await.is_err() {
-            warn!("clients that did not finish in time are cut off");
+            warn!("shutdown grace period expired; closing the remaining client connections");
         }
     }
 }
@@ -145,12 +146,11 @@ pub struct BindError {
 
 fn explain(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::AddrInUse {
-        "another process listens there, or another URL of this one: end it, or choose another port \
-         in --listen-client-urls"
+        "address already in use; stop the other process, or choose another port in \
+         --listen-client-urls"
             .to_owned()
     } else if error.kind() == io::ErrorKind::AddrNotAvailable {
-        "this machine has no such address: give one of its own in --listen-client-urls, or 0.0.0.0 \
-         for all of them"
+        "this machine has no such address; use a local address or 0.0.0.0 in --listen-client-urls"
             .to_owned()
     } else {
         error.to_string()
@@ -186,8 +186,8 @@ async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots
     loop {
         if slots.available_permits() == 0 && news.is_news("full") {
             warn!(
-                "there are as many connections as there may be: whoever comes waits until one ends \
-                 (--max-connections; probes have room of their own at --listen-metrics-urls)"
+                "connection limit reached; new clients wait (raise --max-connections; health \
+                 checks on --listen-metrics-urls have a separate limit)"
             );
         }
         let accepted = async {
@@ -206,7 +206,7 @@ async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots
             Err(error) => {
                 // A connection that was reset while it waited, or no file descriptors left.
                 if news.is_news("refused") {
-                    warn!(%error, "connections cannot be accepted");
+                    warn!(%error, "cannot accept connections");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }

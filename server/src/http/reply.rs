@@ -136,8 +136,8 @@ pub fn method_not_allowed() -> Reply {
 #[must_use]
 pub fn misdirected(host: &str) -> Reply {
     let text = format!(
-        "This server is not called {host:?}: without TLS it answers to the names of its\n\
-         --host-whitelist only, so that no page reaches it by a name of its own (DNS rebinding).\n"
+        "Host {host:?} is not in --host-whitelist, which protects against DNS rebinding. Add the \
+         host there, or use TLS.\n"
     );
     no_sniff(full(StatusCode::MISDIRECTED_REQUEST, TEXT, text))
 }

@@ -59,13 +59,13 @@ pub struct Targets {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DnsError {
     /// The domain has no such service. It may have one later.
-    #[error("DNS has no SRV records of {0}")]
+    #[error("no SRV records found for {0}")]
     None(String),
     /// The domain says outright that it does not offer the service.
-    #[error("DNS says that there is no {0}: its SRV record points to the root")]
+    #[error("service {0} is disabled in DNS: its SRV target is \".\"")]
     Denied(String),
     /// Nobody could be asked, or the answer makes no sense.
-    #[error("DNS does not tell the SRV records of {name}: {what}")]
+    #[error("SRV lookup for {name} failed: {what}")]
     Unknown {
         /// Of what.
         name: String,
@@ -122,7 +122,7 @@ impl Dns {
         // With its final dot, or it would be looked for in all domains of this host first.
         let asked = timeout(TIMEOUT, self.0.srv_lookup(format!("{name}.")));
         let found = match asked.await {
-            Err(_) => return Err(unknown(format!("no answer for {TIMEOUT:?}"))),
+            Err(_) => return Err(unknown(format!("timed out after {TIMEOUT:?}"))),
             // A server that answers for no such name refuses it.
             Ok(Err(NetError::Dns(
                 Answered::NoRecordsFound(_) | Answered::ResponseCode(ResponseCode::Refused),

@@ -73,7 +73,8 @@ impl Finder {
         let known = match fs::read(&memory) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
                 let path = memory.display();
-                warn!(%path, %error, "what this proxy remembered is unreadable: it looks anew");
+                warn!(%path, %error,
+                    "cannot read the saved member list; discovering members again");
                 MemberUrls::default()
             }),
             Err(_) => MemberUrls::default(),
@@ -119,8 +120,7 @@ impl Finder {
                     warn!(
                         ?reasons,
                         known = ?self.known.clients,
-                        "no member says who the members are: the proxy goes on with those it \
-                         knows, and asks again"
+                        "cannot refresh the member list; using the known members and retrying"
                     );
                 }
                 return Found::Nobody;
@@ -130,7 +130,7 @@ impl Finder {
         if answer.urls != self.known {
             if let Err(error) = write(&self.memory, &answer.urls) {
                 let path = self.memory.display();
-                warn!(%path, %error, "the proxy will not remember the members after a restart");
+                warn!(%path, %error, "cannot save the member list for the next start");
             }
             self.known = answer.urls;
         }
@@ -167,10 +167,10 @@ impl Finder {
     /// Where peers are, in the words of flags and whom they say to ask.
     async fn named(&self) -> Vec<String> {
         let named = timeout(NAMING_TIMEOUT, bootstrap::peer_urls(&self.cluster)).await;
-        let late = |_| Err(format!("no answer for {NAMING_TIMEOUT:?}"));
+        let late = |_| Err(format!("timed out after {NAMING_TIMEOUT:?}"));
         named.unwrap_or_else(late).unwrap_or_else(|reason| {
             if self.news.is_news("unnamed") {
-                warn!(reason, "nobody names the members");
+                warn!(reason, "no members found");
             }
             Vec::new()
         })
@@ -226,7 +226,7 @@ async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
             Err(reason) => return Err(format!("{url}: {reason}")),
         }
     }
-    Err(format!("{url}: it names no member that serves clients"))
+    Err(format!("{url}: no member advertises a client URL"))
 }
 
 /// Whole or not at all.
@@ -236,6 +236,6 @@ fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
     let new = path.with_extension("new");
     fs::write(&new, serde_json::to_vec(urls)?)?;
     fs::rename(&new, path)?;
-    info!(path = %path.display(), members = ?urls.clients, "the proxy remembers the members");
+    info!(path = %path.display(), members = ?urls.clients, "loaded the saved member list");
     Ok(())
 }

@@ -150,7 +150,7 @@ impl Proxy {
     /// Sends a request to one member after the other until one answers.
     pub(super) async fn forward(&self, request: &Outgoing) -> Reply {
         let Ok(way) = Arc::clone(&self.ways).try_acquire_owned() else {
-            let text = "httpproxy: too many requests are under way";
+            let text = "httpproxy: too many requests in flight";
             return Failure::new(StatusCode::SERVICE_UNAVAILABLE, text).reply();
         };
         let began = Instant::now();
@@ -174,9 +174,9 @@ impl Proxy {
             self.endpoints().failed(&endpoint, Instant::now());
             let reason = silence.reason;
             if self.news.is_news(endpoint.to_string()) {
-                warn!(%endpoint, reason, "the member does not answer: trying another one");
+                warn!(%endpoint, reason, "member did not respond; trying another");
             } else {
-                debug!(%endpoint, reason, "the member does not answer");
+                debug!(%endpoint, reason, "member did not respond");
             }
             if silence.may_be_done && !may_be_repeated {
                 self.lost.notify_one();
@@ -242,14 +242,14 @@ impl Proxy {
             }
             Err(_) => {
                 return Err(Silence {
-                    reason: format!("no answer for {patience:?}"),
+                    reason: format!("timed out after {patience:?}"),
                     may_be_done: true,
                 });
             }
         };
         if response.status() == StatusCode::LOOP_DETECTED {
             return Err(Silence {
-                reason: "it is this proxy itself".to_owned(),
+                reason: "the endpoint is this proxy itself".to_owned(),
                 may_be_done: false,
             });
         }
@@ -301,7 +301,7 @@ fn no_response(tried: usize) -> String {
 /// The answer to a write of which nobody knows whether it was done.
 fn unfinished(endpoint: &Url) -> Reply {
     let mut reply = Failure::new(StatusCode::BAD_GATEWAY, no_response(1)).reply();
-    let reason = format!("{endpoint} broke off: what was asked for may have been done");
+    let reason = format!("connection to {endpoint} was lost; the request may have been applied");
     if let Ok(reason) = HeaderValue::try_from(reason) {
         reply.headers_mut().insert(headers::REASON, reason);
     }

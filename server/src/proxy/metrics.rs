@@ -42,17 +42,17 @@ impl Counts {
             (Family::default(), Family::default(), Family::default());
         registry.register(
             "etcd_proxy_requests",
-            "Requests of clients, by method",
+            "Client requests received, by method",
             Family::clone(&requests),
         );
         registry.register(
             "etcd_proxy_handled",
-            "Requests that were answered, by method and status",
+            "Requests completed, by method and status",
             Family::clone(&handled),
         );
         registry.register(
             "etcd_proxy_dropped",
-            "Requests that no member answered, by method",
+            "Requests dropped because no member responded, by method",
             Family::clone(&dropped),
         );
         let process = ProcessMetrics::registered(&mut registry, data_dir);

@@ -85,7 +85,7 @@ pub struct Proxy {
 
 /// A proxy cannot reach members as it should. The operator acts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("TLS towards members: {0}")]
+#[error("proxy TLS: {0}")]
 pub struct ProxyError(String);
 
 impl Proxy {
@@ -212,7 +212,7 @@ impl Proxy {
             Some(_) | None => self.forward(&request).await,
         };
         if reply.status().is_server_error() && wish.is_some_and(|wish| wish.form == Form::Events) {
-            let error = Error::new(Code::Busy, "httpproxy: no member answers");
+            let error = Error::new(Code::Busy, "httpproxy: no member is reachable");
             return reply::signed(watch::put_off(&error));
         }
         reply
@@ -257,13 +257,13 @@ impl Proxy {
         {
             warn!(
                 url,
-                "a member tells clients a URL that leads to this proxy: set its \
-                 --advertise-client-urls to one that others reach"
+                "a member's client URL points to this proxy; set that member's \
+                 --advertise-client-urls to its own address"
             );
         }
         self.is_quorate.store(is_quorate, Ordering::Relaxed);
         if self.endpoints().replace(&others, random::below) {
-            info!(endpoints = ?others, "the proxy asks these members");
+            info!(endpoints = ?others, "proxy endpoints updated");
         }
     }
 

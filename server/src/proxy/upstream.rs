@@ -33,7 +33,7 @@ impl Source for Upstream {
     type Made = HttpClient;
 
     fn name(&self) -> &'static str {
-        "TLS files towards members"
+        "proxy TLS files"
     }
 
     fn read(&self) -> Result<Read, String> {
@@ -58,6 +58,7 @@ impl Source for Upstream {
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(self.dial_timeout);
         // What is sent and not taken in this time breaks the connection, as in `tcp(7)`.
+        #[cfg(target_os = "linux")]
         http.set_tcp_user_timeout(self.write_timeout);
         http.set_keepalive(Some(KEEPALIVE));
         http.set_keepalive_interval(Some(KEEPALIVE));

@@ -86,7 +86,7 @@ impl Router {
     /// The second time.
     pub fn open(&self, backend: Backend) {
         let opened = self.backend.set(backend);
-        assert!(opened.is_ok(), "a server begins to serve once");
+        assert!(opened.is_ok(), "the router is opened only once");
     }
 
     /// Answers a request, whichever version of HTTP it came by.
@@ -162,7 +162,7 @@ fn beyond(head: &Parts) -> Option<StatusCode> {
 }
 
 fn not_yet() -> Reply {
-    let text = "quorate: the member starts, or waits for the other members of a new cluster";
+    let text = "quorate: the member is starting, or waiting for the other initial members";
     reply::signed(Failure::busy(text).reply())
 }
 

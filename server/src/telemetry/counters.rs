@@ -74,19 +74,19 @@ impl Counters {
         let failed = Family::default();
         registry.register(
             "etcd_http_failed",
-            "Requests for keys that were refused, watches aside, by method and status",
+            "Failed key requests, excluding watches, by method and status",
             failed.clone(),
         );
         let healthy = Counter::default();
         registry.register(
             "etcd_server_health_success",
-            "Answers of /health that were good",
+            "Successful /health checks",
             healthy.clone(),
         );
         let unhealthy = Counter::default();
         registry.register(
             "etcd_server_health_failures",
-            "Answers of /health that were bad",
+            "Failed /health checks",
             unhealthy.clone(),
         );
         Self {
@@ -175,12 +175,12 @@ fn reads(registry: &mut Registry) -> [Reads; 2] {
     let failed = Family::<ActionLabel, Counter>::default();
     registry.register(
         "etcd_debugging_store_reads",
-        "Reads of keys and directories, by whether all below was wanted",
+        "Successful store reads, by action",
         done.clone(),
     );
     registry.register(
         "etcd_debugging_store_reads_failed",
-        "Reads of what was not there",
+        "Failed store reads, by action",
         failed.clone(),
     );
     ["get", "getRecursive"].map(|action| {
@@ -196,7 +196,7 @@ fn requests(registry: &mut Registry) -> [Requests; Kind::ALL.len()] {
     let received = Family::<KindLabel, Counter>::default();
     registry.register(
         "etcd_http_received",
-        "Requests for keys that were understood, watches aside, by method",
+        "Valid key requests received, excluding watches, by method",
         received.clone(),
     );
     let seconds = Family::<KindLabel, Histogram, _>::new_with_constructor(times);
@@ -210,7 +210,7 @@ fn requests(registry: &mut Registry) -> [Requests; Kind::ALL.len()] {
     });
     registry.register(
         "etcd_http_successful_duration_seconds",
-        "How long those took that were not refused",
+        "Duration of successful key requests, by method",
         seconds,
     );
     requests
@@ -222,7 +222,8 @@ fn phases(registry: &mut Registry) -> [Histogram; 3] {
         .map(|phase| seconds.get_or_create_owned(&PhaseLabel { phase }));
     registry.register(
         "quorate_http_phase_seconds",
-        "How long requests for keys took to arrive, to be answered by the member, to be written",
+        "Duration of key requests by phase: reading the body, waiting for the member, encoding \
+         the response",
         seconds,
     );
     phases

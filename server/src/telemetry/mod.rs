@@ -27,7 +27,7 @@ pub fn register(
         build
             .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
             .set(1);
-        registry.register("quorate_build_info", "The version that runs", build);
+        registry.register("quorate_build_info", "Version of the running binary", build);
         let counts = Counters::registered(registry, extensive);
         (
             counts,

@@ -3,13 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use rustix::fs::statvfs;
-use rustix::param::clock_ticks_per_second;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
@@ -39,25 +38,29 @@ impl ProcessMetrics {
         };
         registry.register(
             "process_cpu_seconds",
-            "Processor time used, in seconds",
+            "User and system CPU time, in seconds",
             all.cpu_seconds.clone(),
         );
         let gauges = [
             (
                 "process_resident_memory_bytes",
-                "Memory in use, in bytes",
+                "Resident memory, in bytes",
                 &all.resident,
             ),
             (
                 "process_virtual_memory_bytes",
-                "Memory asked for, in bytes",
+                "Virtual memory, in bytes",
                 &all.virtual_memory,
             ),
-            ("process_open_fds", "Files open", &all.open_files),
-            ("process_max_fds", "Files that may be open", &all.files_max),
+            ("process_open_fds", "Open file descriptors", &all.open_files),
+            (
+                "process_max_fds",
+                "Limit on open file descriptors",
+                &all.files_max,
+            ),
             (
                 "quorate_disk_free_bytes",
-                "Bytes free on the disk of the data directory",
+                "Free space on the data directory's file system, in bytes",
                 &all.disk_free,
             ),
         ];
@@ -70,7 +73,7 @@ impl ProcessMetrics {
         }
         registry.register(
             "process_start_time_seconds",
-            "When this process began, in seconds since 1970",
+            "Process start time, in seconds since the Unix epoch",
             started,
         );
         all
@@ -117,8 +120,19 @@ fn kibibytes(status: &str, field: &str) -> Option<i64> {
     number.checked_mul(1024)
 }
 
-/// When this process began, since 1970. The system counts from when it was booted.
+/// The start time of this process since the Unix epoch, approximated by the current time.
+#[cfg(not(target_os = "linux"))]
 fn started_at() -> Option<Duration> {
+    std::time::UNIX_EPOCH.elapsed().ok()
+}
+
+/// The start time of this process since the Unix epoch. The kernel counts it from boot.
+#[cfg(target_os = "linux")]
+fn started_at() -> Option<Duration> {
+    use std::time::SystemTime;
+
+    use rustix::param::clock_ticks_per_second;
+
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // The name of the program may contain anything, so what follows it is found from the end.
     let (_, fields) = stat.rsplit_once(") ")?;
@@ -134,7 +148,10 @@ fn elapsed(time: Timespec) -> Duration {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
+    use std::time::SystemTime;
+
     use super::*;
 
     #[test]

@@ -169,7 +169,7 @@ impl SlowRequests {
             member_ms = phases.map(|phases| millis(phases.member)),
             answer_ms = phases.map(|phases| millis(phases.answer)),
             left_out,
-            "a request took long"
+            "slow request"
         );
     }
 }

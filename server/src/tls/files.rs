@@ -79,14 +79,14 @@ impl Files {
         if !validity.is_valid() {
             let (from, to) = (validity.not_before, validity.not_after);
             let why = format!(
-                "clients will refuse this certificate, which is valid from {from} to {to}: put \
-                 one there that is valid now"
+                "clients will refuse this certificate, which is valid from {from} to {to}; renew \
+                 it or check the clock"
             );
             warn!("{}", file.wrong(why));
         }
         if !matches!(parsed.subject_alternative_name(), Ok(Some(_))) {
             let why = "clients will refuse this certificate, which has no subject alternative \
-                       names: make one that has all hosts of --advertise-client-urls there";
+                       names; reissue it for all hosts in --advertise-client-urls";
             warn!("{}", file.wrong(why));
             return;
         }
@@ -99,7 +99,7 @@ impl Files {
             .iter()
             .map(|host| verify_server_name(&parsed, host));
         if let Some(Err(error)) = checks.find(Result::is_err) {
-            let why = format!("--advertise-client-urls has another host: {error}");
+            let why = format!("does not cover a host in --advertise-client-urls: {error}");
             warn!("{}", file.wrong(why));
         }
     }
@@ -110,7 +110,7 @@ impl Source for Files {
     type Made = Serving;
 
     fn name(&self) -> &'static str {
-        "TLS files for clients"
+        "client TLS files"
     }
 
     fn read(&self) -> Result<Read, String> {

@@ -72,7 +72,7 @@ pub(crate) struct Secured {
 
 /// Files for TLS towards clients are not as they should be. The operator mends them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("TLS towards clients: {0}")]
+#[error("client TLS: {0}")]
 pub struct TlsError(String);
 
 impl Tls {
@@ -167,9 +167,9 @@ impl Tls {
         let Refusal { reason, words } = refusal;
         match reason {
             Some(reason) if self.news.is_news((client, reason)) => {
-                warn!(%client, reason, "no TLS with a client: {words}");
+                warn!(%client, reason, "client TLS handshake failed: {words}");
             }
-            _ => debug!(%client, "no TLS with a client: {words}"),
+            _ => debug!(%client, "client TLS handshake failed: {words}"),
         }
     }
 }

@@ -28,12 +28,13 @@ impl Refusal {
         };
         #[expect(
             clippy::wildcard_enum_match_arm,
-            reason = "rustls has words for all others, and may get more of them"
+            reason = "the enum is non-exhaustive, and rustls describes the other errors"
         )]
         let (reason, words) = match inner {
             Error::NoCertificatesPresented => (
                 "no_certificate",
-                "it shows no certificate, and --client-cert-auth or --trusted-ca-file asks for one"
+                "the client sent no certificate, but --client-cert-auth or --trusted-ca-file \
+                 requires one"
                     .to_owned(),
             ),
             Error::InvalidCertificate(why) => ("certificate", refused(why)),
@@ -70,8 +71,8 @@ fn told(alert: AlertDescription, served: Option<(&str, &CertificateDer<'_>)>) ->
     });
     match mismatch {
         Some(Error::InvalidCertificate(why)) => {
-            format!("it refuses this server, {alert:?}: {why}")
+            format!("the client rejected this server, {alert:?}: {why}")
         }
-        _ => format!("it refuses this server: {alert:?}"),
+        _ => format!("the client rejected this server: {alert:?}"),
     }
 }

@@ -20,7 +20,8 @@ pub(super) fn pair(
     if cert.exists() && key.exists() {
         return Ok((cert, key));
     }
-    let (new_cert, new_key) = make(hosts).map_err(|e| format!("cannot make a certificate: {e}"))?;
+    let (new_cert, new_key) =
+        make(hosts).map_err(|e| format!("cannot generate a certificate: {e}"))?;
     let at = |path: &Path| {
         let path = path.display().to_string();
         move |error: io::Error| format!("{path}: {error}")
@@ -33,7 +34,7 @@ pub(super) fn pair(
     // The certificate last: where it is there, its key is.
     write(&key, &new_key).map_err(at(&key))?;
     write(&cert, &new_cert).map_err(at(&cert))?;
-    info!(certificate = %cert.display(), "made a certificate for clients to trust");
+    info!(certificate = %cert.display(), "generated a self-signed certificate for --auto-tls");
     Ok((cert, key))
 }
 

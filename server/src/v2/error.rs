@@ -123,7 +123,7 @@ pub struct Error {
 
 fn path_too_long() -> String {
     format!(
-        "a path has at most {} names and {} bytes, and names times bytes are at most {}",
+        "a path may have at most {} components and {} bytes, and their product may be at most {}",
         Path::NAMES_MAX,
         Path::BYTES_MAX,
         Path::WAY_MAX
@@ -207,7 +207,8 @@ impl From<RequestError> for Error {
             RequestError::Busy => Self::new(Code::Busy, "quorate: too busy"),
             RequestError::DiskFull => Self::new(
                 Code::Busy,
-                "quorate: the disk is full: writes are refused until there is room, reads go on",
+                "quorate: the disk is full: writes are refused until space is freed; reads still \
+                 work",
             ),
             RequestError::NotLeader { .. } | RequestError::Dropped => {
                 Self::new(Code::RaftInternal, "etcdserver: request timed out")
@@ -236,7 +237,7 @@ impl From<BodyError> for Error {
     }
 }
 
-/// api/v2.md §7.4: what differs, the value first, values inserted raw.
+/// etcd's cause for a failed comparison: the values (unescaped), then the indexes.
 fn mismatch(value: Option<(&[u8], &[u8])>, modified: Option<(Revision, Revision)>) -> Vec<u8> {
     let mut cause = Vec::new();
     if let Some((given, actual)) = value {

@@ -280,7 +280,7 @@ async fn get(
     app.calendar.observe(header.now);
     let document = match body {
         Body::Found(tree) => render(app, tree, &header).await,
-        Body::Changed(_) | Body::Done => unreachable!("a question changes nothing"),
+        Body::Changed(_) | Body::Done => unreachable!("a read does not change the store"),
     };
     let mut reply = reply::json(StatusCode::OK, document);
     headers::position(reply.headers_mut(), header.revision, &header);

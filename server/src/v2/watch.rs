@@ -308,7 +308,7 @@ fn ended(end: &WatchEnd) -> Error {
     match end.reason {
         EndReason::Cleared { oldest } => Error::cleared(oldest, end.resume, end.header.revision),
         EndReason::HistoryLost => again("history could not be read"),
-        EndReason::Stopping => again("the member stops"),
+        EndReason::Stopping => again("the member is shutting down"),
         EndReason::Busy => Error::from(RequestError::Busy),
     }
 }

@@ -21,7 +21,9 @@ async fn members_find_each_other_by_a_discovery_service() {
     let mut cluster = Cluster::new(3, &[]).found_by(flag.clone());
     // One comes, is killed while it waits, and comes again.
     cluster.run(0);
-    cluster.says(0, "waiting for other members to come").await;
+    cluster
+        .says(0, "waiting for other members to register")
+        .await;
     cluster.kill(0);
     for place in 0..3 {
         cluster.run(place);
@@ -67,11 +69,11 @@ async fn a_token_that_is_none_ends_the_member_at_once() {
         check_refused(&scratch.join("data"), &[&flag], words);
     };
     let base = format!("http://{}/v2/keys/made", service.address);
-    refused(&base, &[&base, "_config/size is not there"]);
+    refused(&base, &[&base, "_config/size does not exist"]);
     service
         .ask("PUT", "/v2/keys/made/_config/size", "value=three")
         .await;
-    refused(&base, &[&base, "\"three\", not a number"]);
+    refused(&base, &[&base, "\"three\"; expected a positive number"]);
     service
         .ask("PUT", "/v2/keys/made/_config/size", "value=2")
         .await;
@@ -80,10 +82,14 @@ async fn a_token_that_is_none_ends_the_member_at_once() {
         .await;
     refused(&base, &["\"nonsense\", not NAME=URL"]);
     let page = format!("http://{}/version", service.address);
-    refused(&page, &[&page, "no token of a discovery service"]);
-    refused("http://127.0.0.1:2379", &["not the URL of a token"]);
+    refused(&page, &[&page, "not a discovery token"]);
+    refused("http://127.0.0.1:2379", &["not a token URL"]);
     let flags = ["--proxy=on", &format!("--discovery={page}")];
-    check_refused(&scratch.join("proxy"), &flags, &[&page, "no token"]);
+    check_refused(
+        &scratch.join("proxy"),
+        &flags,
+        &[&page, "not a discovery token"],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,14 +100,16 @@ async fn a_member_that_waits_can_be_started_again_with_another_url() {
     let wrong = "--initial-advertise-peer-urls=http://127.0.0.1:1";
     cluster.set_flags(0, vec![wrong.to_owned()]);
     cluster.run(0);
-    cluster.says(0, "waiting for other members to come").await;
+    cluster
+        .says(0, "waiting for other members to register")
+        .await;
     cluster.kill(0);
     cluster.set_flags(0, Vec::new());
     cluster.run(0);
-    cluster.says(0, "this member is registered otherwise").await;
+    cluster.says(0, "discovery registration").await;
     cluster.run(1);
     cluster.leader().await;
-    assert!(!cluster.log(1).contains("registered otherwise"));
+    assert!(!cluster.log(1).contains("discovery registration"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,7 +118,9 @@ async fn two_members_of_one_name_do_not_both_come() {
     let token = token(&service, 3).await;
     let mut cluster = Cluster::new(1, &[]).found_by(format!("--discovery={token}"));
     cluster.run(0);
-    cluster.says(0, "waiting for other members to come").await;
+    cluster
+        .says(0, "waiting for other members to register")
+        .await;
     let scratch = Scratch::new();
     let twin = [&*format!("--discovery={token}"), "--name=m0"];
     check_refused(

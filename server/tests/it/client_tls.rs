@@ -206,7 +206,6 @@ async fn clients_must_show_a_good_certificate_where_one_is_asked_for() {
     }
 }
 
-/// api/v2.md §18.
 #[tokio::test]
 async fn the_name_in_a_certificate_is_the_user_of_who_gives_no_other() {
     let files = Files::new();
@@ -404,18 +403,18 @@ async fn who_is_refused_is_in_the_log_once_with_the_reason() {
     for _ in 0..3 {
         files.caller().refused(server.address).await;
     }
-    server.says("shows no certificate");
+    server.says("sent no certificate");
     // The certificate is for localhost, which is not what this one looks for.
     let mut caller = files.caller();
     caller.host = "etcd.example";
     assert!(caller.connect(server.address).await.is_err());
-    let said = server.says("refuses this server");
+    let said = server.says("rejected this server");
     assert!(
         said.contains("etcd.example") && said.contains("localhost"),
         "{said}"
     );
     let (_, rest) = server.end("-TERM");
-    assert!(!rest.contains("shows no certificate"), "{rest}");
+    assert!(!rest.contains("sent no certificate"), "{rest}");
 }
 
 #[tokio::test]
@@ -468,14 +467,14 @@ async fn files_that_cannot_be_served_are_named_at_the_start() {
     let nameless = |params: &mut CertificateParams| params.subject_alt_names.clear();
     let elsewhere = |params: &mut CertificateParams| params.subject_alt_names.truncate(1);
     for (pair, words) in [
-        (files.authority.sign("server", past), "valid now"),
+        (files.authority.sign("server", past), "renew it"),
         (
             files.authority.sign("server", nameless),
             "no subject alternative names",
         ),
         (
             files.authority.sign("server", elsewhere),
-            "--advertise-client-urls has another host",
+            "does not cover a host",
         ),
     ] {
         files.give(&pair);

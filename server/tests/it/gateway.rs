@@ -204,7 +204,7 @@ async fn a_gateway_does_not_serve_itself() {
     let only = format!("--endpoints={own}");
     let error = start(&[listen.clone(), only]).await.err();
     let error = error.expect("no gateway").to_string();
-    assert!(error.contains("choose another --listen-addr"), "{error}");
+    assert!(error.contains("--listen-addr"), "{error}");
     let echo = Echo::start(1, "127.0.0.1:0").await;
     let both = format!("--endpoints={own},{}", echo.address);
     let gateway = start(&[listen, both]).await.expect("a free port");

@@ -26,7 +26,7 @@ fn log_of(server: Process) -> Vec<Line> {
     lines.collect()
 }
 
-const SLOW: &str = "a request took long";
+const SLOW: &str = "slow request";
 
 fn has(log: &[Line], message: &str) -> bool {
     log.iter().any(|line| line["message"] == message)

@@ -237,7 +237,7 @@ async fn a_member_lives_without_the_others_and_is_not_ready() {
     cluster.kill(2);
     let lost = || async {
         let answer = cluster.ask(0, "GET", "/readyz", "").await;
-        let is_lost = answer.body.contains("[-]leader failed: nobody leads\n");
+        let is_lost = answer.body.contains("[-]leader failed: no leader\n");
         is_lost.then_some(answer.status)
     };
     assert_eq!(cluster.until("the leader is missed", lost).await, 503);

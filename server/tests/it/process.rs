@@ -196,7 +196,7 @@ fn a_port_in_use_is_named() {
     check_refused(
         &scratch.join("data"),
         &[&flag],
-        &[&address, "another process listens", "--listen-client-urls"],
+        &[&address, "address already in use", "--listen-client-urls"],
     );
 }
 

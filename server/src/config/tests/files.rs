@@ -38,7 +38,7 @@ fn etcds_sample_is_served() {
     assert_eq!(options.listen[0].url, "http://localhost:2379");
     assert_eq!(options.cluster.check_founders(), Ok(()));
     assert_eq!(options.warnings.len(), 1, "{:?}", options.warnings);
-    assert!(options.warnings[0].starts_with("flags without effect here: --"));
+    assert!(options.warnings[0].starts_with("ignoring flags that have no effect in quorate: --"));
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn mistakes_in_a_file_name_it_and_the_key() {
         (
             "g.yml",
             "name:\n  first: x",
-            "FILE: name: expected one value, not keys below it",
+            "FILE: name: expected a value, not a mapping",
         ),
         (
             "h.yml",
@@ -136,15 +136,15 @@ fn mistakes_in_a_file_name_it_and_the_key() {
         (
             "i.yml",
             "client-transport-security:\n  client-cert-auth: true",
-            "--client-cert-auth would protect nothing: --listen-client-urls is http, so give https \
+            "--client-cert-auth would protect nothing: --listen-client-urls is http; use https \
              URLs there and in --advertise-client-urls (FILE has client-cert-auth in \
              client-transport-security)",
         ),
         (
             "j.conf",
             "#[Member]\nETCD_NAME=\"a\"\n",
-            "FILE: \"ETCD_NAME=\\\"a\\\"\" is a variable of the environment: give the file to \
-             systemd as EnvironmentFile=, or write it as `name: value`",
+            "FILE: \"ETCD_NAME=\\\"a\\\"\" is an environment variable; pass the file to systemd \
+             as EnvironmentFile=, or rewrite it as `name: value`",
         ),
         (
             "k.yml",

@@ -20,7 +20,7 @@ fn mistakes_on_the_command_line_are_explained() {
     for (args, expected) in [
         (
             &["\u{2013}name", "a"][..],
-            "\"\u{2013}name\" begins with a long dash, as web pages have them: type --name",
+            "\"\u{2013}name\" begins with a typographic dash; type --name",
         ),
         (&["--nmae=a"], "unknown flag --nmae: did you mean --name?"),
         (
@@ -28,8 +28,14 @@ fn mistakes_on_the_command_line_are_explained() {
             "unknown flag --data_dir: did you mean --data-dir?",
         ),
         (&["--zzzzzz"], "unknown flag --zzzzzz: see quorate --help"),
-        (&["name=a"], "\"name=a\" is no flag: did you mean --name=a?"),
-        (&["serve"], "\"serve\" is no flag: see quorate --help"),
+        (
+            &["name=a"],
+            "unexpected argument \"name=a\": did you mean --name=a?",
+        ),
+        (
+            &["serve"],
+            "unexpected argument \"serve\": see quorate --help",
+        ),
         (
             &["--debug", "gateway", "start"],
             "\"gateway\" must come first: quorate gateway start --endpoints=...",
@@ -37,21 +43,22 @@ fn mistakes_on_the_command_line_are_explained() {
         (&["--name", "--data-dir=x"], "--name needs a value"),
         (
             &["--peer-auto-tls", "true"],
-            "\"true\" is no flag: a switch has its value after \"=\", as --peer-auto-tls=true",
+            "unexpected argument \"true\": a boolean flag takes its value after \"=\", as in \
+             --peer-auto-tls=true",
         ),
         (
             &["--name a --data-dir b"],
-            "\"--name a --data-dir b\" is one argument: in a unit file write $FLAGS, not ${FLAGS} \
-             nor \"$FLAGS\", so that it becomes several",
+            "\"--name a --data-dir b\" was passed as one argument; in a systemd unit, write \
+             $FLAGS instead of ${FLAGS} or \"$FLAGS\"",
         ),
         (
             &["--name=a", " "],
-            "an argument is a space: where a line goes on, its \\ must be the last character",
+            "an argument is only whitespace; remove any space after a line-continuation \\",
         ),
         (
             &["--initial-cluster", "a=http://h:1,", "b=http://h:2"],
-            "\"b=http://h:2\" is no flag: --initial-cluster ended at the space before it, so leave \
-             that out",
+            "unexpected argument \"b=http://h:2\": remove the space from the value of \
+             --initial-cluster",
         ),
         (
             &["--initial-cluster-state=New"],
@@ -59,12 +66,13 @@ fn mistakes_on_the_command_line_are_explained() {
         ),
         (
             &["--data-dir=~/etcd"],
-            "--data-dir=~/etcd: no shell has replaced the ~: write the whole path",
+            "--data-dir=~/etcd: ~ was not expanded; use an absolute path",
         ),
         (
             &["--election-timeout=200"],
-            "--election-timeout must be at least five times --heartbeat-interval, which must be \
-             above 0, and at most 50000: they are 200 and 100 ms",
+            "invalid --election-timeout (200 ms) or --heartbeat-interval (100 ms): the interval \
+             must be above 0, and the timeout at least five times the interval and at most 50000 \
+             ms",
         ),
         (
             &["--peers=10.0.0.1:7001"],
@@ -72,7 +80,7 @@ fn mistakes_on_the_command_line_are_explained() {
         ),
         (
             &["--addr=h:1", "--advertise-client-urls=http://h:1"],
-            "--addr and --advertise-client-urls mean the same: give --advertise-client-urls alone",
+            "--addr and --advertise-client-urls are aliases; use only --advertise-client-urls",
         ),
     ] {
         assert_eq!(said(args, &[]), expected, "{args:?}");
@@ -99,33 +107,32 @@ fn mistakes_in_urls_are_explained() {
         ),
         (
             &["--listen-client-urls=http://10.0.0.1:2379 http://127.0.0.1:2379"],
-            "--listen-client-urls: http://10.0.0.1:2379 http://127.0.0.1:2379: between URLs goes a \
-             comma, and nothing else",
+            "--listen-client-urls: http://10.0.0.1:2379 http://127.0.0.1:2379: separate URLs \
+             with commas only",
         ),
         (
             &["--listen-client-urls=http://0.0.0.0:2379,http://127.0.0.1:2379"],
-            "--listen-client-urls: http://0.0.0.0:2379 and http://127.0.0.1:2379 want the same \
-             port of the same address: leave one out",
+            "--listen-client-urls: http://0.0.0.0:2379 and http://127.0.0.1:2379 use the same \
+             address and port; remove one",
         ),
         (
             &["--advertise-client-urls=http://fd00::1:2379"],
-            "--advertise-client-urls: http://fd00::1:2379: an address of IPv6 needs brackets, as \
-             in http://[::1]:2379",
+            "--advertise-client-urls: http://fd00::1:2379: an IPv6 address needs brackets, as in \
+             http://[::1]:2379",
         ),
         (
             &["--listen-client-urls=http://0.0.0.0:2379"],
-            "clients are told http://0.0.0.0:2379, which is no address to connect to: give one in \
-             --advertise-client-urls",
+            "advertising http://0.0.0.0:2379, a wildcard address that clients cannot connect to; \
+             set --advertise-client-urls",
         ),
         (
             &["--advertise-client-urls=http://10.0.0.1:2379"],
-            "clients are told http://10.0.0.1:2379, but only this machine reaches \
-             http://127.0.0.1:2379: give --listen-client-urls, too",
+            "advertising http://10.0.0.1:2379 but listening only on loopback \
+             (http://127.0.0.1:2379); set --listen-client-urls too",
         ),
         (
             &["--initial-cluster=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380"],
-            "--initial-cluster does not name this member, \"default\", but a, b: give its name in \
-             --name",
+            "--initial-cluster does not list this member, \"default\"; set --name to one of: a, b",
         ),
         (
             &[
@@ -141,8 +148,8 @@ fn mistakes_in_urls_are_explained() {
                 "--initial-cluster=a=http://0.0.0.0:2380,b=http://10.0.0.2:2380",
                 "--initial-advertise-peer-urls=http://0.0.0.0:2380",
             ],
-            "--initial-cluster has http://0.0.0.0:2380, which is no address to connect to: give \
-             that of the member",
+            "--initial-cluster has http://0.0.0.0:2380, a wildcard address that peers cannot \
+             connect to; use the member's own address",
         ),
     ] {
         assert_eq!(said(args, &[]), expected, "{args:?}");
@@ -155,41 +162,42 @@ fn mistakes_in_the_environment_are_explained() {
         (
             "ETCD_NAME",
             "\"a\"",
-            "--name=\"a\": the quotes came along: leave them out where this is written (ETCD_NAME \
-             is set)",
+            "--name=\"a\": the value includes literal quotes; remove them (ETCD_NAME is set)",
         ),
         (
             "ETCD_NAME",
             "etcd-${HOSTNAME}-1",
-            "--name=etcd-${HOSTNAME}-1: nobody has put a value in the place of ${HOSTNAME} \
-             (ETCD_NAME is set)",
+            "--name=etcd-${HOSTNAME}-1: the variable ${HOSTNAME} (ETCD_NAME is set) was not \
+             expanded",
         ),
         (
             "ETCD_LISTEN_PEER_URLS",
             "http://$PRIVATE_IP:2380",
-            "--listen-peer-urls=http://$PRIVATE_IP:2380: nobody has put a value in the place of \
-             $PRIVATE_IP (ETCD_LISTEN_PEER_URLS is set)",
+            "--listen-peer-urls=http://$PRIVATE_IP:2380: the variable $PRIVATE_IP \
+             (ETCD_LISTEN_PEER_URLS is set) was not expanded",
         ),
         (
             "ETCD_NAME",
             "a\r",
-            "--name=a : the file that this is from has the line ends of Windows (ETCD_NAME is set)",
+            "--name=a : the value ends in a carriage return; convert its file to Unix line \
+             endings (ETCD_NAME is set)",
         ),
         (
             "ETCD_NMAE",
             "a",
-            "variables of the environment that name no flag: ETCD_NMAE (not ETCD_NAME?)",
+            "ignoring unknown environment variables: ETCD_NMAE (not ETCD_NAME?)",
         ),
         (
             "ETCD_PEER_CLIENT_CERT_AUHT",
             "true",
-            "ETCD_PEER_CLIENT_CERT_AUHT names no flag: did you mean ETCD_PEER_CLIENT_CERT_AUTH?",
+            "unknown environment variable ETCD_PEER_CLIENT_CERT_AUHT: did you mean \
+             ETCD_PEER_CLIENT_CERT_AUTH?",
         ),
         (
             "ETCD_INITIAL_CLUSTER",
             "a=http://h:2380",
-            "--initial-cluster does not name this member, \"default\", but a: give its name in \
-             --name (ETCD_INITIAL_CLUSTER is set)",
+            "--initial-cluster does not list this member, \"default\"; set --name to one of: a \
+             (ETCD_INITIAL_CLUSTER is set)",
         ),
     ] {
         assert_eq!(said(&[], &[(variable, value)]), expected, "{variable}");

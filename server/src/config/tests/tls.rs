@@ -37,7 +37,7 @@ fn clients_speak_tls_where_their_urls_say_so() {
     assert!(tls.is_some_and(|tls| tls.asks()));
     assert!(warnings.contains("http://0.0.0.0:1"), "{warnings}");
     assert!(warnings.contains("without --trusted-ca-file"), "{warnings}");
-    let unused = "client URLs are http, so the flags for their TLS are not used";
+    let unused = "client URLs are http, so the client TLS flags are not used";
     assert_eq!(given(&[cert, key]), (None, unused.to_owned()));
     assert_eq!(given(&["--auto-tls"]), (None, unused.to_owned()));
 }
@@ -47,12 +47,9 @@ fn contradictions_about_tls_towards_clients_are_refused() {
     let https = "--listen-client-urls=https://127.0.0.1:1";
     check_refused(
         &[https],
-        "--listen-client-urls is https: give --cert-file and --key-file, or --auto-tls",
+        "--listen-client-urls is https: set --cert-file and --key-file, or --auto-tls",
     );
-    check_refused(
-        &[https, "--key-file=k"],
-        "--key-file needs --cert-file beside it",
-    );
+    check_refused(&[https, "--key-file=k"], "--key-file needs --cert-file");
     check_refused(
         &[https, "--auto-tls", "--client-cert-allowed-hostname=a b"],
         "--client-cert-allowed-hostname=a b: expected a host or an address",
@@ -65,8 +62,8 @@ fn contradictions_about_tls_towards_clients_are_refused() {
     ] {
         let name = flag.split('=').next().expect("a name");
         let expected = format!(
-            "{name} would protect nothing: --listen-client-urls is http, so give https URLs \
-             there and in --advertise-client-urls"
+            "{name} would protect nothing: --listen-client-urls is http; use https URLs there \
+             and in --advertise-client-urls"
         );
         check_refused(&[flag], &expected);
     }
