@@ -120,8 +120,8 @@ impl Server {
     /// over where only a certificate could not be made.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         let is_proxy = options.proxy.is_wanted;
-        let is_born = !is_proxy && quorate_runtime::is_born(&options.data_dir);
-        if is_born {
+        let is_initialized = !is_proxy && quorate_runtime::is_initialized(&options.data_dir);
+        if is_initialized {
             info!(
                 "data directory already initialized; ignoring --initial-* and --discovery* flags"
             );
@@ -138,7 +138,7 @@ impl Server {
             serving.secure(&tls, given);
         }
         let mut options = options.clone();
-        if !is_born {
+        if !is_initialized {
             match founders(&options).await? {
                 Some(cluster) => options.cluster = cluster,
                 None => return Self::proxy(&options, serving, &router, &tls).await,
@@ -435,7 +435,7 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
 pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
     let files = raise_files();
     let may_be_proxy = options.proxy.is_wanted
-        || may_be_late(&options.cluster) && !quorate_runtime::is_born(&options.data_dir);
+        || may_be_late(&options.cluster) && !quorate_runtime::is_initialized(&options.data_dir);
     // For each client a proxy may take another one, to a member.
     let each = if may_be_proxy { 2 } else { 1 };
     let (room, wanted) = (connections(files)? / each, options.connections_max);

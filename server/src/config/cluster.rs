@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use quorate_runtime::PeerTls;
 
 use super::UsageError;
+use super::extended::Extended;
 use super::flags::{Flags, Origins};
 use super::proxy;
 use super::tls::{first_given, pair};
@@ -42,6 +43,7 @@ pub struct Cluster {
     pub tls: PeerTls,
     /// Where the flags that all this is from were given.
     origins: Origins,
+    pub(super) extended: Extended,
 }
 
 /// How the founders of a new cluster are found.
@@ -95,6 +97,7 @@ impl Cluster {
             listen: listens("listen-peer-urls", listen_urls.clone())?,
             listen_urls,
             origins: flags.origins(),
+            extended: Extended::check(flags)?,
         })
     }
 

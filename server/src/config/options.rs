@@ -8,6 +8,7 @@ use quorate_core::store::Settings;
 use super::UsageError;
 use super::access::{Hosts, Origins};
 use super::cluster::Cluster;
+use super::extended::Extended;
 use super::flags::Flags;
 use super::proxy::ProxyOptions;
 use super::tls::ClientTls;
@@ -116,6 +117,12 @@ pub enum LogFormat {
 }
 
 impl Options {
+    /// The settings that have no field of their own here.
+    #[must_use]
+    pub const fn extended(&self) -> &Extended {
+        &self.cluster.extended
+    }
+
     /// What all members share, as `known`, with what the flags say of it: one that is not given
     /// must not undo what another member was given.
     #[must_use]

@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_runtime::{Names, News};
+use quorate_runtime::{DnsCache, LogThrottle};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
@@ -85,8 +85,8 @@ struct Relay {
     own: SocketAddr,
     pool: Mutex<Pool>,
     prover: Verifier,
-    names: Names,
-    news: News<String>,
+    names: DnsCache,
+    throttle: LogThrottle<String>,
 }
 
 impl Gateway {
@@ -102,7 +102,7 @@ impl Gateway {
         let endpoints = source::first(&options).await?;
         let places: Vec<_> = endpoints.all.iter().map(Endpoint::place).collect();
         let own = listener.local_addr()?;
-        let names = Names::default();
+        let names = DnsCache::default();
         if lead_back(&names, own, &endpoints.all).await {
             return Err(GatewayError::Itself(own));
         }
@@ -111,7 +111,7 @@ impl Gateway {
             pool: Mutex::default(),
             prover: Verifier::new(&options, &endpoints)?,
             names,
-            news: News::default(),
+            throttle: LogThrottle::default(),
         });
         relay.pool().replace(endpoints.all.clone());
         // The words that scripts wait for.
@@ -168,7 +168,7 @@ async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usi
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let has_room = connections.len() < connections_max;
-        if !has_room && relay.news.is_news("full".to_owned()) {
+        if !has_room && relay.throttle.allow("full".to_owned()) {
             warn!("connection limit reached; new clients wait (raise ulimit -n)");
         }
         tokio::select! {
@@ -178,7 +178,7 @@ async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usi
                     connections.spawn(async move { relay.serve(client).await });
                 }
                 Err(error) => {
-                    if relay.news.is_news("accept".to_owned()) {
+                    if relay.throttle.allow("accept".to_owned()) {
                         warn!(%error, "cannot accept connections");
                     }
                     sleep(ACCEPT_PAUSE).await;
@@ -232,13 +232,13 @@ impl Relay {
                 Err(reason) => {
                     let place = endpoint.place();
                     self.pool().failed(&endpoint);
-                    if self.news.is_news(place.clone()) {
+                    if self.throttle.allow(place.clone()) {
                         warn!(endpoint = place, reason, "endpoint failed; trying another");
                     }
                 }
             }
         }
-        if self.news.is_news(String::new()) {
+        if self.throttle.allow(String::new()) {
             warn!("no endpoint is reachable; closing client connections");
         }
     }
@@ -315,7 +315,7 @@ enum Unfit {
 }
 
 /// Whether none of `endpoints` is anybody else, as far as can be said soon.
-async fn lead_back(names: &Names, own: SocketAddr, endpoints: &[Endpoint]) -> bool {
+async fn lead_back(names: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) -> bool {
     for endpoint in endpoints {
         let place = endpoint.place();
         let found = timeout(CONNECT_TIMEOUT, addresses(names, own, &place)).await;
@@ -327,7 +327,11 @@ async fn lead_back(names: &Names, own: SocketAddr, endpoints: &[Endpoint]) -> bo
 }
 
 /// What `place` stands for, but for the gateway at `own`: it would connect to itself for ever.
-async fn addresses(names: &Names, own: SocketAddr, place: &str) -> Result<Vec<SocketAddr>, Unfit> {
+async fn addresses(
+    names: &DnsCache,
+    own: SocketAddr,
+    place: &str,
+) -> Result<Vec<SocketAddr>, Unfit> {
     let mut found = names.addresses(place).await?;
     found.retain(|&address| !tcp::leads_back(own, address));
     if found.is_empty() {

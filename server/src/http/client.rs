@@ -16,7 +16,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use quorate_runtime::Names;
+use quorate_runtime::DnsCache;
 use quorate_runtime::tls::{PemFile, provider};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -36,7 +36,7 @@ pub(crate) type HttpClient = Client<HttpsConnector<HttpConnector<Hosts>>, Full<B
 
 /// Where the hosts of URLs are.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Hosts(Names);
+pub(crate) struct Hosts(DnsCache);
 
 impl Service<Name> for Hosts {
     type Response = vec::IntoIter<SocketAddr>;

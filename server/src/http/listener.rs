@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_runtime::News;
+use quorate_runtime::LogThrottle;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -182,9 +182,9 @@ fn open(listeners: &mut Vec<Listener>, address: SocketAddr) -> io::Result<&mut L
 }
 
 async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots: Arc<Semaphore>) {
-    let news = News::default();
+    let throttle = LogThrottle::default();
     loop {
-        if slots.available_permits() == 0 && news.is_news("full") {
+        if slots.available_permits() == 0 && throttle.allow("full") {
             warn!(
                 "connection limit reached; new clients wait (raise --max-connections; health \
                  checks on --listen-metrics-urls have a separate limit)"
@@ -205,7 +205,7 @@ async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots
             }
             Err(error) => {
                 // A connection that was reset while it waited, or no file descriptors left.
-                if news.is_news("refused") {
+                if throttle.allow("refused") {
                     warn!(%error, "cannot accept connections");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http::Method;
-use quorate_runtime::News;
+use quorate_runtime::LogThrottle;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -63,7 +63,7 @@ pub(super) struct Finder {
     interval: Duration,
     known: MemberUrls,
     memory: PathBuf,
-    news: News<&'static str>,
+    throttle: LogThrottle<&'static str>,
 }
 
 impl Finder {
@@ -89,7 +89,7 @@ impl Finder {
             interval: options.proxy.refresh_interval,
             known,
             memory,
-            news: News::default(),
+            throttle: LogThrottle::default(),
         }
     }
 
@@ -116,7 +116,7 @@ impl Finder {
         let answer = match self.ask(proxy).await {
             Ok(answer) => answer,
             Err(reasons) => {
-                if self.news.is_news("nobody") {
+                if self.throttle.allow("nobody") {
                     warn!(
                         ?reasons,
                         known = ?self.known.clients,
@@ -169,7 +169,7 @@ impl Finder {
         let named = timeout(NAMING_TIMEOUT, bootstrap::peer_urls(&self.cluster)).await;
         let late = |_| Err(format!("timed out after {NAMING_TIMEOUT:?}"));
         named.unwrap_or_else(late).unwrap_or_else(|reason| {
-            if self.news.is_news("unnamed") {
+            if self.throttle.allow("unnamed") {
                 warn!(reason, "no members found");
             }
             Vec::new()

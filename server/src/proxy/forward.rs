@@ -173,7 +173,7 @@ impl Proxy {
             };
             self.endpoints().failed(&endpoint, Instant::now());
             let reason = silence.reason;
-            if self.news.is_news(endpoint.to_string()) {
+            if self.throttle.allow(endpoint.to_string()) {
                 warn!(%endpoint, reason, "member did not respond; trying another");
             } else {
                 debug!(%endpoint, reason, "member did not respond");

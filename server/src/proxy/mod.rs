@@ -23,7 +23,7 @@ use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use quorate_runtime::tls::Renewed;
-use quorate_runtime::{CONTENT_TYPE, News};
+use quorate_runtime::{CONTENT_TYPE, LogThrottle};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -80,7 +80,7 @@ pub struct Proxy {
     counts: Counts,
     /// No member answers: it is time to look for others.
     lost: Notify,
-    news: News<String>,
+    throttle: LogThrottle<String>,
 }
 
 /// A proxy cannot reach members as it should. The operator acts.
@@ -138,7 +138,7 @@ impl Proxy {
             watches: Watches::default(),
             counts: Counts::new(options.data_dir.clone()),
             lost: Notify::new(),
-            news: News::default(),
+            throttle: LogThrottle::default(),
         })
     }
 
@@ -253,7 +253,7 @@ impl Proxy {
         let (own, others): (Vec<_>, Vec<_>) =
             urls.iter().cloned().partition(|url| self.own.is_at(url));
         if let Some(url) = own.first()
-            && self.news.is_news(url.clone())
+            && self.throttle.allow(url.clone())
         {
             warn!(
                 url,

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_runtime::News;
+use quorate_runtime::LogThrottle;
 use quorate_runtime::tls::{Renewed, common_name};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -52,7 +52,7 @@ pub struct CommonName(pub Arc<str>);
 pub struct Tls {
     files: Renewed<Files>,
     /// Who was told in the log to have failed, and why.
-    news: News<(IpAddr, &'static str)>,
+    throttle: LogThrottle<(IpAddr, &'static str)>,
 }
 
 /// What is there once the files were read: those of `--auto-tls` are made when the data directory
@@ -89,7 +89,7 @@ impl Tls {
         let files = pair.and_then(|pair| Renewed::load(Files::new(tls.clone(), pair)));
         Ok(Self {
             files: files.map_err(TlsError)?,
-            news: News::default(),
+            throttle: LogThrottle::default(),
         })
     }
 
@@ -166,7 +166,7 @@ impl Tls {
     fn tell(&self, client: IpAddr, refusal: &Refusal) {
         let Refusal { reason, words } = refusal;
         match reason {
-            Some(reason) if self.news.is_news((client, reason)) => {
+            Some(reason) if self.throttle.allow((client, reason)) => {
                 warn!(%client, reason, "client TLS handshake failed: {words}");
             }
             _ => debug!(%client, "client TLS handshake failed: {words}"),
