@@ -80,8 +80,7 @@ impl Authorizer<'_> {
         self.admit_if(head, may).await
     }
 
-    /// Whether what was read after `permit` was given may be shown: users and roles may be others in
-    /// the state it was read from.
+    /// Authorizes a completed read again if users or roles changed after `permit` was granted.
     ///
     /// # Errors
     /// See [`Denied`].

@@ -127,8 +127,8 @@ fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calendar: &Calen
 
 /// What remains of a lease at `now`, rounded up.
 ///
-/// Cluster time stays behind true time by up to a thousandth, so that nothing expires early. People count in true time: two seconds after a set of 100 they expect 98,
-/// not 98.002 rounded up.
+/// Cluster time lags real time by up to 0.1%, so that nothing expires early. Users count in real
+/// time: two seconds after setting a TTL of 100 they expect 98, not 98.002 rounded up.
 fn seconds_left(lease: &Lease, now: ClusterTime) -> u64 {
     let left = lease.deadline.since(now);
     if left.is_zero() {

@@ -167,14 +167,14 @@ fn mistakes_in_the_environment_are_explained() {
         (
             "ETCD_NAME",
             "etcd-${HOSTNAME}-1",
-            "--name=etcd-${HOSTNAME}-1: the variable ${HOSTNAME} (ETCD_NAME is set) was not \
-             expanded",
+            "--name=etcd-${HOSTNAME}-1: the variable ${HOSTNAME} was not expanded (ETCD_NAME is \
+             set)",
         ),
         (
             "ETCD_LISTEN_PEER_URLS",
             "http://$PRIVATE_IP:2380",
-            "--listen-peer-urls=http://$PRIVATE_IP:2380: the variable $PRIVATE_IP \
-             (ETCD_LISTEN_PEER_URLS is set) was not expanded",
+            "--listen-peer-urls=http://$PRIVATE_IP:2380: the variable $PRIVATE_IP was not \
+             expanded (ETCD_LISTEN_PEER_URLS is set)",
         ),
         (
             "ETCD_NAME",
