@@ -91,6 +91,9 @@ pub fn encode_message(message: &Message) -> Vec<u8> {
         | MessageBody::Vote { .. }
         | MessageBody::VoteReply { .. }
         | MessageBody::AppendReply { .. }
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::Membership(_)
         | MessageBody::TimeoutNow
         | MessageBody::ReadIndex { .. }
         | MessageBody::ReadIndexReply { .. } => size_hint(iter::empty()),

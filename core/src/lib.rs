@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`Replica`] | a whole member, behind `step`, `poll` and `deadline` |
 //! | [`raft`] | consensus on the log: elections, replication, reads, what is durable |
+//! | [`membership`] | members, their identities, and the cluster format |
 //! | [`store`] | what the log does: keys, leases, history, watches, answers to retries |
 //! | [`wal`] | the log on disk, over a small trait of files; what recovery makes of damage |
 //! | [`codec`] | messages, writes and snapshots as bytes |
@@ -97,6 +98,7 @@ pub mod codec;
 mod config;
 mod ids;
 mod input;
+pub mod membership;
 mod output;
 pub mod raft;
 mod replica;

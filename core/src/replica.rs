@@ -1,9 +1,12 @@
 //! A whole member: Raft, store and watches behind `step`, `poll` and `deadline`.
 
 mod checkpoint;
+mod cluster;
+mod coordinator;
 mod expiry;
 mod forward;
 mod leader;
+mod member_requests;
 mod queues;
 mod requests;
 mod rounds;
@@ -15,8 +18,11 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 use checkpoint::Schedule;
+use cluster::ClusterView;
+use coordinator::Coordinator;
 use expiry::Expiry;
 use forward::{Fate, Forwards};
+use member_requests::MemberRequests;
 pub use queues::Queues;
 use requests::{Proposal, Requests};
 use rounds::Rounds;
@@ -25,8 +31,9 @@ use crate::birth::BirthRecord;
 use crate::config::Config;
 use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
 use crate::input::Input;
+use crate::membership::{ClusterFormat, ClusterOptions, ClusterSecret, Membership};
 use crate::output::{HardState, Output, RequestError};
-use crate::raft::{Configuration, Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
+use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
 use crate::store::{
     Body, Consistency, Header, Query, Response, Store, StoreError, WatchOutput, Watches,
@@ -38,7 +45,7 @@ use crate::time::{ClusterTime, Instant};
 pub struct Opening {
     /// Who founded the cluster.
     pub birth: BirthRecord,
-    /// Which of them this is.
+    /// This member's ID: that of an initial member, or the one in its join ticket.
     pub node: NodeId,
     /// Term and vote of the newest write.
     pub hard_state: HardState,
@@ -64,8 +71,9 @@ pub struct Opening {
 #[derive(Clone, Debug)]
 pub struct Replica {
     config: Config,
-    /// Who votes until the log says otherwise.
-    founders: Configuration,
+    cluster: ClusterView,
+    member_requests: MemberRequests,
+    coordinator: Coordinator,
     raft: Raft,
     store: Store,
     watches: Watches,
@@ -93,12 +101,28 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// A member as its disk left it.
+    /// Opens an initial member that never raises the cluster format.
     ///
     /// # Panics
     /// Where `opening` contradicts itself: recovery has the duty to refuse such a disk.
     #[must_use]
     pub fn new(config: Config, opening: Opening, now: Instant) -> Self {
+        let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
+        options.format_max = ClusterFormat::V1;
+        Self::with_cluster(config, opening, options, now)
+    }
+
+    /// Opens a member from the state that recovery found on its disk.
+    ///
+    /// # Panics
+    /// If `opening` contradicts itself, or neither it nor the ticket names this member.
+    #[must_use]
+    pub fn with_cluster(
+        config: Config,
+        opening: Opening,
+        options: ClusterOptions,
+        now: Instant,
+    ) -> Self {
         config.check();
         let Opening {
             birth,
@@ -111,27 +135,24 @@ impl Replica {
             held,
             seed,
         } = opening;
-        assert!(
-            birth.founder(node).is_some(),
-            "{node} is none of the founders"
-        );
         // The log may begin before what the store has applied: the store's clock is ahead of it.
         let start_stamp = entries
             .first()
             .map_or(store.clock(), |entry| entry.stamp.min(store.clock()));
-        let founders = birth.configuration();
-        // What was in force before the last entry the tables hold can no longer come back.
-        let configuration = configuration_of(&store, &founders);
-        let raft = Raft::new(
+        let applied = Membership::applied(&birth, &store);
+        let joined = options.ticket.iter().map(|ticket| &ticket.membership);
+        let known = joined
+            .chain([&applied])
+            .flat_map(|known| known.identities());
+        let initial = birth.nodes().map(|(id, member)| (id, member.disk));
+        let disks = initial.chain(known.map(|(id, identity)| (id, identity.disk)));
+        let raft = Raft::open(
             &config,
             RaftOpening {
                 id: node,
                 birth: birth.hash(),
-                disks: birth
-                    .nodes()
-                    .map(|(id, founder)| (id, founder.disk))
-                    .collect(),
-                configuration,
+                disks: disks.collect(),
+                configuration: applied.configuration().clone(),
                 hard_state,
                 log_start,
                 start_stamp,
@@ -141,14 +162,18 @@ impl Replica {
                 held,
                 seed,
             },
+            applied.clone(),
+            store.applied().index,
             now,
         );
         // The seed is Raft's; what is drawn here has a stream of its own.
         let mut rng = Rng::new(!seed);
-        Self {
+        let mut replica = Self {
             forwards: Forwards::new(&config, rng.next_u64()),
             rounds: Rounds::new(rng.next_u64(), config.election_timeout),
-            founders,
+            member_requests: MemberRequests::new(rng),
+            coordinator: Coordinator::default(),
+            cluster: ClusterView::new(birth, options, applied, now + config.election_timeout),
             arrived: None,
             drain_until: None,
             expiry: Expiry::new(&config, now),
@@ -169,14 +194,18 @@ impl Replica {
             config,
             raft,
             store,
-        }
+        };
+        replica.on_membership_applied(now);
+        replica
     }
 
     /// Absorbs one input. Emits nothing; never fails.
     pub fn step(&mut self, now: Instant, input: Input) {
+        // The first leader of a new cluster activates its format before it accepts a write.
+        self.maybe_activate(now);
         match input {
             Input::Deadline => {} // `poll` looks at the clock itself
-            Input::Receive { from, message } => self.raft.receive(now, from, message),
+            Input::Receive { from, message } => self.on_message(now, from, message),
             Input::Propose { request, command } => self.on_propose(now, request, command),
             Input::Read { request, query } => self.on_read(now, request, query),
             Input::Cancel { request } => self.on_cancel(request),
@@ -232,7 +261,10 @@ impl Replica {
                     None => continue,
                 }
             }
-            if self.pass_on(now)
+            if self.send_change(now)
+                || self.coordinate(now)
+                || self.query_removal(now)
+                || self.pass_on(now)
                 || self.ask_leader(now)
                 || self.answer_next(now)
                 || self.maybe_install(now)
@@ -260,6 +292,8 @@ impl Replica {
             self.checkpoint_deadline(),
             self.leader_to_tell().and(self.forwards.deadline()),
             self.leader_to_ask().and(self.rounds.deadline()),
+            self.leader_to_ask().and(self.member_requests.deadline()),
+            self.removal_query_deadline(),
             self.drain_until,
         ];
         timers.into_iter().flatten().min()
@@ -354,6 +388,11 @@ impl Replica {
                 Fate::NotDone => not_leader,
                 Fate::Unknown => Err(RequestError::Dropped),
             }
+        } else if let Some(was_sent) = self.member_requests.cancel(request) {
+            match was_sent {
+                true => Err(RequestError::Dropped),
+                false => not_leader,
+            }
         } else if self.rounds.cancel(request) {
             not_leader
         } else if self.requests.cancel_question(request) {
@@ -441,20 +480,18 @@ impl Replica {
                 self.expiry.applied(now, expired);
                 Ok(Body::Done)
             }
-            Payload::Configuration(configuration) => {
-                self.store.reconfigure(entry.id, entry.stamp, configuration);
-                Ok(Body::Done)
-            }
-            Payload::Renew { since } => {
-                self.store.grant_anew(entry.id, entry.stamp, *since);
-                Ok(Body::Done)
-            }
-            Payload::Empty => {
-                self.store.skip(entry.id, entry.stamp);
+            Payload::Empty
+            | Payload::Renew { .. }
+            | Payload::Configuration(_)
+            | Payload::Membership(_) => {
+                self.store.replay(entry);
                 Ok(Body::Done)
             }
         };
         self.raft.applied(entry.id);
+        if entry.payload.configuration().is_some() {
+            self.on_membership_applied(now);
+        }
         self.schedule.applied(now, entry.weight());
         self.watches.applied(&self.store);
         // What an older leader stamped counts from this one's first entry (`Payload::Renew`).
@@ -519,6 +556,7 @@ impl Replica {
     /// What the clock has made due.
     fn tick(&mut self, now: Instant) {
         self.raft.tick(now);
+        self.maybe_activate(now);
         self.maybe_close(now);
         self.expiry.forget(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {
@@ -616,14 +654,5 @@ impl Replica {
             revision: self.store.revision(),
             now: self.shown,
         }
-    }
-}
-
-/// Who votes as of `store`: the founders, unless the log has said otherwise.
-fn configuration_of(store: &Store, founders: &Configuration) -> Configuration {
-    if store.configuration().voters.is_empty() {
-        founders.clone()
-    } else {
-        (**store.configuration()).clone()
     }
 }

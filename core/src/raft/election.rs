@@ -223,9 +223,16 @@ impl Raft {
         self.timers.set(Timer::Election, now + least + extra);
     }
 
-    /// Whether this member may campaign: a voter whose log is whole, and that stays.
-    pub(super) fn is_promotable(&self) -> bool {
-        self.configurations.in_force().is_voter(self.id) && self.held.is_none() && !self.stopping
+    /// Whether this member may campaign: a voter with an intact log that is not shutting down.
+    ///
+    /// A voter whose removal is uncommitted campaigns too, without counting its own vote. It may
+    /// be the only holder of that entry, and then no other member can win (thesis §4.2.2).
+    pub(crate) fn is_promotable(&self) -> bool {
+        let configurations = &self.configurations;
+        let is_needed = configurations.in_force().is_voter(self.id)
+            || configurations.changed() > self.committed
+                && configurations.previous().is_voter(self.id);
+        is_needed && self.held.is_none() && !self.stopping
     }
 
     /// Whether no one else votes.
@@ -309,6 +316,7 @@ impl Raft {
             reads: Reads::default(),
             transfer: None,
             offered: self.id,
+            quorum_full: false,
             uncommitted_bytes: self.log.weight(self.committed, last),
         });
         self.meet_members(now, last.next());

@@ -5,8 +5,9 @@ use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::LogId;
+use crate::membership::Membership;
 use crate::raft::membership::Configuration;
-use crate::store::Command;
+use crate::store::{Command, Operation};
 use crate::time::ClusterTime;
 
 /// One entry. Cheap to clone: the payload is shared by the log, the disk and every peer.
@@ -46,16 +47,39 @@ pub enum Payload {
         /// The stamp of the first such entry.
         since: ClusterTime,
     },
+    /// The complete membership from here on, in force on append. Needs cluster format 2, and the
+    /// first such entry activates it.
+    Membership(Arc<Membership>),
 }
 
 impl Payload {
-    /// Whether a full disk refuses it: what clients ask for. The cluster goes on telling the time
-    /// and removing what is due.
+    /// Whether this is a client's command. The cluster's own entries are written even to a full
+    /// disk. See also [`is_refused_when_full`](Self::is_refused_when_full).
     #[must_use]
     pub const fn needs_room(&self) -> bool {
+        matches!(self, Self::Command(_))
+    }
+
+    /// Whether a full disk refuses this entry. Deletes pass because they free space, and so does
+    /// the announcement that a member makes at startup.
+    #[must_use]
+    pub fn is_refused_when_full(&self) -> bool {
+        let Self::Command(command) = self else {
+            return false;
+        };
+        !matches!(
+            command.operation,
+            Operation::Delete(_) | Operation::Publish(_)
+        )
+    }
+
+    /// The configuration that this entry puts in force, if any.
+    #[must_use]
+    pub fn configuration(&self) -> Option<&Configuration> {
         match self {
-            Self::Command(_) | Self::Configuration(_) => true,
-            Self::Empty | Self::Expire { .. } | Self::Renew { .. } => false,
+            Self::Configuration(configuration) => Some(configuration),
+            Self::Membership(membership) => Some(membership.configuration()),
+            Self::Empty | Self::Command(_) | Self::Expire { .. } | Self::Renew { .. } => None,
         }
     }
 }
@@ -79,6 +103,7 @@ impl Payload {
         match self {
             Self::Empty | Self::Expire { .. } | Self::Renew { .. } => 0,
             Self::Command(command) => command.weight(),
+            Self::Membership(membership) => membership.weight(),
             Self::Configuration(configuration) => {
                 configuration.members().count() * size_of::<u64>()
             }

@@ -1,5 +1,4 @@
-//! Who votes (Raft §6): the configuration, made for joint use. Changing it comes later; its type,
-//! its place in the log and its quorums are here from the first day.
+//! The configuration of voters and learners, and its history in the log (Raft §6).
 
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
@@ -8,7 +7,8 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Index, NodeId};
-use crate::raft::{Entry, Payload};
+use crate::membership::Membership;
+use crate::raft::Entry;
 
 /// The members in force. While `outgoing` is not empty the configuration is joint: both halves must
 /// agree, each by its own majority (Raft §6).
@@ -56,6 +56,23 @@ impl Configuration {
     pub fn contains(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(&node)
     }
+
+    /// Whether a change of voters is in progress.
+    #[must_use]
+    pub fn is_joint(&self) -> bool {
+        !self.outgoing.is_empty()
+    }
+
+    /// Whether `next` may directly follow this configuration: all their quorums must intersect.
+    pub(super) fn may_become(&self, next: &Self) -> bool {
+        let is_safe = match (self.is_joint(), next.is_joint()) {
+            (false, false) => self.voters.symmetric_difference(&next.voters).count() <= 1,
+            (false, true) => next.outgoing == self.voters,
+            (true, false) => next.voters == self.voters,
+            (true, true) => next.voters == self.voters && next.outgoing == self.outgoing,
+        };
+        is_safe && !next.voters.is_empty()
+    }
 }
 
 /// The configurations of a log: the one before it, and those in it, each in force from its entry on
@@ -63,42 +80,41 @@ impl Configuration {
 #[derive(Clone, Debug)]
 pub(super) struct Configurations {
     /// In force at the log's start.
-    base: Arc<Configuration>,
+    base: Arc<Membership>,
     /// By index, rising.
-    in_log: Vec<(Index, Arc<Configuration>)>,
+    in_log: Vec<(Index, Arc<Membership>)>,
 }
 
 impl Configurations {
     /// No change yet after `base`.
-    pub(super) fn new(base: Configuration) -> Self {
-        assert!(!base.voters.is_empty(), "a configuration without voters");
+    pub(super) fn new(base: Arc<Membership>) -> Self {
+        assert!(
+            !base.configuration().voters.is_empty(),
+            "a configuration without voters"
+        );
         Self {
-            base: Arc::new(base),
+            base,
             in_log: Vec::new(),
         }
     }
 
     /// The entry at `index` changes the configuration: in force from now on.
-    pub(super) fn append(&mut self, index: Index, configuration: Arc<Configuration>) {
+    fn append(&mut self, index: Index, membership: Arc<Membership>) {
         assert!(
-            !configuration.voters.is_empty(),
+            !membership.configuration().voters.is_empty(),
             "a configuration without voters"
         );
         assert!(self.changed() < index, "configurations out of order");
-        self.in_log.push((index, configuration));
+        self.in_log.push((index, membership));
     }
 
-    /// As [`append`](Self::append), if `entry` changes the configuration.
-    pub(super) fn append_entry(&mut self, entry: &Entry) {
-        match &entry.payload {
-            Payload::Configuration(configuration) => {
-                self.append(entry.id.index, configuration.clone());
-            }
-            Payload::Empty
-            | Payload::Command(_)
-            | Payload::Expire { .. }
-            | Payload::Renew { .. } => {}
-        }
+    /// Records `entry` if it changes the membership, and returns whether it does.
+    pub(super) fn append_entry(&mut self, entry: &Entry) -> bool {
+        let Some(next) = self.latest().after(&entry.payload) else {
+            return false;
+        };
+        self.append(entry.id.index, next);
+        true
     }
 
     /// The log was cut before `from`: what was in force there is in force again.
@@ -117,7 +133,25 @@ impl Configurations {
 
     /// The latest in the log, committed or not (Raft §6).
     pub(super) fn in_force(&self) -> &Configuration {
+        self.latest().configuration()
+    }
+
+    pub(super) fn latest(&self) -> &Arc<Membership> {
         self.in_log.last().map_or(&self.base, |(_, latest)| latest)
+    }
+
+    /// The configuration before the one in force.
+    pub(super) fn previous(&self) -> &Configuration {
+        let previous = self.in_log.iter().nth_back(1);
+        previous
+            .map_or(&self.base, |(_, found)| found)
+            .configuration()
+    }
+
+    /// The memberships appended after `index`, oldest first.
+    pub(super) fn after(&self, index: Index) -> impl Iterator<Item = &Membership> {
+        let first = self.in_log.partition_point(|&(at, _)| at <= index);
+        self.in_log[first..].iter().map(|(_, found)| &**found)
     }
 
     /// Where the one in force was appended; zero where that is before the log.
@@ -130,31 +164,31 @@ impl Configurations {
 mod tests {
     use super::*;
 
-    fn of(id: u64) -> Arc<Configuration> {
-        Arc::new(Configuration::of([NodeId(id)]))
+    fn of(id: u64) -> Arc<Membership> {
+        Arc::new(Membership::anonymous(Configuration::of([NodeId(id)])))
     }
 
     /// Property R12: in force on append, and again after a truncation, also of two.
     #[test]
     fn the_last_one_in_the_log_is_in_force() {
-        let mut configurations = Configurations::new(Configuration::of([NodeId(1)]));
+        let mut configurations = Configurations::new(of(1));
         configurations.append(Index(4), of(4));
         configurations.append(Index(7), of(7));
         configurations.append(Index(9), of(9));
-        assert_eq!(*configurations.in_force(), *of(9));
+        assert_eq!(*configurations.latest(), of(9));
         configurations.truncate(Index(10));
         assert_eq!(configurations.changed(), Index(9));
         configurations.truncate(Index(7));
-        assert_eq!(*configurations.in_force(), *of(4));
+        assert_eq!(*configurations.latest(), of(4));
         configurations.trim(Index(3));
         assert_eq!(configurations.changed(), Index(4));
         configurations.trim(Index(4));
         assert_eq!(
-            (configurations.in_force(), configurations.changed()),
-            (&*of(4), Index(0))
+            (configurations.latest(), configurations.changed()),
+            (&of(4), Index(0))
         );
         configurations.append(Index(5), of(5));
         configurations.truncate(Index(5));
-        assert_eq!(*configurations.in_force(), *of(4));
+        assert_eq!(*configurations.latest(), of(4));
     }
 }

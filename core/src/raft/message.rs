@@ -7,6 +7,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{DiskId, Index, LogId, Term};
+use crate::membership::{ClusterFormat, MembershipMessage};
 use crate::raft::entry::{Entries, Entry, Payload};
 use crate::store::Command;
 
@@ -101,6 +102,36 @@ pub enum MessageBody {
         /// From here on.
         index: Index,
     },
+    /// Asserts leadership without referring to the log, so it may overtake appends. Needs cluster
+    /// format 2.
+    Heartbeat {
+        /// The leader's commit index.
+        committed: Index,
+        /// The newest ReadIndex round.
+        round: u64,
+        /// Whether the leader refuses writes because too many voters' disks are full.
+        quorum_full: bool,
+        /// The follower should write the log through here even if its disk is full.
+        drain: Index,
+    },
+    /// The reply to a [`Heartbeat`](Self::Heartbeat). Also sent unprompted to report disk space.
+    HeartbeatReply {
+        /// The newest ReadIndex round that the follower confirms.
+        round: u64,
+        /// Whether the follower's disk is full.
+        disk_full: bool,
+    },
+    /// Handled by [`Replica`](crate::Replica); Raft ignores it.
+    Membership(MembershipMessage),
+}
+
+impl MessageBody {
+    /// Whether the transport should send this ahead of queued bulk messages. An empty append is
+    /// not a control message: if it overtook a batch, the leader would take that batch for lost.
+    #[must_use]
+    pub const fn is_control(&self) -> bool {
+        !matches!(self, Self::Append { .. } | Self::Propose { .. })
+    }
 }
 
 /// A request of a client that another member is to put into the log.
@@ -184,7 +215,16 @@ impl Message {
                     return Err("a forwarded request without an id");
                 }
             }
-            MessageBody::PreVoteReply { .. }
+            MessageBody::Heartbeat { round, .. } | MessageBody::HeartbeatReply { round, .. } => {
+                check_number(*round)?
+            }
+            MessageBody::Membership(MembershipMessage::Request { change, .. })
+                if !change.is_valid() =>
+            {
+                return Err("an invalid membership change");
+            }
+            MessageBody::Membership(_)
+            | MessageBody::PreVoteReply { .. }
             | MessageBody::VoteReply { .. }
             | MessageBody::TimeoutNow
             | MessageBody::ProposeRefused { .. }
@@ -243,15 +283,14 @@ fn check_entries(previous: LogId, entries: &[Entry]) -> Result<(), &'static str>
         if stamp > Some(entry.stamp) {
             return Err("entry timestamps decrease");
         }
-        match &entry.payload {
-            Payload::Configuration(configuration) if configuration.voters.is_empty() => {
-                return Err("a configuration without voters");
-            }
-            Payload::Configuration(_)
-            | Payload::Empty
-            | Payload::Renew { .. }
-            | Payload::Command(_)
-            | Payload::Expire { .. } => {}
+        let configuration = entry.payload.configuration();
+        if configuration.is_some_and(|configuration| configuration.voters.is_empty()) {
+            return Err("a configuration without voters");
+        }
+        if let Payload::Membership(membership) = &entry.payload
+            && !(ClusterFormat::V2..=ClusterFormat::LATEST).contains(&membership.format())
+        {
+            return Err("a membership entry of an unsupported cluster format");
         }
         last = entry.id;
         stamp = Some(entry.stamp);
@@ -298,6 +337,23 @@ impl fmt::Display for MessageBody {
                     Ok(())
                 }
             }
+            Self::Heartbeat {
+                committed,
+                round,
+                quorum_full,
+                drain,
+            } => {
+                write!(f, "ping committed {committed} round {round}")?;
+                match quorum_full {
+                    true => write!(f, " quorum full, drain {drain}"),
+                    false => Ok(()),
+                }
+            }
+            Self::HeartbeatReply { round, disk_full } => {
+                let full = if *disk_full { " disk full" } else { "" };
+                write!(f, "pong round {round}{full}")
+            }
+            Self::Membership(message) => message.fmt(f),
             Self::TimeoutNow => write!(f, "timeout now"),
             Self::Propose { requests } => write!(f, "propose {}", requests.len()),
             Self::ProposeRefused { tickets } => write!(f, "{} refused", tickets.len()),

@@ -9,6 +9,8 @@ mod clock;
 mod durability;
 mod election;
 mod entry;
+mod health;
+mod heartbeat;
 mod log;
 mod membership;
 mod message;
@@ -17,6 +19,7 @@ mod output;
 mod progress;
 mod quorum;
 mod read;
+mod reconfigure;
 mod replication;
 mod retention;
 mod role;
@@ -163,6 +166,24 @@ impl Raft {
                     self.on_append_reply(now, from, outcome, round);
                 }
             }
+            MessageBody::Heartbeat {
+                committed,
+                round,
+                quorum_full,
+                drain,
+            } => {
+                if self.observe_term(now, term) {
+                    self.on_heartbeat(now, from, committed, round, quorum_full, drain);
+                } else {
+                    self.refuse_old_leader(from);
+                }
+            }
+            MessageBody::HeartbeatReply { round, disk_full } => {
+                if self.observe_term(now, term) {
+                    self.on_heartbeat_reply(now, from, round, disk_full);
+                }
+            }
+            MessageBody::Membership(_) => {}
             MessageBody::TimeoutNow => {
                 if self.observe_term(now, term) {
                     self.on_timeout_now(now, from);
@@ -197,6 +218,7 @@ impl Raft {
     /// # Errors
     /// `Stopping`, `NotLeader`, `DiskFull`, or `Busy` where a limit is reached, leadership is being
     /// handed over, or a change of configuration is still under way: nothing was done.
+    /// `Store` with `InvalidTransition` for a configuration that cannot follow the current one.
     pub fn propose(&mut self, now: Instant, payload: Payload) -> Result<LogId, RequestError> {
         if self.stopping {
             return Err(RequestError::Stopping);
@@ -206,10 +228,11 @@ impl Raft {
                 leader: self.leader(),
             });
         };
-        if self.disk_full && payload.needs_room() {
+        if (self.disk_full || leadership.quorum_full) && payload.is_refused_when_full() {
             return Err(RequestError::DiskFull);
         }
-        if leadership.transfer.is_some() {
+        // A leaving leader still appends the empty entries that a peer under repair needs.
+        if leadership.transfer.is_some() || self.is_leaving() && payload != Payload::Empty {
             return Err(RequestError::Busy);
         }
         let entry = self.next_entry(now, payload);
@@ -217,8 +240,8 @@ impl Raft {
         if uncommitted > 0 && uncommitted + entry.weight() > self.config.uncommitted_bytes_max {
             return Err(RequestError::Busy);
         }
-        if matches!(entry.payload, Payload::Configuration(_)) && !self.may_reconfigure() {
-            return Err(RequestError::Busy);
+        if let Some(next) = entry.payload.configuration() {
+            self.check_reconfiguration(now, next)?;
         }
         let id = entry.id;
         self.lead_entry(now, entry);
@@ -426,8 +449,11 @@ impl Raft {
         };
         let is_little = |left: &Index| self.log.is_light(persisted, *left, LEFTOVER_BYTES_MAX);
         let mut through = left.filter(is_little).unwrap_or(persisted).max(persisted);
+        if let RoleState::Follower(Some(following)) = &self.role {
+            through = through.max(following.drain.min(following.matched));
+        }
         while let Some(entry) = self.log.get(through.next())
-            && !entry.payload.needs_room()
+            && !entry.payload.is_refused_when_full()
         {
             through = entry.id.index;
         }
@@ -441,14 +467,16 @@ impl Raft {
             return Some((to, self.message(to, term, body)));
         }
         let (to, body) = self
-            .poll_append()
+            .poll_heartbeat()
+            .or_else(|| self.poll_append())
+            .or_else(|| self.poll_heartbeat_reply())
             .or_else(|| self.poll_acknowledgement())
             .or_else(|| self.poll_timeout_now())?;
         Some((to, self.message(to, self.hard_state.term, body)))
     }
 
     /// Whether the message may be heard at all.
-    fn admit(&self, from: NodeId, message: &Message) -> Result<(), PeerFault> {
+    pub(crate) fn admit(&self, from: NodeId, message: &Message) -> Result<(), PeerFault> {
         let Some(&disk) = self.disks.get(&from) else {
             return Err(PeerFault::NotAMember);
         };
@@ -506,12 +534,6 @@ impl Raft {
             bytes_max: self.config.batch_bytes_max,
             entries_max: self.config.batch_entries_max,
         }
-    }
-
-    /// Raft §6: one change at a time, each after the last one is committed, and none before the
-    /// leader has committed in its own term (Ongaro 2015, the single-server bug).
-    fn may_reconfigure(&self) -> bool {
-        self.configurations.changed() <= self.committed && self.has_committed_in_term()
     }
 
     /// What must hold between any two calls, whatever peers say.

@@ -1,10 +1,12 @@
 //! How a member begins.
 
 use alloc::collections::{BTreeMap, VecDeque};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, WriteSeq};
+use crate::membership::Membership;
 use crate::output::HardState;
 use crate::raft::clock::Anchor;
 use crate::raft::durability::Durability;
@@ -53,14 +55,22 @@ impl Raft {
     /// Where the opening contradicts itself; recovery has checked it.
     #[must_use]
     pub fn new(config: &Config, opening: RaftOpening, now: Instant) -> Self {
+        let base = Arc::new(Membership::anonymous(opening.configuration.clone()));
+        let base_index = opening.log_start.index;
+        Self::open(config, opening, base, base_index, now)
+    }
+
+    /// As [`new`](Self::new), given the membership in force at `base_index`.
+    pub(crate) fn open(
+        config: &Config,
+        opening: RaftOpening,
+        base: Arc<Membership>,
+        base_index: Index,
+        now: Instant,
+    ) -> Self {
         config.check();
         let log = Log::new(opening.log_start, opening.start_stamp, opening.entries);
         let last = log.last();
-        let mut configurations = Configurations::new(opening.configuration);
-        for index in log.first().0..=last.index.0 {
-            let entry = log.get(Index(index)).expect("in the log");
-            configurations.append_entry(entry);
-        }
         // What a majority holds can be in the tables before its term is on this disk. Nothing was
         // said in that term, then: all that is said waits for the disk.
         let mut hard_state = opening.hard_state;
@@ -89,7 +99,7 @@ impl Raft {
             rng: Rng::new(opening.seed),
             hard_state,
             role: RoleState::Follower(None),
-            configurations,
+            configurations: Configurations::new(base),
             durability: Durability::new(opening.persisted, opening.hard_state, persisted),
             timers: Timers::default(),
             anchor: Anchor {
@@ -110,6 +120,13 @@ impl Raft {
             lost: None,
             outputs: VecDeque::new(),
         };
+        raft.learn_disks();
+        for index in base_index.next().0..=last.index.0 {
+            let entry = raft.log.get(Index(index)).expect("in the log");
+            if raft.configurations.append_entry(entry) {
+                raft.learn_disks();
+            }
+        }
         raft.arm_election(now);
         if raft.is_promotable() && raft.is_alone() {
             raft.pre_campaign(now);

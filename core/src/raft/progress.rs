@@ -1,6 +1,7 @@
 //! What a leader knows of one peer, and what to send it next.
 
 use crate::ids::Index;
+use crate::raft::health::Health;
 use crate::time::Instant;
 
 /// One peer, as its leader sees it.
@@ -27,6 +28,13 @@ pub(super) struct Progress {
     told_committed: Index,
     /// A heartbeat is due.
     ping: bool,
+    /// The heartbeat timer has fired, and nothing has been sent since.
+    control_ping: bool,
+    /// What the last `Heartbeat` said about disk space.
+    told_quorum_full: bool,
+    /// The end of the batch sent with the current probe.
+    probed: Index,
+    pub(super) health: Health,
 }
 
 /// How the peer is sent to. One batch is in flight at a time: what arrives meanwhile is the next.
@@ -84,12 +92,17 @@ impl Progress {
             told_round: 0,
             told_committed: Index::ZERO,
             ping: false,
+            control_ping: false,
+            told_quorum_full: false,
+            probed: Index::ZERO,
+            health: Health::new(heard, next),
         }
     }
 
     /// The peer answered.
     pub(super) fn on_heard(&mut self, now: Instant, round: u64) {
         self.heard = now;
+        self.health.on_response(now);
         self.round = self.round.max(round);
     }
 
@@ -137,6 +150,7 @@ impl Progress {
 
     /// The transport gave up: what was in flight is probably lost. The next heartbeat asks.
     pub(super) fn on_unreachable(&mut self) {
+        self.probed = Index::ZERO;
         match self.state {
             State::Replicate { .. } => {
                 self.next = self.matched.next();
@@ -149,6 +163,25 @@ impl Progress {
     /// A heartbeat is due.
     pub(super) fn on_heartbeat(&mut self) {
         self.ping = true;
+        self.control_ping = true;
+    }
+
+    /// Whether to send a `Heartbeat`: an append might wait behind a batch, or disk space is short.
+    pub(super) fn is_heartbeat_due(&self, round: u64, quorum_full: bool) -> bool {
+        let is_busy = match self.state {
+            State::Probe { sent } => sent,
+            State::Replicate { in_flight } => in_flight.is_some(),
+            State::Snapshot(_) => false,
+        };
+        self.control_ping && (is_busy || quorum_full || self.health.disk_full)
+            || is_busy && self.told_round < round
+            || self.told_quorum_full != quorum_full
+    }
+
+    pub(super) fn on_heartbeat_sent(&mut self, round: u64, quorum_full: bool) {
+        self.control_ping = false;
+        self.told_round = round;
+        self.told_quorum_full = quorum_full;
     }
 
     /// The entry at `next` was trimmed.
@@ -232,10 +265,14 @@ impl Progress {
     /// A message with `entries` entries from `next` on was sent.
     pub(super) fn on_sent(&mut self, due: Due, entries: u64, committed: Index, round: u64) {
         self.ping = false;
+        self.control_ping = false;
         self.told_round = round;
         self.told_committed = committed;
         match (&mut self.state, due) {
-            (State::Probe { sent }, Due::Entries) => *sent = true,
+            (State::Probe { sent }, Due::Entries) => {
+                *sent = true;
+                self.probed = Index(self.next.0 - 1 + entries);
+            }
             (State::Replicate { in_flight }, Due::Entries) => {
                 assert!(
                     in_flight.is_none() && entries > 0,
@@ -272,6 +309,14 @@ impl Progress {
         self.next
     }
 
+    pub(super) fn is_repairing(&self) -> bool {
+        self.repairing
+    }
+
+    pub(super) fn needs_snapshot(&self) -> bool {
+        matches!(self.state, State::Snapshot(_))
+    }
+
     /// When it was last heard from.
     pub(super) fn heard(&self) -> Instant {
         self.heard
@@ -295,6 +340,17 @@ impl Progress {
             } if batch.through > through => State::Replicate {
                 in_flight: Some(batch),
             },
+            // The probe's batch is still in transit, or on its way to the peer's disk.
+            State::Probe { sent: true } if self.probed >= self.next => {
+                let batch = InFlight {
+                    previous: Index(self.next.0 - 1),
+                    through: self.probed,
+                };
+                self.next = self.probed.next();
+                State::Replicate {
+                    in_flight: Some(batch),
+                }
+            }
             State::Probe { .. } | State::Replicate { .. } | State::Snapshot(_) => {
                 State::Replicate { in_flight: None }
             }

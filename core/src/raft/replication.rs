@@ -77,6 +77,9 @@ impl Raft {
         // Raft §5.3: what follows the last entry known to match may be another leader's leavings.
         let committed = committed.min(following.matched);
         self.commit_to(committed);
+        if self.disk_full {
+            self.report_disk_space();
+        }
     }
 
     /// Raft §5.1: tells the leader of an older term about the current one, and nothing more.
@@ -154,7 +157,10 @@ impl Raft {
         progress.on_heard(now, round);
         let mut is_short = false;
         match outcome {
-            AppendOutcome::Matched { through } => progress.on_matched(through),
+            AppendOutcome::Matched { through } => {
+                progress.on_matched(through);
+                progress.health.on_matched(now, through, last);
+            }
             AppendOutcome::Repairing { through } => {
                 progress.on_repairing(through);
                 is_short = through == last;
@@ -241,6 +247,7 @@ impl Raft {
         for progress in leadership.progress.values_mut() {
             progress.on_heartbeat();
         }
+        self.update_quorum_full(now);
         self.maybe_hand_over_stalled(now);
         self.timers
             .set(Timer::Heartbeat, now + self.config.heartbeat_interval);
@@ -267,11 +274,12 @@ impl Raft {
             unreachable!("only a leader appends by itself");
         };
         leadership.uncommitted_bytes += entry.weight();
-        let is_change = matches!(entry.payload, Payload::Configuration(_));
+        let is_change = entry.payload.configuration().is_some();
         let index = entry.id.index;
         self.append(now, entry);
         if is_change {
             self.meet_members(now, index);
+            self.update_quorum_full(now);
         }
     }
 
@@ -296,11 +304,7 @@ impl Raft {
         if through > self.committed && self.log.term_at(through) == Some(self.hard_state.term) {
             self.commit_to(through);
         }
-        // Raft §6: a leader that is not in the configuration leads until that is committed.
-        let is_member = self.configurations.in_force().is_voter(self.id);
-        if !is_member && self.configurations.changed() <= self.committed {
-            self.become_follower(now, self.hard_state.term);
-        }
+        self.maybe_leave(now);
     }
 
     /// Whether the leader has committed an entry of its own term, so that it knows all that is
@@ -387,7 +391,9 @@ impl Raft {
     }
 
     fn append(&mut self, now: Instant, entry: Entry) {
-        self.configurations.append_entry(&entry);
+        if self.configurations.append_entry(&entry) {
+            self.learn_disks();
+        }
         self.anchor = Anchor {
             stamp: entry.stamp,
             at: now,
@@ -439,6 +445,7 @@ impl Raft {
             .in_force()
             .members()
             .filter(|node| *node != self.id && self.disks.contains_key(node))
+            .filter(|&node| !self.membership().is_unstarted(node))
             .collect();
         let RoleState::Leader(leadership) = &mut self.role else {
             unreachable!("only a leader keeps progress");

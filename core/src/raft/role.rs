@@ -41,6 +41,11 @@ pub(super) struct Following {
     pub(super) vouched: u64,
     /// What the last append asks to be answered, if that is not yet done.
     pub(super) answer: Option<Answer>,
+    pub(super) heartbeat_reply_due: bool,
+    /// When the leader's report of a quorum without disk space expires.
+    pub(super) quorum_full_until: Option<Instant>,
+    /// The leader wants the log written through here even if the disk is full.
+    pub(super) drain: Index,
 }
 
 /// An answer that is due.
@@ -74,6 +79,8 @@ pub(super) struct Leadership {
     pub(super) offered: NodeId,
     /// The weight of the entries not yet committed.
     pub(super) uncommitted_bytes: usize,
+    /// Whether full disks leave no quorum that could store a client's write.
+    pub(super) quorum_full: bool,
 }
 
 /// Leadership on its way to another member.
@@ -108,6 +115,9 @@ impl Following {
             round: 0,
             vouched: 0,
             answer: None,
+            heartbeat_reply_due: false,
+            quorum_full_until: None,
+            drain: Index::ZERO,
         }
     }
 }

@@ -1,6 +1,9 @@
 //! State that travels whole, to a member that lags behind the log (Raft §7).
 
+use alloc::sync::Arc;
+
 use crate::ids::{LogId, NodeId};
+use crate::membership::Membership;
 use crate::raft::clock::Anchor;
 use crate::raft::membership::Configurations;
 use crate::raft::role::{Answer, RoleState};
@@ -25,11 +28,18 @@ impl Raft {
     /// The caller's state is that of the snapshot from now on; the disk is told by the next write
     /// ([`Write::install`](crate::Write::install)).
     pub fn install(&mut self, now: Instant, head: SnapshotHead) -> bool {
-        let SnapshotHead {
-            last,
-            stamp,
-            configuration,
-        } = head;
+        let membership = Arc::new(Membership::anonymous(head.configuration));
+        self.install_with(now, head.last, head.stamp, membership)
+    }
+
+    /// As [`install`](Self::install), given the snapshot's complete membership.
+    pub(crate) fn install_with(
+        &mut self,
+        now: Instant,
+        last: LogId,
+        stamp: ClusterTime,
+        membership: Arc<Membership>,
+    ) -> bool {
         if last.index <= self.committed || self.is_leader() || self.stopping {
             return false;
         }
@@ -44,7 +54,8 @@ impl Raft {
         }
         let agreed = self.committed;
         self.log.restart(last, stamp);
-        self.configurations = Configurations::new(configuration);
+        self.configurations = Configurations::new(membership);
+        self.learn_disks();
         self.durability.install(last, agreed);
         self.anchor = Anchor { stamp, at: now };
         (self.committed, self.delivered) = (last.index, last.index);

@@ -32,6 +32,10 @@ impl Raft {
     /// term, and so acknowledges no more. Both go on as soon as there is room.
     pub fn disk_full(&mut self, now: Instant, is_full: bool) {
         let was_full = core::mem::replace(&mut self.disk_full, is_full);
+        if is_full != was_full {
+            self.report_disk_space();
+            self.update_quorum_full(now);
+        }
         if is_full && !was_full {
             self.hand_over(now);
         }
@@ -150,7 +154,7 @@ impl Raft {
     fn is_stuck(&self) -> bool {
         let last = self.log.last().index;
         let mut rest = (self.committed.0 + 1..=last.0).filter_map(|at| self.log.get(Index(at)));
-        rest.any(|entry| entry.payload.needs_room())
+        rest.any(|entry| entry.payload.is_refused_when_full())
             && self.log.is_light(self.committed, last, LEFTOVER_BYTES_MAX)
     }
 
@@ -166,7 +170,9 @@ impl Raft {
             .progress
             .iter()
             .filter(|&(&node, progress)| {
-                configuration.is_voter(node)
+                let is_useless = self.disk_full && progress.health.disk_full && !self.stopping;
+                !is_useless
+                    && configuration.is_voter(node)
                     && now.since(progress.heard()) < self.config.election_timeout
             })
             .max_by_key(|(node, progress)| {

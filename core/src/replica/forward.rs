@@ -18,6 +18,10 @@ use crate::time::{Duration, Instant};
 /// timeouts, and what was lost on the way is to be tried again within them.
 const DOUBLINGS_MAX: u32 = 1;
 
+/// Each time this many bytes are outstanding, a retry waits one election timeout longer. On a slow
+/// link a large write is still in transit after the usual wait, and a copy would delay it further.
+const BYTES_PER_TIMEOUT: usize = 256 << 10;
+
 /// When to pass on again what need not be.
 const NEVER: Instant = Instant(u64::MAX);
 
@@ -142,7 +146,9 @@ impl Forwards {
                 command: open.command.clone(),
             });
             let doublings = open.attempts.min(DOUBLINGS_MAX);
-            self.schedule(request, now + self.patience * (1 << doublings));
+            let transit = u32::try_from(self.bytes / BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
+            let timeouts = transit.saturating_add(1 << doublings);
+            self.schedule(request, now + self.patience.saturating_mul(timeouts));
             let open = self.open.get_mut(&request).expect("it is due");
             open.attempts += 1;
         }

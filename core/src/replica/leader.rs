@@ -19,11 +19,14 @@ impl Replica {
             return self.reply(request, Err(RequestError::Busy));
         }
         let command = Arc::new(command);
+        let payload = Payload::Command(command.clone());
+        if self.raft.is_quorum_full() && payload.is_refused_when_full() {
+            return self.reply(request, Err(RequestError::DiskFull));
+        }
         // Whoever takes over from this leader shall have it.
-        if self.raft.is_handing_over() {
+        if self.raft.is_handing_over() || self.raft.is_leaving() {
             return self.forward(request, command);
         }
-        let payload = Payload::Command(command.clone());
         match self.raft.propose(now, payload) {
             Ok(at) => self.requests.proposed(at, request, command),
             Err(RequestError::NotLeader { .. }) => self.forward(request, command),
@@ -113,10 +116,10 @@ impl Replica {
     /// The leader, if it can be given writes now: not one that hands over.
     pub(super) fn leader_to_tell(&self) -> Option<(Term, NodeId)> {
         self.leader_to_ask()
-            .filter(|_| !self.raft.is_handing_over())
+            .filter(|_| !self.raft.is_handing_over() && !self.raft.is_leaving())
     }
 
-    fn tell(&mut self, to: NodeId, body: MessageBody) {
+    pub(super) fn tell(&mut self, to: NodeId, body: MessageBody) {
         let message = self.raft.message_to(to, body);
         self.outbox.push_back(Output::Send { to, message });
     }

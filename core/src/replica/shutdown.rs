@@ -20,6 +20,7 @@ impl Replica {
             self.reply(request, Err(RequestError::Stopping));
         }
         self.watches.stop(&self.store);
+        self.drop_changes();
         self.drop_arrived();
     }
 

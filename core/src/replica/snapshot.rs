@@ -2,11 +2,11 @@
 
 use alloc::boxed::Box;
 
+use super::Replica;
 use super::forward::Fate;
 use super::requests::Proposal;
-use super::{Replica, configuration_of};
+use crate::membership::Membership;
 use crate::output::{Output, RequestError};
-use crate::raft::SnapshotHead;
 use crate::store::Store;
 use crate::time::Instant;
 
@@ -39,12 +39,8 @@ impl Replica {
             return false;
         };
         let last = store.applied();
-        let head = SnapshotHead {
-            last,
-            stamp: store.clock(),
-            configuration: configuration_of(&store, &self.founders),
-        };
-        if !self.raft.install(now, head) {
+        let membership = Membership::applied(&self.cluster.birth, &store);
+        if !self.raft.install_with(now, last, store.clock(), membership) {
             self.outbox.push_back(Output::DropSnapshot { last });
             return true;
         }
@@ -54,6 +50,7 @@ impl Replica {
         self.trimmed = last.index.next();
         self.schedule.superseded();
         self.watches.replaced(&self.store);
+        self.on_membership_applied(now);
         for Proposal { request, command } in self.requests.hidden(last.index) {
             // One with an id finds its answer in the snapshot, if it has one there. What was
             // proposed is not applied: it stands after all that is.

@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::Store;
+use super::cluster::ClusterRow;
 use super::event::Event;
 use super::history::{SliceEvents, SliceInfo};
 use super::row::{self, Head, Row, RowKey};
@@ -181,6 +182,7 @@ impl Store {
         let events = events.map(|event| (RowKey::Event(event.id), Row::Event(event.clone())));
         once.into_iter()
             .chain(members)
+            .chain(self.cluster.row().map(|row| (ClusterRow::key(), row)))
             .chain(self.keyspace.rows())
             .chain(self.leases.rows())
             .chain(self.requests.rows())

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::bytes::Value;
 use super::path::Path;
 use crate::ids::Revision;
+use crate::membership::MembershipError;
 
 /// A refusal, with the store's counter at the moment of refusing: an error is a read, too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +48,8 @@ pub enum Refusal {
     TooLong(Path),
     /// Users and roles are no longer those that allowed this. Not kept as an answer.
     AuthChanged,
+    /// A membership change or leadership transfer was refused. Not kept as an answer.
+    Membership(MembershipError),
 }
 
 impl fmt::Display for StoreError {
@@ -77,6 +80,7 @@ impl fmt::Display for Refusal {
             Self::NotEmpty(path) => write!(f, "directory not empty: {path}"),
             Self::Expired => write!(f, "the stored response to this request has expired"),
             Self::TooLong(_) => write!(f, "path is too long"),
+            Self::Membership(error) => error.fmt(f),
             Self::AuthChanged => write!(f, "users or roles changed during the request"),
         }
     }

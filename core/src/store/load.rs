@@ -9,6 +9,7 @@ use core::fmt;
 
 use super::auth::Auth;
 use super::bytes::Value;
+use super::cluster::ClusterRow;
 use super::event::Event;
 use super::history::{History, SliceInfo};
 use super::keyspace::{DirectoryRow, KeyRow, Keyspace};
@@ -117,6 +118,7 @@ struct Saved {
     head: Option<Arc<Head>>,
     settings: Arc<Settings>,
     configuration: Arc<Configuration>,
+    cluster: ClusterRow,
     members: BTreeMap<NodeId, Arc<Member>>,
     auth: Auth,
     leases: Vec<(LeaseId, LeaseRow)>,
@@ -146,6 +148,11 @@ impl Saved {
             }
             (RowKey::Member(node), Row::Member(member)) => {
                 self.members.insert(node, member).is_none()
+            }
+            (RowKey::Key(key), Row::Key(row)) if *key == *ClusterRow::KEY => {
+                self.cluster =
+                    ClusterRow::decode(&row).ok_or_else(|| LoadError::Row { key: escaped() })?;
+                true
             }
             (RowKey::Key(key), Row::Key(row)) => {
                 self.keys.push((key, row));
@@ -219,6 +226,7 @@ impl Saved {
             history,
             settings: self.settings,
             configuration: self.configuration,
+            cluster: self.cluster,
             members: self.members,
             auth: Arc::new(self.auth),
             ledger: self.ledger,

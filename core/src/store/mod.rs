@@ -19,6 +19,7 @@
 mod auth;
 mod bytes;
 mod changes;
+mod cluster;
 mod cold;
 mod command;
 mod error;
@@ -71,6 +72,7 @@ pub use watches::Watches;
 use crate::ids::{LeaseId, LogId, NodeId, Revision};
 use crate::raft::Configuration;
 use crate::time::ClusterTime;
+use cluster::ClusterRow;
 use history::{History, Place};
 use keyspace::Keyspace;
 use lease::Leases;
@@ -113,6 +115,7 @@ pub struct Store {
     requests: Requests,
     settings: Arc<Settings>,
     configuration: Arc<Configuration>,
+    cluster: ClusterRow,
     members: BTreeMap<NodeId, Arc<Member>>,
     auth: Arc<Auth>,
     ledger: Ledger,
@@ -148,6 +151,7 @@ impl Store {
             requests: Requests::default(),
             settings,
             configuration,
+            cluster: ClusterRow::default(),
             members: BTreeMap::new(),
             auth: Arc::default(),
             ledger,
@@ -200,12 +204,7 @@ impl Store {
         configuration: &Arc<Configuration>,
     ) {
         self.begin(id, stamp);
-        let old = core::mem::replace(&mut self.configuration, configuration.clone());
-        self.ledger.change(
-            RowKey::Configuration,
-            Some(Row::Configuration(old)),
-            Some(Row::Configuration(configuration.clone())),
-        );
+        self.replace_configuration(configuration.clone());
         self.finish();
     }
 

@@ -376,6 +376,9 @@ impl Chaos {
             | MessageBody::Append { .. }
             | MessageBody::AppendReply { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::Membership(_)
             | MessageBody::Propose { .. }
             | MessageBody::ProposeRefused { .. }
             | MessageBody::ReadIndex { .. }

@@ -85,6 +85,9 @@ fn liken(body: &mut MessageBody, raft: &Raft) {
         MessageBody::PreVoteReply { .. }
         | MessageBody::VoteReply { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::Membership(_)
         | MessageBody::ReadIndex { .. } => {}
     }
 }
@@ -129,6 +132,7 @@ fn near_payload(payload: &Payload) -> Payload {
         Payload::Empty
         | Payload::Expire { .. }
         | Payload::Configuration(_)
+        | Payload::Membership(_)
         | Payload::Renew { .. } => payload.clone(),
     }
 }

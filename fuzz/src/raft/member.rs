@@ -399,6 +399,9 @@ impl Member {
             | MessageBody::VoteReply { granted: false }
             | MessageBody::Append { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::Membership(_)
             | MessageBody::Propose { .. }
             | MessageBody::ProposeRefused { .. }
             | MessageBody::ReadIndex { .. }

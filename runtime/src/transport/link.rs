@@ -541,6 +541,9 @@ fn weight(message: &Message) -> usize {
         | MessageBody::VoteReply { .. }
         | MessageBody::AppendReply { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::Membership(_)
         | MessageBody::ReadIndex { .. }
         | MessageBody::ReadIndexReply { .. } => 0,
     };

@@ -122,6 +122,9 @@ pub(crate) fn lane(body: &MessageBody) -> Lane {
         | MessageBody::Append { .. }
         | MessageBody::AppendReply { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::Membership(_)
         | MessageBody::ProposeRefused { .. }
         | MessageBody::ReadIndex { .. }
         | MessageBody::ReadIndexReply { .. } => Lane::Raft,

@@ -164,7 +164,9 @@ impl Error {
             Refusal::Exists(path) => (Code::KeyExists, path.to_vec()),
             Refusal::RootIsReadOnly => (Code::RootIsReadOnly, b"/".to_vec()),
             Refusal::NotEmpty(path) => (Code::NotEmpty, path.to_vec()),
-            Refusal::Expired => (Code::RaftInternal, format!("quorate: {error}").into_bytes()),
+            Refusal::Expired | Refusal::Membership(_) => {
+                (Code::RaftInternal, format!("quorate: {error}").into_bytes())
+            }
             Refusal::TooLong(_) => (Code::InvalidField, path_too_long().into_bytes()),
             Refusal::AuthChanged => (Code::Busy, format!("quorate: {error}").into_bytes()),
         };

@@ -272,9 +272,12 @@ pub const fn vouches(body: &MessageBody) -> bool {
             *round > 0 || matches!(outcome, AppendOutcome::Matched { .. })
         }
         MessageBody::ReadIndex { counts, .. } => *counts,
+        MessageBody::HeartbeatReply { round, .. } => *round > 0,
         MessageBody::PreVote { .. }
         | MessageBody::Append { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::Membership(_)
         | MessageBody::Propose { .. }
         | MessageBody::ProposeRefused { .. }
         | MessageBody::ReadIndexReply { .. } => false,

@@ -55,12 +55,15 @@ pub const fn told(message: &Message) -> Term {
     match message.body {
         MessageBody::PreVote { .. }
         | MessageBody::PreVoteReply { granted: true }
+        | MessageBody::Membership(_)
         | MessageBody::Vote { .. } => Term::ZERO,
         MessageBody::PreVoteReply { granted: false }
         | MessageBody::VoteReply { .. }
         | MessageBody::Append { .. }
         | MessageBody::AppendReply { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
         | MessageBody::Propose { .. }
         | MessageBody::ProposeRefused { .. }
         | MessageBody::ReadIndex { .. }

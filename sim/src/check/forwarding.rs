@@ -167,6 +167,7 @@ impl Forwarding {
             Payload::Empty
             | Payload::Expire { .. }
             | Payload::Configuration(_)
+            | Payload::Membership(_)
             | Payload::Renew { .. } => Ok(()),
         }
     }

@@ -289,6 +289,7 @@ impl Witness {
             Payload::Empty
             | Payload::Expire { .. }
             | Payload::Configuration(_)
+            | Payload::Membership(_)
             | Payload::Renew { .. } => false,
         });
         ensure(own, "L3", &[seat], || {

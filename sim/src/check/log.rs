@@ -337,12 +337,7 @@ pub fn in_force(
     ledger: &Ledger,
 ) -> Verdict {
     let entries = ledger.iter().rev().skip_while(|e| e.id.index > start.index);
-    let mut changes = entries.filter_map(|entry| match &entry.payload {
-        Payload::Configuration(configuration) => Some(&**configuration),
-        Payload::Empty | Payload::Command(_) | Payload::Expire { .. } | Payload::Renew { .. } => {
-            None
-        }
-    });
+    let mut changes = entries.filter_map(|entry| entry.payload.configuration());
     let due = changes.next().unwrap_or(founders);
     ensure(shown == due, "R12", &[seat], || {
         format!("at {start}, n{seat} uses configuration {shown:?} instead of {due:?}")

@@ -53,6 +53,9 @@ impl Checks {
             | MessageBody::Vote { .. }
             | MessageBody::VoteReply { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::Membership(_)
             | MessageBody::Propose { .. }
             | MessageBody::ProposeRefused { .. }
             | MessageBody::ReadIndexReply { .. } => {}

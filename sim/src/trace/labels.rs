@@ -109,6 +109,7 @@ pub fn entry(entry: &Entry) -> (String, String) {
             (format!("expire ≤ {limit} due by {until}"), String::new())
         }
         Payload::Configuration(_) => ("configuration".to_owned(), String::new()),
+        Payload::Membership(_) => ("membership".to_owned(), String::new()),
         Payload::Renew { since } => (format!("renew since {since}"), String::new()),
     }
 }

@@ -92,6 +92,9 @@ impl CoverageTracker {
                 true
             }
             MessageBody::PreVote { .. }
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::Membership(_)
             | MessageBody::Append { .. }
             | MessageBody::AppendReply { .. }
             | MessageBody::Propose { .. }
@@ -445,6 +448,9 @@ impl World {
                 | MessageBody::Append { .. }
                 | MessageBody::AppendReply { .. }
                 | MessageBody::TimeoutNow
+                | MessageBody::Heartbeat { .. }
+                | MessageBody::HeartbeatReply { .. }
+                | MessageBody::Membership(_)
                 | MessageBody::ReadIndex { .. }
                 | MessageBody::ReadIndexReply { .. } => {}
             },

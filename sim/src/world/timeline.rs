@@ -535,6 +535,9 @@ fn message(from: usize, to: usize, kind: u8, packet: &Packet, sent: Time) -> Opt
         MessageBody::PreVoteReply { .. }
         | MessageBody::VoteReply { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::Membership(_)
         | MessageBody::ProposeRefused { .. }
         | MessageBody::ReadIndex { .. } => (0, 0),
     };

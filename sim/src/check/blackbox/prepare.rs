@@ -371,7 +371,10 @@ impl Binder<'_> {
             Refusal::Exists(path) => Reason::Exists(self.names.path(path)),
             Refusal::RootIsReadOnly => Reason::RootIsReadOnly,
             Refusal::NotEmpty(path) => Reason::NotEmpty(self.names.path(path)),
-            Refusal::Expired | Refusal::TooLong(_) | Refusal::AuthChanged => Reason::Strange,
+            Refusal::Expired
+            | Refusal::TooLong(_)
+            | Refusal::AuthChanged
+            | Refusal::Membership(_) => Reason::Strange,
         }
     }
 

@@ -112,7 +112,7 @@ impl Model {
         self.tallies.push(*self.tallies.last().expect("one more"));
         self.done.push(true);
         let answer = match payload {
-            Payload::Empty | Payload::Configuration(_) => None,
+            Payload::Empty | Payload::Configuration(_) | Payload::Membership(_) => None,
             Payload::Expire { limit, until } => {
                 let before = self.revision();
                 self.expire(*until, *limit);

@@ -92,7 +92,10 @@ fn of_refusal(refusal: &Refusal) -> u64 {
             let indexes = modified.map_or(0, |(asked, found)| number(asked.0) + number(found.0));
             CHOICE + values + CHOICE + indexes
         }
-        Refusal::RootIsReadOnly | Refusal::Expired | Refusal::AuthChanged => 0,
+        Refusal::RootIsReadOnly
+        | Refusal::Expired
+        | Refusal::AuthChanged
+        | Refusal::Membership(_) => 0,
     };
     CHOICE + inside
 }

@@ -306,6 +306,9 @@ impl Search {
             | MessageBody::Append { .. }
             | MessageBody::AppendReply { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::Membership(_)
             | MessageBody::Propose { .. }
             | MessageBody::ProposeRefused { .. }
             | MessageBody::ReadIndex { .. }
@@ -370,6 +373,9 @@ impl Search {
                     | MessageBody::Append { .. }
                     | MessageBody::AppendReply { .. }
                     | MessageBody::TimeoutNow
+                    | MessageBody::Heartbeat { .. }
+                    | MessageBody::HeartbeatReply { .. }
+                    | MessageBody::Membership(_)
                     | MessageBody::Propose { .. }
                     | MessageBody::ProposeRefused { .. }
                     | MessageBody::ReadIndex { .. }

@@ -1,0 +1,286 @@
+//! Replicated cluster membership and the cluster format.
+//!
+//! A [`Membership`] is a single value. Each [`Payload::Membership`] entry carries a complete new
+//! one, which takes effect for Raft when it is appended (Raft §6) and is saved with the store when
+//! it is applied. Until the first such entry, it is derived from the bootstrap record.
+
+mod change;
+mod error;
+mod message;
+mod peers;
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use change::MembershipChange;
+pub use error::MembershipError;
+pub use message::MembershipMessage;
+pub use peers::{ClusterOptions, ClusterSecret, JoinTicket, MemberProgress, PeerDirectory};
+
+use crate::birth::BirthRecord;
+use crate::ids::{DiskId, NodeId};
+use crate::raft::{Configuration, Entry, Payload};
+use crate::store::Store;
+
+/// The set of log entries, rows and messages that a cluster may use. It never decreases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+pub struct ClusterFormat(pub u8);
+
+impl ClusterFormat {
+    /// The format of the first release.
+    pub const V1: Self = Self(1);
+    /// Adds replicated membership, separate heartbeats and disk space reports.
+    pub const V2: Self = Self(2);
+    /// The highest format that this version supports.
+    pub const LATEST: Self = Self::V2;
+}
+
+impl Default for ClusterFormat {
+    fn default() -> Self {
+        Self::V1
+    }
+}
+
+impl fmt::Display for ClusterFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The data directory and key to which a member ID is bound for life.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+#[non_exhaustive]
+pub struct Identity {
+    /// The member's name, unique among current members.
+    pub name: String,
+    /// The ID of its data directory.
+    pub disk: DiskId,
+    /// Its public Ed25519 key.
+    pub key: [u8; 32],
+}
+
+impl Identity {
+    /// Creates an identity.
+    #[must_use]
+    pub const fn new(name: String, disk: DiskId, key: [u8; 32]) -> Self {
+        Self { name, disk, key }
+    }
+}
+
+/// What the cluster records about one member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+#[non_exhaustive]
+pub struct MemberInfo {
+    /// The URLs at which peers reach it.
+    pub peer_urls: Vec<String>,
+    /// `None` until a process has claimed the ID.
+    pub identity: Option<Identity>,
+    /// Whether it is a learner that the leader promotes once it has caught up.
+    pub auto_promote: bool,
+}
+
+/// The members of a cluster, their roles and identities, and the cluster format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+pub struct Membership {
+    /// The number of membership entries in the log up to this one.
+    version: u64,
+    format: ClusterFormat,
+    secret: Option<ClusterSecret>,
+    configuration: Configuration,
+    members: BTreeMap<NodeId, MemberInfo>,
+    removed: BTreeSet<NodeId>,
+    /// The tokens of the latest requests, oldest first, by which retries are recognized.
+    requests: Vec<u64>,
+}
+
+impl Membership {
+    /// The membership of a cluster that has just been bootstrapped.
+    #[must_use]
+    pub fn initial(birth: &BirthRecord) -> Self {
+        let members = birth.nodes().map(|(id, member)| {
+            let info = MemberInfo {
+                peer_urls: member.peer_urls.clone(),
+                identity: Some(Identity::new(member.name.clone(), member.disk, member.key)),
+                auto_promote: false,
+            };
+            (id, info)
+        });
+        Self {
+            members: members.collect(),
+            ..Self::anonymous(birth.configuration())
+        }
+    }
+
+    /// The latest membership in a recovered store and log, committed or not.
+    #[must_use]
+    pub fn recovered(birth: &BirthRecord, store: &Store, entries: &[Entry]) -> Self {
+        let applied = store.applied().index;
+        let unapplied = entries.iter().filter(|entry| entry.id.index > applied);
+        let latest = unapplied.fold(Self::applied(birth, store), |current, entry| {
+            current.after(&entry.payload).unwrap_or(current)
+        });
+        Arc::unwrap_or_clone(latest)
+    }
+
+    /// Increases with every change from cluster format 2 on; zero before.
+    #[must_use]
+    pub const fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// The cluster format.
+    #[must_use]
+    pub const fn format(&self) -> ClusterFormat {
+        self.format
+    }
+
+    /// The secret shared by all members, from cluster format 2 on.
+    #[must_use]
+    pub const fn secret(&self) -> Option<ClusterSecret> {
+        self.secret
+    }
+
+    /// Voters and learners. A member that has not started is a learner.
+    #[must_use]
+    pub const fn configuration(&self) -> &Configuration {
+        &self.configuration
+    }
+
+    /// All current members.
+    #[must_use]
+    pub const fn members(&self) -> &BTreeMap<NodeId, MemberInfo> {
+        &self.members
+    }
+
+    /// The IDs of former members. They are never used again.
+    #[must_use]
+    pub const fn removed(&self) -> &BTreeSet<NodeId> {
+        &self.removed
+    }
+
+    /// Whether `id` is a former member.
+    #[must_use]
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.removed.contains(&id)
+    }
+
+    /// Whether `id` is a member without a vote.
+    #[must_use]
+    pub fn is_learner(&self, id: NodeId) -> bool {
+        self.configuration.learners.contains(&id)
+    }
+
+    /// Whether `id` is the only voter, so that no other member could repair its log.
+    #[must_use]
+    pub fn is_sole_voter(&self, id: NodeId) -> bool {
+        let configuration = &self.configuration;
+        let mut voters = configuration.voters.union(&configuration.outgoing);
+        voters.all(|&voter| voter == id)
+    }
+
+    /// The member that has any of these peer URLs.
+    #[must_use]
+    pub fn find_by_urls(&self, urls: &[String]) -> Option<NodeId> {
+        let mut members = self.members.iter();
+        let found = members.find(|(_, info)| info.peer_urls.iter().any(|url| urls.contains(url)));
+        found.map(|(&id, _)| id)
+    }
+
+    /// The member that is bound to this data directory.
+    #[must_use]
+    pub fn find_by_disk(&self, disk: DiskId) -> Option<NodeId> {
+        self.identities()
+            .find_map(|(id, identity)| (identity.disk == disk).then_some(id))
+    }
+
+    /// A membership without identities, for a [`Raft`](crate::raft::Raft) used on its own.
+    pub(crate) const fn anonymous(configuration: Configuration) -> Self {
+        Self {
+            version: 0,
+            format: ClusterFormat::V1,
+            secret: None,
+            configuration,
+            members: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            requests: Vec::new(),
+        }
+    }
+
+    /// The membership as of the last entry that `store` has applied.
+    pub(crate) fn applied(birth: &BirthRecord, store: &Store) -> Arc<Self> {
+        let mut membership = store.membership().cloned().unwrap_or_else(|| {
+            Arc::new(Self {
+                format: store.cluster_format(),
+                ..Self::initial(birth)
+            })
+        });
+        let stored = &**store.configuration();
+        if !stored.voters.is_empty() && *stored != membership.configuration {
+            Arc::make_mut(&mut membership).reconfigure(stored.clone());
+        }
+        membership
+    }
+
+    /// The membership after an entry, if that entry changes it.
+    pub(crate) fn after(&self, payload: &Payload) -> Option<Arc<Self>> {
+        if let Payload::Membership(membership) = payload {
+            return Some(membership.clone());
+        }
+        let configuration = payload.configuration()?;
+        let mut next = self.clone();
+        next.reconfigure(configuration.clone());
+        Some(Arc::new(next))
+    }
+
+    /// The log entry that puts this membership in force. Format 1 can only record who votes.
+    pub(crate) fn into_payload(mut self) -> Payload {
+        if self.format < ClusterFormat::V2 {
+            return Payload::Configuration(Arc::new(self.configuration));
+        }
+        self.version = self.version.saturating_add(1);
+        Payload::Membership(Arc::new(self))
+    }
+
+    pub(crate) fn identity(&self, id: NodeId) -> Option<&Identity> {
+        self.members.get(&id)?.identity.as_ref()
+    }
+
+    pub(crate) fn identities(&self) -> impl Iterator<Item = (NodeId, &Identity)> {
+        let members = self.members.iter();
+        members.filter_map(|(&id, info)| Some((id, info.identity.as_ref()?)))
+    }
+
+    /// Whether `id` was added but has not been claimed.
+    pub(crate) fn is_unstarted(&self, id: NodeId) -> bool {
+        self.members.contains_key(&id) && self.identity(id).is_none()
+    }
+
+    /// The approximate size in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        /// A member's ID, disk ID, key and lengths.
+        const MEMBER_BYTES: usize = 96;
+        let urls = self.members.values().flat_map(|info| &info.peer_urls);
+        let names = self.identities().map(|(_, identity)| &identity.name);
+        urls.chain(names).map(String::len).sum::<usize>()
+            + self.members.len() * MEMBER_BYTES
+            + (self.removed.len() + self.requests.len()) * size_of::<u64>()
+    }
+
+    /// Sets the configuration, and records members that it omits as removed.
+    fn reconfigure(&mut self, configuration: Configuration) {
+        let ids = self.members.keys();
+        self.removed
+            .extend(ids.filter(|&&id| !configuration.contains(id)));
+        self.members.retain(|&id, _| configuration.contains(id));
+        self.configuration = configuration;
+    }
+}

@@ -1,0 +1,124 @@
+//! The leader's view of which peers respond and keep up, for decisions about membership.
+
+use alloc::vec::Vec;
+
+use crate::ids::{Index, NodeId};
+use crate::membership::MemberProgress;
+use crate::raft::progress::Progress;
+use crate::raft::role::RoleState;
+use crate::raft::{Configuration, Raft, quorum};
+use crate::time::{Duration, Instant};
+
+/// Observations of one peer. They affect availability, never safety.
+#[derive(Clone, Debug)]
+pub(super) struct Health {
+    tracked_since: Instant,
+    last_response: Option<Instant>,
+    /// Whether it has responded since [`Raft::begin_health_check`].
+    passed_check: bool,
+    pub(super) disk_full: bool,
+    /// Catching up is measured in rounds (thesis §4.2.1). A round ends when the peer has stored
+    /// the entry that was last when the round began.
+    round_target: Index,
+    round_start: Instant,
+    last_round: Duration,
+}
+
+impl Health {
+    pub(super) const fn new(now: Instant, last: Index) -> Self {
+        Self {
+            tracked_since: now,
+            last_response: None,
+            passed_check: false,
+            disk_full: false,
+            round_target: last,
+            round_start: now,
+            last_round: Duration::MAX,
+        }
+    }
+
+    pub(super) const fn on_response(&mut self, now: Instant) {
+        self.last_response = Some(now);
+        self.passed_check = true;
+    }
+
+    pub(super) fn on_matched(&mut self, now: Instant, matched: Index, last: Index) {
+        if matched >= self.round_target {
+            self.last_round = now.since(self.round_start);
+            (self.round_target, self.round_start) = (last, now);
+        }
+    }
+
+    /// How long this leader has been waiting for a response.
+    pub(super) fn silence(&self, now: Instant) -> Duration {
+        now.since(self.last_response.unwrap_or(self.tracked_since))
+    }
+}
+
+impl Raft {
+    /// The state of `peer`, if this member leads and replicates to it.
+    pub(crate) fn member_progress(&self, now: Instant, peer: NodeId) -> Option<MemberProgress> {
+        let progress = self.progress(peer)?;
+        let (health, timeout) = (&progress.health, self.config.election_timeout);
+        let last_heard = health.last_response.map(|at| now.since(at));
+        let lag = health.last_round.max(now.since(health.round_start));
+        Some(MemberProgress {
+            matched: progress.matched(),
+            last_heard,
+            is_active: last_heard.is_some_and(|age| age < timeout),
+            is_caught_up: lag < timeout && !progress.is_repairing(),
+            needs_snapshot: progress.needs_snapshot(),
+            is_repairing: progress.is_repairing(),
+            disk_full: health.disk_full,
+        })
+    }
+
+    /// Whether nothing is known that would keep `peer` from taking over leadership.
+    pub(crate) fn could_lead(&self, now: Instant, peer: NodeId) -> bool {
+        self.progress(peer).is_some_and(|progress| {
+            let is_up = progress.health.silence(now) < self.config.election_timeout;
+            is_up && !progress.health.disk_full && !progress.is_repairing()
+        })
+    }
+
+    /// Pings all peers. Recent contact is not enough: a member may have been stopped a moment ago.
+    pub(crate) fn begin_health_check(&mut self) {
+        if let RoleState::Leader(leadership) = &mut self.role {
+            for progress in leadership.progress.values_mut() {
+                progress.health.passed_check = false;
+                progress.on_heartbeat();
+            }
+        }
+    }
+
+    /// Whether `node` has responded to the health check and could acknowledge a new entry.
+    pub(crate) fn is_available(&self, node: NodeId) -> bool {
+        self.progress(node).map_or(node == self.id, |progress| {
+            let can_write = !progress.health.disk_full || self.can_drain(progress);
+            progress.health.passed_check && !progress.is_repairing() && can_write
+        })
+    }
+
+    /// Checks that the available voters are a quorum of `configuration`, or lists the others.
+    pub(crate) fn check_quorum_of(&self, configuration: &Configuration) -> Result<(), Vec<NodeId>> {
+        if quorum::reached(configuration, |node| self.is_available(node)) {
+            return Ok(());
+        }
+        let voters = configuration.voters.union(&configuration.outgoing).copied();
+        Err(voters.filter(|&node| !self.is_available(node)).collect())
+    }
+
+    fn progress(&self, peer: NodeId) -> Option<&Progress> {
+        let RoleState::Leader(leadership) = &self.role else {
+            return None;
+        };
+        leadership.progress.get(&peer)
+    }
+
+    pub(super) fn progress_mut(&mut self, peer: NodeId) -> Option<&mut Progress> {
+        let RoleState::Leader(leadership) = &mut self.role else {
+            return None;
+        };
+        leadership.progress.get_mut(&peer)
+    }
+}

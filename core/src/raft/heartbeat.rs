@@ -1,0 +1,156 @@
+//! Heartbeats that may overtake appends, and the disk space reports that they carry.
+//!
+//! An empty append names the end of the batch in flight, so it detects a lost batch but must stay
+//! behind it on a slow link. From cluster format 2 on, the leader also sends a `Heartbeat`, which
+//! says nothing about the log and is therefore safe in any order.
+
+use crate::ids::{Index, NodeId};
+use crate::membership::ClusterFormat;
+use crate::output::PeerFault;
+use crate::raft::progress::Progress;
+use crate::raft::role::RoleState;
+use crate::raft::{LEFTOVER_BYTES_MAX, MessageBody, Raft, quorum};
+use crate::time::Instant;
+
+/// The most uncommitted bytes that a full follower is asked to write into its reserved space.
+const DRAIN_BYTES_MAX: usize = 32 << 20;
+
+impl Raft {
+    /// Whether full disks leave no quorum that could store a client's write.
+    #[must_use]
+    pub fn is_quorum_full(&self) -> bool {
+        match &self.role {
+            RoleState::Leader(leadership) => leadership.quorum_full,
+            RoleState::Follower(Some(following)) => following
+                .quorum_full_until
+                .is_some_and(|until| following.heard < until),
+            RoleState::Follower(None) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
+                false
+            }
+        }
+    }
+
+    pub(super) fn uses_heartbeats(&self) -> bool {
+        self.membership().format() >= ClusterFormat::V2
+    }
+
+    pub(super) fn poll_heartbeat(&mut self) -> Option<(NodeId, MessageBody)> {
+        let (RoleState::Leader(leadership), true) = (&self.role, self.uses_heartbeats()) else {
+            return None;
+        };
+        let (round, quorum_full) = (leadership.reads.round(), leadership.quorum_full);
+        let mut peers = leadership.progress.iter();
+        let (&to, progress) = peers.find(|(_, peer)| peer.is_heartbeat_due(round, quorum_full))?;
+        let drain = match quorum_full && self.can_drain(progress) {
+            true => self.log.last().index,
+            false => Index::ZERO,
+        };
+        self.progress_mut(to)?.on_heartbeat_sent(round, quorum_full);
+        let body = MessageBody::Heartbeat {
+            committed: self.committed,
+            round,
+            quorum_full,
+            drain,
+        };
+        Some((to, body))
+    }
+
+    /// Whether a peer's backlog is small enough to write to a full disk. Expiry, deletes and
+    /// membership changes would otherwise wait behind writes that the leader has already accepted.
+    pub(super) fn can_drain(&self, progress: &Progress) -> bool {
+        let matched = progress.matched();
+        self.uncommitted_bytes() <= DRAIN_BYTES_MAX
+            && matched >= self.log.start().index
+            && self
+                .log
+                .is_light(matched, self.committed, LEFTOVER_BYTES_MAX)
+    }
+
+    pub(super) fn on_heartbeat(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        committed: Index,
+        round: u64,
+        quorum_full: bool,
+        drain: Index,
+    ) {
+        if let Err(fault) = self.follow(now, from) {
+            return self.fault(from, fault);
+        }
+        let (RoleState::Follower(Some(following)), false) = (&mut self.role, self.closed) else {
+            return;
+        };
+        following.round = following.round.max(round);
+        following.heartbeat_reply_due = true;
+        // The alarm expires, in case the heartbeat that clears it is lost.
+        following.quorum_full_until = quorum_full.then(|| now + self.config.election_timeout);
+        following.drain = following.drain.max(drain);
+        let committed = committed.min(following.matched);
+        self.commit_to(committed);
+    }
+
+    pub(super) fn poll_heartbeat_reply(&mut self) -> Option<(NodeId, MessageBody)> {
+        let RoleState::Follower(Some(following)) = &mut self.role else {
+            return None;
+        };
+        if !following.heartbeat_reply_due || !self.durability.holds(self.hard_state) {
+            return None;
+        }
+        following.heartbeat_reply_due = false;
+        // A member under repair may have forgotten a vote, so it cannot confirm a leader.
+        following.vouched = self.held.map_or(following.round, |_| 0);
+        let body = MessageBody::HeartbeatReply {
+            round: following.vouched,
+            disk_full: self.disk_full,
+        };
+        Some((following.leader, body))
+    }
+
+    pub(super) fn on_heartbeat_reply(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        round: u64,
+        disk_full: bool,
+    ) {
+        if matches!(&self.role, RoleState::Leader(leader) if round > leader.reads.round()) {
+            let what = "a reply to a heartbeat that was never sent";
+            return self.fault(from, PeerFault::Malformed { what });
+        }
+        if let Some(progress) = self.progress_mut(from) {
+            progress.on_heard(now, round);
+            progress.health.disk_full = disk_full;
+            self.update_quorum_full(now);
+            self.maybe_finish_round();
+        }
+    }
+
+    /// Makes a follower tell its leader whether its disk is full.
+    pub(super) fn report_disk_space(&mut self) {
+        if self.uses_heartbeats()
+            && let RoleState::Follower(Some(following)) = &mut self.role
+        {
+            following.heartbeat_reply_due = true;
+        }
+    }
+
+    /// Recomputes whether the reachable voters with free space are still a quorum.
+    pub(super) fn update_quorum_full(&mut self, now: Instant) {
+        let RoleState::Leader(leadership) = &mut self.role else {
+            return;
+        };
+        let configuration = self.configurations.in_force();
+        let is_full = |node| match leadership.progress.get(&node) {
+            Some(progress) => progress.health.disk_full,
+            None => node == self.id && self.disk_full,
+        };
+        let is_up = |node| match leadership.progress.get(&node) {
+            Some(progress) => progress.health.silence(now) < self.config.election_timeout,
+            None => node == self.id,
+        };
+        let mut voters = configuration.voters.iter().chain(&configuration.outgoing);
+        leadership.quorum_full = voters.any(|&node| is_full(node))
+            && !quorum::reached(configuration, |node| is_up(node) && !is_full(node));
+    }
+}

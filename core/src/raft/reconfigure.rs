@@ -1,0 +1,99 @@
+//! The rules for changing the configuration (Raft §6), and for learning the identity of new peers.
+
+use alloc::sync::Arc;
+
+use crate::ids::{DiskId, NodeId, Revision};
+use crate::membership::{Membership, MembershipError};
+use crate::output::RequestError;
+use crate::raft::role::RoleState;
+use crate::raft::{Configuration, MessageBody, Raft};
+use crate::store::Header;
+use crate::time::Instant;
+
+impl Raft {
+    /// The latest membership in the log, committed or not.
+    #[must_use]
+    pub fn membership(&self) -> &Arc<Membership> {
+        self.configurations.latest()
+    }
+
+    /// The memberships in the log that have not been applied, oldest first.
+    pub(crate) fn unapplied_memberships(&self) -> impl Iterator<Item = &Membership> {
+        self.configurations.after(self.applied.index)
+    }
+
+    /// Raft §6: one change at a time, each after the last one is committed, and none before the
+    /// leader has committed in its own term (Ongaro 2015, the single-server bug).
+    pub(crate) fn may_reconfigure(&self) -> bool {
+        self.configurations.changed() <= self.committed && self.has_committed_in_term()
+    }
+
+    /// Checks that the leader may append `next` now.
+    pub(super) fn check_reconfiguration(
+        &self,
+        now: Instant,
+        next: &Configuration,
+    ) -> Result<(), RequestError> {
+        let current = self.configurations.in_force();
+        // An entry that changes no quorum, such as a format activation, need not wait for a commit
+        // in this term.
+        let is_harmless = next == current && self.configurations.changed() <= self.committed;
+        if !is_harmless && !self.may_reconfigure() {
+            return Err(RequestError::Busy);
+        }
+        if current.may_become(next) {
+            return Ok(());
+        }
+        Err(
+            MembershipError::InvalidTransition.into_request_error(Header {
+                member: self.id,
+                term: self.hard_state.term,
+                applied: self.applied,
+                revision: Revision::ZERO,
+                now: self.cluster_time(now),
+            }),
+        )
+    }
+
+    /// Whether this leader has appended its own removal. It accepts no more writes, so that its
+    /// successor has the whole log when the removal commits.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_leader() && !self.configurations.in_force().is_voter(self.id)
+    }
+
+    /// Steps down once the leader's removal is committed, and has the best voter campaign at once.
+    pub(super) fn maybe_leave(&mut self, now: Instant) {
+        if !self.is_leaving() || self.configurations.changed() > self.committed {
+            return;
+        }
+        let RoleState::Leader(leadership) = &self.role else {
+            return;
+        };
+        let peers = leadership.progress.iter();
+        let voters = peers.filter(|(node, _)| self.configurations.in_force().is_voter(**node));
+        if let Some((&successor, _)) = voters.max_by_key(|(_, progress)| progress.counted()) {
+            self.hold(successor, self.hard_state.term, MessageBody::TimeoutNow);
+        }
+        self.become_follower(now, self.hard_state.term);
+    }
+
+    /// The disk from which messages of `node` are accepted.
+    pub(crate) fn disk_of(&self, node: NodeId) -> Option<DiskId> {
+        self.disks.get(&node).copied()
+    }
+
+    /// Accepts messages of `peer` from `disk` only.
+    pub(crate) fn learn_disk(&mut self, peer: NodeId, disk: DiskId) {
+        if peer != self.id {
+            self.disks.insert(peer, disk);
+        }
+    }
+
+    /// Learns the disks of the latest membership. Those of former members are kept, because
+    /// messages to them may still be queued.
+    pub(super) fn learn_disks(&mut self) {
+        for (peer, identity) in self.membership().clone().identities() {
+            self.learn_disk(peer, identity.disk);
+        }
+    }
+}

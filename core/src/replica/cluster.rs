@@ -1,0 +1,261 @@
+//! This member's view of the cluster: its peers, their formats, and whether it has been removed.
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+
+use super::Replica;
+use crate::birth::BirthRecord;
+use crate::ids::{DiskId, NodeId, Term};
+use crate::membership::{
+    ClusterFormat, ClusterOptions, JoinTicket, MemberProgress, Membership, MembershipError,
+    MembershipMessage, PeerDirectory,
+};
+use crate::output::{Output, RequestError};
+use crate::raft::{Message, MessageBody};
+use crate::time::Instant;
+
+/// Peers outside the known membership are ignored once this many peers have connected.
+const INTRODUCED_MAX: usize = 4096;
+
+#[derive(Clone, Debug)]
+pub(super) struct ClusterView {
+    pub(super) birth: BirthRecord,
+    pub(super) options: ClusterOptions,
+    /// The applied membership, or that of the join ticket while it is newer.
+    committed: Arc<Membership>,
+    directory: Arc<PeerDirectory>,
+    /// The highest format in each peer's latest hello.
+    formats: BTreeMap<NodeId, ClusterFormat>,
+    is_removed: bool,
+    next_query: Instant,
+}
+
+impl ClusterView {
+    pub(super) fn new(
+        birth: BirthRecord,
+        mut options: ClusterOptions,
+        applied: Arc<Membership>,
+        next_query: Instant,
+    ) -> Self {
+        options.format_max = options.format_max.min(ClusterFormat::LATEST);
+        let ticket = options.ticket.take();
+        Self {
+            birth,
+            options,
+            committed: ticket.map_or(applied, |ticket| ticket.membership),
+            directory: Arc::default(),
+            formats: BTreeMap::new(),
+            is_removed: false,
+            next_query,
+        }
+    }
+}
+
+impl Replica {
+    /// The latest membership that this member knows to be committed.
+    #[must_use]
+    pub const fn membership(&self) -> &Arc<Membership> {
+        &self.cluster.committed
+    }
+
+    /// The peers for the transport. The `Arc` is replaced only when its content changes.
+    #[must_use]
+    pub const fn peer_directory(&self) -> &Arc<PeerDirectory> {
+        &self.cluster.directory
+    }
+
+    /// The format that the data directory must be marked with before the driver performs an
+    /// [`Output::Persist`] or [`Output::Checkpoint`].
+    #[must_use]
+    pub fn required_format(&self) -> ClusterFormat {
+        self.raft
+            .membership()
+            .format()
+            .max(self.membership().format())
+    }
+
+    /// The ticket for `node`, once this member has applied its claim.
+    #[must_use]
+    pub fn join_ticket(&self, node: NodeId) -> Option<JoinTicket> {
+        self.membership().identity(node).map(|_| JoinTicket {
+            birth: self.cluster.birth.clone(),
+            node,
+            membership: self.membership().clone(),
+        })
+    }
+
+    /// Reports an authenticated hello. The driver thereby vouches that `peer` belongs to this
+    /// cluster, so its messages are accepted even if this member has missed its addition.
+    pub fn peer_connected(&mut self, peer: NodeId, disk: DiskId, format_max: ClusterFormat) {
+        // The claim of a learner in a follower's log may be uncommitted and since overwritten.
+        let is_bound = self.membership().identity(peer).is_some()
+            || self.raft.disk_of(peer).is_some()
+                && (self.raft.is_leader() || self.raft.configuration().is_voter(peer));
+        if !is_bound && self.cluster.formats.len() < INTRODUCED_MAX {
+            self.raft.learn_disk(peer, disk);
+        }
+        if self.raft.disk_of(peer) == Some(disk) {
+            self.cluster.formats.insert(peer, format_max);
+        }
+    }
+
+    /// The highest format in the latest hello of `peer`.
+    #[must_use]
+    pub fn peer_format(&self, peer: NodeId) -> Option<ClusterFormat> {
+        self.cluster.formats.get(&peer).copied()
+    }
+
+    /// Whether this member's removal is committed. The driver should then shut it down.
+    #[must_use]
+    pub const fn is_removed(&self) -> bool {
+        self.cluster.is_removed
+    }
+
+    /// Reports that an authenticated peer has applied this member's removal.
+    pub fn notify_removed(&mut self, now: Instant) {
+        self.cluster.is_removed = true;
+        self.complete_changes(now);
+    }
+
+    /// The replication state of each started peer. Empty unless this member leads.
+    #[must_use]
+    pub fn member_progress(&self, now: Instant) -> BTreeMap<NodeId, MemberProgress> {
+        let members = self.raft.configuration().members();
+        members
+            .filter_map(|id| Some((id, self.raft.member_progress(now, id)?)))
+            .collect()
+    }
+
+    /// Whether writes are refused because too many voters' disks are full.
+    #[must_use]
+    pub fn is_quorum_full(&self) -> bool {
+        self.raft.is_quorum_full()
+    }
+
+    /// Starts a leadership transfer, which is abandoned after an election timeout. A transfer to
+    /// the leader itself does nothing.
+    ///
+    /// # Errors
+    /// `NotLeader`, `Busy` during another transfer, or a [`MembershipError`] if `to` cannot lead.
+    pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> Result<(), RequestError> {
+        if !self.raft.is_leader() {
+            let leader = self.raft.leader();
+            return Err(RequestError::NotLeader { leader });
+        }
+        if self.raft.is_handing_over() {
+            return Err(RequestError::Busy);
+        }
+        let error = if !self.raft.configuration().contains(to) {
+            MembershipError::NotFound(to)
+        } else if !self.raft.configuration().voters.contains(&to) {
+            MembershipError::NotAVoter(to)
+        } else if to != self.raft.id() && !self.raft.could_lead(now, to) {
+            MembershipError::Unavailable(to)
+        } else {
+            self.raft.transfer(now, to);
+            return Ok(());
+        };
+        Err(error.into_request_error(self.header(now)))
+    }
+
+    /// Handles membership messages and those of removed members, and gives the rest to Raft.
+    pub(super) fn on_message(&mut self, now: Instant, from: NodeId, message: Message) {
+        let is_from_removed = self.membership().is_removed(from);
+        if !is_from_removed && !matches!(message.body, MessageBody::Membership(_)) {
+            let before = self.raft.membership().clone();
+            self.raft.receive(now, from, message);
+            if !Arc::ptr_eq(&before, self.raft.membership()) {
+                self.update_directory();
+            }
+            return;
+        }
+        if let Err(fault) = self.raft.admit(from, &message) {
+            return self.outbox.push_back(Output::Fault { peer: from, fault });
+        }
+        if message.body == MessageBody::Membership(MembershipMessage::Removed) {
+            self.notify_removed(now);
+        } else if is_from_removed {
+            self.send_notice(from, MembershipMessage::Removed);
+        } else if let MessageBody::Membership(body) = message.body
+            && message.term == self.raft.hard_state().term
+        {
+            match body {
+                MembershipMessage::Request {
+                    token,
+                    since,
+                    change,
+                } => self.enqueue_change(now, from, token, since, change),
+                MembershipMessage::Refused { token, error } => {
+                    self.on_change_refused(now, token, error);
+                }
+                MembershipMessage::Query | MembershipMessage::Removed => {}
+            }
+        }
+    }
+
+    /// Adopts the store's membership, at startup and after an entry or a snapshot has changed it.
+    pub(super) fn on_membership_applied(&mut self, now: Instant) {
+        let applied = Membership::applied(&self.cluster.birth, &self.store);
+        if applied.version() >= self.membership().version() {
+            self.cluster.committed = applied;
+        }
+        for &peer in self.cluster.directory.clone().peers.keys() {
+            if self.membership().is_removed(peer) {
+                self.send_notice(peer, MembershipMessage::Removed);
+            }
+        }
+        self.cluster.is_removed |= self.membership().is_removed(self.raft.id());
+        self.update_directory();
+        self.complete_changes(now);
+    }
+
+    pub(super) fn update_directory(&mut self) {
+        let committed = self.membership();
+        let unapplied = self.raft.unapplied_memberships();
+        let later = unapplied.filter(|membership| membership.version() >= committed.version());
+        let directory = PeerDirectory::new(self.raft.id(), committed, later);
+        if directory != *self.cluster.directory {
+            self.cluster.directory = Arc::new(directory);
+        }
+    }
+
+    /// Whether this member may send a [`MembershipMessage`] to `peer`.
+    pub(super) fn supports_membership(&self, peer: NodeId) -> bool {
+        // Format 2 implies support by all members, except those removed before its activation.
+        let is_active = self.required_format() >= ClusterFormat::V2;
+        let is_enabled = is_active || self.cluster.options.format_max >= ClusterFormat::V2;
+        let format = self.peer_format(peer);
+        is_enabled && format.map_or(is_active, |format| format >= ClusterFormat::V2)
+    }
+
+    /// When to ask peers whether this member was removed. A voter need not ask: its campaign
+    /// draws the same reply.
+    pub(super) fn removal_query_deadline(&self) -> Option<Instant> {
+        let must_ask = self.raft.leader().is_none()
+            && !self.raft.is_promotable()
+            && !self.stopping
+            && self.cluster.options.format_max >= ClusterFormat::V2;
+        must_ask.then_some(self.cluster.next_query)
+    }
+
+    /// Returns whether the query was due.
+    pub(super) fn query_removal(&mut self, now: Instant) -> bool {
+        if self.removal_query_deadline().is_none_or(|due| due > now) {
+            return false;
+        }
+        self.cluster.next_query = now + self.config.election_timeout;
+        for &peer in self.cluster.directory.clone().peers.keys() {
+            self.send_notice(peer, MembershipMessage::Query);
+        }
+        true
+    }
+
+    /// Sends a message that is independent of terms, so it need not wait for the disk.
+    fn send_notice(&mut self, to: NodeId, notice: MembershipMessage) {
+        if self.supports_membership(to) && self.raft.disk_of(to).is_some() {
+            let mut message = self.raft.message_to(to, MessageBody::Membership(notice));
+            message.term = Term(1);
+            self.outbox.push_back(Output::Send { to, message });
+        }
+    }
+}

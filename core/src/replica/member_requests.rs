@@ -1,0 +1,155 @@
+//! Membership requests of this member's clients, sent to the leader until they are decided.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use super::Replica;
+use crate::ids::{NodeId, RequestId, Term};
+use crate::membership::{MembershipChange, MembershipError, MembershipMessage};
+use crate::output::RequestError;
+use crate::raft::MessageBody;
+use crate::rng::Rng;
+use crate::store::Body;
+use crate::time::Instant;
+
+/// The most open requests. Each is limited to about 16 KiB.
+const OPEN_MAX: usize = 16;
+
+#[derive(Clone, Debug)]
+pub(super) struct MemberRequests {
+    open: BTreeMap<RequestId, Open>,
+    tokens: Rng,
+}
+
+#[derive(Clone, Debug)]
+struct Open {
+    token: u64,
+    /// The membership version before the first attempt.
+    since: u64,
+    change: MembershipChange,
+    sent_to: Option<(Term, NodeId)>,
+    retry_at: Instant,
+}
+
+impl MemberRequests {
+    pub(super) const fn new(tokens: Rng) -> Self {
+        Self {
+            open: BTreeMap::new(),
+            tokens,
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.open.values().map(|open| open.retry_at).min()
+    }
+
+    /// Abandons a request, and returns whether a leader may have received it.
+    pub(super) fn cancel(&mut self, request: RequestId) -> Option<bool> {
+        Some(self.open.remove(&request)?.sent_to.is_some())
+    }
+}
+
+impl Replica {
+    /// Requests a membership change at any member. It gets one [`Output::Reply`]: `Done` once this
+    /// member has applied the whole change, or an error such as [`Refusal::Membership`].
+    ///
+    /// [`Output::Reply`]: crate::Output::Reply
+    /// [`Refusal::Membership`]: crate::store::Refusal::Membership
+    pub fn change_membership(
+        &mut self,
+        now: Instant,
+        request: RequestId,
+        change: MembershipChange,
+    ) {
+        if self.stopping || self.is_removed() {
+            return self.reply(request, Err(RequestError::Stopping));
+        }
+        if self.member_requests.open.len() >= OPEN_MAX {
+            return self.reply(request, Err(RequestError::Busy));
+        }
+        if !change.is_valid() {
+            return self.refuse_change(now, request, MembershipError::InvalidMember);
+        }
+        if let MembershipChange::Remove { id } = change
+            && self.membership().is_removed(id)
+        {
+            return self.refuse_change(now, request, MembershipError::Removed(id));
+        }
+        let open = Open {
+            token: self.member_requests.tokens.next_u64(),
+            since: self.membership().version(),
+            change,
+            sent_to: None,
+            retry_at: now,
+        };
+        self.member_requests.open.insert(request, open);
+    }
+
+    /// Sends one request that is due to the leader, and returns whether there was one.
+    pub(super) fn send_change(&mut self, now: Instant) -> bool {
+        let Some(leader @ (_, to)) = self.leader_to_ask() else {
+            return false;
+        };
+        let is_due = |open: &Open| open.sent_to != Some(leader) || open.retry_at <= now;
+        let mut requests = self.member_requests.open.iter_mut();
+        let Some((&request, open)) = requests.find(|(_, open)| is_due(open)) else {
+            return false;
+        };
+        let is_first_attempt = open.sent_to.replace(leader).is_none();
+        open.retry_at = now + self.config.election_timeout;
+        let (token, since, change) = (open.token, open.since, open.change.clone());
+        if to == self.raft.id() {
+            self.enqueue_change(now, to, token, since, change);
+        } else if self.supports_membership(to) {
+            let message = MembershipMessage::Request {
+                token,
+                since,
+                change,
+            };
+            self.tell(to, MessageBody::Membership(message));
+        } else if is_first_attempt {
+            self.refuse_change(now, request, MembershipError::UpgradeRequired);
+        }
+        true
+    }
+
+    pub(super) fn on_change_refused(&mut self, now: Instant, token: u64, error: MembershipError) {
+        let mut requests = self.member_requests.open.iter();
+        if let Some((&request, _)) = requests.find(|(_, open)| open.token == token) {
+            self.refuse_change(now, request, error);
+        }
+    }
+
+    /// Replies to the requests that have taken full effect.
+    pub(super) fn complete_changes(&mut self, now: Instant) {
+        let membership = self.membership();
+        let own_removal = MembershipChange::Remove { id: self.raft.id() };
+        let done = self.member_requests.open.iter().filter(|(_, open)| {
+            let is_applied = !membership.configuration().is_joint()
+                && membership.includes(open.token, open.since, &open.change);
+            // A removed follower never receives the final entry.
+            is_applied || self.is_removed() && open.change == own_removal
+        });
+        for request in done.map(|(&request, _)| request).collect::<Vec<_>>() {
+            self.member_requests.open.remove(&request);
+            self.reply_applied(now, request, Ok(Body::Done));
+        }
+    }
+
+    /// Fails all open requests at shutdown.
+    pub(super) fn drop_changes(&mut self) {
+        while let Some((request, open)) = self.member_requests.open.pop_first() {
+            let error = match open.sent_to {
+                Some(_) => RequestError::Dropped,
+                None => RequestError::Stopping,
+            };
+            self.reply(request, Err(error));
+        }
+    }
+
+    fn refuse_change(&mut self, now: Instant, request: RequestId, error: MembershipError) {
+        self.member_requests.open.remove(&request);
+        let error = error.into_request_error(self.header(now));
+        self.reply(request, Err(error));
+    }
+}

@@ -1,0 +1,123 @@
+//! The store's record of the cluster format and the membership.
+//!
+//! It occupies one row of the key table, under a reserved key. No client can name that key, since
+//! every path starts with `/`. The row is absent in cluster format 1.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::mem;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Changed, KeyRow, Row, RowKey, Store, Value};
+use crate::codec;
+use crate::ids::{ChangeId, LogId};
+use crate::membership::{ClusterFormat, Membership};
+use crate::raft::{Configuration, Entry, Payload};
+use crate::time::ClusterTime;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ClusterRow {
+    /// Separate from the membership, because data keeps its format when it moves to a new cluster.
+    format: ClusterFormat,
+    membership: Option<Arc<Membership>>,
+}
+
+impl ClusterRow {
+    pub(super) const KEY: &[u8] = b"\0cluster";
+
+    /// Returns `None` if the row is malformed or of an unsupported format.
+    pub(super) fn decode(row: &KeyRow) -> Option<Self> {
+        let decoded: Self = codec::take(&row.value).ok()?;
+        let mut membership = decoded.membership.iter();
+        let has_voters = membership.all(|found| !found.configuration().voters.is_empty());
+        (has_voters && decoded.format <= ClusterFormat::LATEST).then_some(decoded)
+    }
+
+    pub(super) fn key() -> RowKey {
+        RowKey::Key(Value::new(Self::KEY))
+    }
+
+    pub(super) fn row(&self) -> Option<Row> {
+        if *self == Self::default() {
+            return None;
+        }
+        let mut bytes = Vec::new();
+        codec::put(&mut bytes, self);
+        Some(Row::Key(KeyRow {
+            changed: Changed::new(ChangeId::ZERO, ChangeId::ZERO),
+            version: 1,
+            lease: None,
+            value: Value::from(bytes),
+        }))
+    }
+}
+
+impl Store {
+    /// The cluster format as of the last applied entry.
+    #[must_use]
+    pub const fn cluster_format(&self) -> ClusterFormat {
+        self.cluster.format
+    }
+
+    /// The last applied membership entry, if there was one.
+    #[must_use]
+    pub const fn membership(&self) -> Option<&Arc<Membership>> {
+        self.cluster.membership.as_ref()
+    }
+
+    /// Applies a membership entry.
+    pub fn set_membership(&mut self, id: LogId, stamp: ClusterTime, membership: &Arc<Membership>) {
+        self.begin(id, stamp);
+        self.replace_configuration(Arc::new(membership.configuration().clone()));
+        self.replace_cluster(ClusterRow {
+            format: self.cluster.format.max(membership.format()),
+            membership: Some(membership.clone()),
+        });
+        self.finish();
+    }
+
+    /// Applies an entry of any kind and discards its result.
+    pub fn replay(&mut self, entry: &Entry) {
+        let Entry { id, stamp, .. } = *entry;
+        match &entry.payload {
+            Payload::Empty => self.skip(id, stamp),
+            Payload::Command(command) => drop(self.apply(id, stamp, command)),
+            Payload::Expire { limit, until } => {
+                self.expire(id, stamp, *limit, *until);
+            }
+            Payload::Configuration(configuration) => self.reconfigure(id, stamp, configuration),
+            Payload::Renew { since } => self.grant_anew(id, stamp, *since),
+            Payload::Membership(membership) => self.set_membership(id, stamp, membership),
+        }
+    }
+
+    /// Forgets all members and the cluster secret, so that a cluster with a new bootstrap record
+    /// can start from this store. Keys, history, users, indexes and the format are kept.
+    pub fn detach_from_cluster(&mut self) {
+        self.replace_configuration(Arc::default());
+        self.replace_cluster(ClusterRow {
+            format: self.cluster.format,
+            membership: None,
+        });
+        for (id, member) in mem::take(&mut self.members) {
+            self.ledger
+                .change(RowKey::Member(id), Some(Row::Member(member)), None);
+        }
+    }
+
+    pub(super) fn replace_configuration(&mut self, new: Arc<Configuration>) {
+        let old = mem::replace(&mut self.configuration, new.clone());
+        let (old, new) = (Row::Configuration(old), Row::Configuration(new));
+        self.ledger
+            .change(RowKey::Configuration, Some(old), Some(new));
+    }
+
+    fn replace_cluster(&mut self, new: ClusterRow) {
+        if new != self.cluster {
+            self.ledger
+                .change(ClusterRow::key(), self.cluster.row(), new.row());
+            self.cluster = new;
+        }
+    }
+}
