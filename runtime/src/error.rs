@@ -18,15 +18,8 @@ pub enum StartError {
         /// The directory.
         path: PathBuf,
     },
-    /// The directory is etcd's. The operator moves the data through etcd's own API.
-    #[error(
-        "{path} is a data directory of etcd (it holds \"member\"), whose files quorate does not \
-         read. To move the keys: start etcd on it once more, read them all with \
-         `curl http://127.0.0.1:2379/v2/keys/?recursive=true`, start quorate with another \
-         --data-dir, and PUT each key (and its ttl) there. Values and directories come along; \
-         indexes, history, members and users do not",
-        path = .path.display()
-    )]
+    /// The directory is etcd's. The operator converts it with `quoratectl`.
+    #[error("{}", import_advice(.path))]
     Etcd {
         /// The directory.
         path: PathBuf,
@@ -132,6 +125,26 @@ pub enum StartError {
     },
 }
 
+/// The commands that convert the etcd data directory at `path`, ready to paste into a shell.
+fn import_advice(path: &Path) -> String {
+    let path: PathBuf = std::path::absolute(path)
+        .as_deref()
+        .unwrap_or(path)
+        .components()
+        .collect();
+    let [old, new] = ["", ".quorate"].map(|suffix| {
+        let text = format!("{}{suffix}", path.display());
+        format!("'{}'", text.replace('\'', r"'\''"))
+    });
+    format!(
+        "{old} is an etcd data directory, and was not changed. To import all its v2 data, \
+         including the hidden keys that a listing omits, stop etcd and run `quoratectl import \
+         --from-data-dir {old} --to-file etcd.backup`, then `quoratectl snapshot restore \
+         etcd.backup --data-dir {new}`, and start quorate with --data-dir {new}. For a cluster, \
+         import once and restore that file on every member"
+    )
+}
+
 impl StartError {
     /// Whether there was no room.
     pub(crate) fn is_full(&self) -> bool {
@@ -168,9 +181,9 @@ pub struct Damage {
 }
 
 /// What to do about damage no file of which can be done without.
-pub(crate) const RESTORE: &str = "Nothing was changed. Restore the whole data directory from a \
-    backup, or, in a cluster of several members, remove this member and add it again with an empty \
-    directory";
+pub(crate) const RESTORE: &str = "Nothing was changed. Restore a backup with `quoratectl snapshot \
+    restore`, or, in a cluster of several members, remove this member and add it again with an \
+    empty directory";
 
 impl Damage {
     /// Damage that only a backup or another member can undo.

@@ -71,6 +71,7 @@ pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
 pub use node::{Node, WatchError};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
+pub use storage::directory::restore::{RestoreOptions, restore};
 pub use storage::directory::{disk_id, is_formatted, is_initialized};
 pub use transport::PeerTls;
 pub use util::dns_cache::DnsCache;

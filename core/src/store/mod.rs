@@ -17,6 +17,7 @@
 //! next checkpoint must write.
 
 mod auth;
+pub mod backup;
 mod bytes;
 mod changes;
 mod cluster;

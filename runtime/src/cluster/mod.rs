@@ -250,7 +250,7 @@ impl InitialMembers {
     }
 
     fn of_options(context: &StartContext<'_>) -> Result<Self, StartError> {
-        let options = context.options;
+        let options = context.data_dir.bootstrap_options(context.options)?;
         let name = options.name.clone();
         let Some(peer_urls) = options.cluster.get(&name) else {
             return Err(StartError::NotListed { member: name });

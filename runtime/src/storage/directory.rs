@@ -3,6 +3,7 @@
 //! ```text
 //! lock           held as long as a process uses the directory
 //! version        written last when the directory is made: without it nothing else counts
+//! pending-restore  replaces `version` between a restore and the end of bootstrap
 //! identity       the disk's id and the member's key pair
 //! birth          what this member knows of who founds the cluster, and whether it is born
 //! CURRENT        which generation of tables counts
@@ -14,12 +15,14 @@
 //! fixtures/      not of this crate: the certificate that the server makes for `--auto-tls`
 //! ```
 
+pub(crate) mod restore;
+
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
-use quorate_core::wal::{FileError, Wal, WalError, small};
+use quorate_core::wal::{FileError, Wal, WalError, WalLimits, small};
 use quorate_core::{BirthState, DiskId};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -35,6 +38,7 @@ const FORMAT: u32 = 3;
 
 const LOCK: &str = "lock";
 const VERSION: &str = "version";
+const RESTORED: &str = "pending-restore";
 const FORMATTING: &str = "formatting";
 const IDENTITY: &str = "identity";
 const BIRTH: &str = "birth";
@@ -160,6 +164,7 @@ impl DataDir {
         };
         // And again: another process may have formatted it before it let go of the lock.
         match look(path)? {
+            Contents::Ours if data_dir.is_restored() => {}
             Contents::Ours => data_dir.check_version()?,
             Contents::Nothing => data_dir.format(options)?,
             Contents::HalfMade => {
@@ -244,31 +249,35 @@ impl DataDir {
                 "ignoring unrelated files in the data directory"
             );
         }
-        let at = |doing, path: &Path| {
-            let path = path.to_owned();
-            move |error| StartError::io(doing, &path, error)
-        };
         let marker = self.path.join(FORMATTING);
-        File::create(&marker).map_err(at("create", &marker))?;
+        File::create(&marker).map_err(|e| StartError::io("create", &marker, e))?;
         self.sync()?;
+        self.create_files(options.wal, &Identity::generate())?;
+        // Last: from here on the directory is a member's.
+        self.store(VERSION, &FORMAT)
+    }
+
+    /// Creates all the files of an empty member except `version`.
+    fn create_files(
+        &self,
+        limits: WalLimits,
+        identity: &Identity,
+    ) -> Result<(Wal<Directory>, Tables), StartError> {
         for directory in [self.path.join(WAL), self.path.join(HISTORY), self.tables(1)] {
-            make_directory(&directory).map_err(at("create", &directory))?;
+            make_directory(&directory).map_err(|e| StartError::io("create", &directory, e))?;
         }
-        Wal::create(self.wal(), options.wal, seed())
+        let wal = Wal::create(self.wal(), limits, seed())
             .map_err(|e| wal_error(&self.path.join(WAL), e))?;
-        let tables = self.tables(1);
-        let opened = Tables::open(&tables);
-        opened.map_err(|error| StartError::Tables {
-            path: tables,
+        let tables = Tables::open(&self.tables(1)).map_err(|error| StartError::Tables {
+            path: self.tables(1),
             what: error.what,
         })?;
 
-        self.store(IDENTITY, &Identity::generate())?;
-        // Not born yet, and not missing either: a file that is lost must not look like this.
+        self.store(IDENTITY, identity)?;
+        // Written now, so that a lost file is never mistaken for a new member.
         self.set_birth(&BirthState::default())?;
         self.set_generation(1)?;
-        // Last: from here on the directory is a member's.
-        self.store(VERSION, &FORMAT)
+        Ok((wal, tables))
     }
 
     /// Removes what an interrupted formatting left behind, and nothing else.
@@ -362,7 +371,7 @@ pub(crate) fn wal_error(directory: &Path, error: WalError) -> StartError {
 /// Whether the directory at `path` is a member's, born or not.
 #[must_use]
 pub fn is_formatted(path: &Path) -> bool {
-    path.join(VERSION).exists()
+    path.join(VERSION).exists() || path.join(RESTORED).exists()
 }
 
 /// What names the data directory of `options`, which is made first if it is empty and may be. No
@@ -392,7 +401,7 @@ fn look(path: &Path) -> Result<Contents, StartError> {
         Err(error) => return Err(StartError::io("stat", path, error)),
     };
     let has = |name: &str| names.iter().any(|found| found == name);
-    if has(VERSION) {
+    if has(VERSION) || has(RESTORED) {
         return Ok(Contents::Ours);
     }
     if has(FORMATTING) {
@@ -436,7 +445,7 @@ fn is_empty_directory(path: &Path) -> bool {
 fn is_ours(name: &str) -> bool {
     let known = [
         LOCK, VERSION, FORMATTING, IDENTITY, BIRTH, CURRENT, WAL, HISTORY, RESERVE, INCOMING,
-        FIXTURES,
+        FIXTURES, RESTORED,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
     let generation = name.trim_end_matches(".damaged").strip_prefix(TABLES);

@@ -34,6 +34,7 @@ pub(crate) fn recover(
     node: NodeId,
     options: &Options,
 ) -> Result<RecoveredState, StartError> {
+    data_dir.finish_restore(&birth)?;
     let generation = data_dir.generation()?;
     let directory = data_dir.tables(generation);
 

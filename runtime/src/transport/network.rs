@@ -197,7 +197,17 @@ impl Network {
         let name = &founder.name;
         if hello.token != self.token {
             let (one, other) = (&hello.token, &self.token);
-            let words = format!("--initial-cluster-token is {one:?} at {name}, {other:?} here");
+            // A restore appends the backup's checksum to the token.
+            let [(one, theirs), (other, ours)] =
+                [one, other].map(|token| token.split_once('\0').unwrap_or((token, "none")));
+            let words = if theirs == ours {
+                format!("--initial-cluster-token is {one:?} at {name}, {other:?} here")
+            } else {
+                format!(
+                    "restore every member from the same backup file: its checksum is \
+                     {theirs:.12} at {name}, {ours:.12} here"
+                )
+            };
             return Err(Failure::refused(Reason::Token, words));
         }
         if hello.run == self.run {

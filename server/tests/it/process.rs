@@ -228,7 +228,7 @@ fn data_of_etcd_or_of_somebody_else_is_not_touched() {
     let scratch = Scratch::new();
     let etcd = scratch.join("etcd");
     fs::create_dir_all(etcd.join("member/wal")).expect("a directory");
-    check_refused(&etcd, &[], &["etcd", "/v2/keys/?recursive=true"]);
+    check_refused(&etcd, &[], &["hidden keys", "quoratectl import"]);
     let foreign = scratch.join("foreign");
     fs::create_dir_all(&foreign).expect("a directory");
     fs::write(foreign.join("letters.txt"), "dear").expect("a file");

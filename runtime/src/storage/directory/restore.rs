@@ -1,0 +1,194 @@
+//! Creates a data directory from a backup, and completes it when its new cluster has formed.
+//!
+//! A restored member bootstraps like any new one, with two differences:
+//!
+//! - Its cluster token includes the backup's checksum, so it forms a cluster only with members that
+//!   hold the same state.
+//! - The upper half of its disk ID is the index at which it proposes to continue. Bootstrap makes
+//!   all members agree on the disk IDs, and they continue at the highest proposal.
+//!
+//! Until then the file `pending-restore` takes the place of `version`, so that a release without
+//! these rules refuses the directory.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs;
+use std::path::Path;
+
+use quorate_core::store::backup::{self, EncodedRow, INDEX_MAX, RESTORED_AT, Record, RowBuilder};
+use quorate_core::wal::WalLimits;
+use quorate_core::{BirthRecord, DiskId};
+use serde::{Deserialize, Serialize};
+use tracing::info;
+
+use super::{
+    DataDir, FORMAT, LOCK, LOST_AND_FOUND, Layout, RESTORED, VERSION, create_directory, is_ours,
+    lock, names, wal_error,
+};
+use crate::config::Options;
+use crate::error::{Damage, StartError};
+use crate::identity::Identity;
+use crate::storage::files::DiskSpace;
+use crate::storage::recovery::load;
+use crate::storage::tables::{Tables, verify};
+
+/// The WAL starts small; later segments have the size that the server is configured for.
+const SEGMENT_BYTES: u64 = 1 << 20;
+
+/// Describes a restore. Bootstrap settings that are `None` come from the server's flags.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// Identifies the backup file.
+    pub checksum: String,
+    /// The index at which the backup was taken.
+    pub index: u64,
+    /// The new cluster's index is at least this.
+    pub new_index: u64,
+    /// `--initial-cluster-token`.
+    pub token: Option<String>,
+    /// This member's name, and the peer URLs of all initial members by name.
+    pub cluster: Option<(String, BTreeMap<String, Vec<String>>)>,
+}
+
+/// The contents of the file `pending-restore`.
+#[derive(Serialize, Deserialize)]
+struct Restored {
+    options: RestoreOptions,
+    head: EncodedRow,
+}
+
+/// Creates a member's data directory from the records of a backup, and verifies it. Blocks.
+///
+/// # Errors
+/// The directory is not empty, `records` yields an error or an invalid state, or the disk fails.
+/// Whatever was written is then removed.
+pub fn restore(
+    path: &Path,
+    options: RestoreOptions,
+    records: impl Iterator<Item = Result<Record, String>>,
+) -> Result<(), Box<dyn Error>> {
+    if options.new_index > INDEX_MAX {
+        return Err(format!("the new index {} is above {INDEX_MAX}", options.new_index).into());
+    }
+    let ensure_empty = |allowed: &[&str]| -> Result<(), Box<dyn Error>> {
+        match names(path)?
+            .iter()
+            .find(|name| !allowed.contains(&name.as_str()))
+        {
+            None => Ok(()),
+            Some(name) => Err(format!(
+                "{} is not empty (it holds {name:?}); choose a new --data-dir",
+                path.display()
+            )
+            .into()),
+        }
+    };
+    let created: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
+    create_directory(path)?;
+    ensure_empty(&[LOST_AND_FOUND])?;
+    let data_dir = DataDir {
+        layout: Layout {
+            path: path.to_owned(),
+            space: DiskSpace::default(),
+        },
+        _lock: lock(path)?,
+    };
+    // Another process may have used the directory before this one got the lock.
+    ensure_empty(&[LOST_AND_FOUND, LOCK])?;
+    data_dir.populate(options, records).inspect_err(|_| {
+        for name in names(path).iter().flatten().filter(|name| is_ours(name)) {
+            let _ =
+                fs::remove_file(path.join(name)).or_else(|_| fs::remove_dir_all(path.join(name)));
+        }
+        let _ = created.into_iter().try_for_each(fs::remove_dir);
+    })
+}
+
+impl DataDir {
+    /// Whether the directory was restored and has not served yet.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.path.join(RESTORED).exists()
+    }
+
+    /// `options` with the bootstrap settings of a restore, if there was one.
+    pub(crate) fn bootstrap_options(&self, options: &Options) -> Result<Options, StartError> {
+        let mut options = options.clone();
+        // No flag can imitate the token of a restored member.
+        options.token.retain(|character| character != '\0');
+        if self.is_restored() {
+            let restored = self.load::<Restored>(RESTORED)?.options;
+            let token = restored.token.unwrap_or(options.token);
+            options.token = format!("{token}\0{}", restored.checksum);
+            if let Some(cluster) = restored.cluster {
+                (options.name, options.cluster) = cluster;
+            }
+        }
+        Ok(options)
+    }
+
+    /// Moves a restored store to the agreed index. Safe to repeat after a crash.
+    pub(crate) fn finish_restore(&self, birth: &BirthRecord) -> Result<(), StartError> {
+        if !self.is_restored() {
+            return Ok(());
+        }
+        let Restored {
+            options,
+            head: (key, head),
+        } = self.load(RESTORED)?;
+        let proposals = birth
+            .founders
+            .iter()
+            .map(|member| (member.disk.0 >> 64) as u64);
+        let index = proposals.max().unwrap_or(0);
+        let malformed = || Damage::new(&self.path.join(RESTORED), None, "cannot be decoded");
+        let head = backup::advance_head(&head, index).ok_or_else(malformed)?;
+
+        let path = self.tables(self.generation()?);
+        verify(&path)?;
+        let written = Tables::open(&path).and_then(|tables| tables.ingest([(key, Some(head))]));
+        written.map_err(|error| StartError::Tables {
+            path,
+            what: error.what,
+        })?;
+        self.store(VERSION, &FORMAT)?;
+        info!(
+            backup = options.checksum,
+            index, "starting from a restored backup"
+        );
+        self.remove_file(RESTORED)
+    }
+
+    fn populate(
+        &self,
+        options: RestoreOptions,
+        records: impl Iterator<Item = Result<Record, String>>,
+    ) -> Result<(), Box<dyn Error>> {
+        let mut identity = Identity::generate();
+        identity.disk = DiskId(u128::from(options.new_index) << 64 | identity.disk.0 >> 64);
+        let limits = WalLimits {
+            segment_bytes: SEGMENT_BYTES,
+            ..WalLimits::default()
+        };
+        let (mut wal, tables) = self.create_files(limits, &identity)?;
+        wal.reset(RESTORED_AT)
+            .map_err(|error| wal_error(self.wal().path(), error))?;
+
+        let (mut builder, mut outcome) = (RowBuilder::new(options.index), Ok(()));
+        let rows = records.map(|record| builder.add(record?).map_err(|error| error.to_string()));
+        let rows = rows.map_while(|row| row.map_err(|error| outcome = Err(error)).ok());
+        let put = |(key, row)| (key, Some(row));
+        tables
+            .ingest(rows.flatten().map(put))
+            .map_err(|error| error.what)?;
+        outcome?;
+        let rows = builder.finish();
+        let head = rows[0].clone();
+        tables
+            .ingest(rows.into_iter().map(put))
+            .map_err(|error| error.what)?;
+        load(&tables)?;
+        drop(tables);
+        Ok(self.store(RESTORED, &Restored { options, head })?)
+    }
+}
