@@ -340,13 +340,15 @@ impl Progress {
             } if batch.through > through => State::Replicate {
                 in_flight: Some(batch),
             },
-            // The probe's batch is still in transit, or on its way to the peer's disk.
+            // The probe's batch may still be in transit, or on its way to the peer's disk. An empty
+            // append behind it finds out whether it was lost.
             State::Probe { sent: true } if self.probed >= self.next => {
                 let batch = InFlight {
                     previous: Index(self.next.0 - 1),
                     through: self.probed,
                 };
                 self.next = self.probed.next();
+                self.ping = true;
                 State::Replicate {
                     in_flight: Some(batch),
                 }
