@@ -7,7 +7,7 @@ use quorate_core::raft::{
     AppendOutcome, Configuration, Entry, Message, MessageBody, Payload, Raft, RaftOpening,
     RaftOutput,
 };
-use quorate_core::store::{Command, Delete, Operation, Path, Scope};
+use quorate_core::store::{Append, Command, Operation, Path};
 use quorate_core::time::{ClusterTime, Duration, Instant};
 use quorate_core::{
     Config, DiskId, HardState, Index, LogId, NodeId, RequestError, RequestId, Term, Write, WriteSeq,
@@ -326,9 +326,10 @@ impl Cluster {
         let command = Command {
             client: None,
             admitted: None,
-            operation: Operation::Delete(Delete {
-                path: Path::root(),
-                scope: Scope::Key,
+            operation: Operation::Append(Append {
+                directory: Path::root(),
+                value: None,
+                ttl: None,
             }),
         };
         raft.propose(now, Payload::Command(command.into()))

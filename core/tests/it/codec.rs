@@ -9,6 +9,7 @@ use quorate_core::codec::{
     DecodeError, FRAME_BYTES_MAX, HEADER_BYTES, decode_message, decode_snapshot,
     decode_snapshot_reply, encode_message, encode_snapshot, encode_snapshot_reply, frame_bytes,
 };
+use quorate_core::membership::{Membership, MembershipChange, MembershipError, MembershipMessage};
 use quorate_core::raft::{
     AppendOutcome, Configuration, Entry, Forwarded, Message, MessageBody, Payload,
 };
@@ -20,7 +21,12 @@ use quorate_core::store::{
     Append, AuthEdit, ClientRequest, Command, Compare, Content, Delete, Operation, Path, Publish,
     Put, Role, Scope, Settings, User, Value, When,
 };
-use quorate_core::{ChangeId, ClusterTime, DiskId, Duration, Index, LogId, NodeId, Revision, Term};
+use quorate_core::{
+    BirthRecord, ChangeId, ClusterTime, DiskId, Duration, Founder, Index, LogId, NodeId, Revision,
+    Term,
+};
+
+use crate::replica_set::{add, identity, urls};
 
 fn id(term: u64, index: u64) -> LogId {
     LogId {
@@ -102,6 +108,83 @@ fn bodies() -> Vec<(&'static str, MessageBody)> {
                 nonce: 300,
                 index: Index(9),
             },
+        ),
+    ]
+}
+
+/// The messages and the entry that cluster format 2 adds.
+fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
+    let (id, token, round) = (NodeId(9), 300, 4);
+    let request = |change| {
+        MessageBody::Membership(MembershipMessage::Request {
+            token,
+            since: 5,
+            change,
+        })
+    };
+    let error = MembershipError::InvalidTransition;
+    let member = Founder {
+        name: "a".into(),
+        peer_urls: urls(1),
+        disk: DiskId(2),
+        key: [3; 32],
+    };
+    let membership = Membership::initial(&BirthRecord::new("token".into(), vec![member]));
+    vec![
+        (
+            "Heartbeat",
+            MessageBody::Heartbeat {
+                committed: Index(5),
+                round,
+                quorum_full: true,
+                drain: Index(9),
+            },
+        ),
+        (
+            "HeartbeatReply",
+            MessageBody::HeartbeatReply {
+                round,
+                disk_full: true,
+            },
+        ),
+        ("Membership Add", request(add(9, true))),
+        (
+            "Membership Claim",
+            request(MembershipChange::Claim {
+                id,
+                identity: identity(8),
+            }),
+        ),
+        (
+            "Membership Promote",
+            request(MembershipChange::Promote { id }),
+        ),
+        (
+            "Membership Remove",
+            request(MembershipChange::Remove { id }),
+        ),
+        (
+            "Membership UpdateUrls",
+            request(MembershipChange::UpdateUrls {
+                id,
+                peer_urls: urls(8),
+            }),
+        ),
+        (
+            "Membership Refused",
+            MessageBody::Membership(MembershipMessage::Refused { token, error }),
+        ),
+        (
+            "Membership Query",
+            MessageBody::Membership(MembershipMessage::Query),
+        ),
+        (
+            "Membership Removed",
+            MessageBody::Membership(MembershipMessage::Removed),
+        ),
+        (
+            "Append Membership",
+            append(Payload::Membership(membership.into())).body,
         ),
     ]
 }
@@ -331,7 +414,7 @@ fn the_bytes_stay_what_they_are() {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         writeln!(text, "{name}: {hex}").unwrap();
     };
-    for (name, body) in bodies() {
+    for (name, body) in bodies().into_iter().chain(format_2_bodies()) {
         line(name, &encode_message(&message(body)));
     }
     for (name, payload) in payloads() {
@@ -352,7 +435,7 @@ fn the_bytes_stay_what_they_are() {
 
 #[test]
 fn every_variant_comes_back() {
-    for (name, body) in bodies() {
+    for (name, body) in bodies().into_iter().chain(format_2_bodies()) {
         let message = message(body);
         assert_eq!(
             decode_message(&encode_message(&message)),

@@ -5,16 +5,19 @@
     reason = "a panic in a test is the report of its failure"
 )]
 
+mod availability;
 mod birth;
 mod chaos;
 mod cluster;
 mod codec;
 mod forwarding;
 mod hostile;
+mod membership;
 mod model;
 mod paper;
 mod peers;
 mod replica;
+mod replica_set;
 mod scripts;
 mod snapshots;
 mod store;

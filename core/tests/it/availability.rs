@@ -1,0 +1,106 @@
+//! Replicas on slow links and full disks.
+
+use quorate_core::membership::MembershipChange;
+use quorate_core::store::{Command, Content, Delete, Operation, Path, Scope};
+use quorate_core::{Duration, Input, RequestError, codec};
+
+use crate::peers::set;
+use crate::replica_set::{ReplicaSet, add};
+
+const LARGE: usize = 1400 << 10;
+
+fn large_write() -> Command {
+    let mut command = set("/large", None);
+    if let Operation::Put(put) = &mut command.operation {
+        put.content = Content::Value(vec![0; LARGE].into());
+    }
+    command
+}
+
+#[test]
+fn a_large_write_crosses_each_slow_link_once_and_causes_no_election() {
+    let mut cluster = ReplicaSet::new(3);
+    let [leader, follower, _] = cluster.roles();
+    let term = cluster.replica(leader).status().term;
+    // At 4 Mbit/s, each hop takes almost three election timeouts.
+    cluster.byte_time = Duration::from_micros(2);
+    cluster.write(follower, large_write()).unwrap();
+    assert_eq!(cluster.replica(follower).status().term, term);
+    let sizes = cluster
+        .sent
+        .iter()
+        .map(|(_, _, sent)| codec::encode_message(sent).len());
+    assert_eq!(sizes.sum::<usize>() / LARGE, 3);
+}
+
+#[test]
+fn without_a_quorum_of_free_disks_only_new_data_is_refused() {
+    // Indexes into the leader and its two followers: the full members, and one that is down.
+    for (full, down) in [(&[1, 2][..], None), (&[0, 1, 2], None), (&[1], Some(2))] {
+        let mut cluster = ReplicaSet::new(3);
+        let ids @ [leader, follower, other] = cluster.roles();
+        cluster
+            .write(leader, set("/ttl", Some(Duration::from_secs(4))))
+            .unwrap();
+        // Accepted before the leader knows, so everything else is queued behind it.
+        let accepted = cluster.begin_write(leader, set("/early", None));
+        for &place in full {
+            cluster.step(ids[place], Input::DiskFull(true));
+        }
+        if let Some(place) = down {
+            cluster.stop(ids[place]);
+        }
+        cluster.reply(accepted).unwrap();
+        cluster.run(Duration::from_millis(200));
+        let start = cluster.now;
+        for id in [leader, follower] {
+            assert!(cluster.replica(id).is_quorum_full());
+            assert_eq!(
+                cluster.write(id, set("/new", None)),
+                Err(RequestError::DiskFull)
+            );
+        }
+        assert_eq!(cluster.now, start, "refusals are immediate");
+
+        let path = Path::root().child(b"early");
+        let operation = Operation::Delete(Delete {
+            path,
+            scope: Scope::Key,
+        });
+        cluster
+            .write(
+                follower,
+                Command {
+                    client: None,
+                    admitted: None,
+                    operation,
+                },
+            )
+            .unwrap();
+        cluster.run(Duration::from_secs(6));
+        assert_eq!(cluster.replica(follower).store().key_count(), 0);
+        cluster.change(follower, add(9, false)).unwrap();
+        cluster
+            .change(follower, MembershipChange::Remove { id: other })
+            .unwrap();
+
+        for id in [leader, follower] {
+            cluster.step(id, Input::DiskFull(false));
+        }
+        cluster.run(Duration::from_millis(200));
+        assert_eq!(cluster.write(follower, set("/new", None)), Ok(()));
+    }
+}
+
+#[test]
+fn one_full_member_of_three_blocks_no_write() {
+    for place in [0, 1] {
+        let mut cluster = ReplicaSet::new(3);
+        let ids: [_; 3] = cluster.roles();
+        cluster.step(ids[place], Input::DiskFull(true));
+        for _ in 0..10 {
+            assert_eq!(cluster.write(ids[2], set("/key", None)), Ok(()));
+            cluster.run(Duration::from_millis(200));
+        }
+    }
+}
