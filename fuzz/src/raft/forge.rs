@@ -81,12 +81,21 @@ fn liken(body: &mut MessageBody, raft: &Raft) {
                 *ticket %= 8;
             }
         }
+        MessageBody::Heartbeat {
+            committed,
+            round,
+            drain,
+            ..
+        } => {
+            *committed = near_index(*committed, raft);
+            *drain = near_index(*drain, raft);
+            *round = near_number(*round, 2);
+        }
+        MessageBody::HeartbeatReply { round, .. } => *round = near_number(*round, 2),
         MessageBody::ReadIndexReply { index, .. } => *index = near_index(*index, raft),
         MessageBody::PreVoteReply { .. }
         | MessageBody::VoteReply { .. }
         | MessageBody::TimeoutNow
-        | MessageBody::Heartbeat { .. }
-        | MessageBody::HeartbeatReply { .. }
         | MessageBody::Membership(_)
         | MessageBody::ReadIndex { .. } => {}
     }

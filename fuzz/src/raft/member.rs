@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
+use quorate_core::membership::{
+    ClusterFormat, ClusterOptions, ClusterSecret, MembershipChange, MembershipMessage,
+};
 use quorate_core::raft::{AppendOutcome, Entry, Message, MessageBody};
 use quorate_core::store::{Changes, Consistency, HistoryLost, SliceEvents, SliceId, Store};
 use quorate_core::{
@@ -67,6 +70,17 @@ struct Watcher {
     seen: Revision,
 }
 
+/// Starts a replica. One start in four learns no peer formats, which postpones activation.
+fn start(opening: Opening, now: Instant) -> Replica {
+    let (birth, greets) = (opening.birth.clone(), opening.seed % 4 != 1);
+    let options = ClusterOptions::new(ClusterSecret([0; 32]));
+    let mut replica = Replica::with_cluster(config(), opening, options, now);
+    for (peer, member) in birth.nodes().filter(|_| greets) {
+        replica.peer_connected(peer, member.disk, ClusterFormat::LATEST);
+    }
+    replica
+}
+
 impl Member {
     pub(super) fn new(birth: &BirthRecord, node: NodeId, seed: u64, now: Instant) -> Self {
         let disk = Disk {
@@ -75,7 +89,7 @@ impl Member {
         };
         Self {
             birth: birth.clone(),
-            replica: Replica::new(config(), disk.open(birth, node), now),
+            replica: start(disk.open(birth, node), now),
             disk,
             starts: 0,
             writing: None,
@@ -95,6 +109,25 @@ impl Member {
         if let Some(input) = self.possible(input) {
             self.replica.step(now, input);
         }
+    }
+
+    /// Makes an arbitrary change refer to an initial member or to one of two other IDs.
+    pub(super) fn likely(&self, mut change: MembershipChange) -> MembershipChange {
+        use MembershipChange::{Add, Claim, Promote, Remove, UpdateUrls};
+        if let Add { id, .. }
+        | Claim { id, .. }
+        | Promote { id }
+        | Remove { id }
+        | UpdateUrls { id, .. } = &mut change
+        {
+            *id = self.someone(NodeId(id.0 % 8));
+        }
+        change
+    }
+
+    pub(super) fn change_membership(&mut self, now: Instant, change: MembershipChange) {
+        let request = self.ask();
+        self.replica.change_membership(now, request, change);
     }
 
     pub(super) fn receive(&mut self, now: Instant, from: NodeId, message: Message) {
@@ -196,7 +229,7 @@ impl Member {
         self.disk.damage(damaged.into());
         self.disk.fit();
         *self = Self {
-            replica: Replica::new(config(), self.disk.open(&self.birth, self.id()), now),
+            replica: start(self.disk.open(&self.birth, self.id()), now),
             birth: self.birth.clone(),
             disk: mem::take(&mut self.disk),
             starts: self.starts,
@@ -381,7 +414,11 @@ impl Member {
         assert_eq!(message.check(), Ok(()), "contradicts itself: {message:?}");
         let HardState { term, vote } = self.disk.hard_state;
         match &message.body {
-            MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true } => return,
+            MessageBody::PreVote { .. }
+            | MessageBody::PreVoteReply { granted: true }
+            | MessageBody::Membership(MembershipMessage::Query | MembershipMessage::Removed) => {
+                return;
+            }
             MessageBody::VoteReply { granted: true } => {
                 assert_eq!(vote, Some(to), "a vote the disk does not hold");
             }

@@ -3,9 +3,10 @@
 mod forge;
 mod member;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arbitrary::{Arbitrary, Result, Unstructured};
+use quorate_core::membership::MembershipChange;
 use quorate_core::raft::Message;
 use quorate_core::{
     BirthRecord, DiskId, Duration, Founder, Index, Input, Instant, LogId, NodeId, Term,
@@ -56,6 +57,8 @@ enum Act {
     Settle { rounds: u8 },
     /// A snapshot that a member was asked to send arrives, or does not.
     Snapshot { at: u8, fate: u8 },
+    /// An operator requests a membership change. Added members never start.
+    ChangeMembership { at: u8, change: MembershipChange },
 }
 
 /// A message on its way.
@@ -73,6 +76,8 @@ struct World {
     now: Instant,
     /// No message is forged.
     is_honest: bool,
+    /// IDs that may have been claimed, and may therefore be sent messages.
+    claimed: BTreeSet<NodeId>,
     leaders: BTreeMap<Term, NodeId>,
     /// What was applied at an index, and the state that made.
     applied: BTreeMap<Index, (LogId, u128)>,
@@ -97,6 +102,7 @@ impl World {
             letters: Vec::new(),
             now,
             is_honest,
+            claimed: BTreeSet::new(),
             leaders: BTreeMap::new(),
             applied: BTreeMap::new(),
         })
@@ -120,6 +126,13 @@ impl World {
         let now = self.now;
         match act {
             Act::Step { at, input } => self.member(at).step(now, input),
+            Act::ChangeMembership { at, change } => {
+                let change = self.member(at).likely(change);
+                if let MembershipChange::Claim { id, .. } = change {
+                    self.claimed.insert(id);
+                }
+                self.member(at).change_membership(now, change);
+            }
             Act::Poll { at, times } => {
                 let at = self.place(at);
                 self.poll(at, times.into());
@@ -190,9 +203,13 @@ impl World {
         let Letter { from, to, message } = letter;
         let now = self.now;
         let receiver = self.members.iter_mut().find(|member| member.id() == to);
-        receiver
-            .expect("messages go to members")
-            .receive(now, from, message);
+        match receiver {
+            Some(receiver) => receiver.receive(now, from, message),
+            None => assert!(
+                !self.is_honest || self.claimed.contains(&to),
+                "{to} is not a member"
+            ),
+        }
     }
 
     /// One of the snapshots that member `at` was asked to send. One in four never starts, one in
@@ -209,8 +226,9 @@ impl World {
             sender.driver(now, Input::SnapshotStarted { to, last });
         }
         let receiver = self.members.iter_mut().find(|member| member.id() == to);
-        let receiver = receiver.expect("snapshots go to members");
-        let delivered = starts && fate % 4 != 1 && receiver.receive_snapshot(now, snapshot);
+        let delivered = starts
+            && fate % 4 != 1
+            && receiver.is_some_and(|receiver| receiver.receive_snapshot(now, snapshot));
         let sent = Input::SnapshotSent {
             to,
             last,
