@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`server`], [`router`] | Startup and shutdown; the route table |
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
+//! | `client` | Retries and watch resumption, for the proxy and quoratectl (`ctl/`) |
 //! | [`v2`], [`admin`], [`version`] | API front ends |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
@@ -27,6 +28,8 @@ pub mod admin;
 pub mod auth;
 pub mod bootstrap;
 pub mod calendar;
+#[doc(hidden)]
+pub mod client;
 mod compat;
 pub mod config;
 pub mod gateway;

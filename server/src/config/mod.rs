@@ -19,7 +19,7 @@ mod proxy;
 mod table;
 mod tls;
 mod urls;
-mod values;
+pub(crate) mod values;
 
 use std::ffi::OsString;
 

@@ -105,7 +105,7 @@ impl Finder {
             tokio::select! {
                 () = sleep(pause) => {}
                 // Not at once: many clients may find out together.
-                () = proxy.lost.notified() => sleep(PAUSE.min(pause)).await,
+                () = proxy.failover.exhausted.notified() => sleep(PAUSE.min(pause)).await,
             }
             found = self.look(proxy).await;
         }

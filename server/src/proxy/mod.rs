@@ -4,18 +4,14 @@
 //! request on another member and share one upstream watch among many clients.
 
 mod discovery;
-mod endpoints;
 mod forward;
 mod metrics;
-mod request_ids;
 mod self_check;
 mod shared_watch;
-mod upstream;
 mod watches;
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -24,11 +20,12 @@ use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use quorate_runtime::tls::Renewed;
 use quorate_runtime::{CONTENT_TYPE, LogThrottle};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use crate::client::{Connector, Failover, is_discovery};
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
 use crate::config::{Options, Trust};
 use crate::http::access::AccessPolicy;
@@ -40,12 +37,8 @@ use crate::v2::error::{Code, Error};
 use crate::v2::keys;
 use crate::v2::watch::{self, Form};
 use discovery::{Finder, Found};
-use endpoints::Endpoints;
-use forward::Outgoing;
 use metrics::Counts;
-use request_ids::Numbers;
 use self_check::Own;
-use upstream::Upstream;
 use watches::Watches;
 
 #[doc(hidden)]
@@ -65,21 +58,15 @@ pub struct Proxy {
     read_timeout: Option<Duration>,
     gatekeeper: AccessPolicy,
     intake: BodyReader,
-    endpoints: Mutex<Endpoints>,
-    /// Whether the members are quorates, which know a write again by its number.
-    is_quorate: AtomicBool,
-    numbers: Arc<Numbers>,
+    failover: Arc<Failover>,
     /// Requests that may be under way to members, each of which takes a connection.
-    ways: Arc<Semaphore>,
-    for_clients: Renewed<Upstream>,
-    for_peers: Renewed<Upstream>,
+    in_flight: Arc<Semaphore>,
+    for_peers: Renewed<Connector>,
     own: Own,
     /// How this proxy signs what it passes on, to know it again.
     via: HeaderValue,
     watches: Watches,
     counts: Counts,
-    /// No member answers: it is time to look for others.
-    lost: Notify,
     throttle: LogThrottle<String>,
 }
 
@@ -112,32 +99,34 @@ impl Proxy {
 
     fn new(options: &Options, listening: Vec<SocketAddr>) -> Result<Self, String> {
         let flags = &options.proxy;
-        let upstream = |trust: &Trust| {
-            Renewed::load(Upstream {
+        let connector = |trust: &Trust| {
+            Renewed::load(Connector {
                 trust: trust.clone(),
                 dial_timeout: flags.dial_timeout,
                 write_timeout: flags.write_timeout,
             })
         };
         let id = u64::from_le_bytes(random::bytes());
+        let via = HeaderValue::try_from(format!("1.1 quorate-{id:016x}")).expect("digits");
         Ok(Self {
             is_read_only: flags.is_read_only,
             read_timeout: flags.read_timeout,
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             intake: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
-            endpoints: Mutex::new(Endpoints::new(flags.failure_wait)),
-            is_quorate: AtomicBool::new(false),
-            numbers: Arc::new(Numbers::new()),
-            ways: Arc::new(Semaphore::new(
+            failover: Arc::new(Failover::with_connector(
+                connector(&flags.for_clients)?,
+                flags.failure_wait,
+                flags.read_timeout,
+                Some(via.clone()),
+            )),
+            in_flight: Arc::new(Semaphore::new(
                 options.connections_max.min(Semaphore::MAX_PERMITS),
             )),
-            for_clients: upstream(&flags.for_clients)?,
-            for_peers: upstream(&flags.for_peers)?,
+            for_peers: connector(&flags.for_peers)?,
             own: Own::new(listening, options.advertise_client_urls.clone()),
-            via: HeaderValue::try_from(format!("1.1 quorate-{id:016x}")).expect("digits"),
+            via,
             watches: Watches::default(),
             counts: Counts::new(options.data_dir.clone()),
-            lost: Notify::new(),
             throttle: LogThrottle::default(),
         })
     }
@@ -174,7 +163,7 @@ impl Proxy {
         if path == "/metrics" {
             return self.metrics().await;
         }
-        let changes = head.method != Method::GET || forward::is_discovery(path);
+        let changes = head.method != Method::GET || is_discovery(path);
         if self.is_read_only && changes {
             return reply::signed(reply::empty(StatusCode::NOT_IMPLEMENTED));
         }
@@ -203,12 +192,10 @@ impl Proxy {
             Ok(body) => body,
             Err(error) => return reply::signed(keys::refusal(&error.into())),
         };
-        let request = Outgoing::new(head, body, &self.numbers);
+        let request = self.outgoing(head, body);
         let wish = watches::shared(head);
         let reply = match wish {
-            Some(wish) if self.is_quorate.load(Ordering::Relaxed) => {
-                self.watch(&request, wish).await
-            }
+            Some(wish) if self.failover.is_quorate() => self.watch(&request, wish).await,
             Some(_) | None => self.forward(&request).await,
         };
         if reply.status().is_server_error() && wish.is_some_and(|wish| wish.form == Form::Events) {
@@ -223,7 +210,7 @@ impl Proxy {
         if *method != Method::GET {
             return reply::not_allowed("GET");
         }
-        let (endpoints, _) = self.endpoints().order(Instant::now());
+        let (endpoints, _) = self.failover.endpoints().order(Instant::now());
         let endpoints: Vec<&str> = endpoints.iter().map(|url| &**url).collect();
         let document = serde_json::json!({ "endpoints": endpoints });
         reply::full(StatusCode::OK, reply::TEXT, format!("{document}\n"))
@@ -236,16 +223,10 @@ impl Proxy {
         reply::full(StatusCode::OK, HeaderValue::from_static(CONTENT_TYPE), text)
     }
 
-    fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
-        self.endpoints
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// For questions of the proxy itself: to client URLs, and to peer URLs.
     fn callers(&self) -> (ApiClient, ApiClient) {
-        let caller = |by: &Renewed<Upstream>| ApiClient::by((*by.current()).clone());
-        (caller(&self.for_clients), caller(&self.for_peers))
+        let caller = |by: &Renewed<Connector>| ApiClient::by((*by.current()).clone());
+        (caller(&self.failover.connector), caller(&self.for_peers))
     }
 
     /// The members serve clients here now.
@@ -261,8 +242,8 @@ impl Proxy {
                  --advertise-client-urls to its own address"
             );
         }
-        self.is_quorate.store(is_quorate, Ordering::Relaxed);
-        if self.endpoints().replace(&others, random::below) {
+        self.failover.set_quorate(is_quorate);
+        if self.failover.endpoints().replace(&others, random::below) {
             info!(endpoints = ?others, "proxy endpoints updated");
         }
     }
@@ -273,7 +254,7 @@ impl Proxy {
             sleep(LOOK_INTERVAL).await;
             let proxy = Arc::clone(&self);
             let refreshing = spawn_blocking(move || {
-                proxy.for_clients.refresh();
+                proxy.failover.connector.refresh();
                 proxy.for_peers.refresh();
             });
             // A panic was reported where it happened.

@@ -120,10 +120,6 @@ impl Channel {
         }
     }
 
-    pub(super) fn has_begun(&self) -> bool {
-        self.begun.get() == Some(&true)
-    }
-
     /// Waits until a member has taken the watch, or refused it: whether it has.
     pub(super) async fn is_taken(&self) -> bool {
         *self.begun.wait().await

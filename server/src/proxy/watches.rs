@@ -6,38 +6,23 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, StatusCode};
-use http_body_util::BodyExt as _;
 use quorate_core::store::Path;
-use tokio::time::{sleep, timeout};
 
 use super::Proxy;
-use super::forward::{Asked, Outgoing};
 use super::shared_watch::Channel;
+use crate::client::{Outgoing, ResumingWatch, WatchUpdate, etcd_index};
 use crate::http::body::{Body, EventBody};
 use crate::http::reply::Reply;
-use crate::random;
-use crate::v2::event_stream::{self, Reader, Told};
+use crate::v2::event_stream;
 use crate::v2::headers;
 use crate::v2::params::Params;
 use crate::v2::watch::Form;
-
-/// Seconds after which a member gives a sign of life.
-const HEARTBEAT: u64 = 5;
-
-/// Silence after which another member is asked.
-const SILENCE_MAX: Duration = Duration::from_secs(3 * HEARTBEAT);
-
-/// Before the members are asked again where none of them watches; twice as long each time.
-const PAUSE: Duration = Duration::from_millis(200);
-
-/// The longest such pause: without members there are many who ask.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Different keys that are watched for clients. Beyond them each client watches for itself.
 const TOPICS_MAX: usize = 16_384;
@@ -179,9 +164,7 @@ impl Proxy {
 
 /// The store's index where a watch begins.
 pub(super) fn index(reply: &Reply) -> Option<u64> {
-    let index = reply.headers().get(headers::ETCD_INDEX);
-    let index = index.filter(|_| reply.status() == StatusCode::OK)?;
-    index.to_str().ok()?.parse().ok()
+    etcd_index(reply.headers()).filter(|_| reply.status() == StatusCode::OK)
 }
 
 /// Watches for a channel. However it ends, the channel does too.
@@ -191,64 +174,25 @@ struct Keeper {
 }
 
 impl Keeper {
-    /// Hands on what happens, until history does not reach back far enough.
+    /// Publishes events to the channel until the watch cannot continue.
     async fn keep(&self) {
-        let mut next = self.channel.from();
-        let mut pause = PAUSE;
-        loop {
-            let (began, before) = (Instant::now(), next);
-            let request = self.channel.topic.followed(next);
-            let reply = self.proxy.forward(&request).await;
-            if index(&reply).is_some() {
-                match self.hand_on(reply, next).await {
-                    Some(further) => next = further,
-                    None => return,
-                }
-            } else if reply.status().is_client_error() || !self.channel.has_begun() {
-                return;
-            }
-            if next != before || began.elapsed() >= SILENCE_MAX {
-                pause = PAUSE;
-                continue;
-            }
-            // At different times, where many lost the same member.
-            let share = u32::try_from(random::below(100)).expect("a small number");
-            sleep(pause / 2 + pause * share / 100).await;
-            pause = PAUSE_MAX.min(2 * pause);
-        }
-    }
-
-    /// Hands on all events that a member tells of, the first of them at `next`. Where to go on;
-    /// `None` where something is gone for good.
-    async fn hand_on(&self, reply: Reply, mut next: u64) -> Option<u64> {
-        let asked = reply.extensions().get::<Asked>().cloned();
-        let Asked(endpoint) = asked.expect("the answer of a member");
-        let mut body = reply.into_body();
-        let mut reader = Reader::default();
-        loop {
-            match timeout(SILENCE_MAX, body.frame()).await {
-                Ok(Some(Ok(frame))) => reader.push(&frame.into_data().unwrap_or_default()),
-                Ok(Some(Err(_)) | None) => return Some(next),
-                Err(_) => {
-                    self.proxy.endpoints().failed(&endpoint, Instant::now());
-                    return Some(next);
-                }
-            }
-            while let Some(told) = reader.tell() {
-                match told {
-                    Told::Event(index, document) => {
-                        self.channel.publish(index, document);
-                        next = index + 1;
-                    }
-                    Told::Position(last) => {
-                        next = next.max(last + 1);
-                        self.channel.begin();
-                        self.channel.rest(next);
-                        if !self.proxy.is_well(&endpoint) {
-                            return Some(next);
-                        }
-                    }
-                    Told::Cleared => return None,
+        let Ok(_permit) = self.proxy.in_flight.try_acquire() else {
+            return;
+        };
+        let (channel, topic) = (&self.channel, &self.channel.topic);
+        let mut watch = ResumingWatch::new(
+            Arc::clone(&self.proxy.failover),
+            &topic.path,
+            topic.recursive,
+            topic.headers(),
+            Some(channel.from()),
+        );
+        while let Some(update) = watch.next().await {
+            match update {
+                WatchUpdate::Event(index, event) => channel.publish(index, event),
+                WatchUpdate::Progress(next) => {
+                    channel.begin();
+                    channel.rest(next);
                 }
             }
         }
@@ -288,13 +232,6 @@ impl Topic {
         request
     }
 
-    /// A watch of the proxy from there on, which says how far it is also where nothing happens.
-    fn followed(&self, since: u64) -> Outgoing {
-        let mut request = self.watched(Some(since), &format!("&heartbeat={HEARTBEAT}"));
-        request.headers.insert(header::ACCEPT, event_stream::TYPE);
-        request
-    }
-
     fn watched(&self, since: Option<u64>, more: &str) -> Outgoing {
         let Self {
             path, recursive, ..
@@ -305,11 +242,12 @@ impl Topic {
         }
         let target = PathAndQuery::try_from(target);
         let target = target.expect("a path that was parsed, with room for a query");
-        let mut headers = HeaderMap::new();
-        if let Some(authorization) = &self.authorization {
-            headers.insert(header::AUTHORIZATION, authorization.clone());
-        }
-        Outgoing::get(target, headers)
+        Outgoing::get(target, self.headers())
+    }
+
+    fn headers(&self) -> HeaderMap {
+        let authorization = self.authorization.clone();
+        HeaderMap::from_iter(authorization.map(|value| (header::AUTHORIZATION, value)))
     }
 }
 

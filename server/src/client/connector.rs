@@ -1,4 +1,4 @@
-//! Builds the proxy's HTTP client from its timeouts and current certificates.
+//! Builds the HTTP client for members from TLS files and timeouts.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use crate::config::Trust;
 use crate::http::client::{Hosts, HttpClient, carrier};
 use crate::net::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 
-/// Whom to believe, and how long to wait.
+/// TLS files and timeouts for connections to members.
 #[derive(Debug)]
-pub(super) struct Upstream {
-    pub(super) trust: Trust,
-    /// Until a connection stands.
-    pub(super) dial_timeout: Option<Duration>,
-    /// Until what was sent is taken.
-    pub(super) write_timeout: Option<Duration>,
+pub(crate) struct Connector {
+    pub(crate) trust: Trust,
+    /// Limit for establishing a connection.
+    pub(crate) dial_timeout: Option<Duration>,
+    /// Limit for sent data to be acknowledged.
+    pub(crate) write_timeout: Option<Duration>,
 }
 
 /// The files as they were read.
 #[derive(PartialEq, Eq)]
-pub(super) struct Read {
+pub(crate) struct Read {
     trusted_ca: Option<PemFile>,
     /// A certificate and its key.
     pair: Option<[PemFile; 2]>,
 }
 
-impl Source for Upstream {
+impl Source for Connector {
     type Read = Read;
     type Made = HttpClient;
 

@@ -1,22 +1,21 @@
-//! The members' client URLs and their recent failures.
+//! The members' client URLs, their health, and the order in which to try them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often it is asked at most how a member is.
-const EXAMINED_FOR: Duration = Duration::from_secs(4);
+/// The shortest time between health checks of one endpoint.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How long it is believed that a member is ill. Longer than any member that is watched goes
-/// without being asked again.
-const ILL_FOR: Duration = Duration::from_secs(10);
+/// How long a failed health check counts. A watched endpoint is checked again sooner.
+const UNHEALTHY_FOR: Duration = Duration::from_secs(10);
 
-/// Where a member serves clients: a URL.
+/// A client URL.
 pub(super) type Url = Arc<str>;
 
-/// All members, in the order in which they are tried. That order is by chance, so that many proxies
-/// spread over all of them; whoever fails goes to its end, so a proxy stays with one that serves.
+/// Endpoints in the order to try them. One that fails moves to the end, so a client stays with a
+/// working member.
 #[derive(Debug)]
-pub(super) struct Endpoints {
+pub(crate) struct Endpoints {
     failure_wait: Duration,
     all: Vec<Endpoint>,
 }
@@ -24,24 +23,28 @@ pub(super) struct Endpoints {
 #[derive(Debug)]
 struct Endpoint {
     url: Url,
-    /// When it did, if it has not served since.
+    /// The last failure, unless a request has succeeded since.
     failed: Option<Instant>,
-    /// When it was last asked how it is.
-    examined: Option<Instant>,
-    /// When it was found to be ill, if it was not well since.
-    ill: Option<Instant>,
+    /// When the last health check began.
+    checked: Option<Instant>,
+    /// When the last health check failed, unless one has passed since.
+    unhealthy: Option<Instant>,
 }
 
 impl Endpoints {
-    /// Nobody yet. Who fails is left alone for `failure_wait`, as long as others are there.
+    /// An empty list. A failed endpoint counts as down for `failure_wait`.
     pub(super) const fn new(failure_wait: Duration) -> Self {
         let all = Vec::new();
         Self { failure_wait, all }
     }
 
-    /// Only these from now on. What is known of them stays. `dice` gives a number below the one it
-    /// is given. Whether that changes anything.
-    pub(super) fn replace(&mut self, urls: &[String], mut dice: impl FnMut(u64) -> u64) -> bool {
+    /// Replaces the list, keeping the state of known URLs, and returns whether it changed.
+    /// `position(n)` picks one of `n` places for a new URL.
+    pub(crate) fn replace(
+        &mut self,
+        urls: &[String],
+        mut position: impl FnMut(u64) -> u64,
+    ) -> bool {
         let before = self.all.len();
         self.all
             .retain(|one| urls.iter().any(|url| **url == *one.url));
@@ -50,13 +53,13 @@ impl Endpoints {
             if self.all.iter().any(|one| *one.url == **url) {
                 continue;
             }
-            let place = dice(self.all.len() as u64 + 1);
+            let place = position(self.all.len() as u64 + 1);
             let place = usize::try_from(place).expect("a place among them");
             let endpoint = Endpoint {
                 url: Url::from(&**url),
                 failed: None,
-                examined: None,
-                ill: None,
+                checked: None,
+                unhealthy: None,
             };
             self.all.insert(place, endpoint);
             is_new = true;
@@ -64,9 +67,8 @@ impl Endpoints {
         is_new
     }
 
-    /// Who is there, as far as is known, in the order in which to try them; and who failed a moment
-    /// ago, worth a try once all others have failed.
-    pub(super) fn order(&self, now: Instant) -> (Vec<Url>, Vec<Url>) {
+    /// The endpoints that are up, and those that failed recently and are a last resort.
+    pub(crate) fn order(&self, now: Instant) -> (Vec<Url>, Vec<Url>) {
         let over = |failed| now.saturating_duration_since(failed) >= self.failure_wait;
         let (up, down): (Vec<_>, Vec<_>) =
             self.all.iter().partition(|one| one.failed.is_none_or(over));
@@ -74,7 +76,7 @@ impl Endpoints {
         (urls(up), urls(down))
     }
 
-    /// It did not answer, or said that it cannot serve.
+    /// Records a timeout, a connection error or a server error.
     pub(super) fn failed(&mut self, url: &Url, now: Instant) {
         if let Some(place) = self.all.iter().position(|one| one.url == *url) {
             let mut endpoint = self.all.remove(place);
@@ -83,40 +85,41 @@ impl Endpoints {
         }
     }
 
-    /// It has answered.
+    /// Records a response.
     pub(super) fn served(&mut self, url: &Url) {
         if let Some(one) = self.find(url) {
             one.failed = None;
         }
     }
 
-    /// Whether it is time to ask how a member is. Whoever is told so does it.
-    pub(super) fn is_to_be_examined(&mut self, url: &Url, now: Instant) -> bool {
+    /// Whether a health check is due. If so, the caller must run it.
+    pub(super) fn claim_check(&mut self, url: &Url, now: Instant) -> bool {
         let Some(one) = self.find(url) else {
             return false;
         };
-        let over = |examined| now.saturating_duration_since(examined) >= EXAMINED_FOR;
-        let is_time = one.examined.is_none_or(over);
+        let over = |checked| now.saturating_duration_since(checked) >= CHECK_INTERVAL;
+        let is_time = one.checked.is_none_or(over);
         if is_time {
-            one.examined = Some(now);
+            one.checked = Some(now);
         }
         is_time
     }
 
-    /// It said how it is, or nothing.
-    pub(super) fn examined(&mut self, url: &Url, is_well: bool, now: Instant) {
-        if !is_well {
+    /// Records the result of a health check.
+    pub(super) fn checked(&mut self, url: &Url, is_healthy: bool, now: Instant) {
+        if !is_healthy {
             self.failed(url, now);
         }
         if let Some(one) = self.find(url) {
-            one.ill = (!is_well).then_some(now);
+            one.unhealthy = (!is_healthy).then_some(now);
         }
     }
 
-    /// Whether nothing speaks against a member. Much does if it is none any more.
-    pub(super) fn is_well(&mut self, url: &Url, now: Instant) -> bool {
-        let over = |ill| now.saturating_duration_since(ill) >= ILL_FOR;
-        self.find(url).is_some_and(|one| one.ill.is_none_or(over))
+    /// Whether the endpoint is still listed and has not recently failed a health check.
+    pub(super) fn is_healthy(&mut self, url: &Url, now: Instant) -> bool {
+        let over = |unhealthy| now.saturating_duration_since(unhealthy) >= UNHEALTHY_FOR;
+        self.find(url)
+            .is_some_and(|one| one.unhealthy.is_none_or(over))
     }
 
     fn find(&mut self, url: &Url) -> Option<&mut Endpoint> {
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_is_left_alone_for_a_while_and_tried_last_then() {
+    fn a_failed_endpoint_is_tried_last() {
         let now = Instant::now();
         let mut endpoints = Endpoints::new(WAIT);
         assert!(endpoints.replace(&urls("a b c"), |end| end - 1));
@@ -155,22 +158,25 @@ mod tests {
     }
 
     #[test]
-    fn who_is_ill_is_asked_again_and_tried_last() {
+    fn an_unhealthy_endpoint_is_checked_again() {
         let now = Instant::now();
         let mut endpoints = Endpoints::new(WAIT);
         endpoints.replace(&urls("a b"), |end| end - 1);
         let (a, gone) = (Url::from("a"), Url::from("gone"));
-        assert!(endpoints.is_to_be_examined(&a, now));
-        assert!(!endpoints.is_to_be_examined(&a, now), "somebody does it");
-        assert!(endpoints.is_well(&a, now));
-        endpoints.examined(&a, false, now);
-        assert!(!endpoints.is_well(&a, now));
-        assert!(endpoints.is_well(&a, now + ILL_FOR), "nobody knows");
+        assert!(endpoints.claim_check(&a, now));
+        assert!(!endpoints.claim_check(&a, now), "somebody does it");
+        assert!(endpoints.is_healthy(&a, now));
+        endpoints.checked(&a, false, now);
+        assert!(!endpoints.is_healthy(&a, now));
+        assert!(
+            endpoints.is_healthy(&a, now + UNHEALTHY_FOR),
+            "nobody knows"
+        );
         assert_eq!(states(&endpoints, now), "b | a");
-        assert!(endpoints.is_to_be_examined(&a, now + EXAMINED_FOR));
-        endpoints.examined(&a, true, now);
-        assert!(endpoints.is_well(&a, now));
-        assert!(!endpoints.is_to_be_examined(&gone, now) && !endpoints.is_well(&gone, now));
+        assert!(endpoints.claim_check(&a, now + CHECK_INTERVAL));
+        endpoints.checked(&a, true, now);
+        assert!(endpoints.is_healthy(&a, now));
+        assert!(!endpoints.claim_check(&gone, now) && !endpoints.is_healthy(&gone, now));
     }
 
     #[test]
