@@ -60,6 +60,7 @@ impl App {
         let cluster_id = format!("{:x}", node.cluster_id());
         let data_dir = options.data_dir.clone();
         let (counts, process) = telemetry::register(&node, options.extensive_metrics, data_dir);
+        telemetry::certificates::register(&node, options);
         Self {
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             name: options.cluster.name.clone(),

@@ -1,5 +1,6 @@
 //! Logging, and the metrics that the server adds to those of the member.
 
+pub(crate) mod certificates;
 pub mod counters;
 pub mod logging;
 pub mod process;

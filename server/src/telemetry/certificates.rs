@@ -1,0 +1,67 @@
+//! The expiry times of the configured certificate files, as a metric.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+use quorate_runtime::tls::PemFile;
+use quorate_runtime::{Node, PeerTls};
+use x509_parser::parse_x509_certificate;
+
+use crate::config::Options;
+
+/// Flags and their files. The files are read at each scrape, because they can be replaced.
+#[derive(Debug)]
+struct CertificateFiles(Vec<(&'static str, PathBuf)>);
+
+pub(crate) fn register(node: &Node, options: &Options) {
+    let mut files = Vec::new();
+    if let Some(tls) = &options.client_tls {
+        files.extend(tls.pair.clone().map(|(cert, _)| ("cert-file", cert)));
+        files.extend(tls.trusted_ca.clone().map(|ca| ("trusted-ca-file", ca)));
+    }
+    if let PeerTls::Files {
+        cert, trusted_ca, ..
+    } = &options.cluster.tls
+    {
+        files.push(("peer-cert-file", cert.clone()));
+        files.extend(trusted_ca.clone().map(|ca| ("peer-trusted-ca-file", ca)));
+    }
+    if !files.is_empty() {
+        let collector = Box::new(CertificateFiles(files));
+        node.metrics()
+            .register(|registry| registry.register_collector(collector));
+    }
+}
+
+impl Collector for CertificateFiles {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut metric = encoder.encode_descriptor(
+            "quorate_certificate_expiry_seconds",
+            "When the certificate file of a flag expires, in seconds since the Unix epoch",
+            None,
+            MetricType::Gauge,
+        )?;
+        for (flag, path) in &self.0 {
+            if let Some(time) = expiry(path, flag.ends_with("ca-file")) {
+                metric
+                    .encode_family(&[("flag", *flag)])?
+                    .encode_gauge(&time)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A chain expires with its first certificate to expire. A CA bundle often keeps retired CAs, and
+/// expires with its last.
+fn expiry(path: &Path, is_bundle: bool) -> Option<i64> {
+    let certificates = PemFile::read(path).ok()?.certificates().ok()?;
+    let parsed = certificates
+        .iter()
+        .filter_map(|der| parse_x509_certificate(der).ok());
+    let times = parsed.map(|(_, certificate)| certificate.validity().not_after.timestamp());
+    if is_bundle { times.max() } else { times.min() }
+}
