@@ -10,6 +10,7 @@ mod client;
 mod client_tls;
 mod cluster;
 mod crash;
+mod ctl;
 mod dist;
 mod event_streams;
 mod exposition;

@@ -1,0 +1,297 @@
+//! The connection to a cluster: endpoint synchronization, and retries within a time limit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, StatusCode};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use quorate::client::{Backoff, Failover, Outgoing, ResumingWatch, SendError, etcd_index};
+use quorate::config::Trust;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::error::{Error, Result, exit};
+use crate::event::Event;
+use crate::options::Options;
+use crate::output::errln;
+pub(crate) use crate::request::{Request, Response};
+
+/// Frequent heartbeats let a watch leave a frozen member within seconds.
+const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// An entry of `/v2/members`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Member {
+    pub(crate) id: String,
+    /// Empty until the member has started.
+    pub(crate) name: String,
+    #[serde(rename = "peerURLs")]
+    pub(crate) peer_urls: Vec<String>,
+    #[serde(rename = "clientURLs")]
+    pub(crate) client_urls: Vec<String>,
+    #[serde(rename = "isLearner")]
+    pub(crate) is_learner: bool,
+}
+
+impl Member {
+    /// The name, or the ID of a member that has none yet.
+    pub(crate) fn label(&self) -> &str {
+        if self.name.is_empty() {
+            &self.id
+        } else {
+            &self.name
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct MemberList {
+    members: Vec<Member>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Client {
+    failover: Arc<Failover>,
+    options: Arc<Options>,
+    headers: HeaderMap,
+    /// The endpoints from flags or DNS.
+    seeds: Arc<[String]>,
+    /// Off until a member has responded, so that a wrong endpoint fails at once.
+    retries: bool,
+}
+
+impl Client {
+    /// Contacts the cluster and, without `--no-sync`, learns the URLs of all its members.
+    pub(crate) async fn connect(options: &Options) -> Result<Self> {
+        let mut client = Self::new(options).await?;
+        let code = if options.no_sync {
+            exit::REQUEST_FAILED
+        } else {
+            exit::NO_CONNECTION
+        };
+        client.sync().await.map_err(|error| error.with_exit(code))?;
+        client.retries = true;
+        Ok(client)
+    }
+
+    /// A client that has contacted no member yet, and tries each endpoint once per request.
+    pub(crate) async fn new(options: &Options) -> Result<Self> {
+        if options.cert_file.is_some() != options.key_file.is_some() {
+            return Err(Error::plain(
+                "--cert-file and --key-file must be given together",
+            ));
+        }
+        let trust = Trust {
+            pair: options.cert_file.clone().zip(options.key_file.clone()),
+            trusted_ca: options.ca_file.clone(),
+        };
+        let failover = Failover::new(trust, options.timeout).map_err(Error::plain)?;
+        let seeds = options.endpoint_urls().await?;
+        failover.set_endpoints(&seeds);
+        let authorization = options.authorization()?;
+        Ok(Self {
+            failover: Arc::new(failover),
+            options: Arc::new(options.clone()),
+            headers: HeaderMap::from_iter(authorization.map(|value| (AUTHORIZATION, value))),
+            seeds: seeds.into(),
+            retries: false,
+        })
+    }
+
+    /// Detects whether the servers are quorate or etcd, and refreshes the endpoints.
+    pub(crate) async fn sync(&self) -> Result<()> {
+        let path = if self.options.no_sync {
+            "/version"
+        } else {
+            "/v2/members"
+        };
+        let response = self.send(Request::get(path)).await?;
+        if response.status.is_success() {
+            self.failover.detect_server(&response.headers);
+        }
+        if !self.options.no_sync {
+            let members = response.json::<MemberList>()?.members;
+            let advertised = members.into_iter().flat_map(|member| member.client_urls);
+            let mut urls = self.seeds.to_vec();
+            urls.extend(advertised.filter(|url| !self.is_downgrade(url)));
+            self.failover.set_endpoints(&urls);
+        }
+        Ok(())
+    }
+
+    /// Whether `url` is unencrypted although the user gave only https endpoints.
+    fn is_downgrade(&self, url: &str) -> bool {
+        !url.starts_with("https:") && self.seeds.iter().all(|seed| seed.starts_with("https:"))
+    }
+
+    pub(crate) fn seeds(&self) -> &[String] {
+        &self.seeds
+    }
+
+    pub(crate) async fn members(&self) -> Result<Vec<Member>> {
+        let response = self.send(Request::get("/v2/members")).await?;
+        Ok(response.json::<MemberList>()?.members)
+    }
+
+    /// Sends a request of the keys API.
+    pub(crate) async fn keys(&self, request: Request) -> Result<Event> {
+        let response = self.send(request).await?;
+        let index = etcd_index(&response.headers).unwrap_or(0);
+        Ok(Event {
+            index,
+            ..response.json()?
+        })
+    }
+
+    /// Sends a request to any member and reads the response, whatever its status.
+    pub(crate) async fn send(&self, request: Request) -> Result<Response> {
+        let (mut outgoing, deadline) = self.prepare(request)?;
+        loop {
+            let response = self.retry(&mut outgoing, deadline).await?;
+            let result = self.read(response).await;
+            // The member may have died in the middle of the body.
+            let may_retry = self.retries && self.failover.is_repeatable(&outgoing);
+            if result.is_ok() || !may_retry || Instant::now() >= deadline {
+                return result;
+            }
+        }
+    }
+
+    /// Sends a request to any member, and leaves the body of a successful response unread.
+    pub(crate) async fn open(&self, request: Request) -> Result<http::Response<Incoming>> {
+        let (mut outgoing, deadline) = self.prepare(request)?;
+        let response = self.retry(&mut outgoing, deadline).await?;
+        if !response.status().is_success() {
+            return Err(self.read(response).await?.error());
+        }
+        Ok(response)
+    }
+
+    /// Tries each client URL of one member. The request must be safe to repeat.
+    pub(crate) async fn send_to_member(
+        &self,
+        member: &Member,
+        request: Request,
+    ) -> Result<Response> {
+        let mut result = Err(Error::unavailable("the member has published no client URL"));
+        for url in &member.client_urls {
+            result = self.send_to(url, request.clone()).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Sends a request to one endpoint, once.
+    pub(crate) async fn send_to(&self, url: &str, request: Request) -> Result<Response> {
+        if self.options.debug {
+            errln!("cURL Command: {}", request.curl(url));
+        }
+        let limit = request.timeout.unwrap_or(self.options.total_timeout);
+        let headers = if self.is_downgrade(url) {
+            HeaderMap::new()
+        } else {
+            self.headers.clone()
+        };
+        let outgoing = request.into_outgoing(headers)?.with_timeout(limit);
+        let response = self.failover.send_to(&url.into(), &outgoing).await;
+        self.read(response.map_err(Error::unavailable)?).await
+    }
+
+    /// Starts a streaming watch, unless the servers are etcd, which has only long polls.
+    pub(crate) fn stream(
+        &self,
+        path: &str,
+        recursive: bool,
+        since: Option<u64>,
+    ) -> Option<ResumingWatch> {
+        self.failover.is_quorate().then(|| {
+            let failover = Arc::clone(&self.failover);
+            ResumingWatch::new(failover, path, recursive, self.headers.clone(), since)
+                .with_heartbeat(WATCH_HEARTBEAT)
+        })
+    }
+
+    fn prepare(&self, request: Request) -> Result<(Outgoing, Instant)> {
+        if self.options.debug {
+            errln!("cURL Command: {}", request.curl(&self.seeds[0]));
+        }
+        let total = request.timeout.unwrap_or(self.options.total_timeout);
+        let mut per_member = self
+            .options
+            .timeout
+            .max(request.timeout.unwrap_or_default() / 4);
+        let mut outgoing = request.into_outgoing(self.headers.clone())?;
+        self.failover.assign_id(&mut outgoing);
+        let has_no_alternative = !self.retries && self.seeds.len() == 1;
+        if has_no_alternative || !self.failover.is_repeatable(&outgoing) {
+            per_member = total;
+        }
+        Ok((outgoing.with_timeout(per_member), Instant::now() + total))
+    }
+
+    /// Repeats rounds over all endpoints until one serves the request or the deadline passes.
+    async fn retry(
+        &self,
+        request: &mut Outgoing,
+        deadline: Instant,
+    ) -> Result<http::Response<Incoming>> {
+        let mut backoff = Backoff::default();
+        let mut last = Err(Error::unavailable("context deadline exceeded"));
+        loop {
+            let started = Instant::now();
+            let Ok(result) = timeout_at(deadline, self.failover.send(request)).await else {
+                return last;
+            };
+            let may_retry = match &result {
+                Ok(response) => {
+                    is_temporary(response.status()) && self.failover.is_repeatable(request)
+                }
+                Err(error) => matches!(error, SendError::Unreachable { .. }),
+            };
+            last = result.map_err(|error| {
+                Error::unavailable(format!(
+                    "client: etcd cluster is unavailable or misconfigured; {error}"
+                ))
+            });
+            if !may_retry || !self.retries || timeout_at(deadline, backoff.wait()).await.is_err() {
+                return last;
+            }
+            // The members may be slow rather than dead.
+            if let Some(limit) = &mut request.timeout
+                && started.elapsed() >= *limit
+            {
+                *limit *= 2;
+            }
+        }
+    }
+
+    /// Reads a body. A large listing may take any time as long as data keeps arriving.
+    async fn read(&self, response: http::Response<Incoming>) -> Result<Response> {
+        let (head, mut incoming) = response.into_parts();
+        let mut body = Vec::new();
+        loop {
+            match timeout(self.options.total_timeout, incoming.frame()).await {
+                Ok(Some(Ok(frame))) => {
+                    body.extend_from_slice(&frame.into_data().unwrap_or_default())
+                }
+                Ok(None) => break,
+                Ok(Some(Err(error))) => return Err(Error::unavailable(error)),
+                Err(_) => return Err(Error::unavailable("timed out reading the response")),
+            }
+        }
+        Ok(Response {
+            status: head.status,
+            headers: head.headers,
+            body: body.into(),
+        })
+    }
+}
+
+fn is_temporary(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 500 | 502..=504)
+}

@@ -1,0 +1,162 @@
+//! Errors, their text on stderr, and exit codes.
+
+use std::process::ExitCode;
+use std::{fmt, io};
+
+use serde::Deserialize;
+
+use crate::output::errln;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// Exit codes. Those up to 5 are etcdctl's.
+pub(crate) mod exit {
+    pub(crate) const FAILURE: u8 = 1;
+    pub(crate) const NO_CONNECTION: u8 = 2;
+    pub(crate) const UNKNOWN_COMMAND: u8 = 3;
+    pub(crate) const REQUEST_FAILED: u8 = 4;
+    pub(crate) const UNHEALTHY: u8 = 5;
+    pub(crate) const LOCK_LOST: u8 = 6;
+    pub(crate) const LOCK_BUSY: u8 = 7;
+}
+
+/// The v2 error code for a missing key.
+pub(crate) const KEY_NOT_FOUND: u64 = 100;
+
+/// Why a command failed.
+#[derive(Debug)]
+pub(crate) struct Error {
+    message: String,
+    exit: u8,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    General,
+    /// Printed without the `Error:` prefix.
+    Plain,
+    /// No member could serve the request.
+    Unavailable,
+    /// An error document of the keys API.
+    Keys {
+        code: u64,
+        index: u64,
+    },
+}
+
+impl Error {
+    pub(crate) fn new(message: impl fmt::Display) -> Self {
+        Self::of_kind(Kind::General, message)
+    }
+
+    /// An error that etcdctl prints without a prefix.
+    pub(crate) fn plain(message: impl fmt::Display) -> Self {
+        Self::of_kind(Kind::Plain, message)
+    }
+
+    /// A failure that the command's output has already explained.
+    pub(crate) fn silent(exit: u8) -> Self {
+        Self::plain("").with_exit(exit)
+    }
+
+    pub(crate) fn unavailable(message: impl fmt::Display) -> Self {
+        Self::of_kind(Kind::Unavailable, message).with_exit(exit::REQUEST_FAILED)
+    }
+
+    /// Parses an error document of the keys API.
+    pub(crate) fn from_document(body: &[u8]) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Document {
+            #[serde(rename = "errorCode")]
+            code: u64,
+            message: String,
+            #[serde(default)]
+            cause: String,
+            index: u64,
+        }
+        let Document {
+            code,
+            message,
+            cause,
+            index,
+        } = serde_json::from_slice(body).ok()?;
+        let message = format!("{code}: {message} ({cause}) [{index}]");
+        Some(Self::of_kind(Kind::Keys { code, index }, message).with_exit(exit::REQUEST_FAILED))
+    }
+
+    fn of_kind(kind: Kind, message: impl fmt::Display) -> Self {
+        Self {
+            message: message.to_string(),
+            exit: exit::FAILURE,
+            kind,
+        }
+    }
+
+    pub(crate) fn with_exit(self, exit: u8) -> Self {
+        Self { exit, ..self }
+    }
+
+    /// The form in which etcdctl's member, user, role and auth commands report errors.
+    pub(crate) fn unprefixed(self) -> Self {
+        if self.exit == exit::NO_CONNECTION {
+            return self;
+        }
+        Self::plain(self.message)
+    }
+
+    /// The `errorCode`, if the keys API refused the request.
+    pub(crate) const fn code(&self) -> Option<u64> {
+        match self.kind {
+            Kind::Keys { code, .. } => Some(code),
+            Kind::General | Kind::Plain | Kind::Unavailable => None,
+        }
+    }
+
+    /// The store's index when the keys API refused the request, or 0.
+    pub(crate) const fn index(&self) -> u64 {
+        match self.kind {
+            Kind::Keys { index, .. } => index,
+            Kind::General | Kind::Plain | Kind::Unavailable => 0,
+        }
+    }
+
+    /// Whether the same request may succeed once the cluster has recovered.
+    pub(crate) const fn is_transient(&self) -> bool {
+        matches!(
+            self.kind,
+            Kind::Unavailable
+                | Kind::Keys {
+                    code: 300 | 301,
+                    ..
+                }
+        )
+    }
+
+    /// Prints the error and returns the exit code.
+    pub(crate) fn report(&self) -> ExitCode {
+        if self.kind != Kind::Plain {
+            errln!("Error:  {self}");
+        } else if !self.message.is_empty() {
+            errln!("{self}");
+        }
+        ExitCode::from(self.exit)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        Self::new(error)
+    }
+}
+
+/// Unwraps an argument that clap treats as optional so that the message can be etcdctl's.
+pub(crate) fn required<T>(argument: Option<T>, message: &str) -> Result<T> {
+    argument.ok_or_else(|| Error::new(message))
+}

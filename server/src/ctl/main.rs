@@ -1,0 +1,179 @@
+//! `quoratectl`: the command-line client. This file lists the commands and dispatches them.
+//!
+//! Commands shared with etcdctl v2 keep its flags, output and exit codes, because scripts depend
+//! on them. Retries and watch resumption come from `quorate::client`, which the proxy uses too.
+
+mod auth;
+mod client;
+mod dev;
+mod error;
+mod event;
+mod go_flags;
+mod health;
+mod job;
+mod keys;
+mod lock;
+mod member;
+mod options;
+mod output;
+mod request;
+mod signals;
+mod tree;
+mod watch;
+mod watcher;
+
+use std::env;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, Parser, Subcommand};
+
+use error::{Error, Result, exit};
+use options::Options;
+use output::outln;
+
+/// Command-line client for quorate and the etcd v2 API
+#[derive(Parser)]
+#[command(name = "quoratectl", args_override_self = true)]
+struct Cli {
+    /// Print the version
+    #[arg(short, long)]
+    version: bool,
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Keys(keys::Command),
+    /// Show a directory as a tree, with values and TTLs
+    Tree(tree::Tree),
+    /// Wait for a key to change and print the change
+    Watch(watch::Watch),
+    /// Run a command each time a key changes
+    ExecWatch(watch::ExecWatch),
+    /// Run a command while holding a distributed lock
+    Lock(lock::Lock),
+    /// Take part in a leader election, or observe one
+    Elect(lock::Elect),
+    /// Check the health of every member
+    ClusterHealth(health::ClusterHealth),
+    /// List, add, remove and replace members
+    #[command(subcommand)]
+    Member(member::Command),
+    /// Transfer leadership to another member
+    MoveLeader(member::MoveLeader),
+    /// Manage users
+    #[command(subcommand)]
+    User(auth::UserCommand),
+    /// Manage roles and their permissions
+    #[command(subcommand)]
+    Role(auth::RoleCommand),
+    /// Enable or disable authentication
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
+    /// Run a local cluster for development
+    Dev(dev::Dev),
+    /// Print a shell completion script
+    Completion { shell: clap_complete::Shell },
+    #[command(hide = true)]
+    Backup {
+        #[arg(allow_hyphen_values = true)]
+        _arguments: Vec<String>,
+    },
+}
+
+impl Command {
+    async fn run(self, options: &Options) -> Result<()> {
+        match self {
+            Self::Keys(command) => command.run(options).await,
+            Self::Tree(command) => command.run(options).await,
+            Self::Watch(command) => command.run(options).await,
+            Self::ExecWatch(command) => command.run(options).await,
+            Self::Lock(command) => command.run(options).await,
+            Self::Elect(command) => command.run(options).await,
+            Self::ClusterHealth(command) => command.run(options).await,
+            Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::User(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Role(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Auth(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::MoveLeader(command) => command.run(options).await,
+            Self::Dev(command) => command.run(options).await,
+            Self::Completion { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Cli::command(), program_name(), &mut script);
+                outln!("{}", String::from_utf8_lossy(&script).trim_end());
+                Ok(())
+            }
+            Self::Backup { .. } => Err(Error::new(
+                "backups are taken from a running cluster: use `quoratectl snapshot save FILE`",
+            )),
+        }
+    }
+}
+
+fn main() -> ExitCode {
+    let arguments = go_flags::normalize(Cli::command(), env::args_os());
+    let result = match Cli::try_parse_from(arguments) {
+        Ok(cli) => run(cli),
+        Err(error) => report_usage(&error),
+    };
+    result.map_or_else(|error| error.report(), |()| ExitCode::SUCCESS)
+}
+
+fn run(cli: Cli) -> Result<()> {
+    let name = program_name();
+    if name == "etcdctl" && env::var("ETCDCTL_API").is_ok_and(|api| api == "3") {
+        return Err(Error::new(
+            "ETCDCTL_API=3 is not supported: this is quoratectl, which has the v2 commands",
+        ));
+    }
+    if cli.version {
+        outln!("{name} version: {}", env!("CARGO_PKG_VERSION"));
+        outln!("API version: 2");
+        return Ok(());
+    }
+    let Some(command) = cli.command else {
+        return Ok(Cli::command().print_help()?);
+    };
+    let options = cli.options.with_environment();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        // Listings are parsed recursively.
+        .thread_stack_size(8 << 20)
+        .enable_all()
+        .build()?;
+    let result = runtime.block_on(command.run(&options));
+    // A host name lookup that hangs must not delay the exit.
+    runtime.shutdown_background();
+    result
+}
+
+/// Prints help or a usage error, and picks etcdctl's exit code for it.
+fn report_usage(error: &clap::Error) -> Result<()> {
+    let kind = error.kind();
+    if !error.use_stderr() || kind == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+        outln!("{}", error.to_string().trim_end());
+        return Ok(());
+    }
+    error.print()?;
+    Err(Error::silent(if kind == ErrorKind::InvalidSubcommand {
+        exit::UNKNOWN_COMMAND
+    } else {
+        exit::FAILURE
+    }))
+}
+
+/// `etcdctl` when started through a link of that name.
+fn program_name() -> &'static str {
+    let path = env::args_os().next().unwrap_or_default();
+    if Path::new(&path).ends_with("etcdctl") {
+        "etcdctl"
+    } else {
+        "quoratectl"
+    }
+}

@@ -1,0 +1,361 @@
+//! `member` and `move-leader`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use http::{Method, Uri};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{Client, Member, Request, Response};
+use crate::error::{Error, Result, required};
+use crate::options::Options;
+use crate::output::{self, double_quoted, errln, outln, printable};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long `member replace` retries the addition, which may have to wait for an election or for
+/// the activation of a new cluster format.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// List the members
+    List,
+    /// Add a member and print the settings to start it with
+    Add {
+        name: Option<String>,
+        peer_url: Option<String>,
+        /// Keep it a non-voting learner until `member promote`
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Remove a member
+    Remove { id: Option<String> },
+    /// Change a member's peer URLs
+    Update {
+        id: Option<String>,
+        peer_urls: Option<String>,
+    },
+    /// Make a learner a voter
+    Promote {
+        /// Name or ID
+        member: String,
+    },
+    /// Remove a failed member and add its replacement
+    Replace(Replace),
+}
+
+#[derive(Args)]
+pub(crate) struct Replace {
+    /// Name or ID of the failed member
+    member: String,
+    /// Peer URL of the replacement [default: that of the failed member]
+    peer_url: Option<String>,
+    /// Name of the replacement [default: that of the failed member]
+    #[arg(long)]
+    name: Option<String>,
+    /// Replace the member even though it is healthy
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct MoveLeader {
+    /// Name or ID of the new leader
+    member: String,
+}
+
+/// A cluster and its members at the start of the command.
+struct Cluster<'a> {
+    client: Client,
+    members: Vec<Member>,
+    options: &'a Options,
+}
+
+impl Command {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let mut cluster = Cluster::connect(options).await?;
+        match self {
+            Self::List => cluster.list().await,
+            Self::Add {
+                name,
+                peer_url,
+                learner,
+            } => {
+                let usage = "Provide a name and a single member peerURL";
+                let (name, urls) = required(name.zip(peer_url), usage)?;
+                check_name(&name)?;
+                cluster.add(&name, &peer_urls(&urls)?, learner).await
+            }
+            Self::Remove { id } => {
+                let id = required(id, "Provide a single member ID")?;
+                cluster.check_id(&id)?;
+                cluster.remove(&id).await
+            }
+            Self::Update {
+                id,
+                peer_urls: urls,
+            } => {
+                let usage = "Provide an ID and a list of comma separated peerURL \
+                             (0xabcd http://example.com,http://example1.com)";
+                let (id, urls) = required(id.zip(urls), usage)?;
+                let request = Request::new(Method::PUT, &format!("/v2/members/{id}"));
+                let request = request.json(&json!({ "peerURLs": peer_urls(&urls)? }));
+                cluster.client.send(request).await?.success()?;
+                let text = format!("Updated member with ID {id} in cluster");
+                options.print(&text, &json!({ "updated": id }));
+                Ok(())
+            }
+            Self::Promote { member } => {
+                let id = &cluster.find(&member)?.id;
+                let request = Request::new(Method::POST, &format!("/v2/members/{id}/promote"));
+                cluster.client.send(request).await?.success()?;
+                options.print(
+                    &format!("Promoted member {id} to voter"),
+                    &json!({ "promoted": id }),
+                );
+                Ok(())
+            }
+            Self::Replace(replace) => replace.run(&mut cluster).await,
+        }
+    }
+}
+
+impl<'a> Cluster<'a> {
+    async fn connect(options: &'a Options) -> Result<Self> {
+        let client = Client::connect(options).await?;
+        let members = client.members().await?;
+        Ok(Self {
+            client,
+            members,
+            options,
+        })
+    }
+
+    fn find(&self, name_or_id: &str) -> Result<&Member> {
+        let by_id = self.members.iter().find(|member| member.id == name_or_id);
+        let by_name = self
+            .members
+            .iter()
+            .find(|member| member.label() == name_or_id);
+        by_id.or(by_name).ok_or_else(|| {
+            Error::new(format!(
+                "no member has the name or ID {name_or_id:?}; see `quoratectl member list`"
+            ))
+        })
+    }
+
+    /// As in etcdctl, a removal needs the ID: the name may since have passed to a replacement.
+    fn check_id(&self, id: &str) -> Result<()> {
+        match self.find(id) {
+            Ok(member) if member.id == id => return Ok(()),
+            Ok(member) => errln!(
+                "Found a member named {id}; to remove it, use its ID {}",
+                member.id
+            ),
+            Err(_) => {}
+        }
+        Err(Error::new(format!(
+            "Couldn't find a member in the cluster with an ID of {id}."
+        )))
+    }
+
+    async fn leader(&self) -> Result<Member> {
+        self.client
+            .send(Request::get("/v2/members/leader"))
+            .await?
+            .json()
+    }
+
+    /// Prints the list even without a leader, which is when operators need it most.
+    async fn list(&self) -> Result<()> {
+        let leader = self.leader().await.map(|leader| leader.id);
+        let leader_id = leader.as_ref().ok();
+        let line = |member: &Member| {
+            let Member { id, name, .. } = member;
+            let (peers, clients) = (member.peer_urls.join(","), member.client_urls.join(","));
+            let is_leader = leader_id == Some(id);
+            let learner = if member.is_learner {
+                " isLearner=true"
+            } else {
+                ""
+            };
+            printable(&if name.is_empty() {
+                format!("{id}[unstarted]: peerURLs={peers}{learner}")
+            } else {
+                format!(
+                    "{id}: name={name} peerURLs={peers} clientURLs={clients} \
+                     isLeader={is_leader}{learner}"
+                )
+            })
+        };
+        let lines: Vec<_> = self.members.iter().map(line).collect();
+        let document = json!({ "leader": leader_id, "members": self.members });
+        self.options.print(&lines.join("\n"), &document);
+        leader
+            .map(drop)
+            .map_err(|error| Error::new(format!("Failed to get leader:  {error}")))
+    }
+
+    async fn add(&self, name: &str, urls: &[String], is_learner: bool) -> Result<()> {
+        let body = json!({ "peerURLs": urls, "isLearner": is_learner });
+        let request = Request::new(Method::POST, "/v2/members").json(&body);
+        let added = Member {
+            name: name.to_owned(),
+            ..self.client.send(request).await?.json()?
+        };
+        let mut members: Vec<_> = self.members.iter().chain([&added]).collect();
+        members.sort_by_key(|&member| (member.id.len(), &member.id));
+        let entries = members.into_iter().flat_map(|member| {
+            member
+                .peer_urls
+                .iter()
+                .map(|url| format!("{}={url}", member.label()))
+        });
+        let initial_cluster = entries.collect::<Vec<_>>().join(",");
+        let text = format!(
+            "Added member named {name} with ID {} to cluster\n\n\
+             ETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"",
+            added.id,
+            double_quoted(name),
+            double_quoted(&initial_cluster),
+        );
+        self.options.print(
+            &text,
+            &json!({ "added": added, "initialCluster": initial_cluster }),
+        );
+        Ok(())
+    }
+
+    async fn remove(&self, id: &str) -> Result<()> {
+        let request = Request::new(Method::DELETE, &format!("/v2/members/{id}"));
+        self.client
+            .send(request)
+            .await
+            .and_then(Response::success)
+            .map_err(|error| {
+                Error::new(format!(
+                    "Received an error trying to remove member {id}: {error}"
+                ))
+            })?;
+        self.options.print(
+            &format!("Removed member {id} from cluster"),
+            &json!({ "removed": id }),
+        );
+        Ok(())
+    }
+}
+
+impl Replace {
+    async fn run(self, cluster: &mut Cluster<'_>) -> Result<()> {
+        // A removal cannot be undone, so every check comes first.
+        let old = cluster.find(&self.member)?.clone();
+        cluster.members.retain(|member| member.id != old.id);
+        let name = self
+            .name
+            .or((!old.name.is_empty()).then(|| old.name.clone()));
+        let name = required(
+            name,
+            "the member never started, so its replacement needs --name",
+        )?;
+        check_name(&name)?;
+        let urls = self
+            .peer_url
+            .as_deref()
+            .map_or(Ok(old.peer_urls.clone()), peer_urls)?;
+        let conflicts = |other: &&Member| {
+            other.name == name || other.peer_urls.iter().any(|url| urls.contains(url))
+        };
+        if let Some(other) = cluster.members.iter().find(conflicts) {
+            return Err(Error::new(format!(
+                "member {} already has that name or peer URL",
+                other.label()
+            )));
+        }
+        let is_pending = |other: &&Member| other.name.is_empty() && !other.is_learner;
+        if let Some(other) = cluster.members.iter().find(is_pending) {
+            return Err(Error::new(format!(
+                "member {} has not started yet; start or remove it first",
+                other.id
+            )));
+        }
+        let health = cluster.client.send_to_member(&old, Request::get("/health"));
+        if !self.force && health.await.and_then(Response::success).is_ok() {
+            return Err(Error::new(format!(
+                "member {} is healthy; use --force to replace it anyway",
+                old.label()
+            )));
+        }
+
+        cluster.remove(&old.id).await?;
+        let deadline = Instant::now() + REPLACE_TIMEOUT;
+        // Repeating the addition is safe, because a peer URL can be added only once.
+        while let Err(error) = cluster.add(&name, &urls, old.is_learner).await {
+            if !error.is_transient() || Instant::now() >= deadline {
+                return Err(Error::new(format!(
+                    "the member was removed, but adding its replacement failed: {error}\n\
+                     Finish with: quoratectl member add {} {}{}",
+                    double_quoted(&name),
+                    double_quoted(&urls.join(",")),
+                    if old.is_learner { " --learner" } else { "" },
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        errln!("Start the replacement with these settings and an empty data directory.");
+        Ok(())
+    }
+}
+
+impl MoveLeader {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let cluster = Cluster::connect(options).await?;
+        let to = cluster.find(&self.member)?;
+        let from = cluster.leader().await?;
+        let request = Request::new(Method::PUT, "/v2/members/leader").json(&json!({ "id": to.id }));
+        let response = if options.no_sync {
+            cluster.client.send(request).await
+        } else {
+            cluster.client.send_to_member(&from, request).await
+        };
+        response?.success()?;
+        if options.is_json() {
+            output::json(&json!({ "from": from.id, "to": to.id }));
+        } else if from.id == to.id {
+            outln!("{} is already the leader", to.label());
+        } else {
+            outln!(
+                "Leadership transferred from {} to {}",
+                from.label(),
+                to.label()
+            );
+        }
+        Ok(())
+    }
+}
+
+fn peer_urls(list: &str) -> Result<Vec<String>> {
+    let check = |url: &str| {
+        let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
+            matches!(uri.scheme_str(), Some("http" | "https"))
+                && uri.port().is_some()
+                && url.matches(['/', '?', '#', '@']).count() == "//".len()
+        });
+        is_valid.then(|| url.to_owned()).ok_or_else(|| {
+            Error::new(format!(
+                "invalid peer URL {url:?}: expected http[s]://HOST:PORT"
+            ))
+        })
+    };
+    list.split(',').map(str::trim).map(check).collect()
+}
+
+fn check_name(name: &str) -> Result<()> {
+    if name.is_empty() || name.contains([',', '=']) {
+        return Err(Error::new(format!(
+            "invalid member name {name:?}: it must not be empty or contain , or ="
+        )));
+    }
+    Ok(())
+}

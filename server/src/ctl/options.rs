@@ -1,0 +1,271 @@
+//! Global flags and environment variables, and the endpoints and credentials they select.
+
+use std::env;
+use std::io::{self, IsTerminal as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::{Args, ValueEnum};
+use http::{HeaderValue, Uri};
+use quorate::client::{parse_bool, parse_duration};
+use quorate::net::dns::Dns;
+use serde::Serialize;
+
+use crate::error::{Error, Result};
+use crate::output::{self, errln, outln};
+
+const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
+
+/// Stands in for "no timeout", and keeps deadline arithmetic from overflowing.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    #[default]
+    Simple,
+    Extended,
+    Json,
+}
+
+#[derive(Args, Clone, Default)]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct Options {
+    /// Comma-separated client URLs [default: http://127.0.0.1:2379,http://127.0.0.1:4001]
+    #[allow(rustdoc::bare_urls, reason = "this is help text")]
+    #[arg(long, global = true, value_name = "URLS")]
+    pub(crate) endpoints: Option<String>,
+    #[arg(long, hide = true)]
+    endpoint: Option<String>,
+    #[arg(long, short = 'C', hide = true)]
+    peers: Option<String>,
+    /// Find the endpoints in the SRV records of this domain
+    #[arg(long, short = 'D', value_name = "DOMAIN")]
+    discovery_srv: Option<String>,
+    /// Suffix of the SRV service name
+    #[arg(long, value_name = "NAME")]
+    discovery_srv_name: Option<String>,
+    /// Accept SRV records without TLS, or with hosts outside the domain
+    #[arg(long)]
+    insecure_discovery: bool,
+    /// Use only the given endpoints, not the client URLs that members advertise
+    #[arg(long, global = true)]
+    pub(crate) no_sync: bool,
+    /// Output format, as in etcdctl
+    #[arg(
+        long,
+        short,
+        global = true,
+        value_name = "FORMAT",
+        default_value = "simple"
+    )]
+    pub(crate) output: Format,
+    /// Print only JSON, even where etcdctl ignores `--output json`
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+    /// CA bundle for verifying servers [default: the system's]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) ca_file: Option<PathBuf>,
+    /// Client certificate
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) cert_file: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Credentials; prompts for the password if it is left out
+    #[arg(long, short, global = true, value_name = "USER[:PASSWORD]")]
+    pub(crate) username: Option<String>,
+    /// Time to wait for one member before trying the next
+    #[arg(long, global = true, default_value = "2s", value_parser = parse_timeout)]
+    pub(crate) timeout: Duration,
+    /// Time limit for a request, including its retries
+    #[arg(long, global = true, default_value = "5s", value_parser = parse_timeout)]
+    pub(crate) total_timeout: Duration,
+    /// Print requests as curl commands on stderr
+    #[arg(long, global = true)]
+    pub(crate) debug: bool,
+}
+
+impl Options {
+    /// Fills unset flags from the environment, in etcdctl's order of precedence.
+    pub(crate) fn with_environment(self) -> Self {
+        let text = |flag: Option<String>, name| {
+            flag.filter(|value| !value.is_empty())
+                .or_else(|| variable(name))
+        };
+        let path = |flag: Option<PathBuf>, name| flag.or_else(|| variable(name).map(PathBuf::from));
+        let insecure = variable("INSECURE_DISCOVERY");
+        Self {
+            endpoints: text(self.endpoints, "ENDPOINTS")
+                .or(text(self.endpoint.clone(), "ENDPOINT"))
+                .or(text(self.peers.clone(), "PEERS")),
+            discovery_srv: text(self.discovery_srv, "DISCOVERY_SRV"),
+            discovery_srv_name: text(self.discovery_srv_name, "DISCOVERY_SRV_NAME"),
+            insecure_discovery: self.insecure_discovery
+                || insecure.is_some_and(|value| parse_bool(&value) != Ok(false)),
+            ca_file: path(self.ca_file, "CA_FILE"),
+            cert_file: path(self.cert_file, "CERT_FILE"),
+            key_file: path(self.key_file, "KEY_FILE"),
+            username: text(self.username, "USERNAME"),
+            output: if self.json { Format::Json } else { self.output },
+            ..self
+        }
+    }
+
+    /// Options for a different cluster, which must not receive this one's credentials.
+    pub(crate) fn for_cluster(&self, urls: &str) -> Self {
+        Self {
+            endpoints: Some(urls.to_owned()),
+            no_sync: true,
+            timeout: self.timeout,
+            total_timeout: self.total_timeout,
+            debug: self.debug,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.output == Format::Json
+    }
+
+    /// Prints the result of a command for which etcdctl has only text.
+    pub(crate) fn print(&self, text: &str, json: &impl Serialize) {
+        if self.json {
+            output::json(json);
+        } else if !text.is_empty() {
+            outln!("{text}");
+        }
+    }
+
+    /// The client URLs to contact first.
+    pub(crate) async fn endpoint_urls(&self) -> Result<Vec<String>> {
+        if let Some(domain) = &self.discovery_srv {
+            return self.discover(domain).await;
+        }
+        let list = self.endpoints.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
+        list.split(',').map(endpoint_url).collect()
+    }
+
+    async fn discover(&self, domain: &str) -> Result<Vec<String>> {
+        let dns = Dns::of_system().map_err(Error::plain)?;
+        let suffix = self.discovery_srv_name.as_ref();
+        let suffix = suffix.map(|name| format!("-{name}")).unwrap_or_default();
+        let mut urls = Vec::new();
+        let mut problems = vec![format!("no usable SRV records in {domain}")];
+        for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
+            let targets = match dns.targets(&format!("{service}{suffix}"), domain).await {
+                Ok(targets) => targets.all,
+                Err(error) => {
+                    problems.push(error.to_string());
+                    continue;
+                }
+            };
+            for target in targets {
+                let url = format!("{scheme}://{}", target.place());
+                // DNS is not authenticated: only a certificate ties the host to the domain.
+                let is_verifiable = scheme == "https" && is_in_domain(&target.host, domain);
+                if is_verifiable || self.insecure_discovery {
+                    urls.push(url);
+                } else {
+                    errln!("ignoring discovered endpoint {url}; --insecure-discovery accepts it");
+                }
+            }
+        }
+        if urls.is_empty() {
+            return Err(Error::plain(problems.join("; ")));
+        }
+        Ok(urls)
+    }
+
+    /// The `Authorization` header. May prompt for the password.
+    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
+        let Some(given) = &self.username else {
+            return Ok(None);
+        };
+        let (user, password) = self.user_and_password(given, "Password: ")?;
+        let encoded = STANDARD.encode(format!("{user}:{password}"));
+        let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64");
+        header.set_sensitive(true);
+        Ok(Some(header))
+    }
+
+    /// Splits `USER:PASSWORD`, or reads the password from the terminal or standard input.
+    pub(crate) fn user_and_password(&self, given: &str, prompt: &str) -> Result<(String, String)> {
+        let (user, password) = match given.split_once(':') {
+            Some((user, password)) => (user, password.to_owned()),
+            None if io::stdin().is_terminal() => (given, rpassword::prompt_password(prompt)?),
+            None => {
+                if !self.json {
+                    outln!("{prompt}");
+                }
+                (
+                    given,
+                    io::stdin().lines().next().transpose()?.unwrap_or_default(),
+                )
+            }
+        };
+        Ok((user.to_owned(), password))
+    }
+}
+
+fn variable(name: &str) -> Option<String> {
+    let values = ["QUORATECTL", "ETCDCTL"].map(|prefix| env::var(format!("{prefix}_{name}")));
+    values.into_iter().flatten().find(|value| !value.is_empty())
+}
+
+/// Parses a duration such as `1m30s`. Zero means no limit.
+pub(crate) fn parse_timeout(text: &str) -> std::result::Result<Duration, String> {
+    let duration = parse_duration(text)?;
+    Ok(if duration.is_zero() {
+        TIMEOUT_MAX
+    } else {
+        duration.min(TIMEOUT_MAX)
+    })
+}
+
+fn endpoint_url(text: &str) -> Result<String> {
+    let text = text.trim().trim_end_matches('/');
+    let url = if text.contains("://") {
+        text.to_owned()
+    } else {
+        format!("http://{text}")
+    };
+    let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
+        matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains(['?', '#', '@'])
+    });
+    if !is_valid {
+        return Err(Error::plain(format!(
+            "invalid endpoint {text:?}: expected a URL such as http://127.0.0.1:2379"
+        )));
+    }
+    Ok(url)
+}
+
+fn is_in_domain(host: &str, domain: &str) -> bool {
+    let dotted = |name: &str| format!(".{}", name.trim_matches('.').to_ascii_lowercase());
+    dotted(host).ends_with(&dotted(domain))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_are_http_urls() {
+        assert_eq!(endpoint_url("a:1").expect("valid"), "http://a:1");
+        assert_eq!(
+            endpoint_url(" https://[::1]:1/").expect("valid"),
+            "https://[::1]:1"
+        );
+        for invalid in ["", "ftp://a", "http://a b", "http://user:password@a"] {
+            assert!(endpoint_url(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn domains_match_on_label_boundaries() {
+        assert!(is_in_domain("a.Example.com", "example.com."));
+        assert!(!is_in_domain("badexample.com", "example.com"));
+    }
+}

@@ -1,0 +1,131 @@
+//! Terminal output: lines, JSON, tables and progress bars.
+
+use std::io::{self, Write as _};
+use std::{fmt, process};
+
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use serde::Serialize;
+
+/// Like `println!`, but exits instead of panicking when stdout is closed.
+macro_rules! outln {
+    ($($argument:tt)*) => { $crate::output::stdout_line(format_args!($($argument)*)) };
+}
+
+/// Like `eprintln!`, but ignores a closed stderr.
+macro_rules! errln {
+    ($($argument:tt)*) => { $crate::output::stderr_line(format_args!($($argument)*)) };
+}
+
+pub(crate) use {errln, outln};
+
+pub(crate) fn stdout_line(line: fmt::Arguments<'_>) {
+    /// What a shell reports for a process that SIGPIPE ended.
+    const BROKEN_PIPE: i32 = 141;
+    match writeln!(io::stdout(), "{line}") {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => process::exit(BROKEN_PIPE),
+        Err(error) => {
+            errln!("Error:  cannot write to standard output: {error}");
+            process::exit(1);
+        }
+    }
+}
+
+pub(crate) fn stderr_line(line: fmt::Arguments<'_>) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Prints one line of JSON, escaped as Go escapes it.
+pub(crate) fn json(value: &impl Serialize) {
+    let mut text = serde_json::to_string(value).expect("maps have string keys");
+    // JSON has these characters only inside strings.
+    for special in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
+        text = text.replace(special, &format!("\\u{:04x}", u32::from(special)));
+    }
+    outln!("{text}");
+}
+
+/// Prints rows in aligned columns.
+pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) {
+    let mut lines: Vec<Vec<String>> = vec![headings.iter().map(|&cell| cell.to_owned()).collect()];
+    lines.extend(
+        rows.iter()
+            .map(|row| row.iter().map(|cell| printable(cell)).collect()),
+    );
+    let width = |column: usize| {
+        let cells = lines.iter().filter_map(|line| line.get(column));
+        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
+    };
+    let widths: Vec<usize> = (0..headings.len()).map(width).collect();
+    for line in &lines {
+        let cells = line.iter().zip(&widths);
+        let cells: Vec<_> = cells
+            .map(|(cell, &width)| format!("{cell:width$}"))
+            .collect();
+        outln!("{}", cells.join("  ").trim_end());
+    }
+}
+
+/// Escapes control characters, so that stored text cannot drive the terminal.
+pub(crate) fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// Quotes text for a shell or a systemd environment file.
+pub(crate) fn double_quoted(text: &str) -> String {
+    let mut text = text.to_owned();
+    for special in ['\\', '"', '$', '`'] {
+        text = text.replace(special, &format!("\\{special}"));
+    }
+    format!("\"{text}\"")
+}
+
+/// Formats a size, such as `1.50 GiB`.
+pub(crate) fn bytes(count: u64) -> String {
+    HumanBytes(count).to_string()
+}
+
+/// A progress bar that counts bytes. It is drawn only if stderr is a terminal.
+pub(crate) fn byte_progress(label: &str, total: Option<u64>) -> ProgressBar {
+    let template = match total {
+        Some(_) => "{msg} {wide_bar} {bytes}/{total_bytes} ({eta})",
+        None => "{spinner} {msg} {bytes} ({bytes_per_sec})",
+    };
+    progress(label, total, template)
+}
+
+/// A progress bar that counts items. It is drawn only if stderr is a terminal.
+pub(crate) fn count_progress(label: &str, total: Option<u64>) -> ProgressBar {
+    let template = match total {
+        Some(_) => "{msg} {wide_bar} {human_pos}/{human_len} ({eta})",
+        None => "{spinner} {msg} {human_pos}",
+    };
+    progress(label, total, template)
+}
+
+fn progress(label: &str, total: Option<u64>, template: &str) -> ProgressBar {
+    total
+        .map_or_else(ProgressBar::new_spinner, ProgressBar::new)
+        .with_style(ProgressStyle::with_template(template).expect("a valid template"))
+        .with_message(label.to_owned())
+        .with_finish(ProgressFinish::AndClear)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_text_is_inert_in_terminals_and_shells() {
+        assert_eq!(printable("é\n\x1b[2J"), r"é\n\u{1b}[2J");
+        assert_eq!(double_quoted(r#"$(a)`b`"\"#), r#""\$(a)\`b\`\"\\""#);
+    }
+}

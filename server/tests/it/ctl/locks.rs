@@ -1,0 +1,110 @@
+//! `lock` and `elect`. A `sleep` in each script outlasts the test's timeout and holds the output
+//! pipe, so a test finishes only if the command's descendants were stopped too.
+
+use rustix::process::Signal;
+
+use super::Ctl;
+use crate::cluster::Cluster;
+
+const HOLD: &str = "sleep 100 & echo $QUORATE_LOCK_KEY; wait";
+
+async fn next_renewal(cluster: &Cluster, ctl: &Ctl, key: &str) {
+    let get = format!("get {key}");
+    let index = || async { ctl.json(&get).await["node"]["modifiedIndex"].clone() };
+    let before = index().await;
+    let renewed = || async { (index().await != before).then_some(()) };
+    cluster.until("a renewal", renewed).await;
+}
+
+#[tokio::test]
+async fn holders_take_turns_with_rising_tokens() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let log = cluster.path("tokens");
+    let record = format!("echo $QUORATE_FENCING_TOKEN >>'{}'", log.display());
+    let script = format!("{record}; sleep 0.1; {record}; exit 42");
+    for mut holder in [(); 4].map(|()| ctl.spawn_script("lock job", &script)) {
+        holder.exits(42).await;
+    }
+    let log = std::fs::read_to_string(log).expect("the log");
+    let mut tokens: Vec<u64> = log
+        .lines()
+        .map(|line| line.parse().expect("a token"))
+        .collect();
+    tokens.dedup();
+    assert!(tokens.is_sorted() && tokens.len() == 4, "{log}");
+    ctl.fails("lock job -- /no/such/program", 1, "cannot run")
+        .await;
+    assert_eq!(ctl.ok("ls /_locks/job").await, "");
+}
+
+#[tokio::test]
+async fn a_lock_survives_members_killed_in_turn_but_not_a_lost_quorum() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let mut holder = ctl.spawn_script("lock job", &format!("trap '' TERM; {HOLD}"));
+    let key = holder.line().await;
+    for victim in 0..3 {
+        cluster.kill(victim);
+        next_renewal(&cluster, &ctl, &key).await;
+        cluster.run(victim);
+        cluster.serves(victim).await;
+    }
+    assert!(holder.child.try_wait().expect("a child").is_none());
+    cluster.kill(0);
+    cluster.kill(1);
+    assert!(
+        holder
+            .exits(6)
+            .await
+            .stderr
+            .contains("did not confirm a renewal")
+    );
+}
+
+#[tokio::test]
+async fn deleting_the_key_stops_the_command() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let script = format!("trap 'echo stopping; exit' TERM; {HOLD}");
+    let mut holder = ctl.spawn_script("lock --ttl 600 job", &script);
+    let key = holder.line().await;
+    ctl.fails("lock --wait 100ms job -- true", 7, "timed out")
+        .await;
+    ctl.ok(&format!("rm {key}")).await;
+    assert_eq!(holder.exits(6).await.stdout, "stopping\n");
+}
+
+#[tokio::test]
+async fn the_command_does_not_outlive_quoratectl() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    // timeout(1) starts a process group of its own.
+    for (name, script) in [
+        ("plain", HOLD),
+        ("own-group", &format!("exec timeout 100 sh -c '{HOLD}'")),
+    ] {
+        for (signal, code) in [(Signal::TERM, Some(143)), (Signal::KILL, None)] {
+            let mut holder = ctl.spawn_script(&format!("lock --ttl 6 {name}"), script);
+            // A renewal shows that quoratectl has finished starting the command.
+            next_renewal(&cluster, &ctl, &holder.line().await).await;
+            holder.signal(signal);
+            assert_eq!(holder.finish().await.code, code);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_observer_sees_each_elected_leader() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let mut observer = ctl.spawn("elect --listen primary");
+    let mut first = ctl.spawn("elect primary a");
+    assert_eq!(observer.line().await, first.line().await);
+    let mut second = ctl.spawn("elect primary b");
+    first.signal(Signal::INT);
+    first.exits(0).await;
+    let announced = second.line().await;
+    assert!(announced.ends_with(" b"), "{announced}");
+    assert_eq!(observer.line().await, announced);
+}

@@ -1,0 +1,147 @@
+//! quoratectl against real clusters. `tests/etcdctl` compares its output with etcdctl's.
+
+mod commands;
+mod failover;
+mod locks;
+
+use std::net::SocketAddr;
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_quoratectl");
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs quoratectl with these endpoints. Arguments are given as one string, split at spaces.
+struct Ctl(String);
+
+/// A process that is killed when dropped.
+struct Running {
+    child: Child,
+    stdout: BufReader<ChildStdout>,
+}
+
+#[derive(Debug)]
+struct Finished {
+    code: Option<i32>,
+    stdout: String,
+    stderr: String,
+}
+
+impl Ctl {
+    fn new(addresses: &[SocketAddr]) -> Self {
+        let urls: Vec<_> = addresses
+            .iter()
+            .map(|address| format!("http://{address}"))
+            .collect();
+        Self(urls.join(","))
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = Command::new(PROGRAM);
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
+            .args(["--endpoints", &self.0, "--total-timeout=30s"])
+            .args(arguments.split(' '));
+        command
+    }
+
+    fn spawn(&self, arguments: &str) -> Running {
+        Running::start(&mut self.command(arguments))
+    }
+
+    fn spawn_script(&self, arguments: &str, script: &str) -> Running {
+        Running::start(self.command(arguments).args(["--", "sh", "-c", script]))
+    }
+
+    async fn ok(&self, arguments: &str) -> String {
+        self.spawn(arguments).exits(0).await.stdout
+    }
+
+    async fn fails(&self, arguments: &str, code: i32, message: &str) {
+        let finished = self.spawn(arguments).exits(code).await;
+        assert!(
+            finished.stderr.contains(message),
+            "{arguments}: {finished:?}"
+        );
+    }
+
+    /// The last line of a command's JSON output, whatever its exit code.
+    async fn json(&self, arguments: &str) -> Value {
+        let finished = self.spawn(&format!("--json {arguments}")).finish().await;
+        let line = finished.stdout.lines().next_back().unwrap_or_default();
+        serde_json::from_str(line).unwrap_or_else(|_| panic!("{arguments}: {finished:?}"))
+    }
+
+    /// Writes a key and returns its index.
+    async fn set(&self, key: &str) -> u64 {
+        let event = self.json(&format!("set {key} value")).await;
+        event["node"]["modifiedIndex"].as_u64().expect("an index")
+    }
+}
+
+impl Running {
+    fn start(command: &mut Command) -> Self {
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = command
+            .kill_on_drop(true)
+            .spawn()
+            .expect("the program starts");
+        let stdout = BufReader::new(child.stdout.take().expect("piped"));
+        Self { child, stdout }
+    }
+
+    async fn line(&mut self) -> String {
+        let mut line = String::new();
+        let read = timeout(TIMEOUT, self.stdout.read_line(&mut line)).await;
+        if read.expect("a line in time").expect("UTF-8") == 0 {
+            panic!("the output ended: {:?}", self.finish().await);
+        }
+        line.trim_end().to_owned()
+    }
+
+    fn signal(&self, signal: Signal) {
+        let pid = self
+            .child
+            .id()
+            .and_then(|id| Pid::from_raw(id.cast_signed()));
+        kill_process(pid.expect("a running process"), signal).expect("signal sent");
+    }
+
+    /// Waits for the process and for every descendant that inherited its output.
+    async fn finish(&mut self) -> Finished {
+        let (mut stdout, mut stderr) = (String::new(), String::new());
+        let mut errors = self.child.stderr.take().expect("piped");
+        let all = async {
+            tokio::try_join!(
+                self.child.wait(),
+                self.stdout.read_to_string(&mut stdout),
+                errors.read_to_string(&mut stderr)
+            )
+        };
+        let (status, ..) = timeout(TIMEOUT, all)
+            .await
+            .expect("an exit in time")
+            .expect("UTF-8");
+        Finished {
+            code: status.code(),
+            stdout,
+            stderr,
+        }
+    }
+
+    async fn exits(&mut self, code: i32) -> Finished {
+        let finished = self.finish().await;
+        assert_eq!(finished.code, Some(code), "{finished:?}");
+        finished
+    }
+}
