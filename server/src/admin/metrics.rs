@@ -14,8 +14,14 @@ pub async fn serve(app: &App) -> Reply {
     // The registry shows the member as of its last view; one that is dead has no newer one.
     let _ = app.node.view().await;
     let process = Arc::clone(&app.process);
-    // Its numbers stay as they were if this fails.
-    let _ = tokio::task::spawn_blocking(move || process.look()).await;
-    let text = app.node.metrics().encode();
+    let node = app.node.clone();
+    // Process and certificate metrics come from files.
+    let text = tokio::task::spawn_blocking(move || {
+        process.look();
+        node.metrics().encode()
+    });
+    let Ok(text) = text.await else {
+        return reply::empty(StatusCode::INTERNAL_SERVER_ERROR);
+    };
     reply::full(StatusCode::OK, HeaderValue::from_static(CONTENT_TYPE), text)
 }
