@@ -6,7 +6,6 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use tokio::sync::OwnedSemaphorePermit;
 
 /// The body of a response.
 #[derive(Debug)]
@@ -30,7 +29,6 @@ impl Body {
     ) -> Self {
         Self::Relayed(Box::new(StreamedBody {
             source: Box::pin(source),
-            permit: None,
         }))
     }
 }
@@ -73,15 +71,9 @@ impl EventBody {
 /// A body that is produced frame by frame.
 pub struct StreamedBody {
     source: Pin<Box<dyn http_body::Body<Data = Bytes, Error = Aborted> + Send + Sync>>,
-    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl StreamedBody {
-    /// Keeps `permit` until the body is dropped.
-    pub(crate) fn hold(&mut self, permit: OwnedSemaphorePermit) {
-        self.permit = Some(permit);
-    }
-
     /// Polls for the next frame.
     pub fn poll(
         &mut self,
