@@ -4,9 +4,11 @@ mod checkpoint;
 mod cluster;
 mod coordinator;
 mod expiry;
+mod first_index;
 mod forward;
 mod leader;
 mod member_requests;
+mod policy;
 mod queues;
 mod requests;
 mod rounds;
@@ -23,6 +25,7 @@ use coordinator::Coordinator;
 use expiry::Expiry;
 use forward::{Fate, Forwards};
 use member_requests::MemberRequests;
+pub use policy::Policy;
 pub use queues::Queues;
 use requests::{Proposal, Requests};
 use rounds::Rounds;
@@ -36,7 +39,7 @@ use crate::output::{HardState, Output, RequestError};
 use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
 use crate::store::{
-    Body, Consistency, Header, Query, Response, Store, StoreError, WatchOutput, Watches,
+    Body, Consistency, Header, Listing, Query, Response, Store, StoreError, WatchOutput, Watches,
 };
 use crate::time::{ClusterTime, Instant};
 
@@ -80,6 +83,9 @@ pub struct Replica {
     /// How things stood when watches were asked for that have not been answered yet.
     openings: BTreeMap<WatchId, Header>,
     requests: Requests,
+    policy: Policy,
+    /// Directory contents that belong to replies, until the driver takes them.
+    listings: BTreeMap<RequestId, Listing>,
     /// Writes that another member has to put into the log.
     forwards: Forwards,
     /// Questions that the leader has to vouch for.
@@ -186,6 +192,8 @@ impl Replica {
             ),
             openings: BTreeMap::new(),
             requests: Requests::default(),
+            policy: Policy::default(),
+            listings: BTreeMap::new(),
             checkpointed: store.applied(),
             trimmed: log_start.index.next(),
             shown: ClusterTime::ZERO,
@@ -203,8 +211,12 @@ impl Replica {
     pub fn step(&mut self, now: Instant, input: Input) {
         // The first leader of a new cluster activates its format before it accepts a write.
         self.maybe_activate(now);
+        self.reserve_first_indexes(now);
         match input {
-            Input::Deadline => {} // `poll` looks at the clock itself
+            // Timers are left to `poll`, which looks at the clock itself.
+            Input::Deadline => self
+                .store
+                .work_off_backlog(|store| self.watches.applied(store)),
             Input::Receive { from, message } => self.on_message(now, from, message),
             Input::Propose { request, command } => self.on_propose(now, request, command),
             Input::Read { request, query } => self.on_read(now, request, query),
@@ -284,7 +296,8 @@ impl Replica {
     pub fn deadline(&self) -> Option<Instant> {
         // A laggard's history is scanned a chunk at a time, and the log forgotten so: what came
         // meanwhile goes first.
-        let is_behind = self.watches.has_work() || self.raft.is_trimming();
+        let is_behind =
+            self.watches.has_work() || self.raft.is_trimming() || self.store.has_backlog();
         let timers = [
             is_behind.then_some(Instant::default()),
             self.raft.deadline(),
@@ -320,7 +333,7 @@ impl Replica {
             matched: raft.matched(),
             revision: store.revision(),
             clock: store.clock(),
-            state_hash: store.hash(),
+            state_hash: if store.has_backlog() { 0 } else { store.hash() },
             pending: (self.writes(), self.reads(), self.watches.len()),
             repairing: raft.repairing(),
         }
@@ -542,14 +555,22 @@ impl Replica {
     }
 
     fn answer(&mut self, now: Instant, request: RequestId, query: &Query) {
-        let found = self
-            .store
-            .get(&query.path, query.recursive)
-            .map(Body::Found);
+        let found = self.store.list(&query.path, query.recursive);
+        let found = found.map(|(mut tree, listing)| {
+            match listing {
+                Some(listing) if self.policy.lazy_listings => {
+                    self.listings.insert(request, listing);
+                }
+                Some(listing) => tree.children = listing.into_children(),
+                None => {}
+            }
+            Body::Found(tree)
+        });
         self.reply_applied(now, request, found);
     }
 
     fn reply(&mut self, request: RequestId, result: Result<Response, RequestError>) {
+        self.requests.release(request);
         self.outbox.push_back(Output::Reply { request, result });
     }
 
@@ -557,6 +578,7 @@ impl Replica {
     fn tick(&mut self, now: Instant) {
         self.raft.tick(now);
         self.maybe_activate(now);
+        self.reserve_first_indexes(now);
         self.maybe_close(now);
         self.expiry.forget(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {
@@ -577,9 +599,10 @@ impl Replica {
     }
 
     /// When the next checkpoint is due: not while there is a snapshot to install, which takes the
-    /// place of the tables.
+    /// place of the tables, or while the store has a backlog.
     fn checkpoint_deadline(&self) -> Option<Instant> {
-        let is_free = self.arrived.is_none() && !self.raft.is_installing();
+        let is_free =
+            self.arrived.is_none() && !self.raft.is_installing() && !self.store.has_backlog();
         self.schedule.deadline().filter(|_| is_free)
     }
 

@@ -28,6 +28,12 @@ impl Raft {
         self.maybe_trim();
     }
 
+    /// Changes how much log is kept for lagging peers.
+    pub(crate) fn set_log_bytes_max(&mut self, bytes: usize) {
+        self.config.log_bytes_max = bytes;
+        self.maybe_trim();
+    }
+
     /// Whether there is more to forget: when there is time for that, [`trim`](Self::trim) goes on.
     #[must_use]
     pub const fn is_trimming(&self) -> bool {

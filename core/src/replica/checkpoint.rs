@@ -40,6 +40,10 @@ impl Schedule {
         }
     }
 
+    pub(super) const fn set_interval(&mut self, interval: Duration) {
+        self.interval = interval;
+    }
+
     /// An entry of `bytes` has been applied.
     pub(super) fn applied(&mut self, now: Instant, bytes: usize) {
         self.bytes = self.bytes.saturating_add(bytes);

@@ -18,6 +18,9 @@ impl Replica {
         if self.writes() >= self.config.proposals_max {
             return self.reply(request, Err(RequestError::Busy));
         }
+        if let Err(error) = self.reserve_quota(now, request, &command) {
+            return self.reply(request, Err(error));
+        }
         let command = Arc::new(command);
         let payload = Payload::Command(command.clone());
         if self.raft.is_quorum_full() && payload.is_refused_when_full() {

@@ -27,6 +27,9 @@ pub(super) struct Requests {
     /// Waiting for the store's counter.
     revisions: BTreeMap<(Revision, RequestId), Query>,
     awaited: BTreeMap<RequestId, Awaited>,
+    /// The quota that each unanswered write has reserved, and the sum.
+    reservations: BTreeMap<RequestId, u64>,
+    reserved_bytes: u64,
 }
 
 /// What a question waits for.
@@ -162,6 +165,22 @@ impl Requests {
 
     pub(super) fn questions(&self) -> usize {
         self.indexes.len() + self.revisions.len()
+    }
+
+    /// Counts `bytes` against the quota until the write is answered.
+    pub(super) fn reserve(&mut self, request: RequestId, bytes: u64) {
+        if bytes > 0 {
+            self.reservations.insert(request, bytes);
+            self.reserved_bytes += bytes;
+        }
+    }
+
+    pub(super) fn release(&mut self, request: RequestId) {
+        self.reserved_bytes -= self.reservations.remove(&request).unwrap_or(0);
+    }
+
+    pub(super) const fn reserved_bytes(&self) -> u64 {
+        self.reserved_bytes
     }
 
     fn take(&mut self, places: &[LogId]) -> Vec<Proposal> {

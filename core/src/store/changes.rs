@@ -85,6 +85,7 @@ impl Store {
     /// Moves out what changed since it was last moved out.
     #[must_use]
     pub fn take_changes(&mut self) -> Changes {
+        self.finish_backlog();
         let mut rows = self.ledger.take();
         rows.insert(
             RowKey::Head,
@@ -123,7 +124,8 @@ impl Store {
         self.history.checkpointed(applied, hot_bytes as u64);
     }
 
-    /// The hash of the state: equal on all replicas at one applied index.
+    /// The hash of the state: equal on all replicas at one applied index, unless there is a
+    /// [backlog](Self::has_backlog).
     #[must_use]
     pub fn hash(&self) -> u128 {
         let head = Row::Head(Arc::new(self.head(0)));
@@ -184,6 +186,7 @@ impl Store {
             .chain(members)
             .chain(self.cluster.row().map(|row| (ClusterRow::key(), row)))
             .chain(self.keyspace.rows())
+            .chain(self.tombstones.rows())
             .chain(self.leases.rows())
             .chain(self.requests.rows())
             .chain(slices)

@@ -50,6 +50,14 @@ pub enum Refusal {
     AuthChanged,
     /// A membership change or leadership transfer was refused. Not kept as an answer.
     Membership(MembershipError),
+    /// The write would grow the live data beyond the quota. Decided before the write is proposed,
+    /// so it is never stored or sent to a peer.
+    QuotaExceeded {
+        /// The live data in bytes, had the write been accepted.
+        needed: u64,
+        /// The quota in bytes.
+        quota: u64,
+    },
 }
 
 impl fmt::Display for StoreError {
@@ -81,6 +89,10 @@ impl fmt::Display for Refusal {
             Self::Expired => write!(f, "the stored response to this request has expired"),
             Self::TooLong(_) => write!(f, "path is too long"),
             Self::Membership(error) => error.fmt(f),
+            Self::QuotaExceeded { needed, quota } => write!(
+                f,
+                "database space exceeded: live data would be {needed} bytes, the quota is {quota}"
+            ),
             Self::AuthChanged => write!(f, "users or roles changed during the request"),
         }
     }

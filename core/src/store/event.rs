@@ -1,7 +1,9 @@
 //! What changed: one row of history, one event of a watch, one answer to a write. They are the same
 //! thing, and shared.
 
+use alloc::sync::Arc;
 use core::fmt;
+use core::num::NonZeroUsize;
 
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +32,46 @@ pub struct Event {
 }
 
 impl Event {
+    /// The event or record of removing the node `previous`.
+    pub(super) fn removal(
+        id: ChangeId,
+        at: ClusterTime,
+        action: Action,
+        audience: Audience,
+        path: Path,
+        previous: NodeState,
+    ) -> Arc<Self> {
+        let node = NodeState {
+            value: previous.value.as_ref().map(|_| Value::default()),
+            created: previous.created,
+            modified: id,
+            lease: None,
+        };
+        Arc::new(Self {
+            id,
+            at,
+            action,
+            audience,
+            path,
+            node,
+            previous: Some(previous),
+        })
+    }
+
+    /// The bytes of its path, its value and the previous value.
+    #[must_use]
+    pub fn payload_bytes(&self) -> usize {
+        let bytes = |node: &NodeState| node.value.as_ref().map_or(0, |value| value.len());
+        self.path.len() + bytes(&self.node) + self.previous.as_ref().map_or(0, bytes)
+    }
+
+    /// The watch credits that it uses: one, plus one per `credit_bytes` of payload.
+    #[must_use]
+    pub fn credits(&self, credit_bytes: Option<NonZeroUsize>) -> u32 {
+        let extra = credit_bytes.map_or(0, |unit| self.payload_bytes() / unit);
+        u32::try_from(extra + 1).unwrap_or(u32::MAX)
+    }
+
     /// The id of the event that was encoded as `bytes`, without reading the rest.
     pub(super) fn id_in(bytes: &[u8]) -> Option<ChangeId> {
         postcard::take_from_bytes(bytes).ok().map(|(id, _)| id)

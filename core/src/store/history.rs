@@ -199,6 +199,10 @@ pub(super) struct History {
     closed_bytes: u64,
     open: Open,
     oldest: Revision,
+    /// This member has deleted the files of the slices through this v2 index. Not replicated.
+    pub(super) evicted: Revision,
+    /// Slices that have left memory, if the caller wants to free them on another thread.
+    pub(super) garbage: Option<Vec<SliceEvents>>,
 }
 
 impl History {
@@ -209,6 +213,8 @@ impl History {
             closed_bytes: 0,
             open: Open::default(),
             oldest: Revision(1),
+            evicted: Revision::ZERO,
+            garbage: None,
         }
     }
 
@@ -346,6 +352,15 @@ impl History {
         self.oldest
     }
 
+    /// The oldest v2 index that is retained and either in memory or on this member's disk.
+    pub(super) fn oldest_available(&self) -> Revision {
+        let is_gone = |it: &Closed| it.events.is_none() && it.info.last_index <= self.evicted;
+        match self.closed.partition_point(is_gone).checked_sub(1) {
+            Some(last) => self.oldest.max(self.closed[last].info.last_index.next()),
+            None => self.oldest,
+        }
+    }
+
     /// The first change that is still kept, if any is. Not above the floor, but for an empty log.
     pub(super) fn first_row(&self) -> Option<ChangeId> {
         let closed = self.closed.front().map(|slice| slice.info.id);
@@ -417,8 +432,11 @@ impl History {
             if hot <= hot_bytes {
                 break;
             }
-            if slice.events.take().is_some() {
+            if let Some(events) = slice.events.take() {
                 hot -= slice.info.bytes;
+                if let Some(garbage) = &mut self.garbage {
+                    garbage.push(events);
+                }
             }
         }
     }
@@ -431,6 +449,11 @@ impl History {
     /// The rows of the open slice.
     pub(super) fn open_rows(&self) -> &[Arc<Event>] {
         &self.open.events
+    }
+
+    /// The encoded size of the open slice.
+    pub(super) const fn open_bytes(&self) -> u64 {
+        self.open.bytes
     }
 
     /// Bytes of history kept, in canonical encoding.
@@ -471,10 +494,13 @@ impl History {
         self.oldest = self.oldest.max(slice.info.last_index.next());
         ledger.subtract(slice.info.hash);
         // Not yet written as a file, but its rows may be in the tables: nothing else removes them.
-        if let Some(events) = slice.events.filter(|_| !slice.durable) {
+        if let Some(events) = slice.events.as_ref().filter(|_| !slice.durable) {
             for row in &events[..slice.stored] {
                 ledger.erase(RowKey::Event(row.id));
             }
+        }
+        if let Some(garbage) = &mut self.garbage {
+            garbage.extend(slice.events);
         }
         let id = slice.info.id;
         ledger.change(RowKey::Slice(id), Some(Row::Slice(slice.info)), None);

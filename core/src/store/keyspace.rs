@@ -1,20 +1,24 @@
 //! Tables `cur` and `dir`: keys and directories.
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::mem;
 use core::num::NonZeroU64;
+use core::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::btree::{BTree, ByteSize, Detached};
 use super::bytes::Value;
-use super::command::Settings;
 use super::error::Refusal;
 use super::ledger::Ledger;
-use super::listing::{Level, below};
 use super::path::Path;
 use super::row::{Row, RowKey};
 use crate::ids::{ChangeId, LeaseId, Revision};
+
+/// Bytes counted for each node besides its path and value: about what it costs in memory.
+pub(super) const NODE_OVERHEAD: u64 = 128;
 
 /// The changes that made a node and changed it last, without the padding of two [`ChangeId`]s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,23 +126,70 @@ impl Found<'_> {
     }
 }
 
-/// Keys, directories and the tombstones of keys.
+impl ByteSize for Value {
+    fn byte_size(&self) -> u64 {
+        self.len() as u64
+    }
+}
+
+impl ByteSize for KeyRow {
+    fn byte_size(&self) -> u64 {
+        NODE_OVERHEAD + self.value.byte_size()
+    }
+}
+
+impl ByteSize for DirectoryRow {
+    fn byte_size(&self) -> u64 {
+        NODE_OVERHEAD
+    }
+}
+
+/// The nodes that were below a removed directory, in path order.
+#[derive(Clone, Debug)]
+pub(super) struct Descendants {
+    keys: Detached<Value, KeyRow>,
+    directories: Detached<Value, DirectoryRow>,
+}
+
+impl Descendants {
+    pub(super) const fn len(&self) -> usize {
+        self.keys.len() + self.directories.len()
+    }
+}
+
+impl Iterator for Descendants {
+    type Item = (Path, Taken);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (key, directory) = (self.keys.peek(), self.directories.peek());
+        let (key, taken) = if key.is_some_and(|key| directory.is_none_or(|it| key < it)) {
+            self.keys.next().map(|(key, row)| (key, Taken::Key(row)))?
+        } else {
+            let (key, row) = self.directories.next()?;
+            (key, Taken::Directory(row))
+        };
+        let path = Path::from_key(key).expect("the keyspace holds clean paths");
+        Some((path, taken))
+    }
+}
+
+/// Keys and directories. Cloning costs O(1).
 ///
 /// Invariants: the root is a directory; the parent of every key and directory is a directory, whose
-/// `children` counts them; no path is both; a key that is there has no tombstone; `graves` is
-/// `tombstones` by the change that dug them.
+/// `children` counts them; no path is both.
 #[derive(Clone, Debug)]
 pub(super) struct Keyspace {
-    keys: BTreeMap<Value, KeyRow>,
-    directories: BTreeMap<Value, DirectoryRow>,
-    tombstones: BTreeMap<Value, ChangeId>,
-    graves: BTreeMap<ChangeId, Value>,
+    keys: BTree<Value, KeyRow>,
+    directories: BTree<Value, DirectoryRow>,
 }
 
 impl Keyspace {
     /// Nothing but the root.
     pub(super) fn new(ledger: &mut Ledger) -> Self {
-        let mut keyspace = Self::empty();
+        let mut keyspace = Self {
+            keys: BTree::default(),
+            directories: BTree::default(),
+        };
         let root = DirectoryRow {
             changed: Changed::new(ChangeId::ZERO, ChangeId::ZERO),
             children: 0,
@@ -149,37 +200,18 @@ impl Keyspace {
         keyspace
     }
 
-    /// Not even the root.
-    fn empty() -> Self {
-        Self {
-            keys: BTreeMap::new(),
-            directories: BTreeMap::new(),
-            tombstones: BTreeMap::new(),
-            graves: BTreeMap::new(),
-        }
-    }
-
-    /// What was saved, in any order; fastest in that of the keys. The caller checks it with
-    /// [`check`](Self::check).
+    /// Rebuilds the tables from saved rows, fastest in key order. The caller validates the result
+    /// with [`check`](Self::check).
     ///
     /// # Errors
-    /// A key that is there twice, or whose tombstone is another's too.
+    /// A key that occurs twice.
     pub(super) fn restore(
         keys: Vec<(Value, KeyRow)>,
         directories: Vec<(Value, DirectoryRow)>,
-        tombstones: Vec<(Value, ChangeId)>,
     ) -> Result<Self, Value> {
-        let mut graves: Vec<_> = tombstones.iter().map(|(key, id)| (*id, key)).collect();
-        graves.sort_unstable();
-        if let Some(pair) = graves.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            return Err(pair[1].1.clone());
-        }
-        let graves = graves.into_iter().map(|(id, key)| (id, key.clone()));
         Ok(Self {
-            graves: graves.collect(),
-            keys: table(keys)?,
-            directories: table(directories)?,
-            tombstones: table(tombstones)?,
+            keys: BTree::from_sorted(sorted(keys)?),
+            directories: BTree::from_sorted(sorted(directories)?),
         })
     }
 
@@ -191,7 +223,6 @@ impl Keyspace {
         let new = Row::Key(row.clone());
         let old = self.keys.insert(key.clone(), row);
         if old.is_none() {
-            self.exhume(ledger, key);
             self.count_in(ledger, path, id);
         }
         ledger.change(RowKey::Key(key.clone()), old.map(Row::Key), Some(new));
@@ -212,45 +243,53 @@ impl Keyspace {
         self.write_directory(ledger, path.as_key(), row);
     }
 
-    /// Takes a node out with all that is below it: itself first, then the others in order of path.
-    /// The caller buries the keys, once it knows the changes that removed them.
-    pub(super) fn take(&mut self, ledger: &mut Ledger, path: &Path) -> Vec<(Path, Taken)> {
-        let keys = match self.keys.contains_key(&**path) {
-            true => alloc::vec![path.as_key().clone()],
-            false => self.subtree(path),
-        };
-        assert!(!keys.is_empty(), "nothing to take at {path}");
-        let taken = keys.into_iter().map(|key| self.take_one(ledger, key));
-        let taken = taken.collect();
+    /// Removes an existing node and its subtree in O(log n). The descendants stay in the ledger
+    /// until the caller passes each to [`write_off`](Self::write_off).
+    pub(super) fn take(
+        &mut self,
+        ledger: &mut Ledger,
+        path: &Path,
+    ) -> (Taken, Option<Box<Descendants>>) {
         self.count_out(ledger, path);
-        taken
-    }
-
-    /// Remembers that `id` removed a key.
-    pub(super) fn bury(&mut self, ledger: &mut Ledger, path: &Path, id: ChangeId) {
-        let key = path.as_key();
-        let old = self.tombstones.insert(key.clone(), id);
-        assert_eq!(old, None, "{path} is buried twice");
-        self.graves.insert(id, key.clone());
+        let key = path.as_key().clone();
+        if let Some(row) = self.keys.remove(&key) {
+            ledger.change(RowKey::Key(key), Some(Row::Key(row.clone())), None);
+            return (Taken::Key(row), None);
+        }
+        let row = self.directories.remove(&key).expect("the node exists");
         ledger.change(
-            RowKey::Tombstone(key.clone()),
+            RowKey::Directory(key),
+            Some(Row::Directory(row.clone())),
             None,
-            Some(Row::Tombstone(id)),
         );
+        let descendants = (row.children > 0).then(|| Descendants {
+            keys: self.keys.detach(ranks_below(&self.keys, path)),
+            directories: self
+                .directories
+                .detach(ranks_below(&self.directories, path)),
+        });
+        (Taken::Directory(row), descendants.map(Box::new))
     }
 
-    /// Forgets tombstones from before `floor`, a bounded number at a time.
-    pub(super) fn retire_tombstones(&mut self, ledger: &mut Ledger, floor: ChangeId) {
-        for _ in 0..Settings::TOMBSTONES_RETIRED_MAX {
-            let Some(grave) = self
-                .graves
-                .first_entry()
-                .filter(|grave| *grave.key() < floor)
-            else {
-                break;
-            };
-            let key = grave.get().clone();
-            self.exhume(ledger, &key);
+    /// Takes a removed descendant out of the ledger. If its path has been written again since, the
+    /// next checkpoint must keep the new row.
+    pub(super) fn write_off(&self, ledger: &mut Ledger, path: &Path, taken: Taken) {
+        let key = path.as_key().clone();
+        let (is_recreated, key, row) = match taken {
+            Taken::Key(row) => (
+                self.keys.contains_key(&key),
+                RowKey::Key(key),
+                Row::Key(row),
+            ),
+            Taken::Directory(row) => (
+                self.directories.contains_key(&key),
+                RowKey::Directory(key),
+                Row::Directory(row),
+            ),
+        };
+        ledger.weigh_out(&key, &row);
+        if !is_recreated {
+            ledger.erase(key);
         }
     }
 
@@ -281,23 +320,24 @@ impl Keyspace {
         unreachable!("all directories above {path} are there, but not its parent")
     }
 
-    /// What is directly in the directory at `path`, in order of names, hidden ones too. Costs the
-    /// number of children, whatever is below them.
-    pub(super) fn children<'a>(&'a self, path: &Path) -> impl Iterator<Item = (Value, Found<'a>)> {
-        let mut keys = Level::new(&self.keys, path).peekable();
-        let mut directories = Level::new(&self.directories, path).peekable();
-        core::iter::from_fn(move || {
-            let key_first = match (keys.peek(), directories.peek()) {
-                (Some((key, _)), Some((directory, _))) => key < directory,
-                (key, _) => key.is_some(),
-            };
-            if key_first {
-                keys.next().map(|(key, row)| (key.clone(), Found::Key(row)))
-            } else {
-                let (key, row) = directories.next()?;
-                Some((key.clone(), Found::Directory(row)))
-            }
-        })
+    /// Whether the node at `path` exists and has this lease.
+    pub(super) fn has_lease(&self, path: &Path, lease: LeaseId) -> bool {
+        let key = self.keys.get(&**path).map(Found::Key);
+        let found = key.or_else(|| self.directories.get(&**path).map(Found::Directory));
+        found.and_then(Found::lease) == Some(lease)
+    }
+
+    pub(super) const fn keys(&self) -> &BTree<Value, KeyRow> {
+        &self.keys
+    }
+
+    pub(super) const fn directories(&self) -> &BTree<Value, DirectoryRow> {
+        &self.directories
+    }
+
+    /// The size of all nodes, including [`NODE_OVERHEAD`].
+    pub(super) const fn bytes(&self) -> u64 {
+        self.keys.bytes() + self.directories.bytes()
     }
 
     /// How many keys are there.
@@ -308,12 +348,8 @@ impl Keyspace {
     /// Every row of these tables.
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         let keys = self.keys.iter();
-        let tombstones = self.tombstones.iter();
         let directories = self.directories.iter();
         keys.map(|(key, row)| (RowKey::Key(key.clone()), Row::Key(row.clone())))
-            .chain(
-                tombstones.map(|(key, id)| (RowKey::Tombstone(key.clone()), Row::Tombstone(*id))),
-            )
             .chain(
                 directories.map(|(key, row)| {
                     (RowKey::Directory(key.clone()), Row::Directory(row.clone()))
@@ -354,9 +390,6 @@ impl Keyspace {
                     *counts.entry(before).or_default() += count;
                 }
             }
-            if matches!(found, Found::Key(_)) && self.tombstones.contains_key(key) {
-                return broken("a key has a tombstone");
-            }
             if matches!(found, Found::Directory(_)) && self.keys.contains_key(key) {
                 return broken("both a key and a directory");
             }
@@ -365,7 +398,7 @@ impl Keyspace {
         if !self.directories.contains_key(b"/".as_slice()) {
             return Err((Value::from("/"), "the root is missing"));
         }
-        for (key, row) in &self.directories {
+        for (key, row) in self.directories.iter() {
             if counts.get(&**key).copied().unwrap_or_default() != row.children {
                 return Err((key.clone(), "child count mismatch"));
             }
@@ -396,7 +429,8 @@ impl Keyspace {
 
     fn count_out(&mut self, ledger: &mut Ledger, path: &Path) {
         let parent = path.parent().expect("the root is never taken out");
-        let mut row = self.directories[&*parent].clone();
+        let row = self.directories.get(&*parent);
+        let mut row = row.expect("every node has a parent").clone();
         assert!(row.children > 0, "{parent} counts no child but had {path}");
         row.children -= 1;
         self.write_directory(ledger, parent.as_key(), row);
@@ -411,65 +445,33 @@ impl Keyspace {
             Some(new),
         );
     }
-
-    fn exhume(&mut self, ledger: &mut Ledger, key: &Value) {
-        if let Some(id) = self.tombstones.remove(key) {
-            self.graves.remove(&id).expect("a tombstone has a grave");
-            ledger.change(
-                RowKey::Tombstone(key.clone()),
-                Some(Row::Tombstone(id)),
-                None,
-            );
-        }
-    }
-
-    /// A directory and all paths below it, in order.
-    fn subtree(&self, path: &Path) -> Vec<Value> {
-        let keys = below(&self.keys, path);
-        let mut below: Vec<_> = keys
-            .chain(below(&self.directories, path))
-            .cloned()
-            .collect();
-        below.sort_unstable();
-        let top = self
-            .directories
-            .get_key_value(&**path)
-            .map(|(key, _)| key.clone());
-        top.into_iter().chain(below).collect()
-    }
-
-    fn take_one(&mut self, ledger: &mut Ledger, key: Value) -> (Path, Taken) {
-        let path = Path::from_key(key.clone()).expect("what is below a path is a path");
-        if let Some(row) = self.keys.remove(&key) {
-            ledger.change(RowKey::Key(key), Some(Row::Key(row.clone())), None);
-            return (path, Taken::Key(row));
-        }
-        let row = self
-            .directories
-            .remove(&key)
-            .expect("the path came from one of the tables");
-        ledger.change(
-            RowKey::Directory(key),
-            Some(Row::Directory(row.clone())),
-            None,
-        );
-        (path, Taken::Directory(row))
-    }
 }
 
-/// A table of rows. Made at once it takes half the memory of one that grows row by row in order,
-/// and a fraction of the time.
+/// The ranks of the rows of `table` that are below `directory`, at any depth.
+pub(super) fn ranks_below<R: Clone + ByteSize>(
+    table: &BTree<Value, R>,
+    directory: &Path,
+) -> Range<usize> {
+    if directory.is_root() {
+        return table.rank(b"/\0".as_slice())..table.len();
+    }
+    let rank = |last: u8| table.rank(&*[&**directory, &[last]].concat());
+    rank(b'/')..rank(b'/' + 1)
+}
+
+/// Sorts rows by key, so that a table can be bulk-loaded: that takes less time and memory than
+/// inserting them one by one.
 ///
 /// # Errors
-/// A key that is there twice.
-fn table<R>(mut rows: Vec<(Value, R)>) -> Result<BTreeMap<Value, R>, Value> {
+/// A key that occurs twice.
+pub(super) fn sorted<R>(mut rows: Vec<(Value, R)>) -> Result<Vec<(Value, R)>, Value> {
     if !rows.is_sorted_by(|a, b| a.0 < b.0) {
         rows.sort_by(|a, b| a.0.cmp(&b.0));
         if let Some(pair) = rows.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             return Err(pair[0].0.clone());
         }
     }
-    Ok(rows.into_iter().collect())
+    Ok(rows)
 }
 
 /// The path of the directory in which the clean path `key` is; the root is in none.

@@ -3,12 +3,14 @@
 //! A v2 TTL is a lease of its own for one node, from a reserved range of ids. Nothing here reads a
 //! clock: a lease whose deadline has passed stays until an entry of the log ends it.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::Lease;
+use super::btree::{BTree, ByteSize};
+use super::event::{Lease, NodeState};
+use super::keyspace::{Found, Keyspace};
 use super::ledger::Ledger;
 use super::path::Path;
 use super::row::{Row, RowKey};
@@ -26,15 +28,56 @@ pub struct LeaseRow {
     pub path: Path,
 }
 
+impl ByteSize for LeaseId {
+    fn byte_size(&self) -> u64 {
+        size_of::<Self>() as u64
+    }
+}
+
+impl ByteSize for LeaseRow {
+    fn byte_size(&self) -> u64 {
+        (size_of::<Self>() + self.path.len()) as u64
+    }
+}
+
+/// Leases by ID.
+pub(super) type LeaseTable = BTree<LeaseId, LeaseRow>;
+
+impl LeaseTable {
+    /// A lease as events and responses show it.
+    pub(super) fn lease(&self, id: LeaseId) -> Lease {
+        let row = self.get(&id).expect("a node's lease is in the table");
+        Lease {
+            id,
+            granted: row.granted,
+            deadline: row.deadline,
+        }
+    }
+
+    /// A node as events and responses show it.
+    pub(super) fn state(&self, found: Found<'_>) -> NodeState {
+        NodeState {
+            value: match found {
+                Found::Key(row) => Some(row.value.clone()),
+                Found::Directory(_) => None,
+            },
+            created: found.changed().created(),
+            modified: found.changed().modified(),
+            lease: found.lease().map(|id| self.lease(id)),
+        }
+    }
+}
+
 type Due = (ClusterTime, ChangeId, Path, LeaseId);
 
 /// All leases.
 ///
-/// Invariant: `due` holds each lease once, as (deadline, creation of the node, path, lease): the
-/// order in which nodes expire (property T7).
+/// Invariant: `due` holds the lease of each live node once, in expiry order: by deadline, creation
+/// of the node, and path. A lease below a removed directory is an orphan until the backlog reaches
+/// it: its row stays unchanged, and it may or may not be in `due`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
-    rows: BTreeMap<LeaseId, LeaseRow>,
+    rows: LeaseTable,
     due: BTreeSet<Due>,
 }
 
@@ -62,29 +105,33 @@ impl Leases {
             .remove(&id)
             .expect("a node's lease is in the table");
         let due = (row.deadline, created, row.path.clone(), id);
-        assert!(
-            self.due.remove(&due),
-            "lease {id} was not due at {}",
-            row.deadline
-        );
+        self.due.remove(&due);
         ledger.change(RowKey::Lease(id), Some(Row::Lease(row)), None);
     }
 
     /// Lets what was granted at `since` or later last as long as if it were granted at `now`.
-    pub(super) fn grant_anew(&mut self, ledger: &mut Ledger, since: ClusterTime, now: ClusterTime) {
+    pub(super) fn grant_anew(
+        &mut self,
+        ledger: &mut Ledger,
+        keyspace: &Keyspace,
+        since: ClusterTime,
+        now: ClusterTime,
+    ) {
         let is_recent = |row: &LeaseRow| row.deadline >= since + row.granted;
         let recent = self.rows.iter().filter(|(_, row)| is_recent(row));
-        let recent: BTreeSet<LeaseId> = recent.map(|(&id, _)| id).collect();
+        let recent = recent.filter(|(id, row)| keyspace.has_lease(&row.path, *id));
+        let recent: BTreeSet<LeaseId> = recent.map(|&(id, _)| id).collect();
         let due = self.due.iter().filter(|(.., id)| recent.contains(id));
         let due: Vec<Due> = due.cloned().collect();
         for due in due {
             self.due.remove(&due);
             let (_, created, path, id) = due;
-            let row = self.rows.get_mut(&id).expect("what is due has a row");
-            let old = row.clone();
+            let old = self.rows.get(&id).expect("a due lease has a row").clone();
+            let mut row = old.clone();
             row.deadline = now + row.granted;
+            self.rows.insert(id, row.clone());
             self.due.insert((row.deadline, created, path, id));
-            let (old, new) = (Row::Lease(old), Row::Lease(row.clone()));
+            let (old, new) = (Row::Lease(old), Row::Lease(row));
             ledger.change(RowKey::Lease(id), Some(old), Some(new));
         }
     }
@@ -96,20 +143,19 @@ impl Leases {
         self.rows.insert(id, row).is_none() && first
     }
 
-    /// The lease called `id`, as events and answers show it.
-    pub(super) fn lease(&self, id: LeaseId) -> Lease {
-        let row = &self.rows[&id];
-        Lease {
-            id,
-            granted: row.granted,
-            deadline: row.deadline,
-        }
+    pub(super) const fn table(&self) -> &LeaseTable {
+        &self.rows
     }
 
-    /// The node that is due first, if one is due by `now`.
-    pub(super) fn due(&self, now: ClusterTime) -> Option<&Path> {
-        let (deadline, _, path, _) = self.due.first()?;
-        (*deadline <= now).then_some(path)
+    /// Dequeues the first live node that is due by `now`. The caller must remove it.
+    pub(super) fn pop_due(&mut self, keyspace: &Keyspace, now: ClusterTime) -> Option<Path> {
+        while self.due.first()?.0 <= now {
+            let (_, _, path, id) = self.due.pop_first()?;
+            if keyspace.has_lease(&path, id) {
+                return Some(path);
+            }
+        }
+        None
     }
 
     /// The deadlines from `since` on and whose they are, in the order in which nodes go.

@@ -15,6 +15,8 @@ const SCRATCH_MAX: usize = 1 << 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
     hash: u128,
+    /// The encoded size of all rows other than events.
+    bytes: u64,
     rows: BTreeMap<RowKey, Option<Row>>,
     scratch: Vec<u8>,
 }
@@ -37,6 +39,7 @@ impl Ledger {
     pub(super) fn weigh_in(&mut self, key: &RowKey, row: &Row) -> u64 {
         let (hash, length) = self.weigh(key, row);
         self.hash = self.hash.wrapping_add(hash);
+        self.bytes += length;
         length
     }
 
@@ -69,6 +72,10 @@ impl Ledger {
         self.hash
     }
 
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Moves out what changed.
     pub(super) fn take(&mut self) -> BTreeMap<RowKey, Option<Row>> {
         mem::take(&mut self.rows)
@@ -80,9 +87,11 @@ impl Ledger {
         self.rows = older;
     }
 
-    fn weigh_out(&mut self, key: &RowKey, row: &Row) -> u64 {
+    /// Takes a row out of the hash only.
+    pub(super) fn weigh_out(&mut self, key: &RowKey, row: &Row) -> u64 {
         let (hash, length) = self.weigh(key, row);
         self.hash = self.hash.wrapping_sub(hash);
+        self.bytes = self.bytes.saturating_sub(length);
         length
     }
 }

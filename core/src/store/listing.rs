@@ -1,132 +1,147 @@
-//! Directories in a table ordered by the bytes of paths.
+//! Walks a directory of a snapshot, one node at a time and in memory proportional to its depth.
 //!
-//! `!` sorts before `/` and `0` behind it: so what is below `/a/b` is the range from `/a/b/` to
-//! `/a/b0`, and `/a/b!` lies before it.
+//! Tables are ordered by the bytes of paths. `0` is the byte after `/`, so everything below `/a/b`
+//! lies in the range from `/a/b/` to `/a/b0`. The sibling `/a/b!` sorts between `/a/b` and that
+//! range, which is why a plain range scan is not a pre-order walk.
 
-use alloc::collections::BTreeMap;
-use alloc::collections::btree_map::Range;
 use alloc::vec::Vec;
-use core::ops::Bound;
+use core::ops::Range;
 
-use super::bytes::Value;
+use super::event::NodeState;
+use super::keyspace::{Found, ranks_below};
 use super::path::Path;
+use super::query::Tree;
+use super::snapshot::Snapshot;
 
-/// The keys of `table` that are below `path`, at any depth, in order.
-pub(super) fn below<'a, R>(
-    table: &'a BTreeMap<Value, R>,
-    path: &Path,
-) -> impl Iterator<Item = &'a Value> {
-    let (from, to) = (with(path, b'/'), with(path, b'/' + 1));
-    let range = (Bound::Included(&*from), Bound::Excluded(&*to));
-    table.range::<[u8], _>(range).map(|(key, _)| key)
+/// The nodes below a directory in pre-order, siblings sorted by name, without hidden nodes.
+/// Later writes to the store do not affect it.
+#[derive(Clone, Debug)]
+pub struct Listing {
+    snapshot: Snapshot,
+    recursive: bool,
+    levels: Vec<Level>,
 }
 
-/// The rows of one table that are directly in a directory.
-pub(super) struct Level<'a, R> {
-    table: &'a BTreeMap<Value, R>,
-    prefix: Vec<u8>,
-    rows: Range<'a, Value, R>,
+/// One node of a [`Listing`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Listed {
+    /// Levels below the listed directory: 1 for its direct children.
+    pub depth: usize,
+    /// The node's path.
+    pub path: Path,
+    /// Its value, indexes and TTL.
+    pub node: NodeState,
 }
 
-impl<'a, R> Level<'a, R> {
-    pub(super) fn new(table: &'a BTreeMap<Value, R>, path: &Path) -> Self {
-        let prefix = with(path, b'/');
-        let rows = table.range::<[u8], _>((Bound::Included(&*prefix), Bound::Unbounded));
+/// The unvisited part of one directory, as ranks in the two tables.
+#[derive(Clone, Debug)]
+struct Level {
+    /// The offset in a path at which the names of the children start.
+    name_offset: usize,
+    keys: Range<usize>,
+    directories: Range<usize>,
+}
+
+impl Listing {
+    pub(super) fn new(snapshot: Snapshot, directory: &Path, recursive: bool) -> Self {
+        let levels = alloc::vec![Level::new(&snapshot, directory)];
         Self {
-            table,
-            prefix,
-            rows,
+            snapshot,
+            recursive,
+            levels,
         }
+    }
+
+    /// The snapshot that this listing keeps alive.
+    #[must_use]
+    pub const fn snapshot(&self) -> &Snapshot {
+        &self.snapshot
+    }
+
+    /// Collects a listing that has not been advanced into the directory's children.
+    #[must_use]
+    pub fn into_children(self) -> Vec<Tree> {
+        let mut top: Vec<Tree> = Vec::new();
+        for Listed { depth, path, node } in self {
+            let mut siblings = &mut top;
+            for _ in 1..depth {
+                siblings = &mut siblings.last_mut().expect("parents come first").children;
+            }
+            let children = Vec::new();
+            siblings.push(Tree {
+                path,
+                node,
+                children,
+            });
+        }
+        top
     }
 }
 
-impl<'a, R> Iterator for Level<'a, R> {
-    type Item = (&'a Value, &'a R);
+impl Iterator for Listing {
+    type Item = Listed;
 
-    fn next(&mut self) -> Option<Self::Item> {
+    fn next(&mut self) -> Option<Listed> {
         loop {
-            let (key, row) = self.rows.next()?;
-            let name = key.strip_prefix(&*self.prefix)?;
-            let Some(slash) = name.iter().position(|&b| b == b'/') else {
-                if name.is_empty() {
-                    continue; // the root, under its own prefix
-                }
-                return Some((key, row));
+            let Some((path, node)) = self.levels.last_mut()?.next(&self.snapshot) else {
+                self.levels.pop();
+                continue;
             };
-            // Inside a child: go on behind its whole subtree.
-            let mut behind = key[..self.prefix.len() + slash].to_vec();
-            behind.push(b'/' + 1);
-            let rest = (Bound::Included(&*behind), Bound::Unbounded);
-            self.rows = self.table.range::<[u8], _>(rest);
+            let depth = self.levels.len();
+            if self.recursive && node.is_directory() {
+                self.levels.push(Level::new(&self.snapshot, &path));
+            }
+            return Some(Listed { depth, path, node });
         }
     }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        let remaining = |level: &Level| level.keys.len() + level.directories.len();
+        (0, Some(self.levels.iter().map(remaining).sum()))
+    }
 }
 
-/// The path with `byte` behind it, as the bound of a range: `/` begins what is below it, and the
-/// byte after `/` ends that.
-fn with(path: &Path, byte: u8) -> Vec<u8> {
-    let names = if path.is_root() { b"" } else { &**path };
-    let mut bytes = Vec::with_capacity(names.len() + 1);
-    bytes.extend_from_slice(names);
-    bytes.push(byte);
-    bytes
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use alloc::string::{String, ToString};
-
-    fn table() -> BTreeMap<Value, ()> {
-        let keys = [
-            "/",
-            "/a",
-            "/a!",
-            "/a!/x",
-            "/a/b",
-            "/a/b!",
-            "/a/b!/x/y",
-            "/a/b/c",
-            "/a/b0",
-            "/a0",
-        ];
-        keys.iter().map(|&key| (Value::from(key), ())).collect()
+impl Level {
+    fn new(snapshot: &Snapshot, directory: &Path) -> Self {
+        Self {
+            name_offset: directory.len() + usize::from(!directory.is_root()),
+            keys: ranks_below(snapshot.keyspace.keys(), directory),
+            directories: ranks_below(snapshot.keyspace.directories(), directory),
+        }
     }
 
-    fn path(text: &str) -> Path {
-        Path::new(text.as_bytes()).expect("a clean path")
-    }
-
-    #[test]
-    fn a_level_is_what_is_directly_in_a_directory() {
-        let level = |text| -> Vec<String> {
-            let table = table();
-            Level::new(&table, &path(text))
-                .map(|(key, ())| key.to_string())
-                .collect()
-        };
-        assert_eq!(level("/"), ["/a", "/a!", "/a0"]);
-        assert_eq!(level("/a"), ["/a/b", "/a/b!", "/a/b0"]);
-        assert_eq!(level("/a/b"), ["/a/b/c"]);
-        assert!(
-            level("/a/b!").is_empty(),
-            "only the level below has something"
-        );
-        assert!(level("/a0").is_empty());
-    }
-
-    #[test]
-    fn below_is_a_subtree_without_its_top_and_its_siblings() {
-        let below = |text| -> Vec<String> {
-            below(&table(), &path(text))
-                .map(ToString::to_string)
-                .collect()
-        };
-        assert_eq!(below("/a/b"), ["/a/b/c"]);
-        assert_eq!(
-            below("/a"),
-            ["/a/b", "/a/b!", "/a/b!/x/y", "/a/b/c", "/a/b0"]
-        );
-        assert_eq!(below("/a!"), ["/a!/x"]);
+    /// The next visible child. Subtrees and hidden names are skipped with one seek each.
+    fn next(&mut self, snapshot: &Snapshot) -> Option<(Path, NodeState)> {
+        let (keys, directories) = (snapshot.keyspace.keys(), snapshot.keyspace.directories());
+        loop {
+            let key = self.keys.clone().next().and_then(|rank| keys.nth(rank));
+            let directory = self.directories.clone().next();
+            let directory = directory.and_then(|rank| directories.nth(rank));
+            let (path, found) = match key.filter(|key| directory.is_none_or(|it| key.0 < it.0)) {
+                Some((path, row)) => {
+                    self.keys.start += 1;
+                    (path, Found::Key(row))
+                }
+                None => {
+                    let (path, row) = directory?;
+                    self.directories.start += 1;
+                    (path, Found::Directory(row))
+                }
+            };
+            let name = &path[self.name_offset..];
+            let skip = match name.first() {
+                Some(b'_') => Some(0),
+                _ => name.iter().position(|&byte| byte == b'/'),
+            };
+            let Some(last) = skip.map(|at| self.name_offset + at) else {
+                return Some(snapshot.node(path, found));
+            };
+            // Continue after all paths that share this prefix.
+            let mut end = path[..=last].to_vec();
+            end[last] += 1;
+            self.keys.start = keys.rank(&*end);
+            self.directories.start = directories.rank(&*end);
+        }
     }
 }

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use super::auth::Auth;
+use super::backlog::Backlog;
 use super::bytes::Value;
 use super::cluster::ClusterRow;
 use super::event::Event;
@@ -17,6 +18,7 @@ use super::lease::{LeaseRow, Leases};
 use super::ledger::Ledger;
 use super::request::{RequestKey, Requests};
 use super::row::{FORMAT, Head, Row, RowKey};
+use super::tombstones::Tombstones;
 use super::{Member, Settings, Store, StoreStats};
 use crate::ids::{ChangeId, LeaseId, NodeId};
 use crate::raft::Configuration;
@@ -216,11 +218,15 @@ impl Saved {
         self.events.sort_by_key(|event| event.id);
         let slices = core::mem::take(&mut self.slices);
         let events = core::mem::take(&mut self.events);
-        let keyspace = Keyspace::restore(self.keys, self.directories, self.tombstones)
+        let keyspace = Keyspace::restore(self.keys, self.directories)
             .map_err(|key| inconsistent(key, TWICE))?;
+        let tombstones =
+            Tombstones::restore(self.tombstones).map_err(|key| inconsistent(key, TWICE))?;
         let history = History::restore(&mut self.ledger, head.oldest, slices, events);
         let mut store = Store {
             keyspace,
+            tombstones,
+            backlog: Backlog::default(),
             leases: Leases::default(),
             requests: self.requests,
             history,
@@ -247,6 +253,10 @@ impl Saved {
         store.history.check(head.revision).map_err(broken)?;
         let broken = |(key, what): (Value, _)| inconsistent(key, what);
         store.keyspace.check().map_err(broken)?;
+        let is_live = |key: &&Value| store.keyspace.keys().contains_key(*key);
+        if let Some(key) = store.tombstones.keys().find(is_live) {
+            return Err(inconsistent(key, "a key has a tombstone"));
+        }
         store.attach(self.leases)?;
         Ok(store)
     }

@@ -2,9 +2,9 @@
 //!
 //! | table | file |
 //! |---|---|
-//! | `cur`, `dir` | keyspace, listing |
+//! | `cur`, `dir` | keyspace and tombstones, on btree; read through snapshot and listing |
 //! | `lease` | lease |
-//! | `hist` | history |
+//! | `hist` | history, written through backlog |
 //! | `req` | request |
 //! | `meta` | here, auth |
 //!
@@ -17,7 +17,9 @@
 //! next checkpoint must write.
 
 mod auth;
+mod backlog;
 pub mod backup;
+mod btree;
 mod bytes;
 mod changes;
 mod cluster;
@@ -37,7 +39,10 @@ mod read;
 mod remove;
 mod request;
 mod row;
+mod snapshot;
+mod space;
 mod stats;
+mod tombstones;
 mod watch;
 mod watches;
 mod write;
@@ -61,11 +66,14 @@ pub use event::{Action, Audience, Event, Lease, NodeState};
 pub use history::{Change, HistoryLost, SliceEvents, SliceId, SliceInfo, SliceSum, changes};
 pub use keyspace::{Changed, DirectoryRow, KeyRow};
 pub use lease::LeaseRow;
+pub use listing::{Listed, Listing};
 pub use load::LoadError;
 pub use path::{Path, hidden};
 pub use query::{Body, Consistency, Header, Query, Response, Tree};
 pub use request::{Answer, RequestKey, Session};
 pub use row::{Head, Row, RowKey};
+pub use snapshot::Snapshot;
+pub use space::slices_to_evict;
 pub use stats::{Count, StoreStats};
 pub use watch::{Filter, WatchOutput};
 pub use watches::Watches;
@@ -73,12 +81,14 @@ pub use watches::Watches;
 use crate::ids::{LeaseId, LogId, NodeId, Revision};
 use crate::raft::Configuration;
 use crate::time::ClusterTime;
+use backlog::Backlog;
 use cluster::ClusterRow;
 use history::{History, Place};
 use keyspace::Keyspace;
 use lease::Leases;
 use ledger::Ledger;
 use request::{Known, Requests};
+use tombstones::Tombstones;
 
 /// What came of a command that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +121,8 @@ pub struct Member {
 #[derive(Clone, Debug)]
 pub struct Store {
     keyspace: Keyspace,
+    tombstones: Tombstones,
+    backlog: Backlog,
     leases: Leases,
     history: History,
     requests: Requests,
@@ -147,6 +159,8 @@ impl Store {
         ledger.change(RowKey::Configuration, None, Some(row));
         Self {
             keyspace: Keyspace::new(&mut ledger),
+            tombstones: Tombstones::default(),
+            backlog: Backlog::default(),
             leases: Leases::default(),
             history: History::new(),
             requests: Requests::default(),
@@ -213,7 +227,8 @@ impl Store {
     /// one, which is the first that can commit it.
     pub fn grant_anew(&mut self, id: LogId, stamp: ClusterTime, since: ClusterTime) {
         self.begin(id, stamp);
-        self.leases.grant_anew(&mut self.ledger, since, stamp);
+        self.leases
+            .grant_anew(&mut self.ledger, &self.keyspace, since, stamp);
         self.finish();
     }
 
@@ -224,7 +239,9 @@ impl Store {
     }
 
     /// Takes a state in its own place, as of a snapshot. What was counted here stays counted.
-    pub fn install(&mut self, state: Self) {
+    pub fn install(&mut self, mut state: Self) {
+        state.backlog.step = self.backlog.step;
+        state.history_evicted(self.history.evicted);
         *self = Self {
             stats: self.stats,
             ..state
@@ -303,7 +320,7 @@ impl Store {
         if index < self.oldest() {
             return None;
         }
-        match self.history.place(index)? {
+        match self.place(index)? {
             Place::Hot(rows) => changes(rows)
                 .map(|change| change.event)
                 .find(|event| event.id.index() == index),
@@ -365,20 +382,14 @@ impl Store {
         self.applied = id;
         self.clock = stamp;
         self.before = self.revision;
+        self.backlog.recorded = self.recorded_revision();
     }
 
-    /// What every entry does besides what it says: history moves on, what is too old is forgotten.
+    /// Ends every entry: enforces the limits on history and on stored responses.
     fn finish(&mut self) {
-        let (settings, clock) = (&*self.settings, self.clock);
-        let (at, changes) = (self.applied.index, self.before..self.revision);
-        self.history
-            .settle(&mut self.ledger, settings, clock, changes, at);
-        let floor = self.history.first_row().unwrap_or(crate::ids::ChangeId {
-            revision: self.revision.next(),
-            sub: 0,
-        });
-        self.keyspace.retire_tombstones(&mut self.ledger, floor);
-        self.requests.forget(&mut self.ledger, settings, clock);
+        self.record_end_of_entry();
+        self.requests
+            .forget(&mut self.ledger, &self.settings, self.clock);
     }
 
     fn answer(

@@ -3,41 +3,26 @@
 //! What goes away with a directory makes no v2 event, but a record each: with them a watch knows
 //! whether its own node went away, and the v3 API will show them.
 
+use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::Store;
-use super::bytes::Value;
+use super::backlog::{Task, advance};
 use super::command::{Delete, Scope};
 use super::error::Refusal;
 use super::event::{Action, Audience, Event, NodeState};
-use super::keyspace::Found;
+use super::keyspace::{Descendants, Found};
 use super::path::Path;
 use super::write::compare_with;
-use crate::ids::{ChangeId, Revision};
+use crate::ids::Revision;
 use crate::time::ClusterTime;
 
-/// A node that was taken out of the tables, with what was below it, in order of path.
-pub(super) struct Top {
-    pub(super) path: Path,
+/// A node that was taken out of the keyspace, and whose event is still to be made.
+pub(super) struct Removed {
+    path: Path,
     node: NodeState,
-    below: Vec<(Path, NodeState)>,
-}
-
-impl Top {
-    /// Takes the node at `path` out, frees it and all below it of their leases.
-    pub(super) fn take(store: &mut Store, path: &Path) -> Self {
-        let taken = store.keyspace.take(&mut store.ledger, path);
-        let mut nodes: Vec<_> = Vec::with_capacity(taken.len());
-        for (path, taken) in taken {
-            let node = store.state(taken.found());
-            store.release(&node);
-            nodes.push((path, node));
-        }
-        let below = nodes.split_off(1);
-        let (path, node) = nodes.swap_remove(0);
-        Self { path, node, below }
-    }
+    descendants: Option<Box<Descendants>>,
 }
 
 impl Store {
@@ -63,7 +48,7 @@ impl Store {
                 return Err(Refusal::NotAKey((!path.is_root()).then(|| path.clone())));
             }
         }
-        let top = Top::take(self, path);
+        let top = self.take_node(path);
         let events = self.publish_removals(alloc::vec![top], action);
         Ok(events
             .into_iter()
@@ -77,9 +62,9 @@ impl Store {
         let mut tops = Vec::new();
         let mut removed = 0;
         while removed < limit
-            && let Some(path) = self.leases.due(until).cloned()
+            && let Some(path) = self.leases.pop_due(&self.keyspace, until)
         {
-            tops.push(Top::take(self, &path));
+            tops.push(self.take_node(&path));
             removed += 1;
         }
         let events = self.publish_removals(tops, Action::Expire);
@@ -87,59 +72,41 @@ impl Store {
         removed
     }
 
-    /// Makes one v2 event for each removed node, then the records of what was below them, all in
-    /// one revision.
-    fn publish_removals(&mut self, tops: Vec<Top>, action: Action) -> Vec<Arc<Event>> {
-        let mut id = self.next_change();
-        let mut records = Vec::new();
-        let mut events = Vec::with_capacity(tops.len());
-        for Top { path, node, below } in tops {
-            events.push(self.publish_removal(id, action, Audience::Everyone, path, node));
-            records.extend(below);
-            id = following(id);
+    /// Takes the node at `path` and its subtree out of the keyspace, and releases its own lease.
+    pub(super) fn take_node(&mut self, path: &Path) -> Removed {
+        let (taken, descendants) = self.keyspace.take(&mut self.ledger, path);
+        let node = self.state(taken.found());
+        self.release(&node);
+        Removed {
+            path: path.clone(),
+            node,
+            descendants,
         }
-        for (path, node) in records {
-            self.publish_removal(id, action, Audience::Records, path, node);
-            id = following(id);
+    }
+
+    /// Makes one v2 event for each removed node, followed by the records of their descendants, all
+    /// in one revision.
+    fn publish_removals(&mut self, removed: Vec<Removed>, action: Action) -> Vec<Arc<Event>> {
+        let (mut id, at) = (self.next_change(), self.clock);
+        let mut subtrees = Vec::new();
+        let mut events = Vec::with_capacity(removed.len());
+        for top in removed {
+            let id = advance(&mut id, 1);
+            let event = Event::removal(id, at, action, Audience::Everyone, top.path, top.node);
+            self.record(event.clone());
+            events.push(event);
+            subtrees.extend(top.descendants);
+        }
+        for nodes in subtrees {
+            let next = advance(&mut id, nodes.len());
+            self.defer(Task::Records {
+                nodes,
+                next,
+                at,
+                action,
+            });
         }
         self.revision = Revision(self.revision.0 + events.len() as u64);
         events
-    }
-
-    fn publish_removal(
-        &mut self,
-        id: ChangeId,
-        action: Action,
-        audience: Audience,
-        path: Path,
-        previous: NodeState,
-    ) -> Arc<Event> {
-        if !previous.is_directory() {
-            self.keyspace.bury(&mut self.ledger, &path, id);
-        }
-        let event = Arc::new(Event {
-            id,
-            at: self.clock,
-            action,
-            audience,
-            path,
-            node: NodeState {
-                value: previous.value.as_ref().map(|_| Value::default()),
-                created: previous.created,
-                modified: id,
-                lease: None,
-            },
-            previous: Some(previous),
-        });
-        self.history.push(&mut self.ledger, event.clone());
-        event
-    }
-}
-
-fn following(id: ChangeId) -> ChangeId {
-    let sub = id.sub.checked_add(1);
-    ChangeId {
-        sub: sub.expect("a directory has fewer nodes than a u32 counts"),
-        ..id
     }
 }

@@ -150,6 +150,16 @@ impl Requests {
         }
     }
 
+    /// Whether a response to `request` is stored.
+    pub(super) fn is_answered(&self, request: &ClientRequest) -> bool {
+        match RequestKey::of(request) {
+            RequestKey::Opaque(id) => self.opaque.named.contains_key(&id),
+            RequestKey::Numbered(client, sequence) => {
+                self.numbered.named.contains_key(&(client, sequence))
+            }
+        }
+    }
+
     /// The answer to the text `id`, if one is kept: from now on as if it were given only now.
     fn ask_again(
         &mut self,

@@ -8,10 +8,12 @@
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
+use core::num::NonZeroUsize;
 use core::ops::Bound;
 
 use super::Store;
 use super::cold::ColdSlices;
+use super::event::Event;
 use super::history::{Change, HistoryLost, Place, SliceEvents, SliceId, changes, from};
 use super::path::Path;
 use super::watch::{Filter, WatchOutput};
@@ -36,7 +38,8 @@ enum State {
 struct Cursor {
     filter: Filter,
     next: Revision,
-    credit: u32,
+    /// Negative after an event that cost more than was left.
+    credit: i64,
     state: State,
     /// The cold slice it is at.
     slice: Option<SliceId>,
@@ -58,6 +61,8 @@ struct Listeners {
 pub struct Watches {
     watches_max: usize,
     scan_max: usize,
+    /// See [`Event::credits`].
+    pub(crate) credit_bytes: Option<NonZeroUsize>,
     cursors: BTreeMap<WatchId, Cursor>,
     live: BTreeMap<Path, Listeners>,
     lagging: BTreeSet<WatchId>,
@@ -81,12 +86,13 @@ impl Watches {
         Self {
             watches_max,
             scan_max,
+            credit_bytes: None,
             cursors: BTreeMap::new(),
             live: BTreeMap::new(),
             lagging: BTreeSet::new(),
             turn: WatchId::ZERO,
             cold: ColdSlices::new(cold_max),
-            seen: store.revision(),
+            seen: store.recorded_revision(),
             ready: VecDeque::new(),
             gone: BTreeSet::new(),
             stopping: false,
@@ -108,13 +114,13 @@ impl Watches {
             "watch {watch} is in use"
         );
         self.applied(store);
-        let next = since.unwrap_or(self.seen.next());
+        let next = since.unwrap_or(store.revision().next());
         let reason = if self.stopping {
             Some(EndReason::Stopping)
         } else if self.cursors.len() >= self.watches_max {
             Some(EndReason::Busy)
         } else {
-            let oldest = store.oldest();
+            let oldest = store.oldest_available();
             (next < oldest).then_some(EndReason::Cleared { oldest })
         };
         if let Some(reason) = reason {
@@ -137,7 +143,7 @@ impl Watches {
         let cursor = Cursor {
             filter,
             next,
-            credit,
+            credit: credit.into(),
             state: State::Idle,
             slice: None,
         };
@@ -149,7 +155,7 @@ impl Watches {
     pub fn credit(&mut self, store: &Store, watch: WatchId, events: u32) {
         self.applied(store);
         if let Some(cursor) = self.cursors.get_mut(&watch) {
-            cursor.credit = cursor.credit.saturating_add(events);
+            cursor.credit = cursor.credit.saturating_add(events.into());
             if cursor.state == State::Idle {
                 self.resume(watch);
             }
@@ -178,13 +184,13 @@ impl Watches {
     /// entry that was applied: history that has left memory cannot be offered, only scanned.
     pub fn applied(&mut self, store: &Store) {
         if self.live.is_empty() {
-            self.seen = store.revision();
+            self.seen = store.recorded_revision();
             return;
         }
-        while self.seen < store.revision() {
+        while self.seen < store.recorded_revision() {
             let next = self.seen.next();
-            let place = (next >= store.oldest())
-                .then(|| store.history.place(next))
+            let place = (next >= store.oldest_available())
+                .then(|| store.place(next))
                 .flatten();
             let Some(Place::Hot(rows)) = place else {
                 self.replaced(store);
@@ -214,7 +220,7 @@ impl Watches {
         self.live.clear();
         self.lagging.clear();
         self.cold.clear();
-        self.seen = store.revision();
+        self.seen = store.recorded_revision();
         let watches: Vec<_> = self.cursors.keys().copied().collect();
         for watch in watches {
             self.resume(watch);
@@ -232,7 +238,7 @@ impl Watches {
         let lost = events.is_none();
         for watch in self.cold.arrived(slice, events) {
             // A slice that history dropped meanwhile is not lost: its readers fell behind.
-            if lost && self.cursors[&watch].next >= store.oldest() {
+            if lost && self.cursors[&watch].next >= store.oldest_available() {
                 self.end(watch, EndReason::HistoryLost);
             } else {
                 self.settle(watch, State::Lagging);
@@ -330,7 +336,7 @@ impl Watches {
             cursor.next <= index && cursor.filter.matches(change)
         });
         for &watch in &watches {
-            self.spend(watch, index);
+            self.spend(watch, change.event);
         }
         if !watches.is_empty() {
             let event = change.event.clone();
@@ -379,13 +385,13 @@ impl Watches {
     /// events it looked at.
     fn scan_one(&mut self, store: &Store, watch: WatchId, budget: usize) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("who lags has a cursor");
-        let oldest = store.oldest();
+        let oldest = store.oldest_available();
         if cursor.next < oldest {
             self.end(watch, EndReason::Cleared { oldest });
             return 1;
         }
         let cold;
-        let rows = match store.history.place(cursor.next) {
+        let rows = match store.place(cursor.next) {
             Some(Place::Hot(rows)) => rows,
             Some(Place::Cold(info)) => {
                 if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
@@ -418,7 +424,7 @@ impl Watches {
             if cursor.filter.matches(&change) {
                 let (watches, event) = (alloc::vec![watch], change.event.clone());
                 self.ready.push_back(WatchOutput::Notify { watches, event });
-                self.spend(watch, index);
+                self.spend(watch, change.event);
             }
             if looked_at >= budget || self.cursors[&watch].state != State::Lagging {
                 return looked_at;
@@ -428,16 +434,17 @@ impl Watches {
         looked_at
     }
 
-    /// One event leaves for a watch.
-    fn spend(&mut self, watch: WatchId, index: Revision) {
+    /// Charges a watch for an event that is sent to it.
+    fn spend(&mut self, watch: WatchId, event: &Event) {
+        let index = event.id.index();
         let cursor = self
             .cursors
             .get_mut(&watch)
             .expect("an event leaves for an open watch");
         assert!(cursor.credit > 0, "watch {watch} has no credit for {index}");
-        cursor.credit -= 1;
+        cursor.credit -= i64::from(event.credits(self.credit_bytes));
         cursor.next = index.next();
-        if cursor.credit == 0 {
+        if cursor.credit <= 0 {
             self.settle(watch, State::Idle);
         }
     }
@@ -446,7 +453,7 @@ impl Watches {
     fn resume(&mut self, watch: WatchId) {
         let cursor = &self.cursors[&watch];
         let state = match cursor.credit {
-            0 => State::Idle,
+            ..=0 => State::Idle,
             _ if cursor.next > self.seen => State::Live,
             _ => State::Lagging,
         };

@@ -12,7 +12,6 @@ use super::event::{Action, Audience, Event, NodeState};
 use super::keyspace::{Changed, DirectoryRow, Found, KeyRow};
 use super::lease::LeaseRow;
 use super::path::Path;
-use super::remove::Top;
 use crate::ids::{ChangeId, LeaseId};
 use crate::time::Duration;
 
@@ -129,8 +128,7 @@ impl Store {
         match &previous {
             Some(node) if written.value.is_none() => {
                 assert!(node.value.is_some(), "a directory is never replaced");
-                let top = Top::take(self, path);
-                self.keyspace.bury(&mut self.ledger, &top.path, id);
+                self.take_node(path);
             }
             Some(node) => self.release(node),
             None => {}
@@ -237,7 +235,7 @@ impl Store {
             value: written.value,
             created: changed.created(),
             modified: changed.modified(),
-            lease: lease.map(|id| self.leases.lease(LeaseId(id.get()))),
+            lease: lease.map(|id| self.leases.table().lease(LeaseId(id.get()))),
         };
         let event = Arc::new(Event {
             id,
@@ -248,7 +246,7 @@ impl Store {
             node,
             previous,
         });
-        self.history.push(&mut self.ledger, event.clone());
+        self.record(event.clone());
         self.revision = id.revision;
         event
     }

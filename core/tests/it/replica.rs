@@ -1,5 +1,7 @@
 //! What the replica adds to Raft and the store: answers, expiry, checkpoints, an orderly end.
 
+mod policy;
+
 use std::collections::BTreeMap;
 
 use quorate_core::store::{

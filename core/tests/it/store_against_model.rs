@@ -3,6 +3,7 @@
 //! and after every entry the hash against its own slow recomputation.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -504,6 +505,60 @@ proptest! {
         for (seconds, step) in steps {
             world.step(seconds, step);
         }
+    }
+}
+
+proptest! {
+    /// However far history lags, responses, watch events and checkpoints are those of a store that
+    /// finishes every entry at once.
+    #[test]
+    fn deferring_removals_changes_no_result(
+        steps in vec((0..12_u8, 0..2_u64, command(), names()), 1..150),
+        watched in vec((path(), any::<bool>()), WATCHES_MAX),
+    ) {
+        let run = |step| {
+            let mut store = Store::new();
+            store.defer_removals(step);
+            let mut watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_MAX, &store);
+            let mut filters = watched.iter().cloned();
+            let mut responses = Vec::new();
+            for ((kind, seconds, command, name), index) in steps.iter().zip(1..) {
+                let id = LogId { term: Term(1), index: Index(index) };
+                let stamp = store.clock() + Duration::from_secs(*seconds);
+                let mut command = command.clone();
+                if *kind == 2 {
+                    let path = Path::root().child(name.as_bytes());
+                    command.operation = Operation::Delete(Delete { path, scope: Scope::Tree });
+                }
+                let applied = match kind {
+                    0 => {
+                        store.expire(id, stamp, 3, stamp);
+                        None
+                    }
+                    1 => {
+                        store.grant_anew(id, stamp, ClusterTime::ZERO);
+                        None
+                    }
+                    _ => Some(store.apply(id, stamp, &command)),
+                };
+                watches.applied(&store);
+                if *kind == 3 && let Some((path, recursive)) = filters.next() {
+                    let filter = Filter { path, recursive };
+                    watches.open(&store, WatchId(index), filter, None, u32::MAX);
+                }
+                let rows: Vec<_> = store.snapshot().rows().collect();
+                responses.push((applied, rows, store.live_bytes()));
+            }
+            while store.has_backlog() {
+                store.work_off_backlog(|store| watches.applied(store));
+            }
+            let events: Vec<_> = std::iter::from_fn(|| watches.poll(&store))
+                .filter(|output| !matches!(output, WatchOutput::Watching { .. }))
+                .collect();
+            let checkpoint: Vec<_> = store.take_changes().encode().collect();
+            (responses, events, checkpoint)
+        };
+        assert_eq!(run(NonZeroUsize::new(1)), run(None));
     }
 }
 

@@ -168,6 +168,10 @@ impl Error {
                 (Code::RaftInternal, format!("quorate: {error}").into_bytes())
             }
             Refusal::TooLong(_) => (Code::InvalidField, path_too_long().into_bytes()),
+            Refusal::QuotaExceeded { .. } => {
+                let cause = format!("quorate: {error}; delete keys or raise --quota-backend-bytes");
+                (Code::Busy, cause.into_bytes())
+            }
             Refusal::AuthChanged => (Code::Busy, format!("quorate: {error}").into_bytes()),
         };
         Self {

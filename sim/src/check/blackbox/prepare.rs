@@ -374,6 +374,7 @@ impl Binder<'_> {
             Refusal::Expired
             | Refusal::TooLong(_)
             | Refusal::AuthChanged
+            | Refusal::QuotaExceeded { .. }
             | Refusal::Membership(_) => Reason::Strange,
         }
     }

@@ -95,6 +95,7 @@ fn of_refusal(refusal: &Refusal) -> u64 {
         Refusal::RootIsReadOnly
         | Refusal::Expired
         | Refusal::AuthChanged
+        | Refusal::QuotaExceeded { .. }
         | Refusal::Membership(_) => 0,
     };
     CHOICE + inside

@@ -1,0 +1,108 @@
+//! Member-local resource policies, and the calls with which a driver uses them.
+//!
+//! None of them changes what an entry does, so members with different policies stay consistent.
+
+use alloc::vec::Vec;
+use core::num::NonZeroUsize;
+
+use serde::{Deserialize, Serialize};
+
+use super::Replica;
+use crate::ids::{RequestId, Revision};
+use crate::output::RequestError;
+use crate::store::{Command, Listing, Refusal, SliceEvents, StoreError};
+use crate::time::{Duration, Instant};
+
+/// Under disk pressure, changes are checkpointed this soon, since only a checkpoint frees the log
+/// and the rows of deleted keys.
+const PRESSURE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Under disk pressure, the log kept for lagging peers shrinks by this factor.
+const PRESSURE_LOG_DIVISOR: usize = 8;
+
+/// Behavior that a driver opts into. The default enables nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Policy {
+    /// Writes received by this member may not grow the live data beyond this many bytes.
+    pub quota_bytes: Option<u64>,
+    /// Large removals are recorded in history in steps of about this many nodes, one step per
+    /// [`Input::Deadline`](crate::Input::Deadline).
+    pub removal_step: Option<NonZeroUsize>,
+    /// Large events use more watch credit, which the driver must return: see
+    /// [`Event::credits`](crate::store::Event::credits).
+    pub watch_credit_bytes: Option<NonZeroUsize>,
+    /// Replies to reads omit a directory's children. The driver must call
+    /// [`Replica::take_listing`] for every reply.
+    pub lazy_listings: bool,
+    /// As the leader of a new cluster, use up v2 indexes 1 and 2 before any client write.
+    pub reserve_first_indexes: bool,
+}
+
+impl Replica {
+    /// Sets the policy. Call it before the first input.
+    pub fn set_policy(&mut self, policy: Policy) {
+        self.store.defer_removals(policy.removal_step);
+        self.watches.credit_bytes = policy.watch_credit_bytes;
+        self.policy = policy;
+    }
+
+    /// The policy in force.
+    #[must_use]
+    pub const fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
+    /// The children that [`Policy::lazy_listings`] left out of the reply to `request`.
+    pub fn take_listing(&mut self, request: RequestId) -> Option<Listing> {
+        self.listings.remove(&request)
+    }
+
+    /// See [`Store::take_garbage`](crate::store::Store::take_garbage).
+    pub fn take_garbage(&mut self) -> Vec<SliceEvents> {
+        self.store.take_garbage()
+    }
+
+    /// The driver is about to delete the files of the history slices through this v2 index.
+    /// Watches that need them end as cleared.
+    pub fn history_evicted(&mut self, through: Revision) {
+        self.store.history_evicted(through);
+    }
+
+    /// Sets whether the disk is short of space even without history. While it is, the member
+    /// checkpoints sooner and keeps less log.
+    pub fn set_disk_pressure(&mut self, is_short: bool) {
+        let mut interval = self.config.checkpoint_interval;
+        let mut log_bytes = self.config.log_bytes_max;
+        if is_short {
+            interval = interval.min(PRESSURE_CHECKPOINT_INTERVAL);
+            log_bytes /= PRESSURE_LOG_DIVISOR;
+        }
+        self.schedule.set_interval(interval);
+        self.raft.set_log_bytes_max(log_bytes);
+    }
+
+    /// Checks a write against the quota, and reserves its growth until it is answered.
+    pub(super) fn reserve_quota(
+        &mut self,
+        now: Instant,
+        request: RequestId,
+        command: &Command,
+    ) -> Result<(), RequestError> {
+        let Some(quota) = self.policy.quota_bytes else {
+            return Ok(());
+        };
+        let growth = self.store.growth(command);
+        let needed = self.store.live_bytes() + self.requests.reserved_bytes() + growth;
+        if growth == 0 || needed <= quota {
+            self.requests.reserve(request, growth);
+            return Ok(());
+        }
+        let header = self.header(now);
+        let error = StoreError {
+            reason: Refusal::QuotaExceeded { needed, quota },
+            revision: header.revision,
+        };
+        Err(RequestError::Store { header, error })
+    }
+}

@@ -1,0 +1,196 @@
+//! Deferred bookkeeping, which keeps a large removal from blocking the entries after it.
+//!
+//! Removing a directory detaches its subtree in O(log n), which is all that later requests can
+//! observe. Each removed node also needs a history record, a tombstone and a hash update. That work
+//! is queued here, and the history updates of later entries queue behind it to keep their order.
+//!
+//! No response depends on history, tombstones or the hash, and the state after the backlog has
+//! drained does not depend on how the work was divided. Watches and checkpoints wait for it.
+
+use alloc::boxed::Box;
+use alloc::collections::VecDeque;
+use alloc::sync::Arc;
+use core::num::NonZeroUsize;
+use core::ops::Range;
+
+use super::Store;
+use super::command::Settings;
+use super::event::{Action, Audience, Event};
+use super::history::Place;
+use super::keyspace::Descendants;
+use crate::ids::{ChangeId, Index, Revision};
+use crate::time::ClusterTime;
+
+/// Work is measured in units: one per row, plus one per this many bytes hashed.
+const BYTES_PER_UNIT: usize = 2048;
+
+/// Units of work done while applying an entry, so that small removals leave no backlog.
+const INLINE_UNITS: usize = 16;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Backlog {
+    tasks: VecDeque<Task>,
+    /// While there are tasks: the revision through which history is complete.
+    pub(super) recorded: Revision,
+    /// Units of work per step; `None` finishes every entry at once.
+    pub(super) step: Option<NonZeroUsize>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Task {
+    /// Add an event to history.
+    Event(Arc<Event>),
+    /// Add a record to history for every node below a removed directory.
+    Records {
+        nodes: Box<Descendants>,
+        next: ChangeId,
+        at: ClusterTime,
+        action: Action,
+    },
+    /// Enforce the history limits as of the end of an entry.
+    EndOfEntry {
+        settings: Arc<Settings>,
+        clock: ClusterTime,
+        revisions: Range<Revision>,
+        index: Index,
+    },
+}
+
+impl Store {
+    /// Lets large removals leave a backlog, which the caller drains with
+    /// [`work_off_backlog`](Self::work_off_backlog) in steps of about `step` nodes.
+    pub fn defer_removals(&mut self, step: Option<NonZeroUsize>) {
+        self.backlog.step = step;
+    }
+
+    /// Whether history lags behind the keys. Until it has caught up, [`hash`](Self::hash) and
+    /// [`encode`](Self::encode) do not describe any applied index.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        !self.backlog.tasks.is_empty()
+    }
+
+    /// Does one step of deferred work. Calls `recorded` whenever an entry's events have become
+    /// visible in history, since the next entry may already discard them.
+    pub fn work_off_backlog(&mut self, mut recorded: impl FnMut(&Self)) {
+        let mut budget = self.backlog.step.map_or(usize::MAX, NonZeroUsize::get);
+        while self.record_entry(&mut budget) {
+            recorded(self);
+        }
+    }
+
+    /// Does all deferred work now.
+    pub fn finish_backlog(&mut self) {
+        while self.has_backlog() {
+            self.work_off_backlog(|_| {});
+        }
+    }
+
+    /// The revision through which history is complete, and watches can be served.
+    #[must_use]
+    pub fn recorded_revision(&self) -> Revision {
+        match self.has_backlog() {
+            true => self.backlog.recorded,
+            false => self.revision,
+        }
+    }
+
+    /// Locates the event of `index`, leaving out the rows of a partly recorded entry.
+    pub(super) fn place(&self, index: Revision) -> Option<Place<'_>> {
+        match self.history.place(index)? {
+            Place::Hot(rows) if self.has_backlog() => {
+                let end = rows.partition_point(|row| row.id.revision <= self.backlog.recorded);
+                Some(Place::Hot(&rows[..end]))
+            }
+            place @ (Place::Hot(_) | Place::Cold(_)) => Some(place),
+        }
+    }
+
+    /// Adds an event to history, behind any deferred work.
+    pub(super) fn record(&mut self, event: Arc<Event>) {
+        if self.has_backlog() {
+            self.defer(Task::Event(event));
+        } else {
+            self.record_now(event);
+        }
+    }
+
+    pub(super) fn defer(&mut self, task: Task) {
+        self.backlog.tasks.push_back(task);
+    }
+
+    /// Ends the history of the entry being applied.
+    pub(super) fn record_end_of_entry(&mut self) {
+        self.defer(Task::EndOfEntry {
+            settings: self.settings.clone(),
+            clock: self.clock,
+            revisions: self.before..self.revision,
+            index: self.applied.index,
+        });
+        match self.backlog.step {
+            Some(step) => _ = self.record_entry(&mut step.get().min(INLINE_UNITS)),
+            None => self.finish_backlog(),
+        }
+    }
+
+    /// Works on the oldest unfinished entry. Returns whether it was finished within `budget`.
+    fn record_entry(&mut self, budget: &mut usize) -> bool {
+        while *budget > 0
+            && let Some(mut task) = self.backlog.tasks.pop_front()
+        {
+            let event = match task {
+                Task::Event(event) => event,
+                Task::Records {
+                    ref mut nodes,
+                    ref mut next,
+                    at,
+                    action,
+                } => {
+                    let Some((path, taken)) = nodes.next() else {
+                        continue;
+                    };
+                    let node = self.state(taken.found());
+                    self.release(&node);
+                    self.keyspace.write_off(&mut self.ledger, &path, taken);
+                    let id = advance(next, 1);
+                    let event = Event::removal(id, at, action, Audience::Records, path, node);
+                    self.backlog.tasks.push_front(task);
+                    event
+                }
+                Task::EndOfEntry {
+                    settings,
+                    clock,
+                    revisions,
+                    index,
+                } => {
+                    let (ledger, revision) = (&mut self.ledger, revisions.end);
+                    self.history
+                        .settle(ledger, &settings, clock, revisions, index);
+                    let floor = self.history.first_row().unwrap_or(ChangeId {
+                        revision: revision.next(),
+                        sub: 0,
+                    });
+                    *budget = budget.saturating_sub(1 + self.tombstones.retire(ledger, floor));
+                    self.backlog.recorded = revision;
+                    return true;
+                }
+            };
+            *budget = budget.saturating_sub(1 + event.payload_bytes() / BYTES_PER_UNIT);
+            self.record_now(event);
+        }
+        false
+    }
+
+    fn record_now(&mut self, event: Arc<Event>) {
+        self.tombstones.update(&mut self.ledger, &event);
+        self.history.push(&mut self.ledger, event);
+    }
+}
+
+/// Reserves `count` change IDs starting at `next`, and returns the first.
+pub(super) fn advance(next: &mut ChangeId, count: usize) -> ChangeId {
+    let first = *next;
+    let sub = u32::try_from(u64::from(first.sub) + count as u64);
+    next.sub = sub.expect("one entry removes fewer than 2^32 nodes");
+    first
+}

@@ -1,0 +1,523 @@
+//! A copy-on-write B+ tree that knows the entry count and byte size of every subtree.
+//!
+//! A clone shares all nodes and costs O(1); a write copies only the shared nodes on its path.
+//! Ranges are given as ranks (positions in key order), so counting, measuring and detaching a
+//! range each cost O(log n).
+
+use alloc::collections::VecDeque;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::borrow::Borrow;
+use core::ops::Range;
+use core::{fmt, mem};
+
+/// The most entries in a leaf, or children in a branch. Tests use a small one to get deep trees.
+const FANOUT: usize = if cfg!(test) { 8 } else { 32 };
+
+/// The size that a key or value contributes to the byte totals.
+pub(super) trait ByteSize {
+    fn byte_size(&self) -> u64;
+}
+
+/// An ordered map.
+///
+/// Invariants: all leaves have the same depth; only the root may be empty; no node exceeds
+/// [`FANOUT`]. Small neighbors are merged on removal, but there is no minimum fill.
+#[derive(Clone)]
+pub(super) struct BTree<K, V> {
+    root: Subtree<K, V>,
+    displaced: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Subtree<K, V> {
+    len: usize,
+    bytes: u64,
+    node: Arc<Node<K, V>>,
+}
+
+/// A child and its separator, which is above all keys to its left and at most its first key. The
+/// separator of a branch's first child is not used.
+type Child<K, V> = (K, Subtree<K, V>);
+
+#[derive(Clone, Debug)]
+enum Node<K, V> {
+    Leaf(Vec<(K, V)>),
+    Branch(Vec<Child<K, V>>),
+}
+
+/// Shows only the entries, so that equal maps look equal.
+impl<K, V> fmt::Debug for BTree<K, V>
+where
+    K: Ord + Clone + ByteSize + fmt::Debug,
+    V: Clone + ByteSize + fmt::Debug,
+{
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+impl<K, V> Default for BTree<K, V> {
+    fn default() -> Self {
+        let root = Subtree {
+            len: 0,
+            bytes: 0,
+            node: Arc::new(Node::Leaf(Vec::new())),
+        };
+        Self { root, displaced: 0 }
+    }
+}
+
+impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
+    /// Builds a tree with full nodes from entries in strictly ascending order.
+    pub(super) fn from_sorted(entries: Vec<(K, V)>) -> Self {
+        let mut level = Self::pack(entries, Node::Leaf);
+        while level.len() > 1 {
+            level = Self::pack(level, Node::Branch);
+        }
+        let tree = |(_, root)| Self { root, displaced: 0 };
+        level.pop().map_or_else(Self::default, tree)
+    }
+
+    fn pack<T>(items: Vec<(K, T)>, node: impl Fn(Vec<(K, T)>) -> Node<K, V>) -> Vec<Child<K, V>> {
+        let mut items = items.into_iter();
+        let next = || {
+            let chunk: Vec<_> = items.by_ref().take(FANOUT).collect();
+            Some((chunk.first()?.0.clone(), Subtree::new(node(chunk))))
+        };
+        core::iter::from_fn(next).collect()
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.root.len
+    }
+
+    /// The total size of all keys and values.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.root.bytes
+    }
+
+    /// Cumulative bytes overwritten, removed or copied. Its growth since a clone was taken bounds
+    /// the memory that only the clone keeps alive.
+    pub(super) const fn displaced_bytes(&self) -> u64 {
+        self.displaced
+    }
+
+    pub(super) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        let mut node = &*self.root.node;
+        loop {
+            match node {
+                Node::Leaf(entries) => return Some(&entries[search(entries, key).ok()?].1),
+                Node::Branch(children) => node = &children[route(children, key)].1.node,
+            }
+        }
+    }
+
+    pub(super) fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
+        self.get(key).is_some()
+    }
+
+    /// The number of keys less than `key`.
+    pub(super) fn rank<Q: Ord + ?Sized>(&self, key: &Q) -> usize
+    where
+        K: Borrow<Q>,
+    {
+        let (mut node, mut rank) = (&*self.root.node, 0);
+        loop {
+            match node {
+                Node::Leaf(entries) => return rank + search(entries, key).unwrap_or_else(|at| at),
+                Node::Branch(children) => {
+                    let at = route(children, key);
+                    rank += children[..at].iter().map(|it| it.1.len).sum::<usize>();
+                    node = &children[at].1.node;
+                }
+            }
+        }
+    }
+
+    /// The entry with this rank.
+    pub(super) fn nth(&self, rank: usize) -> Option<&(K, V)> {
+        self.root.leaf_from(rank).first()
+    }
+
+    /// The entries from `rank` on, in order.
+    pub(super) fn iter_from(&self, mut rank: usize) -> impl Iterator<Item = &(K, V)> {
+        let leaves = core::iter::from_fn(move || {
+            let entries = self.root.leaf_from(rank);
+            rank += entries.len();
+            (!entries.is_empty()).then_some(entries)
+        });
+        leaves.flatten()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(K, V)> {
+        self.iter_from(0)
+    }
+
+    /// Inserts an entry and returns the value that it replaces.
+    pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
+        let (old, split) = self.root.insert(key, value, &mut self.displaced);
+        if let Some(right) = split {
+            let left = (right.0.clone(), self.root.clone());
+            self.root = Subtree::new(Node::Branch(alloc::vec![left, right]));
+        }
+        self.displaced += old.as_ref().map_or(0, V::byte_size);
+        old
+    }
+
+    pub(super) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
+        let rank = self.rank(key);
+        self.nth(rank).filter(|entry| entry.0.borrow() == key)?;
+        self.detach(rank..rank + 1).next().map(|(_, value)| value)
+    }
+
+    /// Removes the entries with these ranks in O(log n), however many they are.
+    pub(super) fn detach(&mut self, ranks: Range<usize>) -> Detached<K, V> {
+        assert!(ranks.end <= self.len(), "ranks {ranks:?} are out of range");
+        let mut detached = Detached {
+            len: ranks.len(),
+            entries: VecDeque::new(),
+            subtrees: VecDeque::new(),
+        };
+        if ranks.is_empty() {
+            return detached;
+        }
+        let bytes = self.bytes();
+        self.root.detach(ranks, &mut detached, &mut self.displaced);
+        self.displaced += bytes - self.bytes();
+        while let Node::Branch(children) = &*self.root.node {
+            self.root = match &children[..] {
+                [] => Self::default().root,
+                [(_, only)] => only.clone(),
+                _ => break,
+            };
+        }
+        detached
+    }
+}
+
+impl<K: Ord + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
+    fn new(node: Node<K, V>) -> Self {
+        let (len, bytes) = node.totals();
+        let node = Arc::new(node);
+        Self { len, bytes, node }
+    }
+
+    /// The node for writing, copied first if a clone of the tree shares it.
+    fn unshare(&mut self, displaced: &mut u64) -> &mut Node<K, V> {
+        if Arc::strong_count(&self.node) > 1 {
+            *displaced += (self.node.width() * size_of::<(K, V)>()) as u64;
+        }
+        Arc::make_mut(&mut self.node)
+    }
+
+    /// The entries from `rank` to the end of their leaf; empty if `rank` is out of range.
+    fn leaf_from(&self, mut rank: usize) -> &[(K, V)] {
+        match &*self.node {
+            Node::Leaf(entries) => entries.get(rank..).unwrap_or_default(),
+            Node::Branch(children) => {
+                for (_, child) in children {
+                    if rank < child.len {
+                        return child.leaf_from(rank);
+                    }
+                    rank -= child.len;
+                }
+                &[]
+            }
+        }
+    }
+
+    /// Returns the replaced value, and the new right sibling if this node had to split.
+    fn insert(
+        &mut self,
+        key: K,
+        value: V,
+        displaced: &mut u64,
+    ) -> (Option<V>, Option<Child<K, V>>) {
+        let (key_bytes, value_bytes) = (key.byte_size(), value.byte_size());
+        let (old, split) = match self.unshare(displaced) {
+            Node::Leaf(entries) => match search(entries, &key) {
+                Ok(at) => (Some(mem::replace(&mut entries[at].1, value)), None),
+                Err(at) => {
+                    let right = insert_at(entries, at, (key, value));
+                    (None, right.map(|it| (it[0].0.clone(), Node::Leaf(it))))
+                }
+            },
+            Node::Branch(children) => {
+                let at = route(children, &key);
+                let (old, split) = children[at].1.insert(key, value, displaced);
+                let right = split.and_then(|child| insert_at(children, at + 1, child));
+                (old, right.map(|it| (it[0].0.clone(), Node::Branch(it))))
+            }
+        };
+        match &old {
+            Some(old) => self.bytes = self.bytes - old.byte_size() + value_bytes,
+            None => (self.len, self.bytes) = (self.len + 1, self.bytes + key_bytes + value_bytes),
+        }
+        let split = split.map(|(separator, node)| (separator, Self::new(node)));
+        if let Some((_, right)) = &split {
+            self.len -= right.len;
+            self.bytes -= right.bytes;
+        }
+        (old, split)
+    }
+
+    /// Moves a non-empty range to the end of `out`. Descends only along the range's two edges.
+    fn detach(&mut self, ranks: Range<usize>, out: &mut Detached<K, V>, displaced: &mut u64) {
+        match self.unshare(displaced) {
+            Node::Leaf(entries) if out.subtrees.is_empty() => {
+                out.entries.extend(entries.drain(ranks));
+            }
+            Node::Leaf(entries) => {
+                let leaf = Node::Leaf(entries.drain(ranks).collect());
+                out.subtrees.push_back(Arc::new(leaf));
+            }
+            Node::Branch(children) => {
+                let (mut start, mut edge) = (0, 0);
+                children.retain_mut(|(_, child)| {
+                    let clamp = |rank: usize| rank.saturating_sub(start).min(child.len);
+                    let overlap = clamp(ranks.start)..clamp(ranks.end);
+                    start += child.len;
+                    edge += usize::from(start <= ranks.start);
+                    if overlap.len() == child.len {
+                        out.subtrees.push_back(child.node.clone());
+                        return false;
+                    }
+                    if !overlap.is_empty() {
+                        child.detach(overlap, out, displaced);
+                    }
+                    true
+                });
+                for left in (edge.saturating_sub(1)..=edge + 1).rev() {
+                    Self::merge_if_small(children, left, displaced);
+                }
+            }
+        }
+        (self.len, self.bytes) = self.node.totals();
+    }
+
+    /// Merges the child at `left` with its right neighbor if the result leaves room to grow.
+    fn merge_if_small(children: &mut Vec<Child<K, V>>, left: usize, displaced: &mut u64) {
+        let Some([(_, a), (_, b)]) = children.get(left..left + 2) else {
+            return;
+        };
+        if a.node.width() + b.node.width() > FANOUT * 3 / 4 {
+            return;
+        }
+        let (separator, mut right) = children.remove(left + 1);
+        let left = &mut children[left].1;
+        left.len += right.len;
+        left.bytes += right.bytes;
+        match (left.unshare(displaced), right.unshare(displaced)) {
+            (Node::Leaf(left), Node::Leaf(right)) => left.append(right),
+            (Node::Branch(left), Node::Branch(right)) => {
+                right[0].0 = separator;
+                left.append(right);
+            }
+            _ => unreachable!("siblings have the same depth"),
+        }
+    }
+}
+
+impl<K: ByteSize, V: ByteSize> Node<K, V> {
+    const fn width(&self) -> usize {
+        match self {
+            Self::Leaf(entries) => entries.len(),
+            Self::Branch(children) => children.len(),
+        }
+    }
+
+    /// The entry count and byte size of the subtree.
+    fn totals(&self) -> (usize, u64) {
+        match self {
+            Self::Leaf(entries) => {
+                let sizes = entries.iter().map(|(k, v)| k.byte_size() + v.byte_size());
+                (entries.len(), sizes.sum())
+            }
+            Self::Branch(children) => children.iter().fold((0, 0), |(len, bytes), (_, child)| {
+                (len + child.len, bytes + child.bytes)
+            }),
+        }
+    }
+}
+
+fn search<K: Borrow<Q>, Q: Ord + ?Sized, V>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
+    entries.binary_search_by(|entry| entry.0.borrow().cmp(key))
+}
+
+/// The position of the child whose range contains `key`.
+fn route<K: Borrow<Q>, Q: Ord + ?Sized, T>(children: &[(K, T)], key: &Q) -> usize {
+    children[1..].partition_point(|child| child.0.borrow() <= key)
+}
+
+/// Inserts an item, and splits off the upper part of a node that overflows.
+fn insert_at<T>(items: &mut Vec<T>, at: usize, item: T) -> Option<Vec<T>> {
+    if items.len() == items.capacity() {
+        // Doubling would waste up to half of the store's memory.
+        items.reserve_exact(FANOUT / 4);
+    }
+    items.insert(at, item);
+    if items.len() <= FANOUT {
+        return None;
+    }
+    // Ascending inserts never return to the left node, so leave it nearly full.
+    let kept = if at == FANOUT {
+        FANOUT * 7 / 8
+    } else {
+        FANOUT / 2
+    };
+    let right = items.split_off(kept);
+    items.shrink_to_fit();
+    Some(right)
+}
+
+/// Entries removed from a tree, in key order. Iterating frees their nodes one at a time.
+#[derive(Clone, Debug)]
+pub(super) struct Detached<K, V> {
+    len: usize,
+    entries: VecDeque<(K, V)>,
+    /// The nodes that follow `entries`.
+    subtrees: VecDeque<Arc<Node<K, V>>>,
+}
+
+impl<K: Clone, V: Clone> Detached<K, V> {
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The key of the next entry.
+    pub(super) fn peek(&mut self) -> Option<&K> {
+        while self.entries.is_empty() {
+            match Arc::unwrap_or_clone(self.subtrees.pop_front()?) {
+                Node::Leaf(entries) => self.entries = entries.into(),
+                Node::Branch(children) => {
+                    for (_, child) in children.into_iter().rev() {
+                        self.subtrees.push_front(child.node);
+                    }
+                }
+            }
+        }
+        self.entries.front().map(|(key, _)| key)
+    }
+}
+
+impl<K: Clone, V: Clone> Iterator for Detached<K, V> {
+    type Item = (K, V);
+
+    fn next(&mut self) -> Option<(K, V)> {
+        self.peek()?;
+        self.len -= 1;
+        self.entries.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::collections::BTreeMap;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    impl ByteSize for u16 {
+        fn byte_size(&self) -> u64 {
+            u64::from(*self)
+        }
+    }
+
+    /// Checks the structural invariants, and returns the depth and the number of nodes.
+    fn shape(tree: &Subtree<u16, u16>) -> (usize, usize) {
+        assert_eq!((tree.len, tree.bytes), tree.node.totals());
+        assert!(tree.node.width() <= FANOUT);
+        let Node::Branch(children) = &*tree.node else {
+            return (1, 1);
+        };
+        assert!(children.iter().all(|child| child.1.len > 0));
+        let shapes: Vec<_> = children.iter().map(|child| shape(&child.1)).collect();
+        assert!(shapes.iter().all(|shape| shape.0 == shapes[0].0));
+        let nodes: usize = shapes.iter().map(|shape| shape.1).sum();
+        (shapes[0].0 + 1, nodes + 1)
+    }
+
+    fn assert_equal(tree: &BTree<u16, u16>, model: &BTreeMap<u16, u16>) {
+        shape(&tree.root);
+        assert!(tree.iter().map(|(key, value)| (key, value)).eq(model));
+        for (rank, (key, value)) in model.iter().enumerate() {
+            assert_eq!((tree.get(key), tree.rank(key)), (Some(value), rank));
+            assert_eq!(tree.nth(rank), Some(&(*key, *value)));
+        }
+        assert_eq!(tree.nth(model.len()), None);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn matches_btreemap_and_leaves_clones_unchanged(
+            initial in vec(0..1000_u16, 0..900),
+            steps in vec((0..10_u8, 0..1000_u16, 0..400_u16), 0..80),
+        ) {
+            let mut model: BTreeMap<_, _> = initial.into_iter().map(|key| (key, 1)).collect();
+            let mut tree = BTree::from_sorted(model.clone().into_iter().collect());
+            let mut clones = Vec::new();
+            for (kind, key, number) in steps {
+                let run = (key..key + number).step_by(usize::from(number % 7 + 1));
+                match kind {
+                    0..=2 => for key in run {
+                        assert_eq!(tree.insert(key, number), model.insert(key, number));
+                    },
+                    3 => for key in run.rev() {
+                        assert_eq!(tree.insert(key, number), model.insert(key, number));
+                    },
+                    4..=6 => for key in run {
+                        assert_eq!(tree.remove(&key), model.remove(&key));
+                    },
+                    7 | 8 => {
+                        let mut removed = model.split_off(&key);
+                        model.append(&mut removed.split_off(&(key + number)));
+                        let detached = tree.detach(tree.rank(&key)..tree.rank(&(key + number)));
+                        assert_eq!(detached.len(), removed.len());
+                        assert!(detached.eq(removed));
+                    }
+                    _ => clones.push((tree.clone(), model.clone())),
+                }
+                shape(&tree.root);
+            }
+            assert_equal(&tree, &model);
+            assert!(tree.detach(0..model.len()).eq(model));
+            assert_equal(&tree, &BTreeMap::new());
+            for (tree, model) in &clones {
+                assert_equal(tree, model);
+            }
+        }
+    }
+
+    #[test]
+    fn detaching_a_range_moves_whole_subtrees() {
+        let mut tree = BTree::from_sorted((0..30_000_u16).map(|key| (key, 0_u16)).collect());
+        let (depth, _) = shape(&tree.root);
+        let detached = tree.detach(3..29_990);
+        assert!(detached.entries.len() + detached.subtrees.len() <= 2 * depth * FANOUT);
+        assert_eq!(tree.len(), 13);
+    }
+
+    #[test]
+    fn sparse_nodes_are_merged() {
+        let mut tree = BTree::from_sorted((0..4096_u16).map(|key| (key, 0_u16)).collect());
+        for key in (0..4096_u16).filter(|key| key % 16 != 0) {
+            tree.remove(&key);
+        }
+        let (_, nodes) = shape(&tree.root);
+        assert!(nodes < tree.len() / 2, "{nodes} nodes");
+    }
+}

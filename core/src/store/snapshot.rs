@@ -1,0 +1,136 @@
+//! An immutable view of the live data, for reading on other threads.
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+
+use super::auth::Auth;
+use super::bytes::Value;
+use super::command::Settings;
+use super::event::NodeState;
+use super::keyspace::{Found, Keyspace};
+use super::lease::LeaseTable;
+use super::path::Path;
+use super::row::{Row, RowKey};
+use super::{Member, Store};
+use crate::ids::{LogId, NodeId, Revision};
+use crate::time::ClusterTime;
+
+/// Keys, directories, TTLs, users and settings at one applied index, without history.
+///
+/// It shares its memory with the store, and keeps alive whatever the store overwrites later.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    pub(super) keyspace: Keyspace,
+    /// May also hold the leases of nodes that were just removed.
+    pub(super) leases: LeaseTable,
+    auth: Arc<Auth>,
+    settings: Arc<Settings>,
+    members: BTreeMap<NodeId, Arc<Member>>,
+    applied: LogId,
+    revision: Revision,
+    clock: ClusterTime,
+}
+
+impl Store {
+    /// Takes a snapshot. The cost does not depend on the number of keys.
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot {
+            keyspace: self.keyspace.clone(),
+            leases: self.leases.table().clone(),
+            auth: self.auth.clone(),
+            settings: self.settings.clone(),
+            members: self.members.clone(),
+            applied: self.applied,
+            revision: self.revision,
+            clock: self.clock,
+        }
+    }
+
+    /// Cumulative bytes that writes have replaced or removed since this state was loaded. Its
+    /// growth since a snapshot was taken bounds the memory that only snapshots keep alive.
+    #[must_use]
+    pub const fn displaced_bytes(&self) -> u64 {
+        self.keyspace.keys().displaced_bytes()
+            + self.keyspace.directories().displaced_bytes()
+            + self.leases.table().displaced_bytes()
+    }
+}
+
+impl Snapshot {
+    /// The last entry applied.
+    #[must_use]
+    pub const fn applied(&self) -> LogId {
+        self.applied
+    }
+
+    /// The v2 index of the last event.
+    #[must_use]
+    pub const fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// The cluster time of the last entry.
+    #[must_use]
+    pub const fn clock(&self) -> ClusterTime {
+        self.clock
+    }
+
+    /// Users and roles.
+    #[must_use]
+    pub const fn auth(&self) -> &Arc<Auth> {
+        &self.auth
+    }
+
+    /// The replicated settings.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// The names and client URLs that members have published.
+    #[must_use]
+    pub const fn members(&self) -> &BTreeMap<NodeId, Arc<Member>> {
+        &self.members
+    }
+
+    /// The number of keys, not counting directories.
+    #[must_use]
+    pub fn key_count(&self) -> usize {
+        self.keyspace.key_count()
+    }
+
+    /// See [`Store::live_bytes`].
+    #[must_use]
+    pub const fn live_bytes(&self) -> u64 {
+        self.keyspace.bytes()
+    }
+
+    /// All keys and directories in the byte order of their paths, with the root and hidden nodes.
+    pub fn nodes(&self) -> impl Iterator<Item = (Path, NodeState)> {
+        let mut keys = self.keyspace.keys().iter().peekable();
+        let mut directories = self.keyspace.directories().iter().peekable();
+        core::iter::from_fn(move || {
+            match keys.next_if(|key| directories.peek().is_none_or(|it| key.0 < it.0)) {
+                Some((path, row)) => Some(self.node(path, Found::Key(row))),
+                None => {
+                    let (path, row) = directories.next()?;
+                    Some(self.node(path, Found::Directory(row)))
+                }
+            }
+        })
+    }
+
+    /// The table rows of all keys, directories and leases, in the order of their row keys.
+    pub fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
+        let leases = self.leases.iter();
+        let leases = leases.filter(|(id, row)| self.keyspace.has_lease(&row.path, *id));
+        let leases = leases.map(|(id, row)| (RowKey::Lease(*id), Row::Lease(row.clone())));
+        self.keyspace.rows().chain(leases)
+    }
+
+    pub(super) fn node(&self, key: &Value, found: Found<'_>) -> (Path, NodeState) {
+        let path = Path::from_key(key.clone()).expect("the keyspace holds clean paths");
+        (path, self.leases.state(found))
+    }
+}

@@ -1,0 +1,99 @@
+//! Space accounting: the size of the live data, and evicting history from a disk that fills up.
+//!
+//! Eviction is local to a member. The replicated state still lists an evicted slice, so it needs
+//! neither a quorum nor free space, and one small disk does not shorten the others' history.
+
+use alloc::vec::Vec;
+
+use super::Store;
+use super::command::{Command, Content, Operation, When};
+use super::history::SliceEvents;
+use super::keyspace::NODE_OVERHEAD;
+use super::path::Path;
+use crate::ids::Revision;
+
+/// The length of a slash and the name of an in-order key.
+const APPENDED_NAME_BYTES: u64 = 21;
+
+/// How many history slices to evict so that `free` bytes grow to `wanted`, given the sizes of the
+/// slices from oldest to newest. All of them if that is not enough.
+pub fn slices_to_evict(sizes: impl IntoIterator<Item = u64>, mut free: u64, wanted: u64) -> usize {
+    let is_needed = |size: &u64| {
+        let is_short = free < wanted;
+        free = free.saturating_add(*size);
+        is_short
+    };
+    sizes.into_iter().take_while(is_needed).count()
+}
+
+impl Store {
+    /// The size that the quota limits: the path, the value and 128 bytes of overhead for every
+    /// key and directory.
+    #[must_use]
+    pub const fn live_bytes(&self) -> u64 {
+        self.keyspace.bytes()
+    }
+
+    /// The encoded size of all table rows: about what the tables take on disk when compacted.
+    #[must_use]
+    pub const fn row_bytes(&self) -> u64 {
+        self.ledger.bytes() + self.history.open_bytes()
+    }
+
+    /// How much [`live_bytes`](Self::live_bytes) would grow if `command` were applied now. Zero for
+    /// a retry that already has a stored response.
+    ///
+    /// Conditions are not evaluated, because they may hold by the time the command is applied.
+    #[must_use]
+    pub fn growth(&self, command: &Command) -> u64 {
+        if command
+            .client
+            .as_ref()
+            .is_some_and(|id| self.requests.is_answered(id))
+        {
+            return 0;
+        }
+        if let Operation::Append(append) = &command.operation {
+            let value = append.value.as_ref().map_or(0, |value| value.len());
+            let child = (append.directory.len() + value) as u64 + APPENDED_NAME_BYTES;
+            return self.missing_bytes(&append.directory) + child + NODE_OVERHEAD;
+        }
+        let Operation::Put(put) = &command.operation else {
+            return 0;
+        };
+        let value = match &put.content {
+            Content::Value(value) => value.len() as u64,
+            Content::Kept if put.when != When::Missing => return 0,
+            Content::Kept | Content::Directory => 0,
+        };
+        match self.keyspace.keys().get(&*put.path) {
+            Some(row) => value.saturating_sub(row.value.len() as u64),
+            None => self.missing_bytes(&put.path) + value,
+        }
+    }
+
+    /// The size of the directories that would have to be created for `path` to be one.
+    fn missing_bytes(&self, path: &Path) -> u64 {
+        let paths = core::iter::once(path.clone()).chain(path.ancestors());
+        let missing = paths.take_while(|path| !self.keyspace.directories().contains_key(&**path));
+        missing.map(|path| path.len() as u64 + NODE_OVERHEAD).sum()
+    }
+
+    /// Notes that this member no longer has the files of the slices through this v2 index.
+    pub fn history_evicted(&mut self, through: Revision) {
+        self.history.evicted = self.history.evicted.max(through);
+    }
+
+    /// The oldest v2 index from which this member can serve a watch: [`oldest`](Self::oldest),
+    /// unless it has evicted history.
+    #[must_use]
+    pub fn oldest_available(&self) -> Revision {
+        self.history.oldest_available()
+    }
+
+    /// Returns the history that has left memory since the last call, so that another thread can
+    /// free it. Collecting starts with the first call.
+    pub fn take_garbage(&mut self) -> Vec<SliceEvents> {
+        self.history.garbage.replace(Vec::new()).unwrap_or_default()
+    }
+}
