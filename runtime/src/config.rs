@@ -42,6 +42,7 @@ pub struct Options {
     pub request_timeout: Duration,
     /// Events that may wait in a watcher that does not read. Reached: nothing more is sent to it
     /// until it has read half of them; what it misses stays in history meanwhile.
+    /// A large event counts once more for every 16 KiB.
     pub watch_credit: u32,
     /// A checkpoint that takes longer than this is complained about, again and again.
     pub checkpoint_patience: Duration,
@@ -85,4 +86,14 @@ impl Options {
             "request_timeout must be positive"
         );
     }
+}
+
+/// Further options, for [`start_with`](crate::start_with).
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ExtendedOptions {
+    /// Writes to this member may not grow the live data beyond this many bytes.
+    pub quota_bytes: Option<u64>,
+    /// Whether a new cluster's first write gets index 3 instead of 1, as etcd clients expect.
+    pub reserve_first_indexes: bool,
 }

@@ -63,9 +63,10 @@ mod workers;
 
 #[doc(hidden)]
 pub use compat::{Names, News, is_born};
-pub use config::Options;
+pub use config::{ExtendedOptions, Options};
 pub use error::{Damage, Fatal, StartError};
-pub use lifecycle::{Running, start};
+pub use lifecycle::{Running, start, start_with};
+pub use mailbox::LazyRead;
 pub use mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
 pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
 pub use node::{Node, WatchError};

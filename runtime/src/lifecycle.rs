@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 use tracing::{error, info};
 
 use crate::cluster::{Peers, StartContext};
-use crate::config::Options;
-use crate::driver::Driver;
+use crate::config::{ExtendedOptions, Options};
+use crate::driver::{Driver, policy};
 use crate::error::{Fatal, StartError};
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
@@ -32,6 +32,7 @@ use crate::util::clock::Clock;
 use crate::workers::Workers;
 use crate::workers::checkpoint::Checkpointer;
 use crate::workers::history::HistoryReader;
+use crate::workers::reclaim::Reclaimer;
 use crate::workers::wal::WalWriter;
 
 /// How long the workers may take to end after the driver: one write or one checkpoint, which a disk
@@ -54,12 +55,24 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Where the limits contradict each other (see [`Options::check`]), or outside a tokio runtime with
 /// time and I/O.
 pub async fn start(options: Options) -> Result<(Node, Running), StartError> {
-    start_in(options, DiskSpace::default()).await
+    start_with(options, ExtendedOptions::default()).await
+}
+
+/// As [`start`], with further options.
+///
+/// # Errors
+/// As [`start`].
+pub async fn start_with(
+    options: Options,
+    extended: ExtendedOptions,
+) -> Result<(Node, Running), StartError> {
+    start_in(options, extended, DiskSpace::default()).await
 }
 
 /// As [`start`], where a test decides whether the disk is full.
 pub(crate) async fn start_in(
     options: Options,
+    extended: ExtendedOptions,
     space: DiskSpace,
 ) -> Result<(Node, Running), StartError> {
     options.check();
@@ -71,7 +84,7 @@ pub(crate) async fn start_in(
         let inbox = Arc::clone(&inbox);
         let runtime = Handle::current();
         move || {
-            let result = live(&options, space, &inbox, &runtime, started);
+            let result = live(&options, &extended, space, &inbox, &runtime, started);
             if let Err(fatal) = &result {
                 error!(%fatal, "member is stopping");
             }
@@ -147,6 +160,7 @@ impl Drop for Running {
 /// The life of a member, on its own thread, from a directory to an orderly end.
 fn live(
     options: &Options,
+    extended: &ExtendedOptions,
     space: DiskSpace,
     inbox: &Arc<Inbox<Mail>>,
     runtime: &Handle,
@@ -175,7 +189,9 @@ fn live(
         auth: ArcSwap::new(Arc::clone(start.opening.store.auth())),
     });
     let _ = started.send(Ok(Node::new(Arc::clone(&shared))));
-    run(data_dir, start, peers, clock, options, &shared, runtime)
+    run(
+        data_dir, start, peers, clock, options, extended, &shared, runtime,
+    )
 }
 
 /// Opens the directory and brings the member to where it can run. `None` where it is asked to stop
@@ -233,6 +249,7 @@ fn run(
     peers: Peers,
     clock: Clock,
     options: &Options,
+    extended: &ExtendedOptions,
     shared: &Arc<Shared>,
     runtime: &Handle,
 ) -> Result<(), Fatal> {
@@ -263,6 +280,12 @@ fn run(
         Arc::clone(&workers.checkpoints),
         Arc::clone(&workers.log),
         Arc::clone(shared),
+        Reclaimer::new(
+            data_dir.history(),
+            data_dir.space(),
+            Arc::clone(shared),
+            options,
+        ),
     );
     let reader = HistoryReader::new(
         data_dir.history(),
@@ -278,7 +301,8 @@ fn run(
     let result = {
         let (shared, workers) = (Arc::clone(shared), workers.clone());
         caught("driver", || {
-            let replica = Replica::new(options.core.clone(), start.opening, clock.now());
+            let mut replica = Replica::new(options.core.clone(), start.opening, clock.now());
+            replica.set_policy(policy(extended));
             let inbox = Arc::clone(&shared.inbox);
             let snapshots = Snapshots::new(incoming, inbox, runtime.clone());
             let driver = Driver::new(replica, clock, shared, workers, peers, snapshots, options);

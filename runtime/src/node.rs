@@ -2,15 +2,21 @@
 
 use std::sync::Arc;
 
-use quorate_core::store::{Auth, Command, Consistency, Filter, Header, Path, Query, Response};
+use quorate_core::store::{
+    Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
+};
 use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::mailbox::inbox::Refused;
 use crate::mailbox::watcher::{WatchEnd, Watcher};
-use crate::mailbox::{Mail, Reply, Shared};
+use crate::mailbox::{LazyRead, Mail, Reply, Shared};
 use crate::metrics::Metrics;
 use crate::status::view::View;
+
+/// Larger listings are collected on a blocking thread.
+const INLINE_NODES_MAX: usize = 1024;
 
 /// A member, to be asked. Cheap to clone; outliving the member it only gets
 /// [`RequestError::Stopping`].
@@ -43,10 +49,7 @@ impl Node {
     /// # Errors
     /// See [`RequestError`]; whatever it is, the question can be asked again.
     pub async fn read(&self, query: Query) -> Result<Response, RequestError> {
-        let (reply, answer) = oneshot::channel();
-        let reply = Reply::Plain(reply);
-        self.offer(Mail::Read { query, reply })?;
-        answer.await.unwrap_or(Err(RequestError::Dropped))
+        self.read_aged(query).await.map(|(response, _)| response)
     }
 
     /// As [`Node::read`], with how long ago this member had last heard from its leader, or as the
@@ -59,10 +62,66 @@ impl Node {
         &self,
         query: Query,
     ) -> Result<(Response, Option<Duration>), RequestError> {
+        let mut read = self.read_lazy(query).await?;
+        if let (Body::Found(tree), Some(listing)) = (&mut read.response.body, read.listing) {
+            let is_large = listing.size_hint().1 > Some(INLINE_NODES_MAX);
+            tree.children = match Handle::try_current() {
+                Ok(runtime) if is_large => {
+                    let collecting = runtime.spawn_blocking(|| listing.into_children());
+                    collecting.await.map_err(|_| RequestError::Stopping)?
+                }
+                _ => listing.into_children(),
+            };
+        }
+        Ok((read.response, read.age))
+    }
+
+    /// As [`Node::read_aged`], but returns a directory's children as an iterator over a snapshot,
+    /// so that they need not be held in memory together.
+    ///
+    /// # Errors
+    /// As [`Node::read`].
+    pub async fn read_lazy(&self, query: Query) -> Result<LazyRead, RequestError> {
         let (reply, answer) = oneshot::channel();
-        let reply = Reply::Aged(reply);
+        let reply = Reply::Read(reply);
         self.offer(Mail::Read { query, reply })?;
         answer.await.unwrap_or(Err(RequestError::Dropped))
+    }
+
+    /// A snapshot of what this member has applied. It is linearizable after [`Node::catch_up`].
+    ///
+    /// # Errors
+    /// As [`Node::read`].
+    pub async fn snapshot(&self) -> Result<Snapshot, RequestError> {
+        let query = Query {
+            path: Path::root(),
+            recursive: false,
+            consistency: Consistency::Local {
+                at_least: Revision::ZERO,
+            },
+        };
+        let listing = self.read_lazy(query).await?.listing;
+        Ok(listing.expect("the root is a directory").snapshot().clone())
+    }
+
+    /// The size of the live data, as the quota counts it.
+    #[must_use]
+    pub fn live_bytes(&self) -> u64 {
+        self.shared.metrics.space.live_bytes.get().unsigned_abs()
+    }
+
+    /// The quota for live data, if there is one.
+    #[must_use]
+    pub fn quota_bytes(&self) -> Option<u64> {
+        let quota = self.shared.metrics.space.quota_bytes.get();
+        (quota > 0).then_some(quota.unsigned_abs())
+    }
+
+    /// A counter whose growth since a snapshot was taken bounds the memory that only snapshots
+    /// keep alive.
+    #[must_use]
+    pub fn displaced_bytes(&self) -> u64 {
+        self.shared.metrics.space.displaced_bytes.get()
     }
 
     /// Watches for events from the v2 index `since` on, or from now on. Returns as soon as the
@@ -103,7 +162,7 @@ impl Node {
             recursive: false,
             consistency: Consistency::Linearizable,
         };
-        match self.read(query).await {
+        match self.read_lazy(query).await {
             // That nothing is there is an answer as good as any.
             Ok(_) | Err(RequestError::Store { .. }) => Ok(()),
             Err(error) => Err(error),
@@ -186,7 +245,8 @@ impl Node {
     }
 
     fn offer(&self, mail: Mail) -> Result<(), RequestError> {
-        self.shared.inbox.offer(mail).map_err(|why| {
+        let bytes = mail.payload_bytes();
+        self.shared.inbox.offer(mail, bytes).map_err(|why| {
             if why == Refused::Full {
                 self.shared.metrics.raft.busy.inc();
             }

@@ -134,6 +134,8 @@ impl Peers {
                     | Mail::Held { .. }
                     | Mail::Transfer { .. }
                     | Mail::Input(_)
+                    | Mail::HistoryEvicted { .. }
+                    | Mail::DiskPressure(_)
                     | Mail::Fatal(_) => {}
                 }
             }

@@ -1,6 +1,7 @@
 //! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
 
 mod pending;
+mod store;
 mod watches;
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use crate::util::log_throttle::LogThrottle;
 use crate::workers::Workers;
 use crate::workers::wal::LogMail;
 use pending::PendingRequests;
+pub(crate) use store::policy;
 use watches::WatchStreams;
 
 /// Outputs handled before the inbox is looked at again: a long list of lagging watchers does not
@@ -50,13 +52,15 @@ pub(crate) struct Driver {
     /// When the checkpoint in flight began, and when somebody is told that it takes long.
     checkpoint: Option<(Instant, Instant)>,
     checkpoint_patience: Duration,
-    /// After so long the clock is read again, whatever there is to do: many listings of a large
-    /// tree together may take longer than peers wait for a heartbeat.
+    /// The store's count of displaced bytes after the previous round.
+    displaced_bytes: u64,
+    /// A round ends after this long even if there are more outputs, so that timers fire on time.
     round_max: Duration,
     peers: Peers,
     snapshots: Snapshots,
     traffic: Traffic,
     fault_log: LogThrottle,
+    quota_log: LogThrottle,
     /// Who leads, and since when that is known.
     leader: (Option<NodeId>, Instant),
     /// When it was asked to stop: since then core finishes what is begun.
@@ -78,6 +82,7 @@ impl Driver {
             snapshots,
             traffic: Traffic::default(),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
+            quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
             leader: (None, clock.now()),
             replica,
             clock,
@@ -86,6 +91,7 @@ impl Driver {
             shared,
             workers,
             checkpoint: None,
+            displaced_bytes: 0,
             checkpoint_patience: options.checkpoint_patience,
             round_max: options.core.heartbeat_interval / 2,
             stop: None,
@@ -100,6 +106,7 @@ impl Driver {
     pub(crate) fn run(mut self) -> Result<Option<Transport>, Fatal> {
         let mut batch = Vec::new();
         let mut more = true;
+        self.report_row_bytes();
         loop {
             let until = if more {
                 Some(self.clock.now())
@@ -122,6 +129,7 @@ impl Driver {
             more = self.handle_outputs(now);
             self.watch_leader(now);
             self.watch_checkpoint(now);
+            self.tend_store();
             self.shared.metrics.paused(self.clock.now().since(now));
             if self.is_over(now)? {
                 return Ok(self.peers.into_transport());
@@ -191,6 +199,14 @@ impl Driver {
                 );
                 self.checkpoint = self.checkpoint.filter(|_| !over);
                 input
+            }
+            Mail::HistoryEvicted { through } => {
+                self.replica.history_evicted(through);
+                return Ok(());
+            }
+            Mail::DiskPressure(is_short) => {
+                self.replica.set_disk_pressure(is_short);
+                return Ok(());
             }
             Mail::Fatal(fatal) => return Err(fatal),
             Mail::Shutdown => {
@@ -291,6 +307,7 @@ impl Driver {
             Output::Checkpoint(changes) => {
                 assert!(self.checkpoint.is_none(), "two checkpoints in flight");
                 self.checkpoint = Some((now, now + self.checkpoint_patience));
+                self.report_row_bytes();
                 self.workers.checkpoint(changes);
             }
             Output::SendSnapshot { to } => self.workers.hold(to),
@@ -305,8 +322,10 @@ impl Driver {
                         metrics.failed.inc();
                     }
                 }
+                self.report_quota_refusal(&result);
+                let listing = self.replica.take_listing(request);
                 let age = || self.replica.raft().age(now);
-                self.pending.answer(request, result, age);
+                self.pending.answer(request, result, listing, age);
             }
             Output::Watching { watch, header } => self.streams.begin(watch, header),
             Output::Notify { watches, event } => self.streams.notify(&watches, event),

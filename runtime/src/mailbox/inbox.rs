@@ -5,6 +5,9 @@ use std::mem;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+/// The most payload bytes that clients can have waiting. A larger item is accepted on its own.
+const BYTES_MAX: usize = 64 << 20;
+
 /// A queue into one thread.
 ///
 /// The reader takes everything at once by swapping buffers, so a busy queue costs one lock and at
@@ -20,6 +23,8 @@ pub(crate) struct Inbox<T> {
 
 struct State<T> {
     items: Vec<T>,
+    /// The payload of the offered items.
+    bytes: usize,
     /// The reader sleeps: whoever adds the first item wakes it.
     asleep: bool,
     closed: bool,
@@ -28,7 +33,7 @@ struct State<T> {
 /// Why an item was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// As many items wait as may.
+    /// The limit on items or bytes is reached.
     Full,
     /// The reader is gone.
     Closed,
@@ -41,6 +46,7 @@ impl<T> Inbox<T> {
         Self {
             state: Mutex::new(State {
                 items: Vec::new(),
+                bytes: 0,
                 asleep: false,
                 closed: false,
             }),
@@ -49,14 +55,14 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Adds an item if there is room.
-    pub(crate) fn offer(&self, item: T) -> Result<(), Refused> {
-        self.add(item, self.limit)
+    /// Adds an item with `bytes` of payload, unless that exceeds a limit.
+    pub(crate) fn offer(&self, item: T, bytes: usize) -> Result<(), Refused> {
+        self.add(item, bytes, self.limit)
     }
 
     /// Adds an item, room or not. Fails only once the reader is gone.
     pub(crate) fn send(&self, item: T) -> Result<(), Refused> {
-        self.add(item, usize::MAX)
+        self.add(item, 0, usize::MAX)
     }
 
     /// Waits for items until `until` (`None`: for ever) and moves them all to the end of `into`.
@@ -80,6 +86,7 @@ impl<T> Inbox<T> {
             };
         }
         state.asleep = false;
+        state.bytes = 0;
         if into.is_empty() {
             mem::swap(into, &mut state.items);
         } else {
@@ -112,14 +119,16 @@ impl<T> Inbox<T> {
         self.lock().items.len()
     }
 
-    fn add(&self, item: T, limit: usize) -> Result<(), Refused> {
+    fn add(&self, item: T, bytes: usize, limit: usize) -> Result<(), Refused> {
         let mut state = self.lock();
         if state.closed {
             return Err(Refused::Closed);
         }
-        if state.items.len() >= limit {
+        let is_too_large = bytes > 0 && state.bytes > 0 && state.bytes + bytes > BYTES_MAX;
+        if state.items.len() >= limit || is_too_large {
             return Err(Refused::Full);
         }
+        state.bytes += bytes;
         state.items.push(item);
         let wake = mem::take(&mut state.asleep);
         drop(state);
@@ -152,9 +161,9 @@ mod tests {
     #[test]
     fn clients_are_bounded_and_the_disk_is_not() {
         let inbox = Inbox::new(2);
-        assert_eq!(inbox.offer(1), Ok(()));
-        assert_eq!(inbox.offer(2), Ok(()));
-        assert_eq!(inbox.offer(3), Err(Refused::Full));
+        assert_eq!(inbox.offer(1, 0), Ok(()));
+        assert_eq!(inbox.offer(2, 0), Ok(()));
+        assert_eq!(inbox.offer(3, 0), Err(Refused::Full));
         assert_eq!(inbox.send(4), Ok(()));
         let mut batch = Vec::new();
         assert!(inbox.receive(&mut batch, None));
@@ -162,9 +171,20 @@ mod tests {
     }
 
     #[test]
+    fn clients_are_bounded_in_bytes() {
+        let inbox = Inbox::new(9);
+        assert_eq!(inbox.offer(1, BYTES_MAX - 1), Ok(()));
+        assert_eq!(inbox.offer(2, 2), Err(Refused::Full));
+        assert_eq!(inbox.offer(3, 1), Ok(()));
+        inbox.receive(&mut Vec::new(), None);
+        assert_eq!(inbox.offer(4, BYTES_MAX + 1), Ok(()));
+        assert_eq!(inbox.send(5), Ok(()));
+    }
+
+    #[test]
     fn a_closed_queue_is_read_to_its_end() {
         let inbox = Inbox::new(9);
-        inbox.offer(1).expect("room");
+        inbox.offer(1, 0).expect("room");
         inbox.close();
         assert_eq!(inbox.send(2), Err(Refused::Closed));
         let mut batch = Vec::new();
@@ -192,7 +212,7 @@ mod tests {
                 batch
             }
         });
-        inbox.offer(7).expect("room");
+        inbox.offer(7, 0).expect("room");
         assert_eq!(reader.join().expect("the reader ends"), [7]);
     }
 }

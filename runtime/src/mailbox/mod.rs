@@ -8,7 +8,7 @@ pub(crate) mod watcher;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use quorate_core::store::{Auth, Command, Filter, Header, Query, Response};
+use quorate_core::store::{Auth, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BirthRecord, Duration, Input, NodeId, RequestError, Revision, WatchId};
 use tokio::sync::oneshot;
 
@@ -67,34 +67,74 @@ pub(crate) enum Mail {
     },
     /// From another thread of this member, already in core's words.
     Input(Input),
+    /// The history slices through this v2 index are being deleted to free disk space.
+    HistoryEvicted { through: Revision },
+    /// Whether disk space is low even without history.
+    DiskPressure(bool),
     /// Another thread of this member is dead.
     Fatal(Fatal),
     /// Finish and end.
     Shutdown,
 }
 
-/// Where the answer to a request goes.
+impl Mail {
+    /// The client-supplied bytes in this message.
+    pub(crate) fn payload_bytes(&self) -> usize {
+        if let Self::Propose { command, .. } = self {
+            command.weight()
+        } else if let Self::Read {
+            query: Query { path, .. },
+            ..
+        }
+        | Self::Watch {
+            filter: Filter { path, .. },
+            ..
+        } = self
+        {
+            path.len()
+        } else {
+            0
+        }
+    }
+}
+
+/// The result of [`Node::read_lazy`](crate::Node::read_lazy).
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct LazyRead {
+    /// The node that was read, without children.
+    pub response: Response,
+    /// The children, if the node is a directory.
+    pub listing: Option<Listing>,
+    /// See [`Node::read_aged`](crate::Node::read_aged).
+    pub age: Option<Duration>,
+}
+
+/// Where the response to a request goes.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// As it is.
     Plain(oneshot::Sender<Result<Response, RequestError>>),
-    /// With what [`Raft::age`](quorate_core::raft::Raft::age) says when it is given.
-    Aged(oneshot::Sender<Result<(Response, Option<Duration>), RequestError>>),
+    Read(oneshot::Sender<Result<LazyRead, RequestError>>),
 }
 
 impl Reply {
-    /// Gives the answer. The client may have gone away meanwhile.
+    /// Sends the response, unless the client has gone away.
     pub(crate) fn send(
         self,
         result: Result<Response, RequestError>,
+        listing: Option<Listing>,
         age: impl FnOnce() -> Option<Duration>,
     ) {
         match self {
             Self::Plain(reply) => {
                 let _ = reply.send(result);
             }
-            Self::Aged(reply) => {
-                let _ = reply.send(result.map(|response| (response, age())));
+            Self::Read(reply) => {
+                let _ = reply.send(result.map(|response| LazyRead {
+                    response,
+                    listing,
+                    age: age(),
+                }));
             }
         }
     }

@@ -1,6 +1,7 @@
 //! The client's end of a watch: an event stream with credit-based flow control.
 
 use std::fmt;
+use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
@@ -10,6 +11,9 @@ use quorate_core::{EndReason, Revision, WatchId};
 use tokio::sync::mpsc;
 
 use crate::mailbox::{Mail, Shared};
+
+/// An event uses one credit, plus one for each this many bytes that it carries.
+pub(crate) const CREDIT_BYTES: Option<NonZeroUsize> = NonZeroUsize::new(16 << 10);
 
 /// An event on its way to watchers, shared by all who get it at the same time.
 pub struct Notice {
@@ -71,7 +75,7 @@ pub struct Watcher {
     shared: Arc<Shared>,
     /// The credit it began with.
     credit: u32,
-    /// Events read since credit was last given back.
+    /// The credit used by the events read since credit was last returned.
     read: u32,
     /// How far it is was asked for, and has not been said yet.
     asks: bool,
@@ -123,10 +127,10 @@ impl Watcher {
     /// enough that the driver hears of it once for many events.
     fn account(&mut self, item: Option<&WatchItem>) {
         self.asks &= !matches!(item, Some(WatchItem::Progress(_)));
-        let Some(WatchItem::Event(_)) = item else {
+        let Some(WatchItem::Event(notice)) = item else {
             return;
         };
-        self.read += 1;
+        self.read += notice.event.credits(CREDIT_BYTES);
         if self.read * 2 >= self.credit {
             let events = std::mem::take(&mut self.read);
             let mail = Mail::Credit {

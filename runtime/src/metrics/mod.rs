@@ -5,6 +5,7 @@
 
 mod groups;
 mod peers;
+mod space;
 mod text;
 
 use std::fmt;
@@ -18,6 +19,7 @@ use quorate_core::Duration;
 pub(crate) use groups::gauge;
 use groups::{CheckpointMetrics, LogMetrics, RaftMetrics, StoreMetrics};
 pub(crate) use peers::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
+use space::SpaceMetrics;
 pub use text::{CONTENT_TYPE, encode};
 
 /// The metrics of one member.
@@ -27,6 +29,7 @@ pub struct Metrics {
     pub(crate) store: StoreMetrics,
     pub(crate) log: LogMetrics,
     pub(crate) checkpoint: CheckpointMetrics,
+    pub(crate) space: SpaceMetrics,
     pub(crate) peers: Arc<PeerMetrics>,
     /// The longest time the driver was busy without looking at its inbox, since start: what a
     /// request may have waited for nothing. In nanoseconds.
@@ -42,6 +45,7 @@ impl Metrics {
         let store = StoreMetrics::registered(&mut registry);
         let log = LogMetrics::registered(&mut registry);
         let checkpoint = CheckpointMetrics::registered(&mut registry);
+        let space = SpaceMetrics::registered(&mut registry);
         let peers = Arc::new(PeerMetrics::registered(&mut registry));
         let longest_pause_gauge = Gauge::<f64, AtomicU64>::default();
         registry.register(
@@ -55,6 +59,7 @@ impl Metrics {
             store,
             log,
             checkpoint,
+            space,
             peers,
             longest_pause: AtomicU64::new(0),
             longest_pause_gauge,

@@ -162,10 +162,8 @@ impl BuildPaths {
         let said = header.slices.iter().find(|slice| slice.id == info.id);
         let said = said.ok_or_else(|| damaged(format!("snapshot header omits {name}")))?;
         if said.bytes.is_none() {
-            let lost = history::lost(&name);
-            let made = File::create(self.incoming.join(&lost));
-            made.and_then(|file| file.sync_all()).map_err(disk)?;
-            return Ok(Some(lost));
+            history::evict(&self.incoming, info.id).map_err(disk)?;
+            return Ok(Some(history::lost(&name)));
         }
         let is_new = self.incoming.join(&name).exists();
         // Where it came although there is one of that name, the new one takes its place.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_core::snapshot::{
     Assembly, Part, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
 };
-use quorate_core::store::SliceId;
+use quorate_core::store::{SliceId, slices_to_evict};
 use quorate_core::wal::slice;
 use quorate_core::{Input, LogId};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -203,12 +203,14 @@ impl Incoming {
 
     fn begin(&self, state: &State, header: SnapshotHeader, have: Vec<u32>) -> Result<Job, Ended> {
         let paths = self.paths(state.generation + 1);
-        let have = match state.is_trusting {
-            true => have,
-            false => Vec::new(),
-        };
+        let mut have = if state.is_trusting { have } else { Vec::new() };
+        let mut kept = header.clone();
+        if let Some(volume) = paths.space.volume(&paths.history) {
+            // The other half is left for the tables, whose size is not known in advance.
+            decline_oldest_slices(&mut kept, &mut have, volume.available / 2);
+        }
         info!(last = %header.last, slices = header.slices.len(), "receiving snapshot");
-        let assembly = Assembly::new(header.clone(), have);
+        let assembly = Assembly::new(header, have);
         let assembly =
             assembly.map_err(|what| Ended::Refused(SnapshotRefusal::Damaged, what.to_owned()))?;
         let (parts, receiver) = mpsc::channel(PARTS_AHEAD);
@@ -221,7 +223,7 @@ impl Incoming {
                 return;
             }
             // Whoever waited may be gone: then nobody knows of what was built.
-            if let Err(Ok(_)) = done.send(paths.build(&header, receiver)) {
+            if let Err(Ok(_)) = done.send(paths.build(&kept, receiver)) {
                 paths.clear();
             }
         });
@@ -456,6 +458,23 @@ fn slices_here(history: &Path, header: &SnapshotHeader) -> Vec<u32> {
     let slices = (0..).zip(&header.slices);
     let have = slices.filter(|(_, slice)| slice.bytes.is_some_and(|b| is_here(slice.id, b)));
     have.map(|(place, _)| place).collect()
+}
+
+/// Limits the history to be received to `budget` bytes. Declined slices are added to `have`, so
+/// that they are not sent, and become absent in `header`, so that they count as evicted.
+fn decline_oldest_slices(header: &mut SnapshotHeader, have: &mut Vec<u32>, budget: u64) {
+    let sizes = (0..)
+        .zip(&header.slices)
+        .map(|(place, slice)| match have.binary_search(&place) {
+            Ok(_) => 0,
+            Err(_) => slice.bytes.unwrap_or(0),
+        });
+    let count = slices_to_evict(sizes.clone(), budget, sizes.fold(0, u64::saturating_add));
+    for (place, slice) in (0..).zip(&mut header.slices[..count]) {
+        have.extend(slice.bytes.take().map(|_| place));
+    }
+    have.sort_unstable();
+    have.dedup();
 }
 
 /// Moves slices that arrived to those of this member. A second time, those already there are passed

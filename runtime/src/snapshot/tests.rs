@@ -291,6 +291,22 @@ fn a_slice_that_may_be_lost_keeps_no_snapshot_from_arriving() {
     assert_eq!(store.hash(), sender.store.hash());
 }
 
+#[test]
+fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
+    let (sender, receiver) = (Sender::new(600), Receiver::new());
+    receiver.space.report_available(|| 100_000);
+    assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
+    let store = receiver.arrived().expect("the driver was told");
+    receiver.incoming.install(at(601)).expect("installed");
+    let files = receiver.data_dir.history();
+    let kept = store
+        .slices()
+        .skip_while(|slice| history::is_evicted(&files, slice.id));
+    assert_eq!(kept.count(), 2);
+    let survey = history::survey(&files).expect("readable");
+    history::verify(&files, survey, store.slices()).expect("a restart accepts it");
+}
+
 /// Otherwise there were no checkpoints until the last of it is sent.
 #[test]
 fn a_snapshot_on_its_way_makes_room_for_tables_that_open_anew() {

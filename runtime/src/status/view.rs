@@ -50,7 +50,7 @@ impl View {
             stats: *store.stats(),
             members: store.members().clone(),
             settings: store.settings().clone(),
-            oldest: store.oldest(),
+            oldest: store.oldest_available(),
             counts: (store.key_count(), store.lease_count(), store.answer_count()),
             history_bytes: store.history_bytes(),
             is_full,

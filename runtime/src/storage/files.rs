@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,9 +39,34 @@ pub(crate) struct DiskSpace {
     gone: Arc<AtomicBool>,
     /// Only checkpoints are too large for what is left.
     is_scarce: Arc<AtomicBool>,
+    #[cfg(test)]
+    available: Arc<std::sync::OnceLock<tests::AvailableBytes>>,
+}
+
+/// The size of a file system in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Volume {
+    pub(crate) available: u64,
+    pub(crate) total: u64,
 }
 
 impl DiskSpace {
+    /// The file system that holds `path`; `None` if it does not report its size.
+    pub(crate) fn volume(&self, path: &Path) -> Option<Volume> {
+        let stats = rustix::fs::statvfs(path).ok()?;
+        let total = stats.f_blocks.saturating_mul(stats.f_frsize);
+        let available = stats.f_bavail.saturating_mul(stats.f_frsize);
+        #[cfg(test)]
+        let available = self.available.get().map_or(available, |fake| fake.0());
+        (total > 0).then_some(Volume { available, total })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn report_available(&self, bytes: impl Fn() -> u64 + Send + Sync + 'static) {
+        let bytes = tests::AvailableBytes(Box::new(bytes));
+        self.available.set(bytes).expect("set only once");
+    }
+
     #[cfg(test)]
     pub(crate) fn set(&self, space: bool) {
         self.gone.store(!space, Ordering::SeqCst);
@@ -218,6 +243,17 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// The disk space used by the files below `directory`. Unreadable ones count as empty.
+pub(crate) fn disk_usage(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let usage = entries.map(|entry| match entry.metadata() {
+        Ok(found) if found.is_dir() => disk_usage(&entry.path()),
+        Ok(found) => found.blocks() * 512,
+        Err(_) => 0,
+    });
+    usage.sum()
+}
+
 /// The system's answer in core's words.
 pub(crate) fn file_error(error: io::Error) -> FileError {
     if error.kind() == io::ErrorKind::NotFound {
@@ -233,6 +269,15 @@ pub(crate) fn file_error(error: io::Error) -> FileError {
 mod tests {
     use super::*;
     use crate::testing::Scratch;
+
+    /// Replaces the free space that the file system reports.
+    pub(super) struct AvailableBytes(pub(super) Box<dyn Fn() -> u64 + Send + Sync>);
+
+    impl std::fmt::Debug for AvailableBytes {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(f, "{}", self.0())
+        }
+    }
 
     fn directory() -> (Scratch, Directory, DiskSpace) {
         let scratch = Scratch::new();

@@ -1,6 +1,10 @@
 //! Writes, verifies, reads and removes history slices, which are immutable files.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use quorate_core::store::{
@@ -11,7 +15,7 @@ use tracing::warn;
 
 use crate::error::{Damage, StartError};
 use crate::storage::directory::wal_error;
-use crate::storage::files::Directory;
+use crate::storage::files::{Directory, OWNER_ONLY, sync_directory};
 
 /// What an operator can do about a slice beyond restoring it.
 const LOST: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
@@ -97,6 +101,9 @@ pub(crate) fn verify<'a>(
 ) -> Result<(), StartError> {
     for info in kept {
         let name = slice::file_name(info.id);
+        if is_evicted(files, info.id) {
+            continue;
+        }
         if files.len(&lost(&name)).is_ok() {
             warn!(slice = %info.id, "skipping a history slice marked .lost");
             continue;
@@ -156,4 +163,30 @@ fn failed(file: &str, error: FileError) -> WalError {
 /// The file that says that somebody has decided to go on without this slice.
 pub(crate) fn lost(name: &str) -> String {
     format!("{name}.lost")
+}
+
+/// The length of a `.lost` marker that stands for an eviction. An operator's marker is empty.
+const EVICTED_MARKER_BYTES: u64 = 1;
+
+/// Replaces a slice, which need not exist, by a durable marker. The marker is a sparse file, so
+/// this works on a full disk.
+pub(crate) fn evict(directory: &Path, id: SliceId) -> io::Result<()> {
+    let name = slice::file_name(id);
+    let marker = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(OWNER_ONLY)
+        .open(directory.join(lost(&name)))?;
+    marker.set_len(EVICTED_MARKER_BYTES)?;
+    marker.sync_all()?;
+    sync_directory(directory)?;
+    match fs::remove_file(directory.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+pub(crate) fn is_evicted(files: &Directory, id: SliceId) -> bool {
+    files.len(&lost(&slice::file_name(id))) == Ok(EVICTED_MARKER_BYTES)
 }

@@ -27,6 +27,11 @@ impl Summary {
     pub(crate) const fn last(&self) -> LogId {
         self.last
     }
+
+    /// The history slices that it lists, oldest first.
+    pub(crate) fn slices(&self) -> &[Arc<SliceInfo>] {
+        &self.slices
+    }
 }
 
 impl From<&Store> for Summary {

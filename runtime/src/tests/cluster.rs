@@ -60,7 +60,13 @@ impl Trio {
     async fn start(&self, place: usize) -> Result<Member, StartError> {
         let end = StdInstant::now() + PATIENCE;
         loop {
-            match start_in(self.options(place), DiskSpace::default()).await {
+            match start_in(
+                self.options(place),
+                ExtendedOptions::default(),
+                DiskSpace::default(),
+            )
+            .await
+            {
                 // Whoever was asked to stop before its birth, and its socket, may take a moment.
                 Err(StartError::InUse { .. } | StartError::Listen { .. }) => pause().await,
                 started => return started,
@@ -247,7 +253,12 @@ async fn who_was_wiped_after_the_birth_is_told_what_to_do() {
 async fn a_port_in_use_is_named() {
     let trio = Trio::new();
     let _other = UdpSocket::bind(trio.listen[0]).expect("it was free");
-    let started = start_in(trio.options(0), DiskSpace::default()).await;
+    let started = start_in(
+        trio.options(0),
+        ExtendedOptions::default(),
+        DiskSpace::default(),
+    )
+    .await;
     let error = started.map(drop).expect_err("not free");
     let port = trio.listen[0].port().to_string();
     assert!(error.to_string().contains(&port), "{error}");

@@ -5,6 +5,7 @@ mod corruption;
 mod directory;
 mod disk_full;
 mod member;
+mod space;
 
 use std::collections::BTreeMap;
 use std::path::Path as FilePath;
@@ -20,7 +21,7 @@ use crate::lifecycle::{Running, start_in};
 use crate::mailbox::watcher::WatchItem;
 use crate::node::Node;
 use crate::storage::files::DiskSpace;
-use crate::{Options, StartError};
+use crate::{ExtendedOptions, Options, StartError};
 
 /// Small and quick: segments of 32 KiB, an election in no time, checkpoints by the kilobyte.
 fn options(directory: &FilePath) -> Options {
@@ -54,7 +55,7 @@ async fn try_open(directory: &FilePath) -> Result<(Node, Running), StartError> {
 }
 
 async fn open_with(options: Options, space: DiskSpace) -> Result<(Node, Running), StartError> {
-    let (node, running) = start_in(options, space).await?;
+    let (node, running) = start_in(options, ExtendedOptions::default(), space).await?;
     loop {
         match get(&node, "/").await {
             Ok(_) => return Ok((node, running)),

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_core::store::Changes;
+use quorate_core::store::{Changes, SliceEvents};
 use quorate_core::wal::WalError;
 use quorate_core::{Input, LogId, NodeId};
-use tracing::{debug, error, warn};
+use tracing::{debug, error, info, warn};
 
 use crate::error::Fatal;
 use crate::mailbox::inbox::Inbox;
@@ -20,6 +20,7 @@ use crate::storage::files::{Directory, DiskSpace};
 use crate::storage::history;
 use crate::storage::snapshot_source::{SnapshotSource, Summary};
 use crate::storage::tables::{Tables, TablesError};
+use crate::workers::reclaim::{CHECK_INTERVAL, Reclaimer};
 use crate::workers::wal::LogMail;
 
 /// What the checkpoint thread is asked to do.
@@ -33,6 +34,8 @@ pub(crate) enum CheckpointMail {
     Replace(Box<Installed>),
     /// A snapshot that was received, as of this entry, is of no use.
     Discard(LogId),
+    /// Drop this history here: freeing a large slice would stall the driver.
+    Free(Vec<SliceEvents>),
 }
 
 /// Owns the table store.
@@ -50,6 +53,9 @@ pub(crate) struct Checkpointer {
     driver: Arc<Shared>,
     /// The log's thread was told that there is no room for one.
     is_short: bool,
+    reclaimer: Reclaimer,
+    /// A full compaction has been tried since the last checkpoint.
+    is_compacted: bool,
 }
 
 /// Why there is no checkpoint.
@@ -70,7 +76,9 @@ impl Checkpointer {
         inbox: Arc<Inbox<CheckpointMail>>,
         log: Arc<Inbox<LogMail>>,
         driver: Arc<Shared>,
+        mut reclaimer: Reclaimer,
     ) -> Self {
+        reclaimer.adopt(summary.slices());
         Self {
             tables: Some(tables),
             directory,
@@ -82,6 +90,8 @@ impl Checkpointer {
             log,
             driver,
             is_short: false,
+            reclaimer,
+            is_compacted: false,
         }
     }
 
@@ -90,7 +100,10 @@ impl Checkpointer {
     pub(crate) fn run(mut self) -> Result<(), Fatal> {
         self.show();
         let mut batch = Vec::new();
-        while self.inbox.receive(&mut batch, None) {
+        while self
+            .inbox
+            .receive(&mut batch, Some(Instant::now() + CHECK_INTERVAL))
+        {
             for mail in batch.drain(..) {
                 match mail {
                     CheckpointMail::Write(changes) => self.checkpoint(*changes),
@@ -100,10 +113,29 @@ impl Checkpointer {
                     }
                     CheckpointMail::Replace(installed) => self.replace(*installed),
                     CheckpointMail::Discard(last) => self.incoming.discard(last),
+                    CheckpointMail::Free(garbage) => drop(garbage),
                 }
             }
+            self.reclaim();
         }
         Ok(())
+    }
+
+    /// Frees disk space if it is low: first history, then the dead rows in the tables.
+    fn reclaim(&mut self) {
+        self.reclaimer.make_room(self.summary.slices(), None);
+        // Reopening would abort the snapshots being sent.
+        let is_sending = self.tables.as_ref().is_some_and(Tables::has_views);
+        if self.is_compacted || is_sending || !self.reclaimer.should_compact(&self.directory) {
+            return;
+        }
+        self.is_compacted = true;
+        match self.tables().and_then(|tables| tables.compact()) {
+            Ok(()) => info!("compacted the tables to free disk space"),
+            Err(error) => warn!(what = error.what, "cannot compact the tables"),
+        }
+        self.reopen();
+        self.show();
     }
 
     fn checkpoint(&mut self, changes: Changes) {
@@ -111,6 +143,7 @@ impl Checkpointer {
             Ok(()) => {
                 self.has_room();
                 self.summary = Summary::from(&changes);
+                self.is_compacted = false;
                 Input::Checkpointed {
                     applied: changes.applied,
                 }
@@ -152,6 +185,7 @@ impl Checkpointer {
         // Closes those before.
         self.tables = Some(tables);
         self.directory = directory;
+        self.reclaimer.adopt(summary.slices());
         self.summary = summary;
         self.has_room();
         self.show();
@@ -165,6 +199,8 @@ impl Checkpointer {
     /// list goes.
     fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
         let begun = Instant::now();
+        self.reclaimer
+            .make_room(self.summary.slices(), Some(changes));
         self.space.check_for_checkpoint().map_err(|error| Failure {
             full: true,
             what: error.to_string(),
@@ -172,6 +208,9 @@ impl Checkpointer {
         let driver = Arc::clone(&self.driver);
         let metrics = &driver.metrics.checkpoint;
         for closed in &changes.closed {
+            if self.reclaimer.is_evicted(&closed.info) {
+                continue;
+            }
             metrics
                 .slice_bytes
                 .inc_by(history::write(&mut self.history, closed)?);

@@ -2,11 +2,12 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod history;
+pub(crate) mod reclaim;
 pub(crate) mod wal;
 
 use std::sync::Arc;
 
-use quorate_core::store::{Changes, SliceId};
+use quorate_core::store::{Changes, SliceEvents, SliceId};
 use quorate_core::{LogId, NodeId};
 
 use crate::mailbox::inbox::Inbox;
@@ -38,6 +39,12 @@ impl Workers {
 
     pub(crate) fn discard(&self, last: LogId) {
         let _ = self.checkpoints.send(CheckpointMail::Discard(last));
+    }
+
+    pub(crate) fn free(&self, garbage: Vec<SliceEvents>) {
+        if !garbage.is_empty() {
+            let _ = self.checkpoints.send(CheckpointMail::Free(garbage));
+        }
     }
 
     pub(crate) fn read(&self, slice: SliceId) {

@@ -124,6 +124,12 @@ impl Tables {
         Ok(bytes as u64)
     }
 
+    /// Rewrites all tables without their overwritten and deleted rows. The old files keep their
+    /// space until the store is reopened.
+    pub(crate) fn compact(&self) -> Result<(), TablesError> {
+        Ok(self.state.major_compact()?)
+    }
+
     /// All rows, ascending by key.
     pub(crate) fn rows(&self) -> impl Iterator<Item = Result<(Slice, Slice), TablesError>> {
         self.state
@@ -139,6 +145,11 @@ impl Tables {
             state: self.state.clone(),
             closing: Arc::clone(&self.closing),
         }
+    }
+
+    /// Whether any view is open, which prevents reopening the store.
+    pub(crate) fn has_views(&self) -> bool {
+        Arc::strong_count(&self.closing) > 1
     }
 
     /// Whether compaction has fallen so far behind that it must be dead.

@@ -1,0 +1,68 @@
+//! The store's resource policy in production, and the reporting of its size.
+
+use std::num::NonZeroUsize;
+use std::time::{Duration, Instant};
+
+use quorate_core::store::{Refusal, Response};
+use quorate_core::{Policy, RequestError};
+use tracing::warn;
+
+use super::Driver;
+use crate::config::ExtendedOptions;
+use crate::mailbox::watcher::CREDIT_BYTES;
+use crate::metrics::gauge;
+
+/// Removed nodes recorded per round of the event loop: a few milliseconds of work.
+const REMOVAL_STEP: Option<NonZeroUsize> = NonZeroUsize::new(1024);
+
+pub(super) const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(crate) fn policy(options: &ExtendedOptions) -> Policy {
+    let mut policy = Policy::default();
+    policy.quota_bytes = options.quota_bytes;
+    policy.reserve_first_indexes = options.reserve_first_indexes;
+    policy.removal_step = REMOVAL_STEP;
+    policy.watch_credit_bytes = CREDIT_BYTES;
+    policy.lazy_listings = true;
+    policy
+}
+
+impl Driver {
+    /// After each round: hands garbage to a worker and publishes the store's size.
+    pub(super) fn tend_store(&mut self) {
+        self.workers.free(self.replica.take_garbage());
+        let (store, metrics) = (self.replica.store(), &self.shared.metrics.space);
+        metrics
+            .quota_bytes
+            .set(self.replica.policy().quota_bytes.map_or(0, gauge));
+        metrics.oldest_index.set(gauge(store.oldest_available().0));
+        let was_live = metrics.live_bytes.set(gauge(store.live_bytes()));
+        // The count restarts when a received snapshot displaces the whole store.
+        let displaced = store.displaced_bytes().checked_sub(self.displaced_bytes);
+        metrics
+            .displaced_bytes
+            .inc_by(displaced.unwrap_or(was_live.unsigned_abs()));
+        self.displaced_bytes = store.displaced_bytes();
+    }
+
+    pub(super) fn report_row_bytes(&self) {
+        let bytes = self.replica.store().row_bytes();
+        self.shared.metrics.space.row_bytes.set(gauge(bytes));
+    }
+
+    pub(super) fn report_quota_refusal(&self, result: &Result<Response, RequestError>) {
+        if let Err(RequestError::Store { error, .. }) = result
+            && let Refusal::QuotaExceeded { needed, quota } = error.reason
+        {
+            self.shared.metrics.space.quota_refusals.inc();
+            if let Some(suppressed) = self.quota_log.admit(Instant::now()) {
+                warn!(
+                    needed,
+                    quota,
+                    suppressed,
+                    "write refused by the quota; delete keys or raise --quota-backend-bytes"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Small disks: history is evicted before writes are refused, and deletes free space.
+
+use quorate_core::EndReason;
+use quorate_core::store::{Delete, Scope};
+
+use super::*;
+use crate::WatchError;
+use crate::storage::files::disk_usage;
+use crate::testing::Scratch;
+
+async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), waiting)
+        .await
+        .expect(what);
+}
+
+/// Writes a value that makes a checkpoint due, and waits for one.
+async fn put_and_checkpoint(node: &Node, key: &str) {
+    let (before, _) = node.metrics().checkpoints();
+    put(node, key, &"x".repeat(32 << 10))
+        .await
+        .expect("the write is accepted");
+    eventually("a checkpoint", async || {
+        node.metrics().checkpoints().0 > before
+    })
+    .await;
+}
+
+/// Checks that the start of history is cleared and the rest can be read. Returns its first index.
+async fn oldest_readable(node: &Node) -> Revision {
+    let filter = Filter {
+        path: Path::root(),
+        recursive: true,
+    };
+    let refused = node.watch(filter.clone(), Some(Revision(1))).await;
+    let Err(WatchError::Ended(end)) = refused else {
+        panic!("history is complete: {refused:?}")
+    };
+    let EndReason::Cleared { oldest } = end.reason else {
+        panic!("{end:?}")
+    };
+    let (header, mut watcher) = node.watch(filter, Some(oldest)).await.expect("a watch");
+    for index in oldest.0..=header.revision.0 {
+        let item = watcher.next().await;
+        let Some(WatchItem::Event(notice)) = &item else {
+            panic!("index {index}: {item:?}")
+        };
+        assert_eq!(notice.event.id.index(), Revision(index));
+    }
+    oldest
+}
+
+#[tokio::test]
+async fn overwriting_a_key_never_fills_the_disk() {
+    let scratch = Scratch::new();
+    let space = DiskSpace::default();
+    let opened = open_with(options(scratch.path()), space.clone()).await;
+    let (node, running) = opened.expect("it starts");
+    slice_finely(&node).await;
+    let history = scratch.path().join("history");
+    let available = move || (1_u64 << 20).saturating_sub(disk_usage(&history));
+    space.report_available(available.clone());
+    for _ in 0..32 {
+        put_and_checkpoint(&node, "/key").await;
+        assert!(available() > 0, "history filled the disk");
+    }
+    running.stop().await.expect("a clean stop");
+
+    let (node, _running) = open(scratch.path()).await;
+    let oldest = oldest_readable(&node).await;
+    assert!(oldest < Revision(28), "too much was evicted: {oldest}");
+}
+
+#[tokio::test]
+async fn deleted_rows_are_compacted_away_when_space_is_short() {
+    let scratch = Scratch::new();
+    let space = DiskSpace::default();
+    let opened = open_with(options(scratch.path()), space.clone()).await;
+    let (node, running) = opened.expect("it starts");
+    slice_finely(&node).await;
+    put(&node, "/kept", "value").await.expect("written");
+    for n in 0..16 {
+        put_and_checkpoint(&node, &format!("/big/{n}")).await;
+    }
+    let delete = Delete {
+        path: path("/big"),
+        scope: Scope::Tree,
+    };
+    propose(&node, Operation::Delete(delete))
+        .await
+        .expect("deleted");
+    space.report_available(|| 16 << 10);
+    let table_bytes = &node.metrics().checkpoint.table_bytes;
+    eventually("small tables", async || table_bytes.get() < 32 << 10).await;
+    running.stop().await.expect("a clean stop");
+
+    let (node, _running) = open(scratch.path()).await;
+    assert_eq!(Vec::from_iter(contents(&node).await.keys()), ["/kept"]);
+}
