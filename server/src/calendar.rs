@@ -34,6 +34,13 @@ impl Calendar {
         }
     }
 
+    /// A copy that later observations do not change.
+    pub(crate) fn frozen(&self) -> Self {
+        Self {
+            origin: self.origin.load(Ordering::Relaxed).into(),
+        }
+    }
+
     /// Writes the date of `moment`.
     pub fn write(&self, out: &mut Vec<u8>, moment: ClusterTime) {
         let origin = self.origin.load(Ordering::Relaxed);

@@ -144,7 +144,9 @@ impl Server {
                 None => return Self::proxy(&options, serving, &router, &tls).await,
             }
         }
-        let (node, mut running) = quorate_runtime::start(runtime_options(&options)).await?;
+        let (node, mut running) =
+            quorate_runtime::start_with(runtime_options(&options), extended_options(&options))
+                .await?;
         info!(
             member = %node.id(),
             cluster = format_args!("{:x}", node.cluster_id()),
@@ -425,6 +427,13 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
         reserve_bytes: options.reserve_bytes,
         ..base
     }
+}
+
+fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
+    let mut extended = quorate_runtime::ExtendedOptions::default();
+    extended.quota_bytes = options.extended().quota_bytes;
+    extended.reserve_first_indexes = true;
+    extended
 }
 
 /// Raises the number of files this process may have open as far as it may, and returns how many

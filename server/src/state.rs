@@ -61,6 +61,9 @@ impl App {
         let data_dir = options.data_dir.clone();
         let (counts, process) = telemetry::register(&node, options.extensive_metrics, data_dir);
         telemetry::certificates::register(&node, options);
+        let intake = BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX);
+        node.metrics()
+            .register(|registry| intake.streamer.register_metrics(registry));
         Self {
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             name: options.cluster.name.clone(),
@@ -68,7 +71,7 @@ impl App {
             node,
             local_reads: options.local_reads,
             value_bytes_max: options.value_bytes_max,
-            intake: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
+            intake,
             calendar: Arc::default(),
             counts,
             process,

@@ -148,7 +148,6 @@ const MEMBER: &[Flag] = &[
     ignored("initial-election-tick-advance", ""),
     ignored("max-snapshots", "COUNT"),
     ignored("max-wals", "COUNT"),
-    ignored("quota-backend-bytes", "BYTES"),
     ignored("backend-batch-interval", "TIME"),
     ignored("backend-batch-limit", "COUNT"),
     ignored("max-txn-ops", "COUNT"),
@@ -235,6 +234,8 @@ const SECURITY: &[Flag] = &[
 
 #[rustfmt::skip]
 const STORAGE: &[Flag] = &[
+    flag(Supported, "quota-backend-bytes", "BYTES", super::values::DEFAULT_QUOTA,
+        "Maximum size of the live keys and values; 0 means the default, a negative number none."),
     flag(Own, "history-age", "TIME", "72h", "Maximum age of events in the watch history."),
     flag(Own, "history-bytes", "BYTES", "512MiB", "Maximum size of the watch history."),
     flag(Own, "history-events", "COUNT", "0",

@@ -72,6 +72,20 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     number.checked_mul(scale).ok_or_else(wrong)
 }
 
+/// The default of `--quota-backend-bytes`.
+pub(super) const DEFAULT_QUOTA: &str = "8GiB";
+
+/// A quota in bytes. As in etcd, zero selects the default and a negative number disables it.
+pub(super) fn quota(text: &str) -> Result<Option<u64>, String> {
+    if text.parse::<i64>().is_ok_and(i64::is_negative) {
+        return Ok(None);
+    }
+    match bytes(text)? {
+        0 => bytes(DEFAULT_QUOTA).map(Some),
+        quota => Ok(Some(quota)),
+    }
+}
+
 /// A plain number.
 ///
 /// # Errors

@@ -9,6 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::streaming::Streamer;
+
 /// How long a client may take over the next piece of a body.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,6 +49,8 @@ pub enum BodyError {
 pub struct BodyReader {
     body_bytes_max: usize,
     total_bytes_max: usize,
+    /// The corresponding limits for response bodies.
+    pub(crate) streamer: Arc<Streamer>,
     held: Arc<AtomicUsize>,
 }
 
@@ -59,6 +63,7 @@ impl BodyReader {
         Self {
             body_bytes_max,
             total_bytes_max,
+            streamer: Streamer::new(),
             held: Arc::default(),
         }
     }

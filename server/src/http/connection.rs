@@ -18,7 +18,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -26,6 +26,7 @@ use super::access::OverTls;
 use super::body::{Aborted, Body};
 use super::lenient::LenientStream;
 use super::reply::{self, Reply};
+use super::streaming::AbortHook;
 use crate::tls::{CommonName, DeferredTls};
 
 /// How long a connection may stay without a whole request head: the first one, the next one, or
@@ -227,8 +228,11 @@ where
 {
     let socket = LenientStream::new(stream);
     let turn = socket.turn();
+    let aborted = Arc::new(Notify::new());
+    let close = Arc::clone(&aborted);
     let service = service_fn(move |request: Request<Incoming>| {
         let session = session.clone();
+        let close = Arc::clone(&close);
         let answering = turn.answer();
         let request = request.map(|body| turn.hear(body));
         async move {
@@ -236,7 +240,11 @@ where
             // A client that said its last may still wait for all of its answer. Of one that watches
             // nothing else tells that it has gone.
             let is_long = http_body::Body::size_hint(reply.body()).exact().is_none();
-            let _open = if is_long {
+            let hook = reply.extensions().get::<AbortHook>();
+            if let Some(hook) = hook {
+                hook.register(close);
+            }
+            let _open = if is_long && hook.is_none() {
                 answering.let_go();
                 None
             } else {
@@ -257,6 +265,7 @@ where
         // What has come already is read before the connection is asked to end.
         biased;
         served = connection.as_mut() => return served,
+        () = aborted.notified() => return Ok(()),
         _ = stop.wait_for(|&stop| stop) => connection.as_mut().graceful_shutdown(),
     }
     connection.await

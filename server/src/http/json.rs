@@ -7,13 +7,18 @@ use std::io::Write as _;
 pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 2);
     out.push(b'"');
+    string_content(out, bytes);
+    out.push(b'"');
+}
+
+/// As [`string`], without the quotes.
+pub(crate) fn string_content(out: &mut Vec<u8>, bytes: &[u8]) {
     for chunk in bytes.utf8_chunks() {
         text(out, chunk.valid().as_bytes());
         for _ in chunk.invalid() {
             out.extend_from_slice(b"\\ufffd");
         }
     }
-    out.push(b'"');
 }
 
 /// Writes valid UTF-8, copying what needs no escape in runs as long as possible.

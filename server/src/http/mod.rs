@@ -9,6 +9,7 @@ pub(crate) mod json;
 pub mod lenient;
 mod listener;
 pub mod reply;
+pub(crate) mod streaming;
 
 pub use connection::Handler;
 pub use listener::{BindError, Listeners};

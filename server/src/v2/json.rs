@@ -95,13 +95,13 @@ fn tree(out: &mut Vec<u8>, found: &Tree, now: ClusterTime, calendar: &Calendar) 
     out.push(b'}');
 }
 
-fn key(out: &mut Vec<u8>, path: &[u8]) {
+pub(super) fn key(out: &mut Vec<u8>, path: &[u8]) {
     name(out, "key");
     string(out, path);
 }
 
 /// Writes what a node holds and how long it shall live, as of `now`.
-fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calendar: &Calendar) {
+pub(super) fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calendar: &Calendar) {
     match &node.value {
         Some(value) => {
             name(out, "value");
@@ -112,6 +112,16 @@ fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calendar: &Calen
             out.extend_from_slice(b"true");
         }
     }
+    expiration(out, node, now, calendar);
+}
+
+/// Writes `expiration` and `ttl`, if the node has a TTL.
+pub(super) fn expiration(
+    out: &mut Vec<u8>,
+    node: &NodeState,
+    now: ClusterTime,
+    calendar: &Calendar,
+) {
     if let Some(lease) = node.lease {
         name(out, "expiration");
         out.push(b'"');
@@ -141,7 +151,7 @@ fn seconds_left(lease: &Lease, now: ClusterTime) -> u64 {
 }
 
 /// Writes a node's indexes; the root has none.
-fn indexes(out: &mut Vec<u8>, node: &NodeState) {
+pub(super) fn indexes(out: &mut Vec<u8>, node: &NodeState) {
     if node.created.index() > Revision::ZERO {
         let (modified, created) = (node.modified.index(), node.created.index());
         name(out, "modifiedIndex");

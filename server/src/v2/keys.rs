@@ -1,19 +1,17 @@
 //! `/v2/keys`: reads and writes.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use quorate_core::store::{
     Access, Action, Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete,
-    Event, Header, Operation, Path, Put, Query, Response, Scope, Tree, Value, When,
+    Event, Operation, Path, Put, Query, Response, Scope, Value, When,
 };
 use ring::digest;
 
 use super::error::{Code, Error};
 use super::params::{self, Params};
-use super::{event_stream, headers, json, watch};
+use super::{event_stream, headers, json, listing, watch};
 use crate::auth::authorize::{self, Denied};
 use crate::config::LocalReads;
 use crate::http::reply::{self, Reply};
@@ -22,9 +20,6 @@ use crate::telemetry::timing::{Kind, RequestTimer};
 
 /// The methods served.
 const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
-
-/// Nodes beyond which a listing is written out off the threads that serve clients.
-const LARGE: usize = 10_000;
 
 /// Answers a request for the key `key`, which is what followed `/v2/keys`, decoded and clean.
 pub async fn serve<B>(
@@ -269,57 +264,24 @@ async fn get(
             Consistency::Linearizable
         },
     };
-    let result = if local {
-        app.node.read_aged(query).await
-    } else {
-        app.node.read(query).await.map(|response| (response, None))
-    };
+    let result = app.node.read_lazy(query).await;
     progress.answered();
     app.counts.read(params.recursive, result.is_ok());
-    let (Response { header, body }, age) = result?;
+    let read = result?;
+    let Response { header, body } = read.response;
     app.calendar.observe(header.now);
-    let document = match body {
-        Body::Found(tree) => render(app, tree, &header).await,
-        Body::Changed(_) | Body::Done => unreachable!("a read does not change the store"),
+    let Body::Found(top) = body else {
+        unreachable!("a read returns a node")
     };
-    let mut reply = reply::json(StatusCode::OK, document);
+    let mut reply = listing::respond(app, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
     // Of a member that has heard of no leader yet, nobody knows.
-    if let Some(age) = age {
+    if let Some(age) = read.age.filter(|_| local) {
         let millis = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let fields = reply.headers_mut();
         fields.insert(headers::AGE_MS, HeaderValue::from(millis));
     }
     Ok(reply)
-}
-
-/// The document of a listing. A large one takes long enough to keep other clients waiting.
-async fn render(app: &App, tree: Tree, header: &Header) -> Vec<u8> {
-    let now = header.now;
-    let calendar = Arc::clone(&app.calendar);
-    let mut countdown = LARGE;
-    let large = exceeds(&tree, &mut countdown);
-    let write = move || {
-        let mut document = Vec::with_capacity(256);
-        json::found(&mut document, &tree, now, &calendar);
-        document
-    };
-    if large {
-        let task = tokio::task::spawn_blocking(write);
-        return task.await.expect("writing a document does not panic");
-    }
-    write()
-}
-
-/// Whether a tree has more nodes than are left to count.
-fn exceeds(tree: &Tree, left: &mut usize) -> bool {
-    match left.checked_sub(tree.children.len()) {
-        Some(rest) => {
-            *left = rest;
-            tree.children.iter().any(|child| exceeds(child, left))
-        }
-        None => true,
-    }
 }
 
 /// The answer to a write that was done.

@@ -7,6 +7,7 @@ pub mod headers;
 pub mod heartbeat;
 pub mod json;
 pub mod keys;
+mod listing;
 pub mod members;
 pub mod mime;
 pub mod params;

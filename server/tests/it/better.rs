@@ -15,13 +15,13 @@ async fn a_stream_from_a_past_index_goes_on_to_live_events() {
     let head = stream
         .open("/v2/keys/a?wait=true&stream=true&waitIndex=1")
         .await;
-    assert_eq!((head.status, head.index()), (200, 3));
+    assert_eq!((head.status, head.index()), (200, 5));
     server.ask("PUT", "/v2/keys/a", "value=3").await;
-    for index in 1..=4 {
+    for index in 3..=6 {
         let event = stream.piece().await.expect("an event");
         assert!(event.contains(&format!(
             "\"value\":\"{}\",\"modifiedIndex\":{index}",
-            index - 1
+            index - 3
         )));
     }
 }
@@ -87,7 +87,7 @@ async fn a_refused_write_counts_as_failed() {
     server.ask("PUT", "/v2/keys/d", "dir=true").await;
     // etcd counts all of these as successes.
     server.ask("DELETE", "/v2/keys/a?prevValue=2", "").await;
-    server.ask("DELETE", "/v2/keys/d?prevIndex=2", "").await;
+    server.ask("DELETE", "/v2/keys/d?prevIndex=4", "").await;
     server.ask("PUT", "/v2/keys/?prevIndex=1", "value=1").await;
     server
         .ask("PUT", "/v2/keys/d?prevExist=true", "value=1")
@@ -113,7 +113,7 @@ async fn history_is_far_longer_than_1000_events() {
         .open("/v2/keys/?wait=true&stream=true&recursive=true&waitIndex=1")
         .await;
     assert_eq!(head.status, 200);
-    for index in 1..=EVENTS {
+    for index in (3..).take(EVENTS) {
         let event = stream.piece().await.expect("an event");
         assert!(
             event.contains(&format!("\"modifiedIndex\":{index},")),
@@ -130,7 +130,7 @@ async fn a_watcher_that_falls_behind_is_told_where_to_go_on() {
         .await;
     // More than its connection holds, so most of it can only be read from history, which is short.
     write_many(&server, 2000, 8000).await;
-    let mut last = 0;
+    let mut last = 2;
     let told = loop {
         let piece = slow.piece().await.expect("a last word");
         if piece.starts_with("{\"errorCode\"") {
@@ -143,7 +143,7 @@ async fn a_watcher_that_falls_behind_is_told_where_to_go_on() {
         );
     };
     assert!(last < 2000);
-    let cause = format!("the requested history has been cleared [1991/{}]", last + 1);
+    let cause = format!("the requested history has been cleared [1993/{}]", last + 1);
     assert!(told.contains("\"errorCode\":401"), "{told}");
     assert!(told.contains(&cause), "{told}");
     assert_eq!(slow.piece().await, None, "nothing follows");

@@ -63,22 +63,22 @@ async fn each_event_is_a_block_with_its_index_as_id() {
     server.ask("PUT", "/v2/keys/a", "value=1").await;
     let mut client = server.client().await;
     let head = client.open_with(ALL, &[EVENTS]).await;
-    assert_eq!((head.status, head.index()), (200, 1));
+    assert_eq!((head.status, head.index()), (200, 3));
     assert_eq!(head.header("Content-Type"), Some("text/event-stream"));
     assert_eq!(head.header("Cache-Control"), Some("no-cache"));
     let begin = client.piece().await;
-    assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 1\n\n"));
+    assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 3\n\n"));
     server.ask("PUT", "/v2/keys/d/b", "value=x%0Ay").await;
     let event = concat!(
-        "id: 2\n",
+        "id: 4\n",
         r#"data: {"action":"set","node":{"key":"/d/b","value":"x\ny","#,
-        r#""modifiedIndex":2,"createdIndex":2}}"#,
+        r#""modifiedIndex":4,"createdIndex":4}}"#,
         "\n\n"
     );
     assert_eq!(client.piece().await.as_deref(), Some(event));
     server.stop().await;
     let end = client.piece().await;
-    assert_eq!(end.as_deref(), Some("id: 2\n\n"));
+    assert_eq!(end.as_deref(), Some("id: 4\n\n"));
     assert_eq!(client.piece().await, None, "its client comes back");
 }
 
@@ -97,16 +97,16 @@ async fn nothing_is_lost_or_repeated_while_a_member_restarts() {
         put(server.address, "b").await;
         put(server.address, "c").await;
         let mut browser = Browser::connect(server.address, &browser.last).await;
-        browser.sees(2).await;
+        browser.sees(4).await;
         server.end(signal);
 
         let server = Process::start(&data, &[]);
         put(server.address, "d").await;
         let mut browser = Browser::connect(server.address, &browser.last).await;
-        browser.sees(3).await;
-        browser.sees(4).await;
-        put(server.address, "e").await;
         browser.sees(5).await;
+        browser.sees(6).await;
+        put(server.address, "e").await;
+        browser.sees(7).await;
     }
 }
 
@@ -116,8 +116,8 @@ async fn what_a_browser_has_seen_counts_for_more_than_its_url() {
     for key in ["a", "b", "c"] {
         put(server.address, key).await;
     }
-    let target = format!("{ALL}&waitIndex=1");
-    for (last, first) in [("", 1), ("0", 1), ("2", 3)] {
+    let target = format!("{ALL}&waitIndex=3");
+    for (last, first) in [("", 3), ("2", 3), ("4", 5)] {
         let mut client = server.client().await;
         let headers = [EVENTS, ("Last-Event-ID", last)];
         client.open_with(&target, &headers).await;
@@ -140,19 +140,19 @@ async fn who_comes_back_too_late_is_told_and_goes_on_from_now() {
         put(server.address, "a").await;
     }
     let mut client = server.client().await;
-    let headers = [EVENTS, ("Last-Event-ID", "1")];
+    let headers = [EVENTS, ("Last-Event-ID", "3")];
     assert_eq!(client.open_with(ALL, &headers).await.status, 200);
     let told = client.piece().await.expect("a first block");
     let expected = concat!(
-        "retry: 1000\nevent: cleared\nid: 10\n",
+        "retry: 1000\nevent: cleared\nid: 12\n",
         r#"data: {"errorCode":401,"message":"The event in requested index is outdated and "#,
-        r#"cleared","cause":"the requested history has been cleared [6/2]","index":10}"#,
+        r#"cleared","cause":"the requested history has been cleared [8/4]","index":12}"#,
         "\n\n"
     );
     assert_eq!(told, expected);
     put(server.address, "a").await;
     let event = client.piece().await.expect("an event");
-    assert!(event.starts_with("id: 11\n"), "{event}");
+    assert!(event.starts_with("id: 13\n"), "{event}");
 }
 
 #[tokio::test]
@@ -161,7 +161,7 @@ async fn silent_watches_give_signs_of_life() {
     let stream = format!("{ALL}&stream=true");
     let mut watches = Vec::new();
     for (target, accept, sign) in [
-        (ALL, "text/event-stream", Some(":\nid: 0\n\n")),
+        (ALL, "text/event-stream", Some(":\nid: 2\n\n")),
         (&format!("{ALL}&heartbeat=0"), "text/event-stream", None),
         (&format!("{stream}&heartbeat=15"), "*/*", Some("\n")),
         (&stream, "*/*", None),
@@ -187,7 +187,7 @@ async fn silent_watches_give_signs_of_life() {
     put(server.address, "a").await;
     for (client, _) in &mut watches {
         let event = client.piece().await.expect("an event");
-        assert!(event.contains("\"modifiedIndex\":1,"), "{event:?}");
+        assert!(event.contains("\"modifiedIndex\":3,"), "{event:?}");
     }
 }
 
@@ -201,11 +201,11 @@ async fn who_watches_a_quiet_key_needs_no_history_of_the_others() {
     for _ in 0..10 {
         put(server.address, "a").await;
     }
-    while browser.piece().await.as_deref() != Some(":\nid: 10\n\n") {}
+    while browser.piece().await.as_deref() != Some(":\nid: 12\n\n") {}
 
     let mut browser = server.client().await;
-    let headers = [EVENTS, ("Last-Event-ID", "10")];
+    let headers = [EVENTS, ("Last-Event-ID", "12")];
     browser.open_with(quiet, &headers).await;
     let begin = browser.piece().await;
-    assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 10\n\n"));
+    assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 12\n\n"));
 }

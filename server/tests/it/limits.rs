@@ -34,8 +34,8 @@ async fn large_values_and_bodies_are_refused_in_words() {
         assert!(answer.body.contains(cause), "{}", answer.body);
     }
     let kept = server.ask("GET", "/v2/keys/a", "").await;
-    assert!(kept.body.contains("\"modifiedIndex\":1,"));
-    assert_eq!(kept.index(), 1, "nothing was written");
+    assert!(kept.body.contains("\"modifiedIndex\":3,"));
+    assert_eq!(kept.index(), 3, "nothing was written");
 }
 
 #[tokio::test]
@@ -265,7 +265,7 @@ async fn requests_may_follow_each_other_without_waiting() {
     client.send_request("GET", "/v2/keys/b", &[], "").await;
     for (status, body) in [(201, true), (200, true), (200, false), (404, true)] {
         let answer = client.answer(body).await;
-        assert_eq!((answer.status, answer.index()), (status, 1));
+        assert_eq!((answer.status, answer.index()), (status, 3));
         assert_eq!(answer.body.is_empty(), !body, "{answer:?}");
     }
 }
@@ -289,7 +289,7 @@ async fn http_2_is_understood_where_the_client_begins_with_it() {
         .expect("a request");
     let put = sender.send_request(put).await.expect("an answer");
     assert_eq!(put.status(), 201);
-    assert_eq!(put.headers()["x-etcd-index"], "1");
+    assert_eq!(put.headers()["x-etcd-index"], "3");
     let written = put.into_body().collect().await.expect("a body").to_bytes();
     let seen = watch.frame().await.expect("a frame").expect("an event");
     assert_eq!(seen.into_data().expect("data"), written);

@@ -6,6 +6,7 @@ mod better;
 mod blocking;
 mod bootstrap;
 mod caller;
+mod capacity;
 mod client;
 mod client_tls;
 mod cluster;

@@ -259,6 +259,6 @@ async fn variables_are_json() {
     let server = Served::start(&[]).await;
     let answer = server.ask("GET", "/debug/vars", "").await;
     let variables: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
-    assert_eq!(variables["quorate"]["raft"]["revision"], 0);
+    assert_eq!(variables["quorate"]["raft"]["revision"], 2);
     assert!(variables["cmdline"].is_array());
 }

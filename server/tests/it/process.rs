@@ -125,14 +125,14 @@ async fn what_was_written_is_there_after_an_orderly_end_and_after_a_kill() {
             let value = format!(
                 "\"value\":\"{}\",\"modifiedIndex\":{}",
                 round - 1,
-                round - 1
+                round + 1
             );
             assert!(kept.body.contains(&value), "{}", kept.body);
         }
         let written = client
             .ask("PUT", "/v2/keys/a", &format!("value={round}"))
             .await;
-        assert_eq!(written.index(), round);
+        assert_eq!(written.index(), round + 2);
         if round % 2 == 1 {
             let (status, log) = server.end("-TERM");
             assert_eq!(status, Some(0), "{log}");

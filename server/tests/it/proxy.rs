@@ -241,7 +241,7 @@ async fn many_watches_of_a_key_cost_the_cluster_one() {
         let opened = stream
             .open("/v2/keys/k?wait=true&stream=true&recursive=false")
             .await;
-        assert_eq!(opened.header("X-Etcd-Index"), Some("0"));
+        assert_eq!(opened.header("X-Etcd-Index"), Some("2"));
         streams.push(stream);
     }
     assert_eq!(watchers(&cluster).await, 1);
@@ -263,7 +263,7 @@ async fn many_watches_of_a_key_cost_the_cluster_one() {
     // They come again from where they were, in any order.
     for poll in &mut polls {
         let next = poll
-            .ask("GET", "/v2/keys/k?wait=true&waitIndex=2", "")
+            .ask("GET", "/v2/keys/k?wait=true&waitIndex=4", "")
             .await;
         assert!(next.body.contains("\"value\":\"two\""), "{}", next.body);
     }
@@ -285,7 +285,7 @@ async fn browsers_share_watches_too() {
         assert_eq!(head.header("Content-Type"), Some("text/event-stream"));
         assert_eq!(head.header("Cache-Control"), Some("no-cache"));
         let begin = browser.piece().await;
-        assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 0\n\n"));
+        assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 2\n\n"));
         browsers.push(browser);
     }
     assert_eq!(plain.piece().await.as_deref(), Some("\n"), "a sign of life");
@@ -305,7 +305,7 @@ async fn browsers_share_watches_too() {
         write(&cluster, &value.to_string()).await;
     }
     for (last, first) in [
-        ("8", "id: 9\ndata: "),
+        ("10", "id: 11\ndata: "),
         ("1", "retry: 1000\nevent: cleared\n"),
     ] {
         let mut browser = proxy.client().await;
@@ -313,8 +313,8 @@ async fn browsers_share_watches_too() {
             .open_with(target, &[events, ("Last-Event-ID", last)])
             .await;
         let mut told = browser.piece().await.expect("the beginning");
-        if last == "8" {
-            assert_eq!(told, "retry: 1000\nid: 8\n\n");
+        if last == "10" {
+            assert_eq!(told, "retry: 1000\nid: 10\n\n");
             told = browser.piece().await.expect("an event");
         }
         assert!(told.starts_with(first), "{told}");
@@ -363,7 +363,7 @@ async fn each_watch_begins_where_its_client_wants() {
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, 1, &[]).await;
     let (mut far, mut next) = (proxy.client().await, proxy.client().await);
-    far.open("/v2/keys/k?wait=true&stream=true&waitIndex=3")
+    far.open("/v2/keys/k?wait=true&stream=true&waitIndex=5")
         .await;
     next.open("/v2/keys/k?wait=true&stream=true").await;
     assert_eq!(watchers(&cluster).await, 1);
@@ -378,7 +378,7 @@ async fn each_watch_begins_where_its_client_wants() {
     assert!(event.contains("\"value\":\"three\""), "{event}");
     // What is past costs a watch more, until it is told.
     let mut past = proxy.client().await;
-    past.open("/v2/keys/k?wait=true&stream=true&waitIndex=2")
+    past.open("/v2/keys/k?wait=true&stream=true&waitIndex=4")
         .await;
     let event = past.piece().await.expect("an event");
     assert!(event.contains("\"value\":\"two\""), "{event}");

@@ -41,7 +41,7 @@ async fn all_watchers_of_a_key_get_every_event_once_and_in_order() {
             .await;
     }
     for stream in &mut streams {
-        for index in 1..=EVENTS {
+        for index in (3..).take(EVENTS) {
             let event = stream.piece().await.expect("an event");
             let expected = format!("\"modifiedIndex\":{index},\"createdIndex\":{index}");
             assert!(event.contains(&expected), "{event}");
@@ -65,7 +65,7 @@ async fn a_client_that_does_not_read_delays_nobody() {
         reader.piece().await.expect("the event at once");
     }
     // What it missed is still there for it.
-    for index in 1..=500 {
+    for index in (3..).take(500) {
         let event = stalled.piece().await.expect("an event");
         assert!(
             event.contains(&format!("\"modifiedIndex\":{index},")),
@@ -86,7 +86,7 @@ async fn a_server_that_stops_tells_streams_where_to_go_on_and_breaks_polls() {
     let told = stream.piece().await.expect("a last word");
     assert!(told.starts_with("{\"errorCode\":400"), "{told}");
     assert!(
-        told.contains("waitIndex=2") && told.ends_with("\"index\":2}\n"),
+        told.contains("waitIndex=4") && told.ends_with("\"index\":4}\n"),
         "{told}"
     );
     assert_eq!(stream.piece().await, None);

@@ -1,0 +1,300 @@
+//! Sends large responses chunk by chunk, within limits on memory, CPU and time.
+//!
+//! A task per response encodes the next chunk on a blocking thread whenever the connection has
+//! taken the previous one. A client that stops reading therefore holds only a few chunks, plus the
+//! snapshot that they come from.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::CONTENT_LENGTH;
+use http_body::Frame;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use quorate_runtime::LogThrottle;
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use super::body::{Aborted, Body};
+use super::reply::Reply;
+
+/// The approximate size of a chunk.
+pub(crate) const CHUNK_BYTES: usize = 128 << 10;
+
+/// The memory for the chunks of all responses.
+const BUFFER_BYTES_MAX: usize = 128 << 20;
+
+/// The most chunks that one response holds in its queue and its connection.
+const CHUNKS_PER_RESPONSE: usize = 4;
+
+/// How long a response waits for its share of that memory.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a client may leave a chunk unread.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A client counts as slow once its response has waited this long for it in total.
+const SLOW_AFTER: Duration = Duration::from_secs(2);
+
+/// Snapshots may be this many bytes of writes behind the store. Slow clients whose snapshots are
+/// further behind share a second budget of this size, which one large snapshot uses up alone.
+const STALE_BYTES_MAX: u32 = 128 << 20;
+
+/// The content of a response, read from a snapshot.
+pub(crate) trait ChunkSource: Send + 'static {
+    /// The total length, unless finding it would take long.
+    fn length(&self) -> Option<u64>;
+
+    /// Encodes about [`CHUNK_BYTES`]; `None` at the end.
+    fn next_chunk(&mut self) -> Option<Bytes>;
+
+    /// The size of the snapshot.
+    fn snapshot_bytes(&self) -> u64;
+
+    /// The bytes overwritten or removed in the store since the snapshot was taken.
+    fn stale_bytes(&self) -> u64;
+}
+
+/// Marks a streamed response, as an extension. An HTTP/1 connection registers here to be closed
+/// on an abort, which it cannot notice while it is blocked on a write.
+#[derive(Clone, Debug, Default)]
+pub(super) struct AbortHook(Arc<OnceLock<Arc<Notify>>>);
+
+impl AbortHook {
+    pub(super) fn register(&self, close: Arc<Notify>) {
+        let _ = self.0.set(close);
+    }
+}
+
+/// The budgets that all streamed responses of a server share.
+#[derive(Debug)]
+pub(crate) struct Streamer {
+    responses: Arc<Semaphore>,
+    stale_bytes: Semaphore,
+    /// Leaves half of the cores to Raft and other clients.
+    encoders: Semaphore,
+    active: Gauge,
+    aborted: Counter,
+    warnings: LogThrottle,
+}
+
+impl Streamer {
+    pub(super) fn new() -> Arc<Self> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let responses = BUFFER_BYTES_MAX / (CHUNKS_PER_RESPONSE * CHUNK_BYTES);
+        Arc::new(Self {
+            responses: Arc::new(Semaphore::new(responses)),
+            stale_bytes: Semaphore::new(STALE_BYTES_MAX as usize),
+            encoders: Semaphore::new(cores.div_ceil(2)),
+            active: Gauge::default(),
+            aborted: Counter::default(),
+            warnings: LogThrottle::new(1, Duration::from_secs(10)),
+        })
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        registry.register(
+            "quorate_streamed_responses",
+            "Large responses being sent",
+            self.active.clone(),
+        );
+        registry.register(
+            "quorate_streamed_responses_aborted",
+            "Large responses aborted because the client was too slow",
+            self.aborted.clone(),
+        );
+    }
+
+    /// A response that streams `source`; `None` if no memory became free in time.
+    pub(crate) async fn respond(self: &Arc<Self>, source: impl ChunkSource) -> Option<Reply> {
+        let admission = Arc::clone(&self.responses).acquire_owned();
+        let permit = timeout(ADMISSION_TIMEOUT, admission).await.ok()?.ok()?;
+        let turn = self.encoders.acquire().await;
+        let (length, source) = spawn_blocking(move || (source.length(), source))
+            .await
+            .ok()?;
+        drop(turn);
+        let (sender, receiver) = mpsc::channel(1);
+        let (streamer, hook) = (Arc::clone(self), AbortHook::default());
+        let mut reply = Reply::new(Body::streamed(Chunks(Some(receiver))));
+        if let Some(length) = length {
+            reply.headers_mut().insert(CONTENT_LENGTH, length.into());
+        }
+        reply.extensions_mut().insert(hook.clone());
+        tokio::spawn(async move {
+            streamer.active.inc();
+            let source = streamer.pump(source, sender, &hook).await;
+            // The last owner of a snapshot may have much to free.
+            let _ = spawn_blocking(move || drop((source, permit))).await;
+            streamer.active.dec();
+        });
+        Some(reply)
+    }
+
+    /// Feeds the connection until the response is complete, abandoned or aborted.
+    async fn pump<S: ChunkSource>(
+        &self,
+        mut source: S,
+        sender: mpsc::Sender<Option<Bytes>>,
+        hook: &AbortHook,
+    ) -> Option<S> {
+        let (mut waited, mut last_chunk) = (Duration::ZERO, Instant::now());
+        let mut stale_permit = None;
+        let reason = loop {
+            let began = Instant::now();
+            let slot = timeout(SLOW_AFTER / 4, sender.reserve()).await;
+            waited += began.elapsed();
+            let is_stale = source.stale_bytes() > u64::from(STALE_BYTES_MAX);
+            if is_stale && waited >= SLOW_AFTER && stale_permit.is_none() {
+                let bytes = u32::try_from(source.snapshot_bytes()).unwrap_or(u32::MAX);
+                match self
+                    .stale_bytes
+                    .try_acquire_many(bytes.min(STALE_BYTES_MAX))
+                {
+                    Ok(permit) => stale_permit = Some(permit),
+                    Err(_) => break "slow clients hold too much outdated data",
+                }
+            }
+            let slot = match slot {
+                Ok(Ok(slot)) => slot,
+                Ok(Err(_closed)) => return Some(source),
+                Err(_) if last_chunk.elapsed() < WRITE_TIMEOUT => continue,
+                Err(_) => break "write timeout",
+            };
+            let _turn = self.encoders.acquire().await;
+            let chunk;
+            (chunk, source) = spawn_blocking(move || (source.next_chunk(), source))
+                .await
+                .ok()?;
+            let is_end = chunk.is_none();
+            slot.send(chunk);
+            if is_end {
+                return Some(source);
+            }
+            last_chunk = Instant::now();
+        };
+        self.aborted.inc();
+        if let Some(suppressed) = self.warnings.admit(std::time::Instant::now()) {
+            warn!(reason, suppressed, "aborted a response to a slow client");
+        }
+        if let Some(close) = hook.0.get() {
+            close.notify_one();
+        }
+        Some(source)
+    }
+}
+
+/// The connection's end of a response. A `None` in the channel is the regular end; a channel that
+/// closes without one is an error, so that a truncated response never looks complete.
+struct Chunks(Option<mpsc::Receiver<Option<Bytes>>>);
+
+impl http_body::Body for Chunks {
+    type Data = Bytes;
+    type Error = Aborted;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+        let Some(receiver) = &mut self.0 else {
+            return Poll::Ready(None);
+        };
+        let chunk = ready!(receiver.poll_recv(context)).ok_or(Aborted)?;
+        if chunk.is_none() {
+            self.0 = None;
+        }
+        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    struct Source {
+        chunks: usize,
+        stale_bytes: u64,
+    }
+
+    impl ChunkSource for Source {
+        fn length(&self) -> Option<u64> {
+            None
+        }
+
+        fn next_chunk(&mut self) -> Option<Bytes> {
+            self.chunks = self.chunks.checked_sub(1)?;
+            Some(Bytes::from_static(b"x"))
+        }
+
+        fn snapshot_bytes(&self) -> u64 {
+            1 << 40
+        }
+
+        fn stale_bytes(&self) -> u64 {
+            self.stale_bytes
+        }
+    }
+
+    async fn respond(streamer: &Arc<Streamer>, stale_bytes: u64) -> Option<Reply> {
+        streamer
+            .respond(Source {
+                chunks: 5,
+                stale_bytes,
+            })
+            .await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_client_is_disconnected_and_a_slow_one_is_not() {
+        let streamer = Streamer::new();
+        let stalled = respond(&streamer, 0).await.unwrap();
+        let close = Arc::new(Notify::new());
+        stalled
+            .extensions()
+            .get::<AbortHook>()
+            .unwrap()
+            .register(Arc::clone(&close));
+        let mut slow = respond(&streamer, 0).await.unwrap();
+        for _ in 0..5 {
+            sleep(WRITE_TIMEOUT / 2).await;
+            assert!(matches!(slow.frame().await, Some(Ok(_))));
+        }
+        assert!(slow.frame().await.is_none());
+        assert!(timeout(Duration::ZERO, close.notified()).await.is_ok());
+        assert!(stalled.collect().await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn responses_beyond_the_budget_wait_and_are_then_refused() {
+        let streamer = Streamer::new();
+        let mut stalled = Vec::new();
+        for _ in 0..256 {
+            stalled.push(respond(&streamer, 0).await.unwrap());
+        }
+        assert!(respond(&streamer, 0).await.is_none());
+        stalled.pop();
+        assert!(respond(&streamer, 0).await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_one_slow_client_keeps_a_large_outdated_snapshot() {
+        let streamer = Streamer::new();
+        let first = respond(&streamer, u64::MAX).await.unwrap();
+        sleep(2 * SLOW_AFTER).await;
+        let second = respond(&streamer, u64::MAX).await.unwrap();
+        sleep(2 * SLOW_AFTER).await;
+        let fast = respond(&streamer, u64::MAX).await.unwrap();
+        assert!(fast.collect().await.is_ok());
+        assert!(second.collect().await.is_err());
+        assert!(first.collect().await.is_ok());
+    }
+}

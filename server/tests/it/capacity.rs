@@ -1,0 +1,139 @@
+//! Large listings, the quota, and a new cluster's first index.
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::client::Client;
+use crate::harness::{Scratch, Served};
+use crate::process::Process;
+
+fn value(bytes: usize) -> String {
+    format!("value={}", "x".repeat(bytes))
+}
+
+#[tokio::test]
+async fn a_watch_after_index_1_sees_the_first_write() {
+    let server = Served::start(&[]).await;
+    let empty = server.ask("GET", "/v2/keys/?recursive=true", "").await;
+    assert_eq!(empty.body, "{\"action\":\"get\",\"node\":{\"dir\":true}}\n");
+    assert!(empty.index() > 0, "clients treat index 0 as unset");
+    let first = server.ask("PUT", "/v2/keys/a", "value=1").await;
+    for index in 1..=3 {
+        let target = format!("/v2/keys/?wait=true&recursive=true&waitIndex={index}");
+        assert_eq!(server.ask("GET", &target, "").await.body, first.body);
+    }
+}
+
+#[tokio::test]
+async fn a_large_listing_is_streamed_from_a_snapshot() {
+    let server = Served::start(&[]).await;
+    // Each write creates 500 directories.
+    let deep = "/x".repeat(500);
+    for key in 0..21 {
+        let written = server
+            .ask("PUT", &format!("/v2/keys/d/{key}{deep}"), "value=end")
+            .await;
+        assert_eq!(written.status, 201);
+    }
+    let mut slow = Client::connect_narrow(server.address).await;
+    let head = slow.open("/v2/keys/d?recursive=true").await;
+    assert_eq!(head.header("Transfer-Encoding"), Some("chunked"));
+    assert_eq!(head.header("Content-Type"), Some("application/json"));
+    let deleted = server.ask("DELETE", "/v2/keys/d?recursive=true", "").await;
+    assert_eq!(deleted.index(), head.index() + 1);
+
+    let mut body = String::new();
+    while let Some(chunk) = slow.piece().await {
+        assert!(chunk.len() <= 128 << 10);
+        body.push_str(&chunk);
+    }
+    assert_eq!(body.matches(r#""value":"end""#).count(), 21);
+    assert_eq!(body.matches("createdIndex").count(), 1 + 21 * 501);
+    assert_eq!(slow.ask("GET", "/v2/keys/d", "").await.status, 404);
+}
+
+#[tokio::test]
+async fn streaming_works_with_head_and_half_closed_connections() {
+    let server = Served::start(&[]).await;
+    let mut client = server.client().await;
+    client.ask("PUT", "/v2/keys/a", &value(500_000)).await;
+    assert_eq!(client.ask("HEAD", "/v2/keys/a", "").await.status, 200);
+    let expected = client.ask("GET", "/v2/keys/a", "").await.body;
+
+    let mut stream = TcpStream::connect(server.address)
+        .await
+        .expect("a connection");
+    stream
+        .write_all(b"GET /v2/keys/a HTTP/1.0\r\n\r\n")
+        .await
+        .expect("sent");
+    stream.shutdown().await.expect("closed");
+    let mut response = String::new();
+    stream
+        .read_to_string(&mut response)
+        .await
+        .expect("a response");
+    assert!(expected.len() > 500_000 && response.ends_with(&expected));
+}
+
+#[tokio::test]
+async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
+    let scratch = Scratch::new();
+    let data = scratch.join("data");
+    let server = Process::start(&data, &["--quota-backend-bytes=-1"]);
+    let mut client = Client::connect(server.address).await;
+    assert_eq!(
+        client
+            .ask("PUT", "/v2/keys/big", &value(20_000))
+            .await
+            .status,
+        201
+    );
+    server.end("-KILL");
+
+    let server = Process::start(&data, &["--quota-backend-bytes=10000"]);
+    let mut client = Client::connect(server.address).await;
+    assert_eq!(client.ask("GET", "/v2/keys/big", "").await.status, 200);
+    for method in ["PUT", "POST"] {
+        let refused = client.ask(method, "/v2/keys/more", "value=1").await;
+        assert_eq!(refused.status, 503);
+        assert!(
+            refused.body.contains("--quota-backend-bytes"),
+            "{}",
+            refused.body
+        );
+    }
+    let metrics = client.ask("GET", "/metrics", "").await.body;
+    assert!(metrics.contains("etcd_server_quota_backend_bytes 10000\n"));
+    assert!(metrics.contains("quorate_quota_refusals_total 2\n"));
+    assert_eq!(
+        client
+            .ask("PUT", "/v2/keys/big", "refresh=true&ttl=900")
+            .await
+            .status,
+        200
+    );
+    assert_eq!(client.ask("DELETE", "/v2/keys/big", "").await.status, 200);
+    // History does not count.
+    for _ in 0..5 {
+        assert!(
+            client
+                .ask("PUT", "/v2/keys/more", &value(9000))
+                .await
+                .status
+                < 300
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_default_quota_is_8_gib() {
+    for flags in [&[][..], &["--quota-backend-bytes=0"]] {
+        let metrics = Served::start(flags)
+            .await
+            .ask("GET", "/metrics", "")
+            .await
+            .body;
+        assert!(metrics.contains("etcd_server_quota_backend_bytes 8589934592\n"));
+    }
+}
