@@ -88,6 +88,8 @@ fn targets(level: LevelFilter) -> Targets {
     let others = level.min(LevelFilter::INFO);
     Targets::new()
         .with_default(others)
+        // The table store reports routine work at the info level.
+        .with_targets(["fjall", "lsm_tree", "sfa"].map(|name| (name, level.min(LevelFilter::WARN))))
         .with_target("quorate", level)
 }
 

@@ -107,3 +107,17 @@ fn systemd_is_told_when_it_serves_and_when_it_stops() {
     assert!(told().starts_with("STOPPING=1\n"));
     assert!(server.wait().expect("it ends").success());
 }
+
+#[test]
+fn errors_of_the_table_store_are_logged() {
+    let scratch = Scratch::new();
+    let data = scratch.join("data");
+    let (server, startup) = Process::start_with_words(&data, &[]);
+    assert!(!startup.contains("fjall"), "{startup}");
+    log_of(server);
+    // The table store takes this for a marker of its own obsolete format, and logs an error.
+    std::fs::write(data.join("tables.1/keyspaces/1/version"), "").expect("written");
+    let output = command(&data, &[]).output().expect("the program runs");
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(log.contains("lsm_tree"), "{log}");
+}

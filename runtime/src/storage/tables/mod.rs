@@ -30,6 +30,9 @@ use crate::storage::files::sync_directory;
 const STATE: &str = "state";
 /// Target size of a table. The default of 64 MiB rewrote four times as much (measured).
 const TABLE_BYTES: u64 = 8 << 20;
+/// Table files kept open. fjall's default, 900, exceeds the descriptors that the server sets aside,
+/// and two stores are open while a snapshot arrives.
+const CACHED_FILES_MAX: usize = 32;
 /// Tables in level 0 above which compaction is taken to be dead and the store is opened anew.
 const LEVEL0_MAX: usize = 64;
 /// Where that did not help, no more are written: the manifest counts runs of them in one byte.
@@ -68,6 +71,7 @@ impl Tables {
             .worker_threads(1)
             // Read once at start and by compactions: a cache would hold what is never read again.
             .cache_size(1 << 20)
+            .max_cached_files(Some(CACHED_FILES_MAX))
             .open()?;
         let state = database.keyspace(STATE, options)?;
         // The store syncs what is in the directory of a keyspace, and not its name.

@@ -114,3 +114,32 @@ fn damage_is_named_or_mended() {
     assert!(refused > 100, "only {refused} damages were seen");
     assert!(fs::exists(scratch.path().join("0.jnl")).expect("readable"));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn open_files_do_not_grow_with_the_tables() {
+    let scratch = Scratch::new();
+    let tables = Tables::open(scratch.path()).expect("a new store");
+    // This strategy never merges, which gives many tables without much data.
+    let strategy = Arc::new(fjall::compaction::Fifo::new(u64::MAX, None));
+    let unmerged = tables
+        .database
+        .keyspace("many", || options().compaction_strategy(strategy));
+    let state = unmerged.expect("a keyspace");
+    let tables = Tables { state, ..tables };
+    for key in 0..100 {
+        tables
+            .ingest([(vec![key], Some(vec![key]))])
+            .expect("ingested");
+    }
+    assert_eq!(
+        (tables.rows().count(), tables.state.table_count()),
+        (100, 100)
+    );
+    let open = fs::read_dir("/proc/self/fd")
+        .expect("procfs")
+        .filter_map(|entry| fs::read_link(entry.ok()?.path()).ok())
+        .filter(|path| path.starts_with(tables.state.path()))
+        .count();
+    assert!((1..=CACHED_FILES_MAX).contains(&open), "{open}");
+}
