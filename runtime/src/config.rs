@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::wal::WalLimits;
 use quorate_core::{Config, Duration};
 
@@ -92,6 +93,14 @@ impl Options {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ExtendedOptions {
+    /// `--initial-cluster-state existing`: an uninitialized member joins the running cluster at the
+    /// other URLs in [`Options::cluster`]. Its own URLs there must have been added as a member.
+    pub join: bool,
+    /// `--force-new-cluster`: keep the data, but become the only member of a new cluster.
+    pub force_new_cluster: bool,
+    /// `--cluster-format`: the highest cluster format to offer, by default the latest. It has no
+    /// effect once a higher one is active.
+    pub cluster_format: Option<ClusterFormat>,
     /// Writes to this member may not grow the live data beyond this many bytes.
     pub quota_bytes: Option<u64>,
     /// Whether a new cluster's first write gets index 3 instead of 1, as etcd clients expect.

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use quorate_core::DiskId;
+use quorate_core::membership::ClusterSecret;
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::{Deserialize, Serialize};
@@ -49,10 +50,20 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// A random seed for core.
+/// A random number, for seeds and IDs.
 pub(crate) fn seed() -> u64 {
-    let mut seed = [0; 8];
-    let random = SystemRandom::new();
-    random.fill(&mut seed).expect("the system has randomness");
-    u64::from_le_bytes(seed)
+    u64::from_le_bytes(random())
+}
+
+/// A candidate for the cluster secret, used if this member activates cluster format 2.
+pub(crate) fn cluster_secret() -> ClusterSecret {
+    ClusterSecret(random())
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .expect("the system has randomness");
+    bytes
 }

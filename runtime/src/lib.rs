@@ -20,7 +20,7 @@
 //! - The tables are opened only after their checksums are verified, and their rows are trusted
 //!   only if the state hash matches.
 //! - The replica starts only after the member is initialized. The only member of a cluster opens
-//!   no UDP socket.
+//!   no UDP socket until a second one is added.
 //! - A data directory is verified before anything in it changes. A [`StartError`] names the file
 //!   and the fix. A member never starts empty by accident.
 //!
@@ -30,7 +30,7 @@
 //! |---|---|
 //! | `lifecycle` | Startup and shutdown |
 //! | `node`, `driver` | The public handle; the event loop that owns the replica |
-//! | `cluster`, `workers` | Bootstrap and peers; the WAL, checkpoint and history threads |
+//! | `cluster`, `workers` | Bootstrap, joining and peers; the WAL, checkpoint and history threads |
 //! | `snapshot` | Snapshot transfer between members |
 //! | `mailbox` | Queues and the messages between threads |
 //! | `storage`, `status` | The data directory; status reports |
@@ -70,10 +70,11 @@ pub use mailbox::LazyRead;
 pub use mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
 pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
 pub use node::{Node, WatchError};
+pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::directory::restore::{RestoreOptions, restore};
 pub use storage::directory::{disk_id, is_formatted, is_initialized};
-pub use transport::PeerTls;
+pub use transport::{PeerError, PeerErrorKind, PeerTls};
 pub use util::dns_cache::DnsCache;
 pub use util::log_throttle::LogThrottle;

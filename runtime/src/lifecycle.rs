@@ -8,15 +8,17 @@ use std::thread::{self, Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use quorate_core::{BirthRecord, BirthState, Replica};
+use quorate_core::Replica;
+use quorate_core::membership::ClusterOptions;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tracing::{error, info};
 
-use crate::cluster::{Peers, StartContext};
+use crate::cluster::{self, Peers, StartContext};
 use crate::config::{ExtendedOptions, Options};
 use crate::driver::{Driver, policy};
 use crate::error::{Fatal, StartError};
+use crate::identity::cluster_secret;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
@@ -24,7 +26,8 @@ use crate::node::Node;
 use crate::snapshot::{Incoming, Snapshots};
 use crate::storage::directory::DataDir;
 use crate::storage::files::DiskSpace;
-use crate::storage::recovery::{RecoveredState, recover};
+use crate::storage::format_gate::FormatGate;
+use crate::storage::recovery::RecoveredState;
 use crate::storage::reserve::Reserve;
 use crate::storage::snapshot_source::Summary;
 use crate::transport::Transport;
@@ -168,7 +171,7 @@ fn live(
 ) -> Result<(), Fatal> {
     let clock = Clock::start();
     let metrics = Arc::new(Metrics::new());
-    let prepared = prepare(options, space, inbox, &metrics, runtime, clock);
+    let prepared = prepare(options, extended, space, inbox, &metrics, runtime, clock);
     let (data_dir, start, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
         Ok(None) => {
@@ -180,6 +183,7 @@ fn live(
             return Ok(());
         }
     };
+    let (changes, member_changes) = watch::channel(());
     let shared = Arc::new(Shared {
         inbox: Arc::clone(inbox),
         id: start.opening.node,
@@ -187,10 +191,17 @@ fn live(
         metrics,
         watch_credit: options.watch_credit,
         auth: ArcSwap::new(Arc::clone(start.opening.store.auth())),
+        membership: ArcSwap::from_pointee(start.membership.clone()),
+        member_changes,
+        is_removed: false.into(),
+        leader: watch::Sender::new(None),
+        transfer_timeout: 2 * options.core.election_timeout,
+        format_gate: FormatGate::new((*data_dir).clone()),
+        data_dir: options.data_dir.clone(),
     });
     let _ = started.send(Ok(Node::new(Arc::clone(&shared))));
     run(
-        data_dir, start, peers, clock, options, extended, &shared, runtime,
+        data_dir, start, peers, clock, options, extended, &shared, changes, runtime,
     )
 }
 
@@ -198,48 +209,29 @@ fn live(
 /// before it is born; where it fails, the directory is free again.
 fn prepare(
     options: &Options,
+    extended: &ExtendedOptions,
     space: DiskSpace,
     inbox: &Arc<Inbox<Mail>>,
     metrics: &Metrics,
     runtime: &Handle,
     clock: Clock,
 ) -> Result<Option<(DataDir, RecoveredState, Peers)>, StartError> {
-    let data_dir = DataDir::open(options, space)?;
+    let mut options = options.clone();
+    options.format |= extended.join && cluster::can_join(&options);
+    let data_dir = DataDir::open(&options, space)?;
     let (identity, state) = data_dir.identity()?;
     let context = StartContext {
         data_dir: &data_dir,
-        options,
+        options: &data_dir.bootstrap_options(&options)?,
+        extended,
         identity: Arc::new(identity),
         inbox,
         metrics,
         runtime,
         clock,
     };
-    let begun = begin(&context, state)?;
+    let begun = cluster::enter(&context, state)?;
     Ok(begun.map(|(start, peers)| (data_dir, start, peers)))
-}
-
-/// Brings the member to its birth, unless it has that behind it, and recovers it. `None` where it
-/// is asked to stop before it is born.
-fn begin(
-    context: &StartContext<'_>,
-    state: BirthState,
-) -> Result<Option<(RecoveredState, Peers)>, StartError> {
-    let start = |record: BirthRecord| {
-        let node = record.node_of(context.identity.disk);
-        let node = node.expect("nobody is born with a record without its disk");
-        recover(context.data_dir, record, node, context.options)
-    };
-    if let (true, Some(record)) = (state.born, state.record.clone()) {
-        // Peers wait outside: there is nobody to answer them before.
-        let start = start(record)?;
-        return Ok(Some((start, Peers::start(context, state)?)));
-    }
-    let mut peers = Peers::start(context, state)?;
-    let Some(record) = peers.bootstrap(context)? else {
-        return Ok(None);
-    };
-    Ok(Some((start(record)?, peers)))
 }
 
 /// The driver runs here, its workers beside it.
@@ -251,6 +243,7 @@ fn run(
     options: &Options,
     extended: &ExtendedOptions,
     shared: &Arc<Shared>,
+    changes: watch::Sender<()>,
     runtime: &Handle,
 ) -> Result<(), Fatal> {
     let workers = Workers {
@@ -301,11 +294,18 @@ fn run(
     let result = {
         let (shared, workers) = (Arc::clone(shared), workers.clone());
         caught("driver", || {
-            let mut replica = Replica::new(options.core.clone(), start.opening, clock.now());
+            let mut cluster = ClusterOptions::new(cluster_secret());
+            cluster.format_max = peers.format_max();
+            cluster.ticket = start.ticket;
+            let mut replica =
+                Replica::with_cluster(options.core.clone(), start.opening, cluster, clock.now());
+            shared.membership.store(Arc::clone(replica.membership()));
             replica.set_policy(policy(extended));
             let inbox = Arc::clone(&shared.inbox);
             let snapshots = Snapshots::new(incoming, inbox, runtime.clone());
-            let driver = Driver::new(replica, clock, shared, workers, peers, snapshots, options);
+            let driver = Driver::new(
+                replica, clock, shared, workers, peers, snapshots, changes, options,
+            );
             if let Some(transport) = driver.run()? {
                 close_transport(transport, runtime);
             }

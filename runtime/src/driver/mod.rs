@@ -1,14 +1,18 @@
 //! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
 
+mod diagnostics;
+mod membership;
 mod pending;
 mod store;
 mod watches;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_core::{
-    Duration, Input, Instant, LogId, NodeId, Output, PeerFault, Replica, RequestError,
+    Duration, Index, Input, Instant, LogId, NodeId, Output, PeerFault, Replica, RequestError,
 };
+use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::cluster::Peers;
@@ -25,6 +29,7 @@ use crate::util::clock::Clock;
 use crate::util::log_throttle::LogThrottle;
 use crate::workers::Workers;
 use crate::workers::wal::LogMail;
+use membership::MembershipState;
 use pending::PendingRequests;
 pub(crate) use store::policy;
 use watches::WatchStreams;
@@ -59,6 +64,8 @@ pub(crate) struct Driver {
     peers: Peers,
     snapshots: Snapshots,
     traffic: Traffic,
+    membership: MembershipState,
+    recent_hashes: VecDeque<(Index, u128)>,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
     /// Who leads, and since when that is known.
@@ -75,12 +82,15 @@ impl Driver {
         workers: Workers,
         peers: Peers,
         snapshots: Snapshots,
+        member_changes: watch::Sender<()>,
         options: &Options,
     ) -> Self {
         Self {
             peers,
             snapshots,
             traffic: Traffic::default(),
+            membership: MembershipState::new(member_changes),
+            recent_hashes: VecDeque::new(),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
             leader: (None, clock.now()),
@@ -106,6 +116,7 @@ impl Driver {
     pub(crate) fn run(mut self) -> Result<Option<Transport>, Fatal> {
         let mut batch = Vec::new();
         let mut more = true;
+        self.follow_membership(self.clock.now());
         self.report_row_bytes();
         loop {
             let until = if more {
@@ -127,6 +138,8 @@ impl Driver {
                 self.replica.step(now, Input::Cancel { request });
             }
             more = self.handle_outputs(now);
+            self.check_membership();
+            self.record_hash();
             self.watch_leader(now);
             self.watch_checkpoint(now);
             self.tend_store();
@@ -142,10 +155,16 @@ impl Driver {
         let checkpoint = self.checkpoint.map(|(_, complain)| complain);
         let stop = self.stop.map(|since| since + STOP_MAX);
         let replica = self.replica.deadline();
-        [replica, self.pending.deadline(), checkpoint, stop]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            replica,
+            self.pending.deadline(),
+            self.peers.deadline(),
+            checkpoint,
+            stop,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn take(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
@@ -187,9 +206,23 @@ impl Driver {
                 return Ok(());
             }
             Mail::Held { to, source } => self.send_snapshot(to, source),
-            Mail::Transfer { to } => Input::Transfer { to },
+            Mail::TransferLeadership { to, reply } => {
+                let _ = reply.send(self.replica.transfer_leadership(now, to));
+                return Ok(());
+            }
+            Mail::ChangeMembership { change, reply } => {
+                let request = self.pending.add(now, reply, false);
+                self.replica.change_membership(now, request, change);
+                return Ok(());
+            }
+            Mail::Diagnostics { reply } => {
+                let _ = reply.send(self.diagnostics(now));
+                return Ok(());
+            }
             Mail::Input(input) => {
-                if let Input::SnapshotSent { to, delivered, .. } = &input {
+                if let Input::SnapshotSent { to, delivered, .. } = &input
+                    && !self.replica.membership().is_removed(*to)
+                {
                     let (name, peers) = (self.name_of(*to), &self.shared.metrics.peers);
                     peers.snapshot_ended(*to, &name, *delivered);
                 }
@@ -239,16 +272,24 @@ impl Driver {
                 self.snapshots.receive(name, read, write);
             }
             Arrival::Handshake { .. } | Arrival::Confirmation { .. } => {
-                self.peers.take(arrival);
-                self.peers.answer(now);
+                self.peers.on_bootstrap(now, &self.shared.birth, arrival);
             }
+            Arrival::Connected {
+                peer,
+                disk,
+                format_max,
+            } => self.replica.peer_connected(peer, disk, format_max),
+            Arrival::Removed => self.replica.notify_removed(now),
+            Arrival::Join { joiner, reply } => self.on_join(now, joiner, reply),
+            // Another member responded first.
+            Arrival::JoinReply { .. } => {}
         }
     }
 
     /// Has a snapshot sent; what comes of it is told when it has.
     fn send_snapshot(&mut self, to: NodeId, source: Result<SnapshotSource, String>) -> Input {
         let prepared = source.and_then(|source| {
-            let streams = self.peers.snapshot_streams(to);
+            let streams = self.peers.transport().map(|it| it.snapshot_streams(to));
             Ok((source, streams.ok_or("the peer transport is not running")?))
         });
         let name = self.name_of(to);
@@ -271,16 +312,12 @@ impl Driver {
         }
     }
 
-    fn name_of(&self, node: NodeId) -> String {
-        let founder = self.shared.birth.founder(node);
-        founder.map_or_else(|| "unknown".to_owned(), |founder| founder.name.clone())
-    }
-
     /// Whether there may be more to do at once.
     fn handle_outputs(&mut self, now: Instant) -> bool {
         for _ in 0..OUTPUTS_PER_ROUND {
             let output = self.replica.poll(now);
             self.show_auth();
+            self.follow_membership(now);
             let Some(output) = output else {
                 return false;
             };
@@ -301,6 +338,11 @@ impl Driver {
     }
 
     fn handle(&mut self, now: Instant, output: Output) {
+        if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
+            self.shared
+                .format_gate
+                .require(self.replica.required_format());
+        }
         match output {
             Output::Persist(write) => self.workers.write(LogMail::Write(write)),
             Output::TrimLog { below } => self.workers.write(LogMail::Trim(below)),
@@ -314,6 +356,7 @@ impl Driver {
             Output::DropSnapshot { last } => self.workers.discard(last),
             Output::ReadHistory { slice } => self.workers.read(slice),
             Output::Reply { request, result } => {
+                self.finish_join(request, &result);
                 if matches!(&result, Err(error) if !matches!(error, RequestError::Store { .. })) {
                     let metrics = &self.shared.metrics.raft;
                     if self.pending.is_read(request) {
@@ -345,7 +388,9 @@ impl Driver {
             }
             Output::Send { to, message } => {
                 self.traffic.on_send(now, to, &message);
-                self.peers.send(to, message);
+                if let Some(transport) = self.peers.transport() {
+                    transport.send(to, message);
+                }
             }
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),
         }
@@ -366,6 +411,7 @@ impl Driver {
             return;
         }
         self.leader = (leader, now);
+        self.shared.leader.send_replace(leader);
         self.traffic.on_leader_change();
         let term = self.replica.raft().hard_state().term;
         match leader {
@@ -391,9 +437,14 @@ impl Driver {
         metrics
             .store
             .show(&view.stats, keys, status.revision, watchers);
-        metrics.peers.show(&self.shared.birth, status.id);
+        let peers = &self.replica.peer_directory().peers;
+        metrics.peers.show(peers, status.id);
+        // A joiner knows its role before its log does.
+        let is_learner = self.replica.membership().is_learner(status.id);
+        metrics.raft.is_learner.set(is_learner.into());
         let matched = status.matched.iter();
-        let matched = matched.map(|(&node, &index)| (self.name_of(node), index));
+        let matched =
+            matched.filter_map(|(node, &index)| Some((peers.get(node)?.name.clone(), index)));
         metrics
             .peers
             .show_lag(status.last.index, &matched.collect());

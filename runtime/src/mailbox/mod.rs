@@ -5,16 +5,21 @@
 pub(crate) mod inbox;
 pub(crate) mod watcher;
 
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
+use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::store::{Auth, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BirthRecord, Duration, Input, NodeId, RequestError, Revision, WatchId};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::error::Fatal;
 use crate::metrics::Metrics;
+use crate::status::diagnostics::Diagnostics;
 use crate::status::view::View;
+use crate::storage::format_gate::FormatGate;
 use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::Arrival;
 use inbox::Inbox;
@@ -30,6 +35,15 @@ pub(crate) struct Shared {
     pub(crate) watch_credit: u32,
     /// Users and roles as far as this member has applied the log.
     pub(crate) auth: ArcSwap<Auth>,
+    /// The applied membership.
+    pub(crate) membership: ArcSwap<Membership>,
+    pub(crate) member_changes: watch::Receiver<()>,
+    pub(crate) is_removed: AtomicBool,
+    pub(crate) leader: watch::Sender<Option<NodeId>>,
+    /// How long a client waits for a leadership transfer.
+    pub(crate) transfer_timeout: Duration,
+    pub(crate) format_gate: FormatGate,
+    pub(crate) data_dir: PathBuf,
 }
 
 /// What a watch begins with, or how it ended before that.
@@ -56,8 +70,18 @@ pub(crate) enum Mail {
     Unwatch { watch: WatchId },
     /// Somebody wants to see the member as it is.
     View { reply: oneshot::Sender<View> },
-    /// An operator asks the leader to hand over.
-    Transfer { to: NodeId },
+    /// Starts a leadership transfer, and reports whether it could.
+    TransferLeadership {
+        to: NodeId,
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// From an operator.
+    ChangeMembership {
+        change: MembershipChange,
+        reply: Reply,
+    },
+    /// From an operator.
+    Diagnostics { reply: oneshot::Sender<Diagnostics> },
     /// From the transport.
     Arrival(Arrival),
     /// The checkpoint to be sent to this member, or why there is none.

@@ -176,8 +176,6 @@ impl RaftMetrics {
         self.id.get_or_create(&IdLabel { server_id }).set(1);
         self.has_leader.set(status.leader.is_some().into());
         self.is_leader.set((status.role == Role::Leader).into());
-        let is_learner = status.configuration.learners.contains(&status.id);
-        self.is_learner.set(is_learner.into());
         self.committed.set(gauge(status.committed.0));
         self.applied.set(gauge(status.applied.index.0));
         self.pending.set(gauge(status.pending.0));

@@ -12,7 +12,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use quorate_core::{BirthRecord, Index, NodeId};
+use quorate_core::{Founder, Index, NodeId};
 
 use super::gauge;
 
@@ -119,18 +119,14 @@ impl PeerMetrics {
         all
     }
 
-    /// Shows what is labelled by ids, to the member `me`.
-    pub(crate) fn show(&self, birth: &BirthRecord, me: NodeId) {
+    /// Copies the counts by name into etcd's series, which are labeled by ID.
+    pub(crate) fn show(&self, peers: &BTreeMap<NodeId, Founder>, me: NodeId) {
         let shown = &self.shown;
-        for (node, founder) in birth.nodes().filter(|(node, _)| *node != me) {
+        for (&node, member) in peers {
             let peer = PeerLabel {
-                peer: founder.name.clone(),
+                peer: member.name.clone(),
             };
-            let both = [
-                ("Local", me.to_string()),
-                ("Remote", node.to_string()),
-                ("peer", founder.name.clone()),
-            ];
+            let both = pair_labels(me, node, &member.name);
             let connected = self.connected.get_or_create(&peer).get();
             shown.connected.get_or_create(&both).set(connected);
             let counters = [
@@ -139,11 +135,45 @@ impl PeerMetrics {
                 ("From", &self.received_bytes, &shown.received_bytes),
             ];
             for (side, kept, family) in counters {
-                let labels = labels(side, node, &founder.name);
+                let labels = labels(side, node, &member.name);
                 copy(kept, &peer, &family.get_or_create(&labels));
             }
             let disconnected = shown.disconnected.get_or_create(&both);
             copy(&self.disconnected, &peer, &disconnected);
+        }
+    }
+
+    /// Removes the series labeled with the ID of a former member.
+    pub(crate) fn remove_member(&self, me: NodeId, node: NodeId, name: &str) {
+        let shown = &self.shown;
+        let (pair, to) = (pair_labels(me, node, name), labels("To", node, name));
+        shown.connected.remove(&pair);
+        shown.disconnected.remove(&pair);
+        shown.received_bytes.remove(&labels("From", node, name));
+        shown.sent_bytes.remove(&to);
+        shown.send_failures.remove(&to);
+        shown.round_trip.0.remove(&to);
+        shown.snapshots_under_way.remove(&to);
+        shown.snapshots_sent.remove(&to);
+        shown.snapshots_failed.remove(&to);
+    }
+
+    /// Removes the series labeled only with a name that no member has any more.
+    pub(crate) fn remove_name(&self, name: &str) {
+        let label = PeerLabel {
+            peer: name.to_owned(),
+        };
+        self.connected.remove(&label);
+        for family in [
+            &self.disconnected,
+            &self.sent,
+            &self.sent_bytes,
+            &self.send_failures,
+            &self.received,
+            &self.received_bytes,
+            &self.dials_failed,
+        ] {
+            family.remove(&label);
         }
     }
 
@@ -248,6 +278,11 @@ impl Shown {
 
 fn labels(side: &'static str, node: NodeId, name: &str) -> Labels<2> {
     [(side, node.to_string()), ("peer", name.to_owned())]
+}
+
+fn pair_labels(me: NodeId, node: NodeId, name: &str) -> Labels<3> {
+    let [remote, peer] = labels("Remote", node, name);
+    [("Local", me.to_string()), remote, peer]
 }
 
 fn copy(kept: &Family<PeerLabel, Counter>, peer: &PeerLabel, shown: &Counter) {

@@ -5,7 +5,9 @@
 //! version        written last when the directory is made: without it nothing else counts
 //! pending-restore  replaces `version` between a restore and the end of bootstrap
 //! identity       the disk's id and the member's key pair
-//! birth          what this member knows of who founds the cluster, and whether it is born
+//! birth          the bootstrap record, and whether this member is initialized
+//! ticket         the ID and first membership of a member that joined later
+//! force-new-cluster  present while `--force-new-cluster` changes the directory
 //! CURRENT        which generation of tables counts
 //! tables.<gen>/  the table store: the last checkpoint
 //! wal/           the log since then, at least
@@ -33,15 +35,19 @@ use crate::identity::{Identity, seed};
 use crate::storage::files::{Directory, DiskSpace, make_directory, sync_directory};
 use crate::storage::tables::Tables;
 
-/// The format of the directory. Another number is another program's.
+/// The format of a new directory, kept as long as it holds only data of cluster format 1.
 const FORMAT: u32 = 3;
+/// The format of a directory that may hold data of cluster format 2.
+const FORMAT_LATEST: u32 = 4;
 
 const LOCK: &str = "lock";
 const VERSION: &str = "version";
 const RESTORED: &str = "pending-restore";
 const FORMATTING: &str = "formatting";
 const IDENTITY: &str = "identity";
-const BIRTH: &str = "birth";
+pub(super) const BIRTH: &str = "birth";
+pub(super) const TICKET: &str = "ticket";
+pub(super) const FORCE_NEW: &str = "force-new-cluster";
 const CURRENT: &str = "CURRENT";
 const WAL: &str = "wal";
 const HISTORY: &str = "history";
@@ -101,7 +107,19 @@ impl Layout {
         self.space.clone()
     }
 
-    fn load<T: for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, StartError> {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Durably marks the directory with the latest format, which older releases refuse to open.
+    pub(super) fn upgrade_format(&self) -> Result<(), StartError> {
+        if self.load::<u32>(VERSION)? == FORMAT_LATEST {
+            return Ok(());
+        }
+        self.store(VERSION, &FORMAT_LATEST)
+    }
+
+    pub(super) fn load<T: for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, StartError> {
         let body = small::load(&self.root(), name).map_err(|e| wal_error(&self.path, e))?;
         let malformed = || Damage::new(&self.path.join(name), None, "cannot be decoded");
         match postcard::take_from_bytes(&body) {
@@ -110,7 +128,7 @@ impl Layout {
         }
     }
 
-    fn store<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StartError> {
+    pub(super) fn store<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StartError> {
         let body = postcard::to_allocvec(value).expect("plain data encodes");
         small::store(&mut self.root(), name, &body).map_err(|e| wal_error(&self.path, e))
     }
@@ -178,22 +196,12 @@ impl DataDir {
         Ok(data_dir)
     }
 
-    /// The identity, and what is known of the cluster's birth, checked against each other.
+    /// Loads the identity and the bootstrap state.
     pub(crate) fn identity(&self) -> Result<(Identity, BirthState), StartError> {
         let identity: Identity = self.load(IDENTITY)?;
         let state: BirthState = self.load(BIRTH)?;
-        let key = identity
-            .public_key()
-            .ok_or_else(|| Damage::new(&self.path.join(IDENTITY), None, "not a key pair"))?;
-        if state.born {
-            let founder = state.record.as_ref().and_then(|record| {
-                let node = record.node_of(identity.disk)?;
-                record.founder(node)
-            });
-            if founder.is_none_or(|founder| founder.key != key) {
-                let what = "does not match the identity file";
-                return Err(Damage::new(&self.path.join(BIRTH), None, what).into());
-            }
+        if identity.public_key().is_none() {
+            return Err(Damage::new(&self.path.join(IDENTITY), None, "not a key pair").into());
         }
         Ok((identity, state))
     }
@@ -303,17 +311,17 @@ impl DataDir {
 
     fn check_version(&self) -> Result<(), StartError> {
         let found: u32 = self.load(VERSION)?;
-        if found != FORMAT {
+        if !(FORMAT..=FORMAT_LATEST).contains(&found) {
             return Err(StartError::OtherVersion {
                 path: self.path.join(VERSION),
                 found: found.to_string(),
-                known: FORMAT,
+                known: FORMAT_LATEST,
             });
         }
         Ok(())
     }
 
-    fn remove_file(&self, name: &str) -> Result<(), StartError> {
+    pub(super) fn remove_file(&self, name: &str) -> Result<(), StartError> {
         let path = self.path.join(name);
         match fs::remove_file(&path) {
             Ok(()) => self.sync(),
@@ -359,7 +367,7 @@ pub(crate) fn wal_error(directory: &Path, error: WalError) -> StartError {
         WalError::Version { file, found } => StartError::OtherVersion {
             path: directory.join(file),
             found: found.to_string(),
-            known: FORMAT,
+            known: FORMAT_LATEST,
         },
         WalError::Exists => StartError::Foreign {
             path: directory.to_owned(),
@@ -444,8 +452,8 @@ fn is_empty_directory(path: &Path) -> bool {
 /// Whether a file of this name may be ours.
 fn is_ours(name: &str) -> bool {
     let known = [
-        LOCK, VERSION, FORMATTING, IDENTITY, BIRTH, CURRENT, WAL, HISTORY, RESERVE, INCOMING,
-        FIXTURES, RESTORED,
+        LOCK, VERSION, FORMATTING, IDENTITY, BIRTH, TICKET, FORCE_NEW, CURRENT, WAL, HISTORY,
+        RESERVE, INCOMING, FIXTURES, RESTORED,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
     let generation = name.trim_end_matches(".damaged").strip_prefix(TABLES);

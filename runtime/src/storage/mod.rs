@@ -1,7 +1,10 @@
 //! The data directory and the files in it. Everything here blocks on disk I/O.
 
 pub(crate) mod directory;
+pub(crate) mod enrollment;
 pub(crate) mod files;
+pub(crate) mod force_new;
+pub(crate) mod format_gate;
 pub(crate) mod history;
 pub(crate) mod recovery;
 pub(crate) mod reserve;

@@ -3,15 +3,17 @@
 use std::path::Path;
 use std::thread;
 
+use quorate_core::membership::{JoinTicket, Membership};
 use quorate_core::store::Store;
 use quorate_core::wal::{self, Misfit, Recovered, Tail, Wal, WalError};
-use quorate_core::{BirthRecord, LogId, NodeId, Opening};
+use quorate_core::{LogId, Opening};
 use tracing::{info, warn};
 
 use crate::config::Options;
 use crate::error::{Damage, RESTORE, StartError};
 use crate::identity::seed;
 use crate::storage::directory::{DataDir, wal_error};
+use crate::storage::enrollment::Enrollment;
 use crate::storage::files::{Directory, make_directory};
 use crate::storage::history;
 use crate::storage::tables::{Tables, verify};
@@ -19,6 +21,9 @@ use crate::storage::tables::{Tables, verify};
 /// What a member starts with.
 pub(crate) struct RecoveredState {
     pub(crate) opening: Opening,
+    /// The latest membership on disk, which may be uncommitted.
+    pub(crate) membership: Membership,
+    pub(crate) ticket: Option<JoinTicket>,
     pub(crate) log: Wal<Directory>,
     pub(crate) tables: Tables,
     pub(crate) generation: u64,
@@ -30,10 +35,15 @@ pub(crate) struct RecoveredState {
 /// Whatever cannot be trusted, by name; nothing that counts is changed then.
 pub(crate) fn recover(
     data_dir: &DataDir,
-    birth: BirthRecord,
-    node: NodeId,
+    enrollment: Enrollment,
     options: &Options,
 ) -> Result<RecoveredState, StartError> {
+    let Enrollment {
+        birth,
+        node,
+        ticket,
+        ..
+    } = enrollment;
     data_dir.finish_restore(&birth)?;
     let generation = data_dir.generation()?;
     let directory = data_dir.tables(generation);
@@ -59,7 +69,14 @@ pub(crate) fn recover(
     history::verify(&data_dir.history(), survey?, store.slices())?;
     let applied = store.applied();
     let hard_state = recovered.hard_state;
-    let tail = beside(data_dir, &birth, applied, recovered)?;
+    let is_alone = Membership::recovered(&birth, &store, &recovered.entries).is_sole_voter(node);
+    let tail = beside(data_dir, is_alone, applied, recovered)?;
+    let mut membership = Membership::recovered(&birth, &store, &tail.entries);
+    if let Some(ticket) = &ticket
+        && ticket.membership.version() > membership.version()
+    {
+        membership.clone_from(&ticket.membership);
+    }
 
     // From here on files change.
     log.resume_with(&tail)
@@ -87,6 +104,8 @@ pub(crate) fn recover(
     };
     Ok(RecoveredState {
         opening,
+        membership,
+        ticket,
         log,
         tables,
         generation,
@@ -160,7 +179,7 @@ fn rebuild(
 /// What counts of the log beside tables that end with `applied`.
 fn beside(
     data_dir: &DataDir,
-    birth: &BirthRecord,
+    is_alone: bool,
     applied: LogId,
     recovered: Recovered,
 ) -> Result<Tail, StartError> {
@@ -173,7 +192,7 @@ fn beside(
     }
     let damage = recovered.damage.clone();
     let tail = recovered
-        .beside(applied, birth.founders.len() == 1)
+        .beside(applied, is_alone)
         .map_err(|misfit| unfit(data_dir, misfit, damage.as_ref()))?;
     if let Some(damage) = damage {
         warn!(

@@ -83,7 +83,7 @@ impl Trio {
 }
 
 /// A UDP port of 127.0.0.1 that nobody has, and no other test of this process was given.
-fn free_port() -> SocketAddr {
+pub(super) fn free_port() -> SocketAddr {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");

@@ -5,6 +5,7 @@ mod corruption;
 mod directory;
 mod disk_full;
 mod member;
+mod membership;
 mod space;
 
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@ use quinn::ClientConfig;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use super::diagnosis::{PeerError, PeerErrorKind, no_response};
 use super::endpoint::transport_config;
 use super::hello::{self, Role};
 use super::link::Link;
@@ -16,13 +17,21 @@ use super::peer::Peer;
 use super::refusal::{About, CODE_DUPLICATE, Failure, Reason};
 use crate::identity;
 
-/// Lives as long as the transport.
+/// Keeps `peer` connected for as long as it is in the roster.
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     let (min, max) = (network.limits.dial_pause_min, network.limits.dial_pause_max);
     let mut pause = min;
     loop {
         let mut began = Instant::now();
         peer.vacant().await;
+        if !peer.is_listed() {
+            // A peer admitted by its voucher needs a moment to register its connection.
+            sleep(max).await;
+            if network.release(&peer) {
+                return;
+            }
+            continue;
+        }
         let mut lasted = began.elapsed();
         if let Some(link) = dial_all(&network, &peer).await {
             began = Instant::now();
@@ -38,14 +47,14 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     }
 }
 
-/// Tries all addresses of all peer URLs in turn. Nothing where a connection came in meanwhile.
+/// Tries each address of each peer URL, until one connects or the peer connects to this member.
 async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>> {
-    let (mut failures, mut is_taken) = (Vec::new(), false);
-    for url in &peer.urls {
-        let (host, addresses) = match look_up(network, url).await {
+    let (mut errors, mut is_duplicate) = (Vec::new(), false);
+    for url in &peer.urls() {
+        let (host, addresses) = match resolve(network, url).await {
             Ok(found) => found,
-            Err(what) => {
-                failures.push(format!("{url}: {what}"));
+            Err(error) => {
+                errors.push(error);
                 continue;
             }
         };
@@ -55,54 +64,65 @@ async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>>
             }
             match dial(network, peer, host, address).await {
                 Ok(link) => return Some(link),
-                // The better one may be on its way, or of a stranger who lives there: the member
-                // may have another address.
-                Err(Failure::Duplicate) => is_taken = true,
+                // The preferred connection may be an unknown peer's, so try the other addresses.
+                Err(Failure::Duplicate) => is_duplicate = true,
                 Err(failure) => {
                     debug!(peer = %peer.name, %address, %failure, "dial failed");
-                    failures.push(format!("{url} at {address}: {failure}"));
-                    let about = About::Peer(peer.name.clone());
-                    network.refusals.hear(about, &failure);
+                    network
+                        .refusals
+                        .hear(About::Peer(peer.name.clone()), &failure);
+                    errors.push(PeerError::of_dial(url, address, &failure).await);
                 }
             }
         }
     }
-    if !peer.is_connected() && !is_taken {
+    let error = errors.into_iter().reduce(PeerError::merge)?;
+    if peer.is_listed() && !peer.is_connected() && !is_duplicate {
         peer.counts.dials_failed.inc();
-        let refusals = &network.refusals;
-        refusals.unreachable(&peer.name, &failures.join("; "));
+        network
+            .refusals
+            .unreachable(&peer.name, error.kind.as_str(), &error.message);
+        peer.slots().error = Some(error);
         network.unreachable(peer);
     }
     None
 }
 
-/// Dials one address, once.
-pub(super) async fn dial(
-    network: &Arc<Network>,
-    peer: &Arc<Peer>,
+/// Completes the QUIC and TLS handshake with one address.
+pub(super) async fn connect(
+    network: &Network,
     host: &str,
     address: SocketAddr,
-) -> Result<Arc<Link>, Failure> {
+) -> Result<quinn::Connection, Failure> {
     let lost = |what: &str| Failure::Lost(what.to_owned());
     let endpoint = network
         .endpoint_for(address)
         .ok_or_else(|| lost("this host does not support the address family"))?;
     let mut config = ClientConfig::new(network.credentials.sides().client);
     config.transport_config(transport_config(&network.limits));
-    let challenge = network.challenge();
     let connecting = endpoint
         .connect_with(config, address, host)
         .map_err(|e| lost(&e.to_string()))?;
     let connection = timeout(network.limits.dial_timeout, connecting).await;
-    let connection = connection.map_err(|_| lost("no QUIC response"))??;
+    Ok(connection.map_err(|_| no_response())??)
+}
 
+/// Connects to one address and authenticates the peer.
+pub(super) async fn dial(
+    network: &Arc<Network>,
+    peer: &Peer,
+    host: &str,
+    address: SocketAddr,
+) -> Result<Arc<Link>, Failure> {
+    let challenge = network.challenge();
+    let connection = connect(network, host, address).await?;
     let result = async {
-        let own = network.hello(Some(&peer.name));
+        let own = network.hello(Some(peer));
         let hello = hello::exchange(&connection, Role::Dialer, &own, &network.identity);
         let hello = timeout(network.limits.hello_timeout, hello).await;
         let hello = hello
             .map_err(|_| Failure::refused(Reason::HelloTimeout, "no hello received in time"))??;
-        let peer = network.check_hello(&hello, challenge, Some(&peer.name))?;
+        let peer = network.check_hello(&hello, challenge, Some(peer))?;
         network.register(connection.clone(), peer, &hello, &own, challenge, true)
     };
     let result = result.await;
@@ -124,11 +144,16 @@ pub(super) fn close(connection: &quinn::Connection, failure: &Failure) {
 
 /// The host and the addresses that a peer URL means now, or did when the name service last knew:
 /// whoever is there has to prove who it is.
-async fn look_up<'a>(
+pub(super) async fn resolve<'a>(
     network: &Network,
     url: &'a str,
-) -> Result<(&'a str, Vec<SocketAddr>), String> {
-    let (host, port) = host_and_port(url).ok_or("a peer URL must be http(s)://HOST:PORT")?;
+) -> Result<(&'a str, Vec<SocketAddr>), PeerError> {
+    let error = |cause: &str| PeerError {
+        kind: PeerErrorKind::Dns,
+        message: format!("{url}: {cause}"),
+    };
+    let (host, port) =
+        host_and_port(url).ok_or_else(|| error("a peer URL must be http(s)://HOST:PORT"))?;
     let place = match host.contains(':') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
@@ -140,7 +165,7 @@ async fn look_up<'a>(
         Err(_) => "DNS lookup timed out".to_owned(),
     };
     match network.names.known(&place) {
-        known if known.is_empty() => Err(what),
+        known if known.is_empty() => Err(error(&what)),
         known => Ok((host, known)),
     }
 }

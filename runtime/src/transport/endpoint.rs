@@ -1,8 +1,9 @@
-//! UDP sockets, QUIC settings, and accepting connections.
+//! QUIC endpoints: their settings, and accepting connections.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::QuicServerConfig;
@@ -16,13 +17,14 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::debug;
 
 use super::dial::close;
-use super::hello::{self, Role};
+use super::hello::{self, Hello, Role};
 use super::link::{
     Link, RECEIVE_BYTES, SEND_BYTES, STREAM_BYTES, STREAMS_BOTH_WAYS, STREAMS_ONE_WAY,
 };
 use super::network::Network;
 use super::options::Limits;
 use super::refusal::{About, Failure, Reason};
+use super::{join, socket};
 use crate::error::StartError;
 
 /// Unread bytes that a connection may hold of which nothing is proved: a hello fits.
@@ -34,6 +36,9 @@ const INCOMING_BYTES: u64 = 16 << 10;
 const INCOMING_BYTES_ALL: u64 = 4 << 20;
 /// A round trip inside a site. The default, 333 ms, waits long for the first packet lost.
 const INITIAL_ROUND_TRIP_MILLIS: u64 = 20;
+/// Time for a removed member to verify this member's hello, without which it would not believe
+/// the refusal that follows.
+const HELLO_DELIVERY: Duration = Duration::from_millis(500);
 /// The only version of QUIC spoken: RFC 9000.
 const QUIC_VERSION: u32 = 1;
 
@@ -51,7 +56,7 @@ pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
         .send_window(SEND_BYTES)
         .max_idle_timeout(idle)
         .keep_alive_interval(Some(limits.keep_alive))
-        .initial_rtt(std::time::Duration::from_millis(INITIAL_ROUND_TRIP_MILLIS))
+        .initial_rtt(Duration::from_millis(INITIAL_ROUND_TRIP_MILLIS))
         .datagram_receive_buffer_size(None)
         .congestion_controller_factory(Arc::new(CubicConfig::default()))
         .enable_segmentation_offload(limits.segmentation_offload);
@@ -83,37 +88,9 @@ pub(super) fn dialing() -> [Option<Endpoint>; 2] {
         SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     ];
     any.map(|address| {
-        let socket = UdpSocket::bind(address).ok()?;
+        let socket = socket::open(address, false).ok()?;
         endpoint(socket, None).ok()
     })
-}
-
-/// Opens the sockets that listen. A loopback address that does not exist is left out, as long as
-/// there is another: `localhost` means both families.
-pub(super) fn bind(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartError> {
-    let mut sockets = Vec::new();
-    let mut left_out = None;
-    for &address in addresses {
-        match UdpSocket::bind(address) {
-            Ok(socket) => sockets.push(socket),
-            Err(source) => {
-                let is_missing = matches!(
-                    source.kind(),
-                    io::ErrorKind::AddrNotAvailable | io::ErrorKind::Unsupported
-                );
-                let error = StartError::Listen { address, source };
-                if !(is_missing && address.ip().is_loopback()) {
-                    return Err(error);
-                }
-                debug!(%address, "skipping unavailable loopback address");
-                left_out = Some(error);
-            }
-        }
-    }
-    match left_out {
-        Some(error) if sockets.is_empty() => Err(error),
-        Some(_) | None => Ok(sockets),
-    }
 }
 
 /// Hears peers on `sockets`.
@@ -170,23 +147,12 @@ fn admit(network: &Network, incoming: Incoming) -> Option<(Incoming, OwnedSemaph
 }
 
 async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphorePermit) {
-    let about = About::Address(incoming.remote_address().ip());
-    let challenge = network.challenge();
-    let patience = network.limits.hello_timeout;
-    let result = match incoming.accept() {
-        Ok(connecting) => {
-            let greeting = timeout(patience, greet(&network, connecting, challenge));
-            let in_time = greeting.await;
-            in_time.unwrap_or_else(|_| {
-                let words = "handshake timed out";
-                Err(Failure::refused(Reason::HelloTimeout, words))
-            })
-        }
-        Err(error) => Err(error.into()),
-    };
+    let about = About::Address(incoming.remote_address().ip().to_canonical());
+    let result = accept(&network, incoming).await;
     drop(permit);
     match result {
-        Ok(link) => link.run().await,
+        Ok(Some(link)) => link.run().await,
+        Ok(None) => {}
         Err(failure) => {
             debug!(%about, %failure, "incoming peer connection failed");
             network.refusals.hear(about, &failure);
@@ -194,25 +160,43 @@ async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphore
     }
 }
 
-async fn greet(
-    network: &Arc<Network>,
-    connecting: Connecting,
-    challenge: u64,
-) -> Result<Arc<Link>, Failure> {
-    let connection = connecting.await?;
-    let mut guard = HelloTimeoutGuard(Some(connection.clone()));
-    let result = async {
-        let own = network.hello(None);
-        let hello = hello::exchange(&connection, Role::Acceptor, &own, &network.identity).await?;
-        let peer = network.check_hello(&hello, challenge, None)?;
-        network.register(connection.clone(), peer, &hello, &own, challenge, false)
-    };
-    let result = result.await;
-    guard.0 = None;
+/// Authenticates an incoming connection. Returns `None` after serving a join request.
+async fn accept(network: &Arc<Network>, incoming: Incoming) -> Result<Option<Arc<Link>>, Failure> {
+    let challenge = network.challenge();
+    let own = network.hello(None);
+    let handshake = handshake(network, incoming.accept()?, &own);
+    let (connection, hello) = timeout(network.limits.hello_timeout, handshake)
+        .await
+        .map_err(|_| Failure::refused(Reason::HelloTimeout, "handshake timed out"))??;
+    if hello.is_joining() {
+        join::respond(network, &connection, hello.founder).await?;
+        return Ok(None);
+    }
+    let register =
+        |peer| network.register(connection.clone(), peer, &hello, &own, challenge, false);
+    let result = network
+        .check_hello(&hello, challenge, None)
+        .and_then(register);
     if let Err(failure) = &result {
+        if matches!(failure, Failure::Refused(refusal) if refusal.reason == Reason::Removed) {
+            let _ = timeout(HELLO_DELIVERY, connection.closed()).await;
+        }
         close(&connection, failure);
     }
-    result
+    result.map(Some)
+}
+
+async fn handshake(
+    network: &Network,
+    connecting: Connecting,
+    own: &Hello,
+) -> Result<(quinn::Connection, Hello), Failure> {
+    let connection = connecting.await?;
+    let mut guard = HelloTimeoutGuard(Some(connection.clone()));
+    let result = hello::exchange(&connection, Role::Acceptor, own, &network.identity).await;
+    guard.0 = None;
+    let hello = result.inspect_err(|failure| close(&connection, failure))?;
+    Ok((connection, hello))
 }
 
 /// A connection whose hello does not come in time is dropped by its task: the peer is told why.

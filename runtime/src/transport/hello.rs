@@ -1,7 +1,7 @@
 //! The handshake in which each side of a connection proves its identity.
 //!
 //! ```text
-//! stream kind: u8 | length of the hello: u32 | hello: postcard | signature: 64 bytes
+//! stream kind: u8 | length of the hello: u32 | hello, extension: postcard | signature: 64 bytes
 //! ```
 //!
 //! The signature is over the bytes of the hello, the role of its sender and the TLS exporter, which
@@ -9,7 +9,8 @@
 //! who holds two connections.
 
 use quinn::{Connection, RecvStream, SendStream};
-use quorate_core::{Founder, codec};
+use quorate_core::membership::ClusterFormat;
+use quorate_core::{Founder, NodeId};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
@@ -34,8 +35,8 @@ const EXPORTER_BYTES: usize = 32;
 pub(super) struct Hello {
     /// The versions of the protocol it speaks. In postcard its numbers are the first two bytes.
     pub(super) protocol: Versions,
-    /// The versions of frames it reads.
-    pub(super) frames: Versions,
+    /// The cluster formats it can work in.
+    pub(super) formats: Versions,
     /// A number of its process: a restarted peer has another one.
     pub(super) run: u64,
     /// `--initial-cluster-token`.
@@ -46,20 +47,56 @@ pub(super) struct Hello {
     pub(super) founder: Founder,
     /// Whom the dialer means: a wrong URL must not cost the right connection.
     pub(super) to: Option<String>,
+    /// Encoded after the other fields. Members that know only format 1 neither send nor read it.
+    #[serde(skip)]
+    pub(super) extension: Option<Extension>,
+}
+
+/// The part of the hello that came with membership changes. Its sender accepts a priority stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Extension {
+    /// The sender's ID, once it is initialized.
+    pub(super) node: Option<NodeId>,
+    /// The ID of the member being dialed. Names and URLs can be reused; IDs cannot.
+    pub(super) to: Option<NodeId>,
+    /// Proof that the sender knows the cluster secret.
+    pub(super) voucher: Option<Vec<u8>>,
+    /// The sender has no ID yet. If it is the dialer, this is a join request.
+    pub(super) is_joining: bool,
+}
+
+impl Hello {
+    pub(super) fn node(&self) -> Option<NodeId> {
+        self.extension.as_ref()?.node
+    }
+
+    pub(super) fn is_joining(&self) -> bool {
+        matches!(&self.extension, Some(extension) if extension.is_joining)
+    }
+
+    fn encode(&self) -> postcard::Result<Vec<u8>> {
+        match &self.extension {
+            Some(extension) => postcard::to_allocvec(&(self, extension)),
+            None => postcard::to_allocvec(self),
+        }
+    }
 }
 
 /// A range of versions, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Versions {
-    lowest: u8,
-    highest: u8,
+    pub(super) lowest: u8,
+    pub(super) highest: u8,
 }
 
 impl Versions {
     /// What this program speaks.
     pub(super) const PROTOCOL: Self = Self::only(PROTOCOL);
-    /// What this program reads.
-    pub(super) const FRAMES: Self = Self::only(codec::VERSION);
+    /// The cluster formats that this program supports.
+    const FORMATS: Self = Self {
+        lowest: ClusterFormat::V1.0,
+        highest: ClusterFormat::LATEST.0,
+    };
 
     const fn only(version: u8) -> Self {
         Self {
@@ -68,14 +105,15 @@ impl Versions {
         }
     }
 
-    fn check(self, what: &str, own: Self) -> Result<(), Failure> {
+    pub(super) fn check(self, what: &str, own: Self) -> Result<(), Failure> {
         if self.lowest <= own.highest && own.lowest <= self.highest {
             return Ok(());
         }
         Err(Failure::refused(
             Reason::Version,
             format!(
-                "{what} versions {} to {} and {} to {} do not overlap: upgrade the older member",
+                "{what} versions {} to {} and {} to {} do not overlap: upgrade the older member, \
+                 or drop its --cluster-format",
                 self.lowest, self.highest, own.lowest, own.highest
             ),
         ))
@@ -116,13 +154,13 @@ pub(super) async fn exchange(
     match role {
         Role::Dialer => {
             let (mut send, mut receive) = connection.open_bi().await?;
-            say(&mut send, &own).await?;
-            hear(connection, role.other(), &mut receive).await
+            write(&mut send, &own).await?;
+            read(connection, role.other(), &mut receive).await
         }
         Role::Acceptor => {
             let (mut send, mut receive) = connection.accept_bi().await?;
-            let peer = hear(connection, role.other(), &mut receive).await?;
-            say(&mut send, &own).await?;
+            let peer = read(connection, role.other(), &mut receive).await?;
+            write(&mut send, &own).await?;
             Ok(peer)
         }
     }
@@ -135,7 +173,7 @@ pub(super) fn seal(
     hello: &Hello,
     identity: &Identity,
 ) -> Result<Vec<u8>, Failure> {
-    let hello = postcard::to_allocvec(hello).map_err(|e| Failure::Lost(e.to_string()))?;
+    let hello = hello.encode().map_err(|e| Failure::Lost(e.to_string()))?;
     let signed = signed(connection, role, &hello)?;
     let signature = identity.sign(&signed);
     let signature = signature.ok_or_else(|| Failure::Lost("no identity key".to_owned()))?;
@@ -156,14 +194,14 @@ fn signed(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec<u8>, 
     Ok([DOMAIN, &[role.byte()], &exporter, hello].concat())
 }
 
-async fn say(stream: &mut SendStream, bytes: &[u8]) -> Result<(), Failure> {
+async fn write(stream: &mut SendStream, bytes: &[u8]) -> Result<(), Failure> {
     stream.write_all(bytes).await?;
     // It fails only where it was finished before.
     let _ = stream.finish();
     Ok(())
 }
 
-async fn hear(
+async fn read(
     connection: &Connection,
     role: Role,
     stream: &mut RecvStream,
@@ -199,9 +237,12 @@ fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
         return Err(Failure::malformed("truncated hello"));
     };
     Versions { lowest, highest }.check("protocol", Versions::PROTOCOL)?;
-    let hello: Hello =
-        postcard::from_bytes(bytes).map_err(|_| Failure::malformed("cannot decode the hello"))?;
-    hello.frames.check("format", Versions::FRAMES)?;
+    let malformed = |_| Failure::malformed("cannot decode the hello");
+    let (mut hello, rest) = postcard::take_from_bytes::<Hello>(bytes).map_err(malformed)?;
+    hello.formats.check("cluster format", Versions::FORMATS)?;
+    if !rest.is_empty() {
+        hello.extension = Some(postcard::from_bytes(rest).map_err(malformed)?);
+    }
     Ok(hello)
 }
 
@@ -214,7 +255,7 @@ mod tests {
     fn hello() -> Hello {
         Hello {
             protocol: Versions::PROTOCOL,
-            frames: Versions::FRAMES,
+            formats: Versions::FORMATS,
             run: 7,
             token: "token".to_owned(),
             cluster: Some(9),
@@ -225,6 +266,7 @@ mod tests {
                 key: [2; 32],
             },
             to: Some("b".to_owned()),
+            extension: None,
         }
     }
 
@@ -244,10 +286,21 @@ mod tests {
         assert_eq!(reason(&[PROTOCOL + 1, PROTOCOL + 2]), Some(Reason::Version));
         assert_eq!(reason(&[PROTOCOL, PROTOCOL + 2]), Some(Reason::Malformed));
         let mut other = hello();
-        other.frames = Versions::only(codec::VERSION + 1);
+        other.formats = Versions::only(ClusterFormat::LATEST.0 + 1);
         let bytes = postcard::to_allocvec(&other).expect("it encodes");
         assert_eq!(reason(&bytes), Some(Reason::Version));
         assert_eq!(reason(&[]), Some(Reason::Malformed));
+    }
+
+    #[test]
+    fn the_extension_is_invisible_to_a_format_1_decoder() {
+        let extended = Hello {
+            extension: Some(Extension::default()),
+            ..hello()
+        };
+        let bytes = extended.encode().expect("it encodes");
+        assert_eq!(parse(&bytes), Ok(extended));
+        assert_eq!(postcard::from_bytes(&bytes), Ok(hello()));
     }
 
     #[test]

@@ -1,18 +1,18 @@
 //! The streams of one authenticated connection.
 //!
-//! | first byte | stream | what |
+//! | First byte | Stream | Carries |
 //! |---|---|---|
-//! | `h` | the dialer's first, both ways | the hello |
-//! | `r` | one way, one for each side, for as long as the connection lasts | frames back to back |
-//! | `f` | one way, one for each message | a forwarded message |
-//! | `s` | both ways, one for each attempt to send a snapshot | its frames and replies |
+//! | `h` | the dialer's first, bidirectional | the hello |
+//! | `p` | one per side, long-lived | heartbeats, votes, replies and [`Control`] frames |
+//! | `r` | one per side, long-lived | appends, in order |
+//! | `f` | one per message | forwarded proposals |
+//! | `s` | one per attempt, bidirectional | a snapshot and its replies |
 //!
-//! The `r` stream carries messages and [`Control`] frames in one order: a member says that it is
-//! born before it sends its first message. What an `s` stream carries is read elsewhere, at a lower
-//! priority than `r`.
+//! Streams are sent in that order of priority, so a large append on a slow link does not delay a
+//! heartbeat. A peer whose hello has no extension does not know `p`, and gets its frames on `r`.
 //!
-//! Memory is bounded: a stream that is not read holds at most its window, all streams of one
-//! connection together [`RECEIVE_BYTES`]; what was read waits against permits.
+//! Memory is bounded: an unread stream holds at most its window, a connection at most
+//! [`RECEIVE_BYTES`], and decoded messages hold permits until the driver takes them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -21,13 +21,15 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use quorate_core::codec::{self, HEADER_BYTES, TAG_MESSAGE};
+use quorate_core::membership::{ClusterFormat, ClusterSecret};
 use quorate_core::raft::{Entry, Message, MessageBody};
-use quorate_core::{Confirmation, DiskId};
+use quorate_core::{Confirmation, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::hello::Hello;
 use super::network::Network;
 use super::peer::Peer;
 use super::queue::Queue;
@@ -37,11 +39,11 @@ use super::{Arrival, Lane, lane};
 /// Unread bytes that one stream may hold.
 pub(super) const STREAM_BYTES: u32 = 8 << 20;
 /// Unread bytes that all streams of one connection may hold.
-pub(super) const RECEIVE_BYTES: u32 = 24 << 20;
+pub(super) const RECEIVE_BYTES: u32 = 32 << 20;
 /// Bytes sent and not yet acknowledged.
-pub(super) const SEND_BYTES: u64 = 24 << 20;
-/// Streams of forwarded messages at a time, and room for `r`.
-pub(super) const STREAMS_ONE_WAY: u32 = 66;
+pub(super) const SEND_BYTES: u64 = 32 << 20;
+/// Streams of forwarded messages at a time, plus `p` and `r`.
+pub(super) const STREAMS_ONE_WAY: u32 = 67;
 /// The hello's, and snapshots'.
 pub(super) const STREAMS_BOTH_WAYS: u32 = 4;
 
@@ -57,9 +59,9 @@ const CONFIRMATIONS_MAX: usize = 16;
 /// The longest forwarded message that is taken. A request is at most the 10 MiB that a client may
 /// send, and its path.
 const FORWARD_BYTES_MAX: usize = 16 << 20;
-/// Above the default of 0, for what must not wait.
+/// Stream priorities. Forwarded proposals have the default, 0.
+const PRIORITY_CONTROL: i32 = 2;
 const PRIORITY_RAFT: i32 = 1;
-/// Below it, for what can wait.
 const PRIORITY_SNAPSHOT: i32 = -1;
 /// Messages encoded for one write, about.
 const WRITE_BYTES: usize = 1 << 20;
@@ -74,13 +76,15 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 const TAG_CONTROL: u8 = b'c';
 
 const _: () = assert!(STREAMS_ONE_WAY as usize > FORWARDS);
-const _: () = assert!(STREAM_BYTES as u64 + (FORWARD_BYTES as u64) < SEND_BYTES);
-const _: () = assert!(STREAM_BYTES < RECEIVE_BYTES);
+// Stalled appends, proposals and a snapshot together must leave window for the priority stream.
+const _: () = assert!(3 * (STREAM_BYTES as u64) < SEND_BYTES);
+const _: () = assert!(3 * STREAM_BYTES < RECEIVE_BYTES);
 
 /// What a stream is for: its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Hello,
+    Priority,
     Raft,
     Forward,
     Snapshot,
@@ -90,6 +94,7 @@ impl Kind {
     pub(super) const fn byte(self) -> u8 {
         match self {
             Self::Hello => b'h',
+            Self::Priority => b'p',
             Self::Raft => b'r',
             Self::Forward => b'f',
             Self::Snapshot => b's',
@@ -97,7 +102,13 @@ impl Kind {
     }
 
     fn of(byte: u8) -> Option<Self> {
-        let all = [Self::Hello, Self::Raft, Self::Forward, Self::Snapshot];
+        let all = [
+            Self::Hello,
+            Self::Priority,
+            Self::Raft,
+            Self::Forward,
+            Self::Snapshot,
+        ];
         all.into_iter().find(|kind| kind.byte() == byte)
     }
 }
@@ -106,13 +117,15 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Control {
     Confirm(Confirmation),
-    /// The sender is born since it said hello.
-    Born {
+    /// The sender finished bootstrap after it sent its hello.
+    Initialized {
         cluster: u128,
     },
+    /// Lets a member that missed the activation of format 2 verify vouchers.
+    Secret(ClusterSecret),
 }
 
-/// What waits for the `r` stream.
+/// A frame queued for a [`Channel`].
 #[derive(Debug)]
 enum Item {
     Message(Message),
@@ -132,46 +145,72 @@ pub(super) struct Link {
     /// Whether this member dialed.
     pub(super) dialed: bool,
     pub(super) challenge: u64,
-    /// The hash of the record the peer is born with, once it has said so.
+    /// The hash of the peer's bootstrap record, once it is initialized.
     pub(super) cluster: OnceLock<u128>,
-    raft: Queue<Item>,
+    pub(super) format_max: ClusterFormat,
+    /// Whether the peer's hello had the extension.
+    is_extended: bool,
+    priority: Channel,
+    raft: Channel,
     forwards: Queue<Message>,
-    /// Whether the peer's `r` stream is there: a second one is none of this protocol.
+}
+
+/// A pair of long-lived streams, one in each direction.
+#[derive(Debug)]
+struct Channel {
+    queue: Queue<Item>,
+    /// An overflow was reported, and the queue has not drained since.
+    has_overflowed: AtomicBool,
+    /// The peer has opened its stream. It may do so only once.
     is_read: AtomicBool,
 }
 
-/// What a [`Link`] is made of.
-pub(super) struct Authenticated {
-    pub(super) peer: Arc<Peer>,
-    pub(super) connection: Connection,
-    pub(super) disk: DiskId,
-    pub(super) key: [u8; 32],
-    pub(super) run: u64,
-    pub(super) dialed: bool,
-    pub(super) challenge: u64,
-    pub(super) cluster: Option<u128>,
-}
-
 impl Link {
-    pub(super) fn new(network: Arc<Network>, proved: Authenticated) -> Self {
-        let limits = &network.limits;
-        let (items, bytes) = (limits.queue_messages, limits.queue_bytes);
-        // Who proved nothing was not worth more.
-        let window = VarInt::from_u32(RECEIVE_BYTES);
-        proved.connection.set_receive_window(window);
-        Self {
-            network,
-            peer: proved.peer,
-            connection: proved.connection,
-            disk: proved.disk,
-            key: proved.key,
-            run: proved.run,
-            dialed: proved.dialed,
-            challenge: proved.challenge,
-            cluster: proved.cluster.map(OnceLock::from).unwrap_or_default(),
-            raft: Queue::new(items, bytes),
-            forwards: Queue::new(items, bytes),
+    pub(super) fn new(
+        network: &Arc<Network>,
+        peer: &Arc<Peer>,
+        connection: Connection,
+        hello: &Hello,
+        challenge: u64,
+        dialed: bool,
+    ) -> Self {
+        let (items, bytes) = (network.limits.queue_messages, network.limits.queue_bytes);
+        let channel = || Channel {
+            queue: Queue::new(items, bytes),
+            has_overflowed: AtomicBool::new(false),
             is_read: AtomicBool::new(false),
+        };
+        // Until now the window was only large enough for a hello.
+        connection.set_receive_window(VarInt::from_u32(RECEIVE_BYTES));
+        Self {
+            network: Arc::clone(network),
+            peer: Arc::clone(peer),
+            connection,
+            disk: hello.founder.disk,
+            key: hello.founder.key,
+            run: hello.run,
+            dialed,
+            challenge,
+            cluster: hello.cluster.map(OnceLock::from).unwrap_or_default(),
+            format_max: ClusterFormat(hello.formats.highest),
+            is_extended: hello.extension.is_some(),
+            priority: channel(),
+            raft: channel(),
+            forwards: Queue::new(items, bytes),
+        }
+    }
+
+    /// The peer's member ID, if this connection has that member's disk ID and key.
+    pub(super) fn node(&self) -> Option<NodeId> {
+        let id = self.peer.id.get()?;
+        (id.disk == self.disk && id.key == self.key).then_some(id.node)
+    }
+
+    fn channel(&self, kind: Kind) -> &Channel {
+        if kind == Kind::Priority && self.is_extended {
+            &self.priority
+        } else {
+            &self.raft
         }
     }
 
@@ -183,12 +222,30 @@ impl Link {
     pub(super) fn send_by(&self, lane: Lane, message: Message) {
         let bytes = weight(&message);
         let (is_queued, queue) = match lane {
-            Lane::Raft => (self.raft.push(Item::Message(message), bytes), "raft"),
+            Lane::Priority => (self.push(Kind::Priority, message, bytes), "priority"),
+            Lane::Raft => (self.push(Kind::Raft, message, bytes), "raft"),
             Lane::Forward => (self.forwards.push(message, bytes), "forward"),
         };
         if !is_queued {
             self.peer.counts.send_failures.inc();
             self.network.count_drop(queue, "full");
+        }
+    }
+
+    fn push(&self, kind: Kind, message: Message, bytes: usize) -> bool {
+        let channel = self.channel(kind);
+        let is_queued = channel.queue.push(Item::Message(message), bytes);
+        if !is_queued && !channel.has_overflowed.swap(true, Ordering::Relaxed) {
+            self.network.unreachable(&self.peer);
+        }
+        is_queued
+    }
+
+    /// Sends the cluster secret, if the peer is a listed member that understands it.
+    pub(super) fn share_secret(&self, secret: Option<ClusterSecret>) {
+        let is_member = self.peer.is_listed() && self.node().is_some();
+        if let Some(secret) = secret.filter(|_| is_member && self.is_extended) {
+            self.control(Control::Secret(secret));
         }
     }
 
@@ -199,9 +256,10 @@ impl Link {
                 let founders = confirmation.record.iter().map(|r| r.founders.len());
                 FIXED_BYTES * (1 + founders.sum::<usize>())
             }
-            Control::Born { .. } => FIXED_BYTES,
+            Control::Initialized { .. } | Control::Secret(_) => FIXED_BYTES,
         };
-        if !self.raft.push(Item::Control(control), bytes) {
+        let queue = &self.channel(Kind::Priority).queue;
+        if !queue.push(Item::Control(control), bytes) {
             self.network.count_drop("control", "full");
         }
     }
@@ -222,7 +280,10 @@ impl Link {
         // Dropped before the tasks are: a stream that one of them leaves half-written would end as
         // if it were whole.
         let _guard = CloseOnDrop(self.connection.clone());
-        tasks.spawn(Arc::clone(&self).write_raft());
+        if self.is_extended {
+            tasks.spawn(Arc::clone(&self).write_channel(Kind::Priority, PRIORITY_CONTROL));
+        }
+        tasks.spawn(Arc::clone(&self).write_channel(Kind::Raft, PRIORITY_RAFT));
         tasks.spawn(Arc::clone(&self).write_forwards());
         tasks.spawn(Arc::clone(&self).accept_one_way());
         tasks.spawn(Arc::clone(&self).accept_both_ways());
@@ -247,22 +308,24 @@ impl Link {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if let Some(node) = self.network.member(self) {
+            if let Some(node) = self.network.member(self).filter(|_| self.peer.is_listed()) {
                 let seconds = self.connection.rtt().as_secs_f64();
                 metrics.measured(node, &self.peer.name, seconds);
             }
         }
     }
 
-    /// Everything that waits goes out in one write.
-    async fn write_raft(self: Arc<Self>) -> Result<(), Failure> {
+    /// Drains a channel's queue into its stream, in batches.
+    async fn write_channel(self: Arc<Self>, kind: Kind, priority: i32) -> Result<(), Failure> {
+        let channel = self.channel(kind);
         let mut stream = self.connection.open_uni().await?;
-        // It fails only on a stream that is closed, as the next write will tell.
-        let _ = stream.set_priority(PRIORITY_RAFT);
-        let mut chunks = vec![Bytes::copy_from_slice(&[Kind::Raft.byte()])];
+        // This fails only if the stream is closed, which the next write reports.
+        let _ = stream.set_priority(priority);
+        let mut chunks = vec![Bytes::copy_from_slice(&[kind.byte()])];
         loop {
             stream.write_all_chunks(&mut chunks).await?;
-            let items = self.raft.take(WRITE_BYTES).await;
+            let items = channel.queue.take(WRITE_BYTES).await;
+            channel.has_overflowed.store(false, Ordering::Relaxed);
             chunks = self.encode(items);
         }
     }
@@ -327,10 +390,12 @@ impl Link {
 
     async fn serve_one_way(self: Arc<Self>, mut stream: RecvStream) -> Result<(), Failure> {
         match kind(&mut stream).await? {
-            Some(Kind::Raft) if self.is_read.swap(true, Ordering::Relaxed) => {
-                Err(Failure::malformed("duplicate message stream"))
+            Some(kind @ (Kind::Priority | Kind::Raft)) => {
+                if self.channel(kind).is_read.swap(true, Ordering::Relaxed) {
+                    return Err(Failure::malformed("duplicate message stream"));
+                }
+                self.read_channel(stream).await
             }
-            Some(Kind::Raft) => self.read_raft(stream).await,
             Some(Kind::Forward) => match self.read_forward(stream).await {
                 // One message less.
                 Err(Failure::Lost(_)) => Ok(()),
@@ -370,13 +435,13 @@ impl Link {
                 }
                 Ok(())
             }
-            Some(Kind::Hello | Kind::Raft | Kind::Forward) | None => {
+            Some(Kind::Hello | Kind::Priority | Kind::Raft | Kind::Forward) | None => {
                 Err(Failure::malformed("unknown stream type"))
             }
         }
     }
 
-    async fn read_raft(&self, mut stream: RecvStream) -> Result<(), Failure> {
+    async fn read_channel(&self, mut stream: RecvStream) -> Result<(), Failure> {
         let mut buffer = BytesMut::new();
         loop {
             while let Some(frame) = cut(&mut buffer)? {
@@ -403,7 +468,11 @@ impl Link {
             Some(TAG_MESSAGE) => {
                 let message = codec::decode_message(frame).map_err(wrong)?;
                 let all = self.network.limits.waiting_bytes;
-                let permit = acquire(&self.peer.waiting, weight(&message), all).await?;
+                let budget = match lane(&message.body) {
+                    Lane::Priority => &self.peer.waiting_priority,
+                    Lane::Raft | Lane::Forward => &self.peer.waiting,
+                };
+                let permit = acquire(budget, weight(&message), all).await?;
                 self.deliver(message, permit);
                 Ok(())
             }
@@ -430,7 +499,13 @@ impl Link {
                 });
                 Ok(())
             }
-            Control::Born { cluster } => {
+            Control::Secret(secret) => {
+                if self.network.member(self).is_some() {
+                    self.peer.slots().secret = Some(secret);
+                }
+                Ok(())
+            }
+            Control::Initialized { cluster } => {
                 if *self.cluster.get_or_init(|| cluster) != cluster {
                     return Err(Failure::malformed("the peer changed its cluster ID"));
                 }

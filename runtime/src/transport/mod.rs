@@ -5,40 +5,49 @@
 //! - Both members dial. Of two simultaneous connections, the one dialed from the lower disk ID
 //!   stays. A restarted peer replaces its old connection.
 //! - Raft messages pass only between members of one cluster whose disk IDs and keys are known.
-//!   Other peers can only take part in bootstrap. The cluster token is no secret: it separates
+//!   Other peers can only bootstrap or ask to join. The cluster token is no secret: it separates
 //!   clusters that meet by mistake.
 //! - Nothing waits for a peer: send queues are bounded and drop the newest message, readers apply
 //!   backpressure, and each connection has its own tasks. No received byte can cause a panic.
 
+mod admission;
+mod diagnosis;
 mod dial;
 mod endpoint;
 mod hello;
+mod join;
 mod link;
 mod network;
 mod options;
 mod peer;
 mod queue;
 mod refusal;
+mod roster;
+mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quinn::{Endpoint, RecvStream, SendStream};
+use quorate_core::membership::{ClusterFormat, PeerDirectory};
 use quorate_core::raft::{Message, MessageBody};
 use quorate_core::{BirthRecord, Confirmation, DiskId, Founder, NodeId};
 use tokio::runtime::Handle;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::metrics::PeerMetrics;
+pub use diagnosis::{PeerError, PeerErrorKind};
+pub(crate) use join::JoinReply;
 use network::Network;
 pub use options::PeerTls;
 pub(crate) use options::TransportOptions;
@@ -96,6 +105,21 @@ pub(crate) enum Arrival {
         /// What it is told.
         write: SendStream,
     },
+    /// A member was authenticated. Precedes the messages of that connection.
+    Connected {
+        peer: NodeId,
+        disk: DiskId,
+        format_max: ClusterFormat,
+    },
+    /// A member reports that this one was removed from the cluster.
+    Removed,
+    /// A new member asks to claim the ID that was added for its peer URLs.
+    Join {
+        joiner: Founder,
+        reply: oneshot::Sender<JoinReply>,
+    },
+    /// The result of [`Transport::request_join`].
+    JoinReply { url: String, reply: JoinReply },
     /// A connection with a member broke, or a dial failed: once for each time.
     Unreachable {
         /// Who.
@@ -103,32 +127,24 @@ pub(crate) enum Arrival {
     },
 }
 
-/// How a message travels.
+/// The stream that a message travels on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lane {
-    /// In order with all others of its kind, on the one long-lived stream.
+enum Lane {
+    /// Small messages that may overtake appends.
+    Priority,
+    /// Appends, in order.
     Raft,
-    /// On a stream of its own: it may be large, and nothing waits behind it.
+    /// A stream of its own, because it may be large.
     Forward,
 }
 
-/// The lane of a message.
-pub(crate) fn lane(body: &MessageBody) -> Lane {
-    match body {
-        MessageBody::PreVote { .. }
-        | MessageBody::PreVoteReply { .. }
-        | MessageBody::Vote { .. }
-        | MessageBody::VoteReply { .. }
-        | MessageBody::Append { .. }
-        | MessageBody::AppendReply { .. }
-        | MessageBody::TimeoutNow
-        | MessageBody::Heartbeat { .. }
-        | MessageBody::HeartbeatReply { .. }
-        | MessageBody::Membership(_)
-        | MessageBody::ProposeRefused { .. }
-        | MessageBody::ReadIndex { .. }
-        | MessageBody::ReadIndexReply { .. } => Lane::Raft,
-        MessageBody::Propose { .. } => Lane::Forward,
+fn lane(body: &MessageBody) -> Lane {
+    if body.is_control() {
+        Lane::Priority
+    } else if matches!(body, MessageBody::Propose { .. }) {
+        Lane::Forward
+    } else {
+        Lane::Raft
     }
 }
 
@@ -137,8 +153,6 @@ pub(crate) fn lane(body: &MessageBody) -> Lane {
 pub(crate) struct Transport {
     network: Arc<Network>,
     endpoints: Vec<Endpoint>,
-    runtime: Handle,
-    tasks: Mutex<Vec<AbortHandle>>,
 }
 
 impl Transport {
@@ -154,7 +168,7 @@ impl Transport {
         metrics: Arc<PeerMetrics>,
         runtime: Handle,
     ) -> Result<Self, StartError> {
-        let sockets = endpoint::bind(&options.listen)?;
+        let sockets = socket::listen(&options.listen)?;
         Self::start_on(sockets, options, identity, receiver, metrics, runtime)
     }
 
@@ -174,14 +188,9 @@ impl Transport {
         let entered = runtime.enter();
         let endpoints = endpoint::listening(sockets, &sides.server, &options.limits)?;
         let dialing = endpoint::dialing();
-        let network = Network::new(options, credentials, dialing, identity, receiver, metrics);
+        let network = Network::start(options, credentials, dialing, identity, receiver, metrics);
         drop(entered);
-        let transport = Self {
-            network: Arc::new(network),
-            endpoints,
-            runtime,
-            tasks: Mutex::default(),
-        };
+        let transport = Self { network, endpoints };
         transport.spawn_all();
         Ok(transport)
     }
@@ -198,11 +207,46 @@ impl Transport {
         self.network.confirm(&to, &confirmation);
     }
 
-    /// This member is born: peers have ids from now on, and get messages. Says so to all. The first
-    /// call counts.
-    pub(crate) fn born(&self, record: &BirthRecord) {
-        for peer in self.network.born(record) {
-            self.spawn(dial::dial_loop(Arc::clone(&self.network), peer));
+    /// Makes this member `node` of the cluster `birth`, so that it exchanges messages with `peers`.
+    /// Only the first call has an effect.
+    pub(crate) fn initialize(
+        &self,
+        birth: &BirthRecord,
+        node: NodeId,
+        peers: &BTreeMap<NodeId, Founder>,
+    ) {
+        self.network.initialize(birth, node, peers);
+    }
+
+    /// Dials new members, follows changed URLs, and disconnects removed members.
+    pub(crate) fn update(&self, directory: &PeerDirectory) {
+        self.network.update(directory);
+    }
+
+    /// Sets the state that decides which new connections are admitted.
+    pub(crate) fn set_state(&self, format: ClusterFormat, has_leader: bool) {
+        self.network.format.store(format.0, Ordering::Relaxed);
+        self.network.has_leader.store(has_leader, Ordering::Relaxed);
+    }
+
+    /// Sends a join request to `url`. An [`Arrival::JoinReply`] follows.
+    pub(crate) fn request_join(&self, url: String, delay: Duration) {
+        let network = Arc::clone(&self.network);
+        self.network.spawn(async move {
+            sleep(delay).await;
+            let reply = join::request(&network, &url).await;
+            network.receiver.receive(Arrival::JoinReply { url, reply });
+        });
+    }
+
+    /// The round-trip time to a member, or why it is not connected. `None` before the first dial
+    /// has ended.
+    pub(crate) fn reachability(&self, node: NodeId) -> Option<Result<Duration, PeerError>> {
+        let peer = self.network.roster().get(node)?;
+        let slots = peer.slots();
+        match &slots.member {
+            Some(link) => Some(Ok(link.connection.rtt())),
+            None => slots.error.clone().map(Err),
         }
     }
 
@@ -232,23 +276,14 @@ impl Transport {
     fn spawn_all(&self) {
         let network = &self.network;
         for endpoint in &self.endpoints {
-            self.spawn(endpoint::accept_loop(Arc::clone(network), endpoint.clone()));
-        }
-        for peer in network.all_peers() {
-            self.spawn(dial::dial_loop(Arc::clone(network), peer));
+            network.spawn(endpoint::accept_loop(Arc::clone(network), endpoint.clone()));
         }
         if network.credentials.are_files() {
-            self.spawn(endpoint::reload_tls_loop(
+            network.spawn(endpoint::reload_tls_loop(
                 Arc::clone(network),
                 self.endpoints.clone(),
             ));
         }
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.runtime.spawn(task).abort_handle();
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        tasks.push(task);
     }
 
     fn end(&self) {
@@ -256,11 +291,7 @@ impl Transport {
         for endpoint in self.all_endpoints() {
             endpoint.close(CODE_BYE, b"member is stopping");
         }
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        for task in tasks.drain(..) {
-            task.abort();
-        }
-        self.network.forget();
+        self.network.shut_down();
     }
 
     fn all_endpoints(&self) -> impl Iterator<Item = &Endpoint> {

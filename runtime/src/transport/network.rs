@@ -1,29 +1,34 @@
 //! State shared by the transport's tasks: the known peers and their connections.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use quinn::{Connection, Endpoint};
+use quorate_core::membership::ClusterFormat;
 use quorate_core::raft::Message;
-use quorate_core::{BirthRecord, Confirmation, DiskId, Founder, NodeId};
+use quorate_core::{BirthRecord, Confirmation, Founder, NodeId};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tracing::{debug, info};
 
-use super::hello::{Hello, Versions};
-use super::link::{Authenticated, Control, Link};
+use super::admission::voucher;
+use super::diagnosis::PeerError;
+use super::hello::{Extension, Hello, Versions};
+use super::link::{Control, Link};
 use super::options::{Limits, TransportOptions};
-use super::peer::{Peer, Slots};
+use super::peer::{Peer, PeerId, Slots};
 use super::refusal::{About, CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog};
+use super::roster::Roster;
 use super::tls::Credentials;
 use super::{Arrival, Receiver};
 use crate::identity::{self, Identity};
 use crate::metrics::{DropLabel, PeerMetrics};
 use crate::util::dns_cache::DnsCache;
 
-/// The middle of the transport.
+/// The state that all tasks of one transport share.
 pub(super) struct Network {
     pub(super) limits: Limits,
     pub(super) identity: Arc<Identity>,
@@ -32,48 +37,50 @@ pub(super) struct Network {
     pub(super) refusals: RefusalLog,
     pub(super) credentials: Credentials,
     pub(super) names: DnsCache,
-    /// Connections nothing is proved of yet.
+    /// Limits unauthenticated connections.
     pub(super) handshakes: Arc<Semaphore>,
-    /// What this member dials from: by IPv4 and by IPv6, where the system has them.
+    /// Endpoints for outgoing IPv4 and IPv6 connections, where the host has the family.
     pub(super) dialing: [Option<Endpoint>; 2],
-    token: String,
-    me: Founder,
-    run: u64,
-    peers: Mutex<BTreeMap<String, Arc<Peer>>>,
-    born: OnceLock<Born>,
+    pub(super) me: Founder,
+    /// A random number that identifies this process.
+    pub(super) run: u64,
+    pub(super) cluster: OnceLock<Cluster>,
+    /// This member takes no part in a bootstrap, so it admits no peer until `cluster` is set.
+    pub(super) awaits_cluster: bool,
+    pub(super) has_leader: AtomicBool,
+    /// The active cluster format, which is the lowest that peers may use.
+    pub(super) format: AtomicU8,
+    format_max: ClusterFormat,
+    initial_token: String,
+    roster: Mutex<Roster>,
     challenges: AtomicU64,
+    runtime: Handle,
+    /// `None` after shutdown.
+    tasks: Mutex<Option<JoinSet<()>>>,
 }
 
-/// What is known once this member is born.
+/// The cluster of an initialized member.
 #[derive(Debug)]
-struct Born {
-    hash: u128,
-    /// The others.
-    peers: BTreeMap<NodeId, Arc<Peer>>,
-    /// All, this member included.
-    founders: BTreeMap<DiskId, (NodeId, Founder)>,
+pub(super) struct Cluster {
+    pub(super) birth: BirthRecord,
+    pub(super) hash: u128,
+    /// This member's ID.
+    pub(super) node: NodeId,
 }
 
 impl Network {
-    pub(super) fn new(
+    /// Starts dialing the initial members. Must be called inside a tokio runtime.
+    pub(super) fn start(
         options: TransportOptions,
         credentials: Credentials,
         dialing: [Option<Endpoint>; 2],
         identity: Arc<Identity>,
         receiver: Arc<dyn Receiver>,
         metrics: Arc<PeerMetrics>,
-    ) -> Self {
-        let limits = options.limits;
-        let mut peers = options.peers;
-        peers.remove(&options.me.name);
-        let peers = peers.into_iter().map(|(name, urls)| {
-            let peer = Peer::new(name.clone(), urls, &limits, &metrics);
-            (name, Arc::new(peer))
-        });
-        Self {
-            peers: Mutex::new(peers.collect()),
-            handshakes: Arc::new(Semaphore::new(limits.handshakes)),
-            limits,
+    ) -> Arc<Self> {
+        let network = Arc::new(Self {
+            handshakes: Arc::new(Semaphore::new(options.limits.handshakes)),
+            limits: options.limits,
             identity,
             receiver,
             refusals: RefusalLog::new(Arc::clone(&metrics)),
@@ -81,45 +88,84 @@ impl Network {
             credentials,
             names: DnsCache::default(),
             dialing,
-            token: options.token,
             me: options.me,
             run: identity::seed(),
-            born: OnceLock::new(),
+            cluster: OnceLock::new(),
+            awaits_cluster: options.peers.is_empty(),
+            has_leader: AtomicBool::new(false),
+            format: AtomicU8::new(ClusterFormat::V1.0),
+            format_max: options.format_max,
+            initial_token: options.token,
+            roster: Mutex::default(),
             challenges: AtomicU64::new(0),
+            runtime: Handle::current(),
+            tasks: Mutex::new(Some(JoinSet::new())),
+        });
+        for (name, urls) in &options.peers {
+            network.add_peer(&mut network.roster(), name, urls);
+        }
+        network
+    }
+
+    /// Runs `task` until it finishes or the transport shuts down.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(tasks) = &mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) {
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn_on(task, &self.runtime);
         }
     }
 
-    /// The number of a challenge about to be made.
+    /// Numbers a new handshake.
     pub(super) fn challenge(&self) -> u64 {
         self.challenges.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     pub(super) fn all_peers(&self) -> Vec<Arc<Peer>> {
-        self.peers().values().cloned().collect()
+        self.roster().peers.clone()
     }
 
-    /// What this member says of itself now, to the peer it dials if it does.
-    pub(super) fn hello(&self, to: Option<&str>) -> Hello {
+    pub(super) fn token(&self) -> &str {
+        let cluster = self.cluster.get();
+        cluster.map_or(&self.initial_token, |cluster| &cluster.birth.token)
+    }
+
+    /// The cluster formats that this member offers.
+    pub(super) fn formats(&self) -> Versions {
+        let lowest = self.format.load(Ordering::Relaxed);
+        let highest = self.format_max.0.max(lowest);
+        Versions { lowest, highest }
+    }
+
+    /// This member's current hello. `to` is the peer being dialed, if any.
+    pub(super) fn hello(&self, to: Option<&Peer>) -> Hello {
+        let secret = self.roster().secret;
+        let cluster = self.cluster.get();
+        let id = cluster.map(|cluster| PeerId::new(cluster.node, &self.me));
         Hello {
             protocol: Versions::PROTOCOL,
-            frames: Versions::FRAMES,
+            formats: self.formats(),
             run: self.run,
-            token: self.token.clone(),
-            cluster: self.born.get().map(|born| born.hash),
+            token: self.token().to_owned(),
+            cluster: cluster.map(|cluster| cluster.hash),
             founder: self.me.clone(),
-            to: to.map(str::to_owned),
+            to: to.map(|peer| peer.name.clone()),
+            extension: Some(Extension {
+                node: id.map(|id| id.node),
+                to: to.and_then(Peer::node),
+                voucher: secret.zip(id).map(|(secret, id)| voucher(secret, &id)),
+                is_joining: self.awaits_cluster && cluster.is_none(),
+            }),
         }
     }
 
-    /// The connection with a member, if there is one.
+    /// The connection to a member, if there is one.
     pub(super) fn link_to(&self, to: NodeId) -> Option<Arc<Link>> {
-        self.born.get()?.peers.get(&to)?.member()
+        self.roster().get(to)?.member()
     }
 
     /// Queues a message for a member.
     pub(super) fn send(&self, to: NodeId, message: Message) {
-        let peer = self.born.get().and_then(|born| born.peers.get(&to));
-        let Some(peer) = peer else {
+        let Some(peer) = self.roster().get(to) else {
             return self.count_drop("send", "unknown");
         };
         match peer.member() {
@@ -131,10 +177,12 @@ impl Network {
         }
     }
 
-    /// Queues a confirmation for whoever has that name.
+    /// Queues a bootstrap confirmation on every connection that uses the name `to`.
     pub(super) fn confirm(&self, to: &str, confirmation: &Confirmation) {
-        let peer = self.peers().get(to).cloned();
-        let Some(peer) = peer else {
+        let Some(peer) = self
+            .roster()
+            .find(|peer| peer.is_listed() && peer.name == to)
+        else {
             return self.count_drop("control", "unknown");
         };
         for link in peer.slots().links() {
@@ -142,187 +190,54 @@ impl Network {
         }
     }
 
-    /// Knows from now on who is a member. Gives the peers that were not known before.
-    pub(super) fn born(&self, record: &BirthRecord) -> Vec<Arc<Peer>> {
-        let mut new = Vec::new();
-        let mut peers = BTreeMap::new();
-        for (node, founder) in record.nodes() {
-            if founder.disk == self.me.disk {
-                continue;
-            }
-            let mut all = self.peers();
-            let peer = all.entry(founder.name.clone()).or_insert_with(|| {
-                let (name, urls) = (founder.name.clone(), founder.peer_urls.clone());
-                let peer = Arc::new(Peer::new(name, urls, &self.limits, &self.metrics));
-                new.push(Arc::clone(&peer));
-                peer
-            });
-            peers.insert(node, Arc::clone(peer));
-        }
-        let founders = record
-            .nodes()
-            .map(|(node, founder)| (founder.disk, (node, founder.clone())));
-        let hash = record.hash();
-        let born = Born {
-            hash,
-            peers,
-            founders: founders.collect(),
-        };
-        if self.born.set(born).is_err() {
-            return new;
-        }
-        // Connections made from now on know it; the others are told.
-        for peer in self.all_peers() {
-            self.sort(&peer);
-            for link in peer.slots().links() {
-                link.control(Control::Born { cluster: hash });
-                if let Err(failure) = self.check_cluster(link.cluster.get().copied()) {
-                    link.refuse(&failure);
-                }
-            }
-        }
-        self.show_connected();
-        new
-    }
-
-    /// Judges a hello that is proved. What it says of its sender is told to the receiver, even
-    /// where the connection is refused for its identity: the receiver may know more to tell.
-    pub(super) fn check_hello(
-        &self,
-        hello: &Hello,
-        challenge: u64,
-        dialed: Option<&str>,
-    ) -> Result<Arc<Peer>, Failure> {
-        let founder = &hello.founder;
-        let name = &founder.name;
-        if hello.token != self.token {
-            let (one, other) = (&hello.token, &self.token);
-            // A restore appends the backup's checksum to the token.
-            let [(one, theirs), (other, ours)] =
-                [one, other].map(|token| token.split_once('\0').unwrap_or((token, "none")));
-            let words = if theirs == ours {
-                format!("--initial-cluster-token is {one:?} at {name}, {other:?} here")
-            } else {
-                format!(
-                    "restore every member from the same backup file: its checksum is \
-                     {theirs:.12} at {name}, {ours:.12} here"
-                )
-            };
-            return Err(Failure::refused(Reason::Token, words));
-        }
-        if hello.run == self.run {
-            let words = "a peer URL points to this member itself: check --initial-cluster";
-            return Err(Failure::refused(Reason::Identity, words));
-        }
-        self.check_cluster(hello.cluster)?;
-        self.receiver.receive(Arrival::Handshake {
-            challenge,
-            founder: founder.clone(),
-        });
-        self.check_identity(hello, dialed)
-            .map_err(|words| Failure::refused(Reason::Identity, words))
-    }
-
-    fn check_identity(&self, hello: &Hello, dialed: Option<&str>) -> Result<Arc<Peer>, String> {
-        let founder = &hello.founder;
-        let name = &founder.name;
-        let me = &self.me.name;
-        if founder.disk == self.me.disk {
-            return Err(format!(
-                "{name} runs on a copy of the data directory of {me}"
-            ));
-        }
-        if name == me {
-            return Err(format!("another member is also named {me}: check --name"));
-        }
-        // Of the two sides the one that was dialed sees it first.
-        let wrong = match (&hello.to, dialed) {
-            (Some(wanted), _) if wanted != me => Some((me, name, wanted.as_str())),
-            (_, Some(wanted)) if wanted != name => Some((name, me, wanted)),
-            (Some(_) | None, Some(_) | None) => None,
-        };
-        if let Some((found, dialer, wanted)) = wrong {
-            return Err(format!(
-                "{found} answers at the peer URL that {dialer} has for {wanted}: \
-                 see --initial-cluster"
-            ));
-        }
-        let known = self.born.get();
-        let known = known.and_then(|born| born.founders.get(&founder.disk));
-        if let Some((_, known)) = known
-            && (known.key != founder.key || known.name != *name)
-        {
-            let known = &known.name;
-            return Err(format!(
-                "{name} has the disk ID of {known}, but not its identity key or name"
-            ));
-        }
-        let peer = self.peers().get(name).cloned();
-        peer.ok_or_else(|| format!("{name} is not in the --initial-cluster of {me}"))
-    }
-
-    /// Refuses a peer that is born into another cluster than this member.
-    pub(super) fn check_cluster(&self, cluster: Option<u128>) -> Result<(), Failure> {
-        match (cluster, self.born.get()) {
-            (Some(cluster), Some(born)) if cluster != born.hash => Err(Failure::refused(
-                Reason::Cluster,
-                format!("cluster ID mismatch: {cluster:032x} and {:032x}", born.hash),
-            )),
-            (Some(_) | None, Some(_) | None) => Ok(()),
-        }
-    }
-
-    /// Takes a connection in whose peer has proved who it is, unless there is a better one.
+    /// Makes an authenticated connection the one to `peer`, unless a better one exists. `hello` is
+    /// what the peer sent, and `own` what it received.
     pub(super) fn register(
         self: &Arc<Self>,
         connection: Connection,
         peer: Arc<Peer>,
         hello: &Hello,
-        told: &Hello,
+        own: &Hello,
         challenge: u64,
         dialed: bool,
     ) -> Result<Arc<Link>, Failure> {
-        let proved = Authenticated {
-            peer: Arc::clone(&peer),
-            connection,
-            disk: hello.founder.disk,
-            key: hello.founder.key,
-            run: hello.run,
-            dialed,
-            challenge,
-            cluster: hello.cluster,
+        let link = Link::new(self, &peer, connection, hello, challenge, dialed);
+        let link = Arc::new(link);
+        // The roster's lock excludes initialization and membership changes.
+        let roster = self.roster();
+        let is_removed = peer.node().is_some_and(|id| roster.removed.contains(&id));
+        if is_removed || !roster.contains(&peer) {
+            return Err(Failure::Lost("the membership changed".to_owned()));
+        }
+        self.check_cluster(hello.cluster)?;
+        // Before bootstrap, any connection with the right name may turn out to be the member's.
+        let may_be_member = self.cluster.get().is_none() || link.node().is_some();
+        let mut slots = peer.slots();
+        let slot = if may_be_member {
+            &mut slots.member
+        } else {
+            &mut slots.unknown
         };
-        let link = Arc::new(Link::new(Arc::clone(self), proved));
-        let may_be_member;
-        let mut takes_place = false;
-        {
-            let mut slots = peer.slots();
-            self.check_cluster(hello.cluster)?;
-            // Under the lock: a birth sorts the places.
-            may_be_member = self.may_be_member(&link);
-            let place = if may_be_member {
-                &mut slots.member
-            } else {
-                &mut slots.stranger
-            };
-            if let Some(old) = place {
-                if !self.is_better(&link, old) {
-                    return Err(Failure::Duplicate);
-                }
-                let words = b"duplicate connection";
-                old.connection.close(CODE_DUPLICATE, words);
-                takes_place = may_be_member;
-            }
-            *place = Some(Arc::clone(&link));
-            if let (None, Some(born)) = (told.cluster, self.born.get()) {
-                link.control(Control::Born { cluster: born.hash });
+        if slot.as_ref().is_some_and(|old| !self.is_better(&link, old)) {
+            return Err(Failure::Duplicate);
+        }
+        if let Some(old) = slot.replace(Arc::clone(&link)) {
+            old.connection
+                .close(CODE_DUPLICATE, b"duplicate connection");
+            if may_be_member {
+                // Messages in transit on the old connection are lost.
+                self.unreachable(&peer);
             }
         }
+        if let (None, Some(cluster)) = (own.cluster, self.cluster.get()) {
+            let cluster = cluster.hash;
+            link.control(Control::Initialized { cluster });
+        }
+        link.share_secret(roster.secret);
+        self.announce(&link);
+        drop((slots, roster));
+
         self.show_connected();
-        if takes_place {
-            // What was on its way is lost, and is to be asked for again.
-            self.unreachable(&peer);
-        }
         let (disk, address) = (link.disk, link.connection.remote_address());
         if may_be_member {
             info!(peer = %peer.name, %disk, %address, dialed, "peer connected");
@@ -332,9 +247,26 @@ impl Network {
         Ok(link)
     }
 
-    /// A connection is over. One that was replaced has nothing to tell.
+    /// Reports the hello of a member's connection to the driver.
+    pub(super) fn announce(&self, link: &Link) {
+        if let Some(peer) = link.node() {
+            self.receiver.receive(Arrival::Connected {
+                peer,
+                disk: link.disk,
+                format_max: link.format_max,
+            });
+        }
+    }
+
+    /// Handles the end of a connection.
     pub(super) fn unregister(&self, link: &Arc<Link>, failure: &Failure) {
         let peer = &link.peer;
+        // Only an authenticated member is believed.
+        if matches!(failure, Failure::RefusedByPeer(refusal) if refusal.reason == Reason::Removed)
+            && self.member(link).is_some()
+        {
+            self.receiver.receive(Arrival::Removed);
+        }
         let is_it = |place: &Option<Arc<Link>>| {
             let place = place.as_ref();
             place.is_some_and(|held| Arc::ptr_eq(held, link))
@@ -344,8 +276,9 @@ impl Network {
             let was_member = is_it(&slots.member);
             if was_member {
                 slots.member = None;
-            } else if is_it(&slots.stranger) {
-                slots.stranger = None;
+                slots.error = Some(PeerError::of(failure));
+            } else if is_it(&slots.unknown) {
+                slots.unknown = None;
             } else {
                 debug!(peer = %peer.name, "replaced connection closed");
                 return;
@@ -366,28 +299,27 @@ impl Network {
         peer.lost.notify_one();
     }
 
-    /// Tells that a member cannot be reached, once it is one.
-    pub(super) fn unreachable(&self, peer: &Arc<Peer>) {
-        let Some(born) = self.born.get() else {
-            return;
-        };
-        let mut members = born.peers.iter();
-        if let Some((&node, _)) = members.find(|(_, other)| Arc::ptr_eq(other, peer)) {
-            self.receiver.receive(Arrival::Unreachable { peer: node });
+    /// Tells the driver that messages to a member may have been lost.
+    pub(super) fn unreachable(&self, peer: &Peer) {
+        if let Some(peer) = peer.node() {
+            self.receiver.receive(Arrival::Unreachable { peer });
         }
     }
 
-    /// Which member is at the other end: both are born into one cluster, and the peer has the disk
-    /// and the key of one of its founders.
+    /// The member at the other end, once both sides are initialized in the same cluster.
     pub(super) fn member(&self, link: &Link) -> Option<NodeId> {
-        let born = self.born.get()?;
-        let (node, founder) = born.founders.get(&link.disk)?;
-        let is_member = link.cluster.get() == Some(&born.hash) && founder.key == link.key;
-        is_member.then_some(*node)
+        let hash = self.cluster.get()?.hash;
+        link.node().filter(|_| link.cluster.get() == Some(&hash))
     }
 
-    /// Lets go of all connections, which hold this in turn.
-    pub(super) fn forget(&self) {
+    /// Aborts all tasks and drops all connections, which hold references back to this.
+    pub(super) fn shut_down(&self) {
+        let tasks = self
+            .tasks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        drop(tasks);
         for peer in self.all_peers() {
             *peer.slots() = Slots::default();
         }
@@ -404,26 +336,6 @@ impl Network {
         self.dialing[usize::from(address.is_ipv6())].as_ref()
     }
 
-    /// Whether this may be the member's connection. Before birth it may be anybody's.
-    fn may_be_member(&self, link: &Link) -> bool {
-        let Some(born) = self.born.get() else {
-            return true;
-        };
-        let founder = born.founders.get(&link.disk);
-        founder.is_some_and(|(_, founder)| founder.key == link.key)
-    }
-
-    /// Moves a connection that is not the member's, as turns out at birth, out of its place.
-    fn sort(&self, peer: &Peer) {
-        let mut slots = peer.slots();
-        let strange = slots.member.take_if(|link| !self.may_be_member(link));
-        if strange.is_some() {
-            slots.stranger = strange;
-            // The member may have to be dialed now.
-            peer.lost.notify_one();
-        }
-    }
-
     /// Whether a connection replaces another one with the same peer. Both sides must decide alike
     /// where both dialed at once: the one dialed from the lower disk stays. Else the newer one
     /// stays: the peer's process or disk is another, or it gave the old one up.
@@ -436,22 +348,24 @@ impl Network {
         new.challenge > old.challenge || !is_alive
     }
 
-    fn show_connected(&self) {
-        for peer in self.all_peers() {
-            let is_connected = peer.member().is_some();
-            peer.counts.connected.set(is_connected.into());
+    pub(super) fn show_connected(&self) {
+        let roster = self.roster();
+        for peer in &roster.peers {
+            // A member and its replacement may briefly share a name, and so this gauge.
+            let connected =
+                roster.find(|other| other.name == peer.name && other.member().is_some());
+            peer.counts.connected.set(connected.is_some().into());
         }
     }
 
-    /// A panic elsewhere leaves a map that is whole.
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Peer>>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn roster(&self) -> MutexGuard<'_, Roster> {
+        self.roster.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Link {
     /// Ends the connection from outside its own task.
-    fn refuse(&self, failure: &Failure) {
+    pub(super) fn refuse(&self, failure: &Failure) {
         let refusal: &Refusal = match failure {
             Failure::Refused(refusal) => refusal,
             Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_) => return,

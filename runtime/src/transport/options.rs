@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_core::Founder;
+use quorate_core::membership::ClusterFormat;
 
 /// How members prove to each other that a network may be theirs. Which member speaks is proved by
 /// its identity key in any case.
@@ -43,8 +44,10 @@ pub(crate) struct TransportOptions {
     pub(crate) token: String,
     /// Who this member is. Disk and key are those of its identity.
     pub(crate) me: Founder,
-    /// The other members by name, with their peer URLs. Host names are looked up at each dial.
+    /// The other initial members and their peer URLs. Empty unless this member is bootstrapping.
     pub(crate) peers: BTreeMap<String, Vec<String>>,
+    /// The highest cluster format to offer.
+    pub(crate) format_max: ClusterFormat,
     /// Sizes and times.
     pub(crate) limits: Limits,
 }
@@ -64,6 +67,7 @@ impl TransportOptions {
             token,
             me,
             peers,
+            format_max: ClusterFormat::LATEST,
             limits: Limits::default(),
         }
     }

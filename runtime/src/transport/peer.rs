@@ -1,42 +1,72 @@
 //! One peer's URLs, connections and receive budgets.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
+use quorate_core::membership::ClusterSecret;
+use quorate_core::{DiskId, Founder, NodeId};
 use tokio::sync::{Notify, Semaphore};
 
+use super::diagnosis::PeerError;
 use super::link::{CONTROL_BYTES, Link};
 use super::options::Limits;
 use crate::metrics::{PeerLabel, PeerMetrics};
 
-/// A member as this one knows it, by name.
-///
-/// Once this member is born, only a connection with the founder's disk and key is the `member`'s.
-/// Another disk under its name, that of a wiped member, is a stranger: it is heard and answered, so
-/// that it learns what happened, and never stands in the founder's way: as long as it is only one
-/// that dialed, the founder's own address is tried.
+/// Another member of the cluster.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) name: String,
-    pub(super) urls: Vec<String>,
+    /// Unset until bootstrap completes.
+    pub(super) id: OnceLock<PeerId>,
+    /// Whether the membership lists this peer, so that it is dialed.
+    pub(super) is_listed: AtomicBool,
+    urls: Mutex<Vec<String>>,
     slots: Mutex<Slots>,
-    /// A connection is gone: there may be something to dial. Only the dialing task waits here.
+    /// Wakes the dial task when a connection ends.
     pub(super) lost: Notify,
-    /// Room, in bytes, for what waits for the driver.
+    /// Budget, in bytes, for received appends that wait for the driver.
     pub(super) waiting: Arc<Semaphore>,
-    /// The same for forwarded messages, which must not hold up the others.
+    /// The same for heartbeats, votes and replies, which must not wait for appends.
+    pub(super) waiting_priority: Arc<Semaphore>,
+    /// The same for forwarded proposals.
     pub(super) waiting_forwards: Arc<Semaphore>,
-    /// The same for confirmations, which strangers may send.
+    /// The same for bootstrap confirmations, which unknown peers may send.
     pub(super) waiting_controls: Arc<Semaphore>,
     pub(super) counts: Counts,
 }
 
-/// At most one connection of each kind.
+/// A member ID and the data directory that owns it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PeerId {
+    pub(super) node: NodeId,
+    pub(super) disk: DiskId,
+    pub(super) key: [u8; 32],
+}
+
+impl PeerId {
+    pub(super) fn new(node: NodeId, member: &Founder) -> Self {
+        Self {
+            node,
+            disk: member.disk,
+            key: member.key,
+        }
+    }
+}
+
+/// A peer's connections, and what was learned from them.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
+    /// The connection with the member's disk ID and key.
     pub(super) member: Option<Arc<Link>>,
-    pub(super) stranger: Option<Arc<Link>>,
+    /// A connection that only has the member's name, typically after its disk was wiped. It gets
+    /// bootstrap responses, which explain the problem, and never displaces the member.
+    pub(super) unknown: Option<Arc<Link>>,
+    /// Why the last connection or dial failed.
+    pub(super) error: Option<PeerError>,
+    /// The cluster secret according to this peer.
+    pub(super) secret: Option<ClusterSecret>,
 }
 
 /// The metrics of one peer.
@@ -61,10 +91,13 @@ impl Peer {
     ) -> Self {
         let label = PeerLabel { peer: name.clone() };
         Self {
-            urls,
+            id: OnceLock::new(),
+            is_listed: AtomicBool::new(true),
+            urls: Mutex::new(urls),
             slots: Mutex::new(Slots::default()),
             lost: Notify::new(),
             waiting: Arc::new(Semaphore::new(limits.waiting_bytes)),
+            waiting_priority: Arc::new(Semaphore::new(limits.waiting_bytes)),
             waiting_forwards: Arc::new(Semaphore::new(limits.waiting_bytes)),
             waiting_controls: Arc::new(Semaphore::new(CONTROL_BYTES)),
             counts: Counts {
@@ -81,6 +114,26 @@ impl Peer {
         }
     }
 
+    pub(super) fn node(&self) -> Option<NodeId> {
+        self.id.get().map(|id| id.node)
+    }
+
+    pub(super) fn is_listed(&self) -> bool {
+        self.is_listed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn urls(&self) -> Vec<String> {
+        self.urls
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// Takes effect at the next dial. An open connection stays.
+    pub(super) fn set_urls(&self, urls: &[String]) {
+        *self.urls.lock().unwrap_or_else(PoisonError::into_inner) = urls.to_vec();
+    }
+
     /// The connection with the member, if there is one.
     pub(super) fn member(&self) -> Option<Arc<Link>> {
         self.slots().member.clone()
@@ -89,8 +142,8 @@ impl Peer {
     /// Whether there is nobody to dial: the member is there, or whoever has its address.
     pub(super) fn is_connected(&self) -> bool {
         let slots = self.slots();
-        let stranger = slots.stranger.as_ref();
-        slots.member.is_some() || stranger.is_some_and(|link| link.dialed)
+        let unknown = slots.unknown.as_ref();
+        slots.member.is_some() || unknown.is_some_and(|link| link.dialed)
     }
 
     /// Returns once there is no connection.
@@ -100,7 +153,6 @@ impl Peer {
         }
     }
 
-    /// A panic elsewhere leaves two places that are whole.
     pub(super) fn slots(&self) -> MutexGuard<'_, Slots> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -108,6 +160,6 @@ impl Peer {
 
 impl Slots {
     pub(super) fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
-        self.member.iter().chain(&self.stranger)
+        self.member.iter().chain(&self.unknown)
     }
 }

@@ -30,7 +30,7 @@ pub(super) enum Reason {
     Token,
     Cluster,
     Identity,
-    // The rest is told by TLS, never by a code of this transport.
+    // These, through `Tls`, are reported by TLS alerts rather than close codes.
     Alpn,
     NoCertificate,
     UnknownCa,
@@ -38,10 +38,12 @@ pub(super) enum Reason {
     WrongHost,
     WrongName,
     Tls,
+    /// The peer was removed from the cluster.
+    Removed,
 }
 
 impl Reason {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::HelloTimeout,
         Self::Malformed,
         Self::Version,
@@ -56,6 +58,7 @@ impl Reason {
         Self::WrongHost,
         Self::WrongName,
         Self::Tls,
+        Self::Removed,
     ];
 
     /// How metrics call it.
@@ -68,6 +71,7 @@ impl Reason {
             Self::Token => "token",
             Self::Cluster => "cluster",
             Self::Identity => "identity",
+            Self::Removed => "removed",
             Self::Alpn => "alpn",
             Self::NoCertificate => "tls_no_certificate",
             Self::UnknownCa => "tls_unknown_ca",
@@ -127,6 +131,7 @@ impl Reason {
             | Self::Token
             | Self::Cluster
             | Self::Identity
+            | Self::Removed
             | Self::Tls => format!("{whose} TLS handshake failed"),
         };
         if what.is_empty() {
@@ -323,10 +328,10 @@ impl RefusalLog {
     }
 
     /// A peer cannot be reached, for all that was tried.
-    pub(super) fn unreachable(&self, peer: &str, words: &str) {
+    pub(super) fn unreachable(&self, peer: &str, cause: &'static str, words: &str) {
         let about = About::Peer(peer.to_owned());
-        if self.throttle.allow((about, "dial", "unreachable")) {
-            warn!(peer, "cannot reach a peer: {words}");
+        if self.throttle.allow((about, "dial", cause)) {
+            warn!(peer, cause, "cannot reach a peer: {words}");
         }
     }
 }

@@ -206,6 +206,10 @@ impl Checkpointer {
             what: error.to_string(),
         })?;
         let driver = Arc::clone(&self.driver);
+        driver.format_gate.ensure().map_err(|error| Failure {
+            full: error.is_full(),
+            what: error.to_string(),
+        })?;
         let metrics = &driver.metrics.checkpoint;
         for closed in &changes.closed {
             if self.reclaimer.is_evicted(&closed.info) {

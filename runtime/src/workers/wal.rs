@@ -138,6 +138,11 @@ impl WalWriter {
 
     /// Writes what waits. A snapshot becomes the state of this member before the log is told.
     fn append(&mut self) -> Result<Result<(), WalError>, Fatal> {
+        match self.driver.format_gate.ensure() {
+            Ok(()) => {}
+            Err(error) if error.is_full() => return Ok(Err(WalError::Full)),
+            Err(error) => return Err(Fatal::Log(error.to_string())),
+        }
         let last = self.waiting.iter().find_map(|write| write.install);
         if let Some(last) = last
             && self.installed != Some(last)

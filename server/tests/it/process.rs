@@ -231,8 +231,8 @@ fn data_of_etcd_or_of_somebody_else_is_not_touched() {
     check_refused(&etcd, &[], &["hidden keys", "quoratectl import"]);
     let foreign = scratch.join("foreign");
     fs::create_dir_all(&foreign).expect("a directory");
-    fs::write(foreign.join("letters.txt"), "dear").expect("a file");
-    check_refused(&foreign, &[], &["letters.txt"]);
+    fs::write(foreign.join("history"), "dear").expect("a file");
+    check_refused(&foreign, &[], &["history"]);
     assert_eq!(fs::read_dir(&foreign).expect("a directory").count(), 1);
 }
 
@@ -243,7 +243,7 @@ fn only_a_new_cluster_formats_a_directory() {
     check_refused(
         &data,
         &["--initial-cluster-state=existing"],
-        &["cannot be added", "--initial-cluster-state new"],
+        &["To join a cluster", "--initial-cluster-state new"],
     );
     fs::create_dir_all(&data).expect("an empty directory is fine");
     let server = Process::start(&data, &[]);

@@ -39,16 +39,40 @@ async fn a_large_message_arrives_whole() {
     let mut large = message(7);
     large.body = many_entries();
     a.transport().send(to_b, large.clone());
-    a.send(to_b, 8);
     let arrived = b.next(|arrival| match arrival {
         Arrival::Message { message, .. } => Some(message),
-        Arrival::Handshake { .. }
-        | Arrival::Confirmation { .. }
-        | Arrival::Snapshot { .. }
-        | Arrival::Unreachable { .. } => None,
+        _ => None,
     });
     assert_eq!(arrived.await, large);
-    assert_eq!(b.next_message().await.1, 8);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn control_messages_overtake_stalled_appends() {
+    let (mut a, mut b) = pair_dialed_by_b(1, 2);
+    b.limits().waiting_bytes = 1;
+    let record = record(&[&a, &b]);
+    start_born(&mut [&mut a, &mut b], &record);
+    let to_b = id(&record, &b);
+    a.connected("b").await;
+    for number in 1..=3 {
+        let mut append = message(number);
+        append.body = MessageBody::Append {
+            previous: LogId::ZERO,
+            entries: some_entries(),
+            committed: Index(0),
+            round: 0,
+        };
+        a.transport().send(to_b, append);
+    }
+    // Holding the first append's permit stalls the others.
+    let first = b
+        .next(|it| matches!(it, Arrival::Message { .. }).then_some(it))
+        .await;
+    a.send(to_b, 4);
+    assert_eq!(b.next_message().await.1, 4);
+    drop(first);
+    assert_eq!(b.next_message().await.1, 2);
+    assert_eq!(b.next_message().await.1, 3);
 }
 
 /// About 2 MiB on their way, more than a window before the hello.
@@ -84,7 +108,7 @@ async fn a_stopped_peer_is_told_of_and_found_again() {
         a.send(to_b, 9);
         assert!(a.dropped("send", "unconnected") > 0);
         b.start();
-        b.transport().born(&record);
+        b.initialize(&record);
         still_talk(&mut a, &mut b, &record).await;
     }
 }
@@ -124,7 +148,7 @@ async fn a_restarted_process_replaces_its_old_connection() {
         still_talk(&mut a, &mut b, &record).await;
         let old = b.transport.take().expect("started");
         b.start();
-        b.transport().born(&record);
+        b.initialize(&record);
         until(|| old.network.all_peers()[0].member().is_none()).await;
         still_talk(&mut a, &mut b, &record).await;
     }
@@ -150,7 +174,7 @@ fn pair() -> ([Member; 2], BirthRecord) {
 fn start_born(members: &mut [&mut Member], record: &BirthRecord) {
     for member in members {
         member.start();
-        member.transport().born(record);
+        member.initialize(record);
     }
 }
 
@@ -239,6 +263,7 @@ async fn a_peer_that_does_not_read_delays_nobody() {
         a.send(to_c, 5);
         assert_eq!(c.next_message().await, (to_a, 5));
     }
+    assert_eq!(a.next_unreachable().await, to_b, "the loss is reported");
     assert!(b.arrived.len() < 100, "only what has room waits");
     assert_eq!(c.dropped("raft", "full"), 0);
 }
@@ -315,11 +340,11 @@ async fn members_meet_confirm_and_are_born_on_one_connection() {
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
     a.send(to_b, 1);
     assert_eq!(a.dropped("send", "unknown"), 1);
-    a.transport().born(&record);
+    a.initialize(&record);
     // B is not born: it does not know who that is.
     a.send(to_b, 2);
     until(|| b.dropped("received", "not_a_member") == 1).await;
-    b.transport().born(&record);
+    b.initialize(&record);
     b.send(to_a, 3);
     assert_eq!(a.next_message().await, (to_b, 3));
     a.send(to_b, 4);
@@ -347,10 +372,7 @@ async fn next_confirmation(member: &mut Member) -> (String, DiskId, Confirmation
                 drop(permit);
                 Some((from, disk, confirmation))
             }
-            Arrival::Message { .. }
-            | Arrival::Handshake { .. }
-            | Arrival::Snapshot { .. }
-            | Arrival::Unreachable { .. } => None,
+            _ => None,
         })
         .await
 }
@@ -381,14 +403,14 @@ async fn a_wiped_member_may_ask_and_is_answered_but_sends_no_messages() {
     assert_eq!(next_confirmation(&mut wiped).await.2, answer);
 
     // Whatever it claims to be, its disk is no founder's.
-    wiped.transport().born(&record);
+    wiped.initialize(&record);
     wiped.send(to_a, 1);
     until(|| a.dropped("received", "not_a_member") == 1).await;
     assert!(!a.is_connected("b"));
     // Nor does it stand in the way of others, and of the founder if it comes back.
     still_talk(&mut a, &mut c, &record).await;
     b.start();
-    b.transport().born(&record);
+    b.initialize(&record);
     still_talk(&mut a, &mut b, &record).await;
     wiped.transport().confirm("a".to_owned(), question.clone());
     assert_eq!(next_confirmation(&mut a).await.2, question);
@@ -406,10 +428,10 @@ async fn a_disk_that_turns_out_at_birth_to_be_none_of_the_record_gives_way() {
     a.start();
     other.start();
     a.connected("b").await;
-    a.transport().born(&record);
+    a.initialize(&record);
     assert!(!a.is_connected("b"));
     b.start();
-    b.transport().born(&record);
+    b.initialize(&record);
     still_talk(&mut a, &mut b, &record).await;
 }
 
@@ -424,11 +446,11 @@ async fn a_founder_is_dialed_while_a_stranger_calls_itself_by_its_name() {
     b.expects(&a.me());
     let record = record(&[&a, &b]);
     a.start();
-    a.transport().born(&record);
+    a.initialize(&record);
     stranger.start();
     stranger.connected("a").await;
     b.start();
-    b.transport().born(&record);
+    b.initialize(&record);
     still_talk(&mut a, &mut b, &record).await;
 }
 

@@ -1,9 +1,15 @@
 //! Two or three members in one process, over real sockets of the loopback.
 
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "tests wait for one kind of arrival"
+)]
+
 mod delivery;
 mod refusals;
 mod tls;
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,6 +128,15 @@ impl Member {
         self.transport.as_ref().expect("started")
     }
 
+    /// Finishes bootstrap. A member that is not in `record` pretends to be its namesake there.
+    fn initialize(&self, record: &BirthRecord) {
+        let members = record.nodes().map(|(node, member)| (node, member.clone()));
+        let (own, peers): (BTreeMap<_, _>, _) =
+            members.partition(|(_, member)| member.name == self.options.me.name);
+        let node = own.into_keys().next().expect("its name is listed");
+        self.transport().initialize(record, node, &peers);
+    }
+
     fn limits(&mut self) -> &mut Limits {
         &mut self.options.limits
     }
@@ -156,10 +171,7 @@ impl Member {
                 drop(permit);
                 Some((from, message.term.0))
             }
-            Arrival::Handshake { .. }
-            | Arrival::Confirmation { .. }
-            | Arrival::Snapshot { .. }
-            | Arrival::Unreachable { .. } => None,
+            _ => None,
         })
         .await
     }
@@ -167,10 +179,7 @@ impl Member {
     async fn next_handshake(&mut self) -> (u64, Founder) {
         self.next(|arrival| match arrival {
             Arrival::Handshake { challenge, founder } => Some((challenge, founder)),
-            Arrival::Message { .. }
-            | Arrival::Confirmation { .. }
-            | Arrival::Snapshot { .. }
-            | Arrival::Unreachable { .. } => None,
+            _ => None,
         })
         .await
     }
@@ -178,10 +187,7 @@ impl Member {
     async fn next_unreachable(&mut self) -> NodeId {
         self.next(|arrival| match arrival {
             Arrival::Unreachable { peer } => Some(peer),
-            Arrival::Message { .. }
-            | Arrival::Confirmation { .. }
-            | Arrival::Handshake { .. }
-            | Arrival::Snapshot { .. } => None,
+            _ => None,
         })
         .await
     }
@@ -278,7 +284,7 @@ fn born<const N: usize>(names: [&str; N]) -> ([Member; N], BirthRecord) {
     let record = record(&members.each_ref());
     for member in &mut members {
         member.start();
-        member.transport().born(&record);
+        member.initialize(&record);
     }
     (members, record)
 }

@@ -4,11 +4,14 @@ use std::net::Ipv4Addr;
 
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint};
+use quorate_core::membership::{ClusterFormat, ClusterSecret, PeerDirectory};
 
 use super::*;
+use crate::transport::admission::voucher;
 use crate::transport::endpoint::transport_config;
-use crate::transport::hello::{Hello, Role, exchange, seal};
+use crate::transport::hello::{Extension, Hello, Role, exchange, seal};
 use crate::transport::link::Kind;
+use crate::transport::peer::PeerId;
 use crate::transport::refusal::Failure;
 use crate::transport::tls::Credentials;
 
@@ -26,7 +29,9 @@ impl Rogue {
         let endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
         let credentials = Credentials::load(PeerTls::SelfMade).expect("made");
         let identity = Identity::generate();
-        let mut hello = victim.transport().network.hello(Some("a"));
+        let mut hello = victim.transport().network.hello(None);
+        hello.to = Some("a".to_owned());
+        hello.extension = None;
         hello.founder = founder("b", &identity, "http://127.0.0.1:1".to_owned());
         hello.run += 1;
         hello.cluster = None;
@@ -74,7 +79,7 @@ async fn victim() -> ([Member; 2], BirthRecord) {
     let record = record(&[a, c]);
     for member in &mut members {
         member.start();
-        member.transport().born(&record);
+        member.initialize(&record);
     }
     let [a, c] = &mut members;
     still_talk(a, c, &record).await;
@@ -157,7 +162,7 @@ async fn a_founder_without_its_key_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_is_not_listed_is_refused() {
-    check_hello("identity", "not in the --initial-cluster", |rogue, _| {
+    check_hello("identity", "not a member known to a", |rogue, _| {
         rogue.hello.founder.name = "nobody".to_owned();
     })
     .await;
@@ -385,4 +390,81 @@ async fn a_crowd_of_the_unproved_is_bounded() {
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
     let (_connection, hello) = rogue.greet(&a).await;
     hello.expect("there is room, and its address is proved by a retry");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
+    let ([mut a, c], record) = victim().await;
+    // Only c has the secret at first, as if a had missed the activation.
+    let secret = ClusterSecret([7; 32]);
+    let mut directory = PeerDirectory::default();
+    directory.peers.insert(id(&record, &a), a.me());
+    directory.secret = Some(secret);
+    c.transport().update(&directory);
+    let peers = a.transport().network.all_peers();
+    until(|| peers.iter().any(|peer| peer.slots().secret.is_some())).await;
+
+    let mut rogue = Rogue::new(&a);
+    rogue.hello.cluster = Some(record.hash());
+    let node = NodeId(9);
+    let own = PeerId::new(node, &rogue.hello.founder);
+    let mut greet = async |voucher| {
+        let node = Some(node);
+        rogue.hello.extension = Some(Extension {
+            node,
+            voucher,
+            ..Extension::default()
+        });
+        rogue.greet(&a).await.0
+    };
+    let wrong_secret = voucher(ClusterSecret([8; 32]), &own);
+    let wrong_key = voucher(
+        secret,
+        &PeerId {
+            key: [1; 32],
+            ..own
+        },
+    );
+    for invalid in [None, Some(wrong_secret), Some(wrong_key)] {
+        let reason = words(&greet(invalid).await).await;
+        assert!(reason.contains("not a member"), "{reason}");
+    }
+    let valid = Some(voucher(secret, &own));
+    a.transport().set_state(ClusterFormat::V1, true);
+    words(&greet(valid.clone()).await).await;
+    assert!(
+        a.transport().network.roster().get(node).is_none(),
+        "it has a leader"
+    );
+    a.transport().set_state(ClusterFormat::V1, false);
+    let connection = greet(valid).await;
+    a.next(|it| matches!(it, Arrival::Connected { peer, .. } if peer == node).then_some(()))
+        .await;
+    drop(connection);
+    until(|| a.transport().network.roster().get(node).is_none()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_format_1_peer_is_refused_after_activation() {
+    check_hello("version", "upgrade the older member", |rogue, a| {
+        rogue.hello.formats.highest = 1;
+        a.transport().set_state(ClusterFormat::V2, true);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_without_the_extension_gets_control_messages_on_the_raft_stream() {
+    let ([a, mut c], record) = victim().await;
+    c.stop().await;
+    let mut old = Rogue::new(&a);
+    old.identity = (*c.identity).clone();
+    old.hello.founder = c.me();
+    let (connection, _) = old.greet(&a).await;
+    let mut stream = connection.accept_uni().await.expect("a stream");
+    a.send(id(&record, &c), 7);
+    let expected = [vec![b'r'], quorate_core::codec::encode_message(&message(7))].concat();
+    let mut received = vec![0; expected.len()];
+    let read = timeout(PATIENCE, stream.read_exact(&mut received)).await;
+    assert_eq!((read, received), (Ok(Ok(())), expected));
 }

@@ -133,8 +133,8 @@ async fn members_of_one_ca_meet() {
     });
     let [mut a, mut b] = pair(of_a.tls(), of_b.tls());
     let record = record(&[&a, &b]);
-    a.transport().born(&record);
-    b.transport().born(&record);
+    a.initialize(&record);
+    b.initialize(&record);
     still_talk(&mut a, &mut b, &record).await;
 }
 
@@ -256,8 +256,8 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
     let [mut a, mut b] = pair(of_a.tls(), of_b.tls());
     let record = record(&[&a, &b]);
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
-    a.transport().born(&record);
-    b.transport().born(&record);
+    a.initialize(&record);
+    b.initialize(&record);
     a.connected("b").await;
     b.connected("a").await;
     let link = b.transport().network.all_peers()[0].member();

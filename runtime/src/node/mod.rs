@@ -1,11 +1,13 @@
 //! The public handle for sending requests to a member.
 
+mod cluster;
+
 use std::sync::Arc;
 
 use quorate_core::store::{
     Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
 };
-use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision};
+use quorate_core::{BirthRecord, Duration, Input, NodeId, RequestError, Revision};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -189,7 +191,7 @@ impl Node {
     /// [`RequestError::Stopping`] once it stopped. Whether it comes to pass shows in
     /// [`Node::view`].
     pub fn transfer(&self, to: NodeId) -> Result<(), RequestError> {
-        self.offer(Mail::Transfer { to })
+        self.offer(Mail::Input(Input::Transfer { to }))
     }
 
     /// This member's id.
@@ -204,7 +206,7 @@ impl Node {
         self.shared.birth.cluster_id()
     }
 
-    /// Who founded the cluster.
+    /// The initial members. See [`Node::membership`] for the current ones.
     #[must_use]
     pub fn birth(&self) -> &BirthRecord {
         &self.shared.birth

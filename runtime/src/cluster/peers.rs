@@ -1,0 +1,180 @@
+//! Owns the transport: starts it once there are peers, and keeps it in step with the replica.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::membership::{ClusterFormat, Membership, PeerDirectory};
+use quorate_core::{
+    Birth, BirthOutput, BirthRecord, BirthState, Confirmation, Duration, Founder, Instant, Replica,
+};
+use tokio::runtime::Handle;
+use tracing::{error, info};
+
+use super::{StartContext, bootstrap};
+use crate::error::StartError;
+use crate::identity::Identity;
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::{Mail, Shared};
+use crate::metrics::PeerMetrics;
+use crate::transport::{Arrival, Transport, TransportOptions};
+use crate::util::log_throttle::LogThrottle;
+
+/// How often a running member retries opening its peer port.
+const LISTEN_RETRY: Duration = Duration::from_secs(1);
+
+/// This member's connections to the rest of the cluster.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    options: TransportOptions,
+    identity: Arc<Identity>,
+    inbox: Arc<Inbox<Mail>>,
+    metrics: Arc<PeerMetrics>,
+    runtime: Handle,
+    /// `None` as long as the cluster has never had another member.
+    transport: Option<Transport>,
+    listen_retry_at: Option<Instant>,
+    listen_errors: LogThrottle,
+    /// What the transport was last given.
+    directory: Option<Arc<PeerDirectory>>,
+    /// Responds to members that are still bootstrapping, and reports wiped ones.
+    responder: Option<Birth>,
+}
+
+impl Peers {
+    pub(crate) fn new(context: &StartContext<'_>, me: Founder) -> Self {
+        let options = context.options;
+        let (listen, tls) = (options.peer_listen.clone(), options.peer_tls.clone());
+        let token = options.token.clone();
+        let format_max = context
+            .extended
+            .cluster_format
+            .unwrap_or(ClusterFormat::LATEST);
+        Self {
+            options: TransportOptions {
+                format_max: format_max.clamp(ClusterFormat::V1, ClusterFormat::LATEST),
+                ..TransportOptions::new(listen, tls, token, me, BTreeMap::new())
+            },
+            identity: Arc::clone(&context.identity),
+            inbox: Arc::clone(context.inbox),
+            metrics: Arc::clone(&context.metrics.peers),
+            runtime: context.runtime.clone(),
+            transport: None,
+            listen_retry_at: None,
+            listen_errors: LogThrottle::default(),
+            directory: None,
+            responder: None,
+        }
+    }
+
+    /// The highest cluster format that this member offers.
+    pub(crate) fn format_max(&self) -> ClusterFormat {
+        self.options.format_max
+    }
+
+    pub(super) fn set_format_max(&mut self, format: ClusterFormat) {
+        self.options.format_max = format;
+    }
+
+    /// Starts the transport. `initial` are the other initial members during a bootstrap.
+    pub(super) fn listen(
+        &mut self,
+        initial: BTreeMap<String, Vec<String>>,
+    ) -> Result<&Transport, StartError> {
+        let transport = Transport::start(
+            TransportOptions {
+                peers: initial,
+                ..self.options.clone()
+            },
+            Arc::clone(&self.identity),
+            Arc::<Inbox<Mail>>::clone(&self.inbox),
+            Arc::clone(&self.metrics),
+            self.runtime.clone(),
+        )?;
+        for address in transport.local_addresses() {
+            info!(peers = %address, "listening for peers (UDP)");
+        }
+        Ok(self.transport.insert(transport))
+    }
+
+    /// Starts the transport if there are other members, or former ones to tell of their removal.
+    pub(crate) fn listen_if_needed(&mut self, membership: &Membership) -> Result<(), StartError> {
+        let has_others = membership.members().len() > 1 || !membership.removed().is_empty();
+        if self.transport.is_none() && has_others {
+            self.listen(BTreeMap::new())?;
+        }
+        Ok(())
+    }
+
+    /// Brings the transport up to date with `replica`. Cheap if nothing changed.
+    pub(crate) fn follow(&mut self, now: Instant, replica: &Replica, shared: &Shared) {
+        if self.transport.is_none() && self.listen_retry_at.is_none_or(|at| at <= now) {
+            let result = self.listen_if_needed(replica.membership());
+            self.listen_retry_at = result.is_err().then(|| now + LISTEN_RETRY);
+            if let Err(error) = result
+                && self.listen_errors.allow(())
+            {
+                error!(%error, "the new member cannot connect; retrying");
+            }
+        }
+        let Some(transport) = &self.transport else {
+            return;
+        };
+        let has_leader = replica.raft().leader().is_some();
+        transport.set_state(replica.membership().format(), has_leader);
+        let directory = replica.peer_directory();
+        match &self.directory {
+            Some(known) if Arc::ptr_eq(known, directory) => return,
+            Some(_) => {}
+            None => transport.initialize(&shared.birth, shared.id, &directory.peers),
+        }
+        transport.update(directory);
+        self.directory = Some(Arc::clone(directory));
+    }
+
+    /// When [`Peers::follow`] has work even if nothing changes.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.listen_retry_at
+    }
+
+    /// Handles a handshake or confirmation from a peer that has not finished its bootstrap.
+    pub(crate) fn on_bootstrap(&mut self, now: Instant, record: &BirthRecord, arrival: Arrival) {
+        let mut birth = self.responder.take().unwrap_or_else(|| {
+            let (token, me) = (record.token.clone(), self.options.me.clone());
+            let names = [me.name.clone()].into();
+            let state = BirthState {
+                record: Some(record.clone()),
+                born: true,
+            };
+            Birth::new(token, me, names, state, bootstrap::RESEND_INTERVAL, now)
+        });
+        bootstrap::step(&mut birth, arrival);
+        self.respond_with(birth, now);
+    }
+
+    /// Sends what the completed bootstrap `birth` has to say, and keeps it for later requests.
+    pub(super) fn respond_with(&mut self, mut birth: Birth, now: Instant) {
+        while let Some(output) = birth.poll(now) {
+            match output {
+                BirthOutput::Send { to, confirmation } => self.confirm(to, confirmation),
+                BirthOutput::Error(error) => error!("{error}"),
+                BirthOutput::Born(_) => {}
+                BirthOutput::Persist(_) => unreachable!("the record is final after bootstrap"),
+            }
+        }
+        self.responder = Some(birth);
+    }
+
+    pub(super) fn confirm(&self, to: String, confirmation: Confirmation) {
+        if let Some(transport) = &self.transport {
+            transport.confirm(to, confirmation);
+        }
+    }
+
+    pub(crate) fn transport(&self) -> Option<&Transport> {
+        self.transport.as_ref()
+    }
+
+    pub(crate) fn into_transport(self) -> Option<Transport> {
+        self.transport
+    }
+}

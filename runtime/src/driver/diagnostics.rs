@@ -1,0 +1,76 @@
+//! Collects [`Diagnostics`] from the replica, the transport and the metrics.
+
+use std::sync::Arc;
+
+use quorate_core::{Founder, Instant, NodeId};
+
+use super::Driver;
+use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus};
+
+/// Enough that members queried at about the same time share an index, even under load.
+const RECENT_HASHES: usize = 256;
+
+impl Driver {
+    pub(super) fn record_hash(&mut self) {
+        let store = self.replica.store();
+        if store.has_backlog() {
+            // The hash is not final until a large operation has been worked off.
+            return;
+        }
+        let applied = store.applied().index;
+        if self
+            .recent_hashes
+            .back()
+            .is_none_or(|&(index, _)| index != applied)
+        {
+            if self.recent_hashes.len() == RECENT_HASHES {
+                self.recent_hashes.pop_front();
+            }
+            self.recent_hashes.push_back((applied, store.hash()));
+        }
+    }
+
+    /// Leaves out the file system's sizes, because querying them may block.
+    pub(super) fn diagnostics(&self, now: Instant) -> Diagnostics {
+        let (replica, metrics) = (&self.replica, &self.shared.metrics);
+        let last = replica.status().last.index;
+        let mut progress = replica.member_progress(now);
+        let peer_status = |(&node, member): (&NodeId, &Founder)| {
+            let reachability = self.peers.transport().and_then(|it| it.reachability(node));
+            let round_trip = reachability.clone().and_then(Result::ok);
+            let progress = progress.remove(&node);
+            let status = PeerStatus {
+                name: member.name.clone(),
+                is_connected: round_trip.is_some(),
+                round_trip,
+                error: reachability.and_then(Result::err),
+                format_max: replica.peer_format(node),
+                lag: progress
+                    .as_ref()
+                    .map(|it| last.0.saturating_sub(it.matched.0)),
+                progress,
+            };
+            (node, status)
+        };
+        Diagnostics {
+            membership: Arc::clone(replica.membership()),
+            format_max: self.peers.format_max(),
+            peers: replica
+                .peer_directory()
+                .peers
+                .iter()
+                .map(peer_status)
+                .collect(),
+            disk: DiskStatus {
+                is_full: metrics.log.full.get() != 0,
+                wal_bytes: metrics.log.disk_bytes.get().unsigned_abs(),
+                table_bytes: metrics.checkpoint.table_bytes.get().unsigned_abs(),
+                history_bytes: replica.store().history_bytes(),
+                available_bytes: None,
+                total_bytes: None,
+            },
+            is_quorum_full: replica.is_quorum_full(),
+            recent_hashes: self.recent_hashes.iter().copied().collect(),
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Cluster administration through a [`Node`]: membership, leadership and diagnostics.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_core::membership::{Membership, MembershipChange};
+use quorate_core::{NodeId, RequestError};
+use tokio::sync::{oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::{Node, refused};
+use crate::identity::seed;
+use crate::mailbox::{Mail, Reply};
+use crate::status::diagnostics::Diagnostics;
+
+/// Diagnostics must arrive even if the file system hangs.
+const STATVFS_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// The membership that this member has applied. It includes every change that has returned
+    /// from this member.
+    #[must_use]
+    pub fn membership(&self) -> Arc<Membership> {
+        self.shared.membership.load_full()
+    }
+
+    /// The ID of the started member called `name`.
+    #[must_use]
+    pub fn member_named(&self, name: &str) -> Option<NodeId> {
+        self.membership()
+            .members()
+            .iter()
+            .find_map(|(&id, member)| (member.identity.as_ref()?.name == name).then_some(id))
+    }
+
+    /// Signals each later change of the membership, or of a member's published name and client
+    /// URLs. Closes when shutdown begins.
+    #[must_use]
+    pub fn member_changes(&self) -> watch::Receiver<()> {
+        let mut changes = self.shared.member_changes.clone();
+        changes.mark_unchanged();
+        changes
+    }
+
+    /// Whether this member was removed from its cluster. It then stops by itself, without an error.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        self.shared.is_removed.load(Ordering::SeqCst)
+    }
+
+    /// Adds a member and returns its ID. It becomes a voter once it has started and caught up,
+    /// unless `learner` is set.
+    ///
+    /// # Errors
+    /// As [`Node::change_membership`].
+    pub async fn add_member(
+        &self,
+        peer_urls: Vec<String>,
+        learner: bool,
+    ) -> Result<NodeId, RequestError> {
+        let id = NodeId(seed().max(1));
+        self.change_membership(MembershipChange::Add {
+            id,
+            peer_urls,
+            learner,
+        })
+        .await?;
+        Ok(id)
+    }
+
+    /// Changes the membership, through any member. Returns once this member has applied the change.
+    ///
+    /// # Errors
+    /// As [`Node::propose`]. A refusal is `Store` with the reason `Refusal::Membership`.
+    pub async fn change_membership(&self, change: MembershipChange) -> Result<(), RequestError> {
+        let (reply, response) = oneshot::channel();
+        let reply = Reply::Plain(reply);
+        self.offer(Mail::ChangeMembership { change, reply })?;
+        response.await.map_err(|_| RequestError::Dropped)?.map(drop)
+    }
+
+    /// Transfers this member's leadership, and waits until `to` is the leader.
+    ///
+    /// # Errors
+    /// `NotLeader`; `Store` if `to` is not an available voter; `Dropped` if it did not win in time.
+    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RequestError> {
+        let (reply, response) = oneshot::channel();
+        self.offer(Mail::TransferLeadership { to, reply })?;
+        response.await.map_err(|_| RequestError::Stopping)??;
+        let mut leader = self.shared.leader.subscribe();
+        let elected = leader.wait_for(|leader| *leader == Some(to));
+        match timeout(self.shared.transfer_timeout, elected).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(RequestError::Dropped),
+        }
+    }
+
+    /// Reports on this member's peers, formats and disk. Needs no leader.
+    ///
+    /// # Errors
+    /// [`RequestError::Stopping`] once the member has stopped.
+    pub async fn diagnostics(&self) -> Result<Diagnostics, RequestError> {
+        let (reply, response) = oneshot::channel();
+        // Exempt from the inbox's limit, so that it works under overload.
+        self.shared
+            .inbox
+            .send(Mail::Diagnostics { reply })
+            .map_err(refused)?;
+        let mut report = response.await.map_err(|_| RequestError::Stopping)?;
+        let path = self.shared.data_dir.clone();
+        let query = spawn_blocking(move || rustix::fs::statvfs(path));
+        if let Ok(Ok(Ok(sizes))) = timeout(STATVFS_TIMEOUT, query).await {
+            report.disk.available_bytes = sizes.f_bavail.checked_mul(sizes.f_frsize);
+            report.disk.total_bytes = sizes.f_blocks.checked_mul(sizes.f_frsize);
+        }
+        Ok(report)
+    }
+}

@@ -1,0 +1,66 @@
+//! A member's report on its peers, formats and disk, for troubleshooting.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::membership::{ClusterFormat, MemberProgress, Membership};
+use quorate_core::{Duration, Index, NodeId};
+
+use crate::transport::PeerError;
+
+/// The result of [`Node::diagnostics`](crate::Node::diagnostics).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Diagnostics {
+    /// The applied membership, which includes the active cluster format.
+    pub membership: Arc<Membership>,
+    /// The highest cluster format that this member offers.
+    pub format_max: ClusterFormat,
+    /// The other members that have started at least once.
+    pub peers: BTreeMap<NodeId, PeerStatus>,
+    /// This member's disk usage.
+    pub disk: DiskStatus,
+    /// Whether writes are refused because too many voters have full disks.
+    pub is_quorum_full: bool,
+    /// The state hash after each recently applied batch, oldest first. Members must agree at every
+    /// index that they both list.
+    pub recent_hashes: Vec<(Index, u128)>,
+}
+
+/// Another member, as this one sees it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PeerStatus {
+    /// Its `--name`.
+    pub name: String,
+    /// Whether an authenticated connection is open.
+    pub is_connected: bool,
+    /// The connection's smoothed round-trip time.
+    pub round_trip: Option<Duration>,
+    /// Why it is not connected, once an attempt has failed.
+    pub error: Option<PeerError>,
+    /// The highest cluster format in its last handshake.
+    pub format_max: Option<ClusterFormat>,
+    /// Log entries that it has not acknowledged. Known only on the leader.
+    pub lag: Option<u64>,
+    /// Its replication state. Known only on the leader.
+    pub progress: Option<MemberProgress>,
+}
+
+/// Disk usage of a data directory.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DiskStatus {
+    /// Whether this member has run out of space.
+    pub is_full: bool,
+    /// Size of the WAL segments.
+    pub wal_bytes: u64,
+    /// Size of the tables.
+    pub table_bytes: u64,
+    /// Size of the retained history.
+    pub history_bytes: u64,
+    /// Free space on the file system, if it reported any in time.
+    pub available_bytes: Option<u64>,
+    /// Size of the file system, likewise.
+    pub total_bytes: Option<u64>,
+}

@@ -1,0 +1,102 @@
+//! `--force-new-cluster`: turns one survivor's directory into a new single-member cluster.
+//!
+//! The whole log is applied, because any entry in it may have been acknowledged. The new cluster
+//! gets a random token and so a new ID, and refuses the old members in the handshake.
+//!
+//! The change spans the tables, the WAL and the bootstrap record. The new record is first stored
+//! in a marker file, and any start that finds the marker finishes the change. A half-changed
+//! directory therefore never rejoins its old cluster.
+
+use std::io;
+
+use quorate_core::{BirthRecord, BirthState, Founder, LogId};
+use tracing::{info, warn};
+
+use super::directory::{DataDir, FORCE_NEW, TICKET, wal_error};
+use super::enrollment::Enrollment;
+use super::history;
+use super::recovery::{RecoveredState, recover};
+use crate::config::Options;
+use crate::error::StartError;
+use crate::identity::seed;
+
+/// Whether a change was begun and not finished.
+pub(crate) fn is_pending(data_dir: &DataDir) -> bool {
+    data_dir.path().join(FORCE_NEW).exists()
+}
+
+/// Makes `me` the only member of a new cluster with this directory's data.
+///
+/// # Errors
+/// The directory has no data or is corrupt, or the disk fails.
+pub(crate) fn force_new_cluster(
+    data_dir: &DataDir,
+    enrollment: Enrollment,
+    me: Founder,
+    options: &Options,
+) -> Result<(), StartError> {
+    let state = recover(data_dir, enrollment, options)?;
+    let opening = &state.opening;
+    if !is_pending(data_dir) {
+        if state.membership.members().keys().eq([&opening.node]) {
+            info!("ignoring --force-new-cluster: this is already the only member");
+            return Ok(());
+        }
+        let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
+        if is_empty || opening.held.is_some() {
+            let problem = if is_empty {
+                "it has no data"
+            } else {
+                "its WAL is corrupt"
+            };
+            let cause = io::Error::other(format!("{problem}; use another member or a backup"));
+            return Err(StartError::io(
+                "force a new cluster from",
+                data_dir.path(),
+                cause,
+            ));
+        }
+        let token = format!("forced-{:016x}{:016x}", seed(), seed());
+        data_dir.store(FORCE_NEW, &BirthRecord::new(token, vec![me]))?;
+    }
+    let record: BirthRecord = data_dir.load(FORCE_NEW)?;
+    let cluster = format!("{:x}", record.cluster_id());
+    let applied = detach(data_dir, state)?;
+    data_dir.set_birth(&BirthState {
+        record: Some(record),
+        born: true,
+    })?;
+    data_dir.remove_file(TICKET)?;
+    data_dir.remove_file(FORCE_NEW)?;
+    warn!(
+        cluster,
+        %applied,
+        "forced a new cluster with this as its only member; remove --force-new-cluster before \
+         adding members, and wipe the old members before adding them again"
+    );
+    Ok(())
+}
+
+/// Checkpoints the whole log without the old membership, then empties the log. Idempotent.
+fn detach(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
+    let store = &mut state.opening.store;
+    for entry in &state.opening.entries {
+        if entry.id.index > store.applied().index {
+            store.replay(entry);
+        }
+    }
+    store.detach_from_cluster();
+    let changes = store.take_changes();
+    let mut slices = data_dir.history();
+    for closed in &changes.closed {
+        history::write(&mut slices, closed).map_err(|error| wal_error(slices.path(), error))?;
+    }
+    let ingested = state.tables.ingest(changes.encode());
+    ingested.map_err(|error| StartError::Tables {
+        path: data_dir.tables(state.generation),
+        what: error.what,
+    })?;
+    let reset = state.log.reset(changes.applied);
+    reset.map_err(|error| wal_error(data_dir.wal().path(), error))?;
+    Ok(changes.applied)
+}

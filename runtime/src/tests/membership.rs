@@ -1,0 +1,347 @@
+//! Clusters that grow, shrink and change format, with all members in one process.
+
+use std::fs;
+
+use quorate_core::NodeId;
+use quorate_core::membership::{ClusterFormat, MembershipChange};
+use quorate_core::wal::small;
+use tokio::time::{sleep, timeout};
+
+use super::cluster::free_port;
+use super::*;
+use crate::storage::files::Directory;
+use crate::testing::Scratch;
+use crate::{ExtendedOptions, PeerErrorKind};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A data directory and a port, and the member that runs there.
+struct Host {
+    options: Options,
+    extended: ExtendedOptions,
+    member: Option<(Node, Running)>,
+    scratch: Scratch,
+}
+
+impl Host {
+    fn new(name: &str) -> Self {
+        let scratch = Scratch::new();
+        let mut host = Self {
+            options: options(scratch.path()),
+            extended: ExtendedOptions::default(),
+            member: None,
+            scratch,
+        };
+        host.options.name = name.to_owned();
+        host.options.core.heartbeat_interval = Duration::from_millis(50);
+        host.options.core.election_timeout = Duration::from_millis(500);
+        host.change_port();
+        host
+    }
+
+    fn change_port(&mut self) {
+        self.options.peer_listen = vec![free_port()];
+        self.options.cluster = [(self.options.name.clone(), self.urls())].into();
+    }
+
+    fn urls(&self) -> Vec<String> {
+        vec![format!("http://{}", self.options.peer_listen[0])]
+    }
+
+    fn node(&self) -> &Node {
+        &self.member.as_ref().expect("it is running").0
+    }
+
+    async fn first(name: &str) -> Self {
+        let mut host = Self::new(name);
+        host.start().await;
+        host.write("/first").await;
+        host
+    }
+
+    async fn try_start(&mut self) -> Result<(), StartError> {
+        let started = eventually("a free port", async || {
+            match crate::start_with(self.options.clone(), self.extended.clone()).await {
+                Err(StartError::Listen { .. }) => None,
+                started => Some(started),
+            }
+        });
+        self.member = Some(started.await?);
+        Ok(())
+    }
+
+    async fn start(&mut self) {
+        self.try_start().await.expect("it starts");
+    }
+
+    async fn kill(&mut self) {
+        self.member.take().expect("it is running").1.kill().await;
+    }
+
+    async fn try_join(&mut self, via: &Self) -> Result<(), StartError> {
+        self.options.cluster.insert("any".to_owned(), via.urls());
+        self.options.token = "ignored".to_owned();
+        self.options.format = false;
+        self.extended.join = true;
+        self.try_start().await
+    }
+
+    /// Adds `host` to this member's cluster and waits until it votes.
+    async fn add(&self, mut host: Self) -> Self {
+        let id = eventually("member add", async || {
+            let _ = self.node().add_member(host.urls(), false).await;
+            self.node().membership().find_by_urls(&host.urls())
+        })
+        .await;
+        host.try_join(self).await.expect("it joins");
+        assert_eq!(host.node().id(), id);
+        let votes = async || (!host.node().membership().is_learner(id)).then_some(());
+        eventually("promotion", votes).await;
+        host
+    }
+
+    async fn remove(&self, id: NodeId) {
+        eventually("member remove", async || {
+            let _ = self
+                .node()
+                .change_membership(MembershipChange::Remove { id })
+                .await;
+            self.node().membership().is_removed(id).then_some(())
+        })
+        .await;
+    }
+
+    async fn stops_as_removed(&mut self) {
+        let (node, mut running) = self.member.take().expect("it was running");
+        assert_eq!(timeout(TIMEOUT, running.ended()).await, Ok(Ok(())));
+        assert!(node.is_removed());
+    }
+
+    async fn write(&self, key: &str) {
+        eventually("a write", async || put(self.node(), key, "v").await.ok()).await;
+    }
+
+    async fn has(&self, key: &str) {
+        eventually(key, async || get(self.node(), key).await.ok()).await;
+    }
+
+    fn files(&self) -> Directory {
+        Directory::new(self.scratch.path().to_owned(), DiskSpace::default())
+    }
+
+    fn directory_format(&self) -> Vec<u8> {
+        small::load(&self.files(), "version").expect("readable")
+    }
+
+    async fn sees_error(&self, peer: NodeId, kind: PeerErrorKind) -> String {
+        eventually("a peer error", async || {
+            let mut report = self.node().diagnostics().await.expect("it is running");
+            let error = report.peers.remove(&peer)?.error?;
+            (error.kind == kind).then_some(error.message)
+        })
+        .await
+    }
+}
+
+async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let attempts = async {
+        loop {
+            match attempt().await {
+                Some(result) => return result,
+                None => sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    let result = timeout(TIMEOUT, attempts).await;
+    result.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
+
+async fn three() -> [Host; 3] {
+    let a = Host::first("a").await;
+    let b = a.add(Host::new("b")).await;
+    let c = b.add(Host::new("c")).await;
+    [a, b, c]
+}
+
+#[tokio::test]
+async fn a_cluster_outlives_its_first_member() {
+    let [mut a, mut b, mut c] = three().await;
+    let id = a.node().id();
+    let mentions_a = async || {
+        b.node().view().await.expect("it is running");
+        b.node().metrics().encode().contains("peer=\"a\"")
+    };
+    assert!(mentions_a().await);
+    let changes = b.node().member_changes();
+    b.remove(id).await;
+    a.stops_as_removed().await;
+    assert!(changes.has_changed().expect("it is running"));
+    eventually("metrics", async || (!mentions_a().await).then_some(())).await;
+
+    for host in [&mut b, &mut c] {
+        host.kill().await;
+        host.start().await;
+    }
+    c.has("/first").await;
+    a.start().await;
+    a.stops_as_removed().await;
+}
+
+#[tokio::test]
+async fn a_member_rejoins_after_all_its_peers_were_replaced() {
+    let [mut a, mut b, mut c] = three().await;
+    c.kill().await;
+    let d = a.add(Host::new("d")).await;
+    let e = a.add(Host::new("e")).await;
+    for old in [&mut a, &mut b] {
+        d.remove(old.node().id()).await;
+        old.stops_as_removed().await;
+    }
+    e.write("/later").await;
+    c.start().await;
+    c.has("/later").await;
+    assert_eq!(c.node().member_named("e"), Some(e.node().id()));
+    assert_eq!(c.node().member_named("a"), None);
+}
+
+#[tokio::test]
+async fn a_member_removed_while_down_stops_when_it_returns() {
+    let mut a = Host::first("a").await;
+    let [mut b, mut c] = [a.add(Host::new("b")).await, a.add(Host::new("c")).await];
+    let id = c.node().id();
+    c.kill().await;
+    a.remove(id).await;
+    a.remove(b.node().id()).await;
+    b.stops_as_removed().await;
+    a.kill().await;
+    a.start().await;
+    c.start().await;
+    c.stops_as_removed().await;
+}
+
+#[tokio::test]
+async fn a_wiped_member_must_be_removed_and_added_again() {
+    let [a, _b, mut c] = three().await;
+    let id = c.node().id();
+    c.kill().await;
+    fs::remove_dir_all(c.scratch.path()).expect("wiped");
+    let error = c.try_join(&a).await.expect_err("the ID is claimed");
+    assert!(error.to_string().contains("`member remove`"), "{error}");
+    a.remove(id).await;
+    let error = c.try_join(&a).await.expect_err("it was not added");
+    assert!(error.to_string().contains("`member add` first"), "{error}");
+    let c = a.add(c).await;
+    assert_ne!(c.node().id(), id);
+    c.has("/first").await;
+}
+
+#[tokio::test]
+async fn peers_follow_a_new_url_and_explain_its_failure() {
+    let [a, _b, mut c] = three().await;
+    let id = c.node().id();
+    c.kill().await;
+    c.change_port();
+    let peer_urls = c.urls();
+    let update = MembershipChange::UpdateUrls { id, peer_urls };
+    let send = async || a.node().change_membership(update.clone()).await.ok();
+    eventually("member update", send).await;
+    let address = c.options.peer_listen[0];
+    let bind = async || std::net::TcpListener::bind(address).ok();
+    let _tcp_only = eventually("the TCP port", bind).await;
+    let message = a.sees_error(id, PeerErrorKind::UdpBlocked).await;
+    assert!(message.contains(&address.to_string()), "{message}");
+    c.start().await;
+    c.write("/moved").await;
+}
+
+#[tokio::test]
+async fn leadership_moves_to_the_named_member() {
+    let hosts = three().await;
+    let target = hosts[0].node().member_named("b").expect("a member");
+    eventually("the transfer", async || {
+        let leader = hosts[0].node().view().await.ok()?.status.leader?;
+        let leader = hosts.iter().find(|host| host.node().id() == leader)?;
+        leader.node().transfer_leadership(target).await.ok()?;
+        let report = hosts[1].node().diagnostics().await.ok()?;
+        assert!(report.disk.wal_bytes > 0);
+        let peers = report.peers.values();
+        let current = peers.filter(|peer| peer.is_connected && peer.lag == Some(0));
+        (current.count() == 2).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_forced_cluster_keeps_the_data_and_refuses_the_old_members() {
+    let [mut a, mut b, mut c] = three().await;
+    c.write("/before").await;
+    // A clean stop would checkpoint; this leaves the write only in the WAL.
+    c.write("/flush").await;
+    let (old_id, old_cluster) = (c.node().id(), c.node().cluster_id());
+    for host in [&mut a, &mut b, &mut c] {
+        host.kill().await;
+    }
+    c.extended.force_new_cluster = true;
+    c.start().await;
+    let cluster = c.node().cluster_id();
+    assert_ne!(cluster, old_cluster);
+    c.kill().await;
+    c.start().await;
+    assert_eq!(c.node().cluster_id(), cluster, "a repeat has no effect");
+    let d = c.add(Host::new("d")).await;
+
+    a.start().await;
+    b.start().await;
+    a.write("/old").await;
+    let message = a.sees_error(old_id, PeerErrorKind::Refused).await;
+    assert!(message.contains("cluster ID mismatch"), "{message}");
+    d.has("/first").await;
+    d.has("/before").await;
+    d.write("/new").await;
+    assert!(!contents(c.node()).await.contains_key("/old"));
+}
+
+#[tokio::test]
+async fn an_interrupted_force_is_finished_by_the_next_start() {
+    let mut a = Host::first("a").await;
+    let mut b = a.add(Host::new("b")).await;
+    let old = a.node().birth().clone();
+    a.kill().await;
+    b.kill().await;
+    // A directory in the way fails the last write, after the tables and the WAL have changed.
+    let obstacle = a.scratch.path().join("birth.new");
+    fs::create_dir(&obstacle).expect("made");
+    a.extended.force_new_cluster = true;
+    a.try_start().await.expect_err("it cannot write");
+    fs::remove_dir(&obstacle).expect("removed");
+    a.extended.force_new_cluster = false;
+    a.start().await;
+    assert_ne!(a.node().birth(), &old);
+    a.has("/first").await;
+}
+
+#[tokio::test]
+async fn directories_keep_format_3_until_every_member_offers_cluster_format_2() {
+    let [mut a, mut b] = ["a", "b"].map(Host::new);
+    a.options.cluster.extend(b.options.cluster.clone());
+    b.options.cluster = a.options.cluster.clone();
+    b.extended.cluster_format = Some(ClusterFormat::V1);
+    tokio::join!(a.start(), b.start());
+    for host in [&a, &b] {
+        host.write("/old").await;
+        assert_eq!(host.node().membership().format(), ClusterFormat::V1);
+        assert_eq!(host.directory_format(), [3]);
+    }
+    // After activation the limit has no effect.
+    for limit in [None, Some(ClusterFormat::V1)] {
+        b.kill().await;
+        b.extended.cluster_format = limit;
+        b.start().await;
+        for host in [&a, &b] {
+            let is_active = || host.node().membership().format() == ClusterFormat::V2;
+            eventually("activation", async || is_active().then_some(())).await;
+            host.write("/new").await;
+            assert_eq!(host.directory_format(), [4]);
+        }
+    }
+}
