@@ -108,14 +108,39 @@ def history_shrinks_before_writes_are_refused(cluster):
     print(f"history starts at {oldest} of {error['index']}")
 
 
-def deletes_work_when_another_program_fills_the_disk(cluster):
-    for volume in cluster.volumes:
+def fill(cluster, volumes):
+    for volume in volumes:
         with open(volume / "filler", "wb", buffering=0) as filler:
             try:
                 for _ in range(cluster.mib + 1):
                     filler.write(bytes(1 << 20))
             except OSError as error:
                 assert error.errno == errno.ENOSPC
+
+
+def full_followers_cause_refusals_and_keys_still_expire(cluster):
+    [leader] = [n for n in cluster.members if request(n, "GET", "/v2/stats/leader")[0] == 200]
+    volumes = [cluster.volumes[n] for n in cluster.members if n != leader]
+    cluster.must("PUT", "expiring", "value=x&ttl=20")
+    fill(cluster, volumes)
+    for _ in range(cluster.mib * 20):
+        status, body = request(leader, "PUT", "/v2/keys/key?noValueOnSuccess=true", VALUE)
+        if status >= 300:
+            break
+    assert status == 503 and "full" in body, (status, body)
+    cluster.must("GET", "expiring")
+    eventually("expiry", lambda: cluster.all_respond("/v2/keys/expiring", 404))
+    status, body = request(leader, "GET", "/readyz")
+    assert status == 503 and "other members' disks are full" in body, (status, body)
+    for n in cluster.members:
+        assert request(n, "PUT", "/v2/keys/key", VALUE)[0] == 503
+    for volume in volumes:
+        (volume / "filler").unlink()
+    cluster.recovers()
+
+
+def deletes_work_when_another_program_fills_the_disk(cluster):
+    fill(cluster, cluster.volumes)
     cluster.fill_until_refused("some")
     cluster.must("DELETE", "key")
     for volume in cluster.volumes:
@@ -160,6 +185,7 @@ def main():
         stack.callback(subprocess.run, ["du", "-ahd2", "-t1M", *volumes], check=False)
         cluster.start()
         for check in (
+            *([full_followers_cause_refusals_and_keys_still_expire] if members > 1 else []),
             history_shrinks_before_writes_are_refused,
             deletes_work_when_another_program_fills_the_disk,
             deleting_live_data_frees_the_disk,

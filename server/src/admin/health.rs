@@ -74,9 +74,14 @@ pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
     let damage = status.repairing.map(|through| {
         format!("corrupted; cannot vote until the leader has repaired it through index {through}")
     });
-    let full = view
-        .is_full
-        .then_some("full; writes are refused, reads still work");
+    let diagnostics = tokio::time::timeout(HEALTHY, app.node.diagnostics()).await;
+    let full = if view.is_full {
+        Some("full; writes are refused, reads still work")
+    } else if matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full) {
+        Some("too many other members' disks are full; writes are refused, reads still work")
+    } else {
+        None
+    };
     let checks = [
         Check::new("member", None::<&str>),
         Check::new("leader", nobody),
