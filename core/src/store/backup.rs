@@ -11,10 +11,11 @@ use core::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
+use super::keyspace::Found;
 use super::row::{FORMAT, weigh_encoded};
 use super::{
     Auth, AuthHead, Changed, DirectoryRow, Head, KeyRow, LeaseRow, LoadError, Path, Role, Row,
-    RowKey, Store, User, Value,
+    RowKey, Snapshot, Store, User, Value,
 };
 use crate::ids::{ChangeId, Index, LeaseId, LogId, Revision, Term};
 use crate::time::{ClusterTime, Duration};
@@ -99,6 +100,58 @@ impl Record {
             Self::AuthEnabled => RowKey::Auth,
             Self::User(name, _) => RowKey::User(name.clone()),
             Self::Role(name, _) => RowKey::Role(name.clone()),
+        }
+    }
+}
+
+impl Snapshot {
+    /// The records of a backup of this state, in order.
+    pub fn into_backup(self) -> impl Iterator<Item = Record> {
+        let auth = self.auth();
+        let mut auth_records = Vec::from_iter(auth.is_enabled().then_some(Record::AuthEnabled));
+        for (name, user) in auth.users() {
+            auth_records.push(Record::User(name.clone(), User::clone(user)));
+        }
+        for (name, role) in auth.roles() {
+            auth_records.push(Record::Role(name.clone(), Role::clone(role)));
+        }
+        // An iterator cannot borrow from a snapshot that it owns, so it works in batches.
+        const BATCH: usize = 256;
+        (0..)
+            .step_by(BATCH)
+            .map(move |start| self.node_records(start).take(BATCH).collect::<Vec<_>>())
+            .take_while(|batch| !batch.is_empty())
+            .flatten()
+            .chain(auth_records)
+    }
+
+    /// The records of all keys and then all directories, from position `start` on.
+    fn node_records(&self, start: usize) -> impl Iterator<Item = Record> {
+        let keys = self
+            .keyspace
+            .keys()
+            .iter_from(start)
+            .map(|(path, row)| Record::Key {
+                node: self.backup_node(path, Found::Key(row)),
+                version: row.version,
+                value: row.value.clone(),
+            });
+        // The first directory is the root.
+        let start = start.saturating_sub(self.key_count()) + 1;
+        let directories = self.keyspace.directories().iter_from(start);
+        keys.chain(directories.map(|(path, row)| Record::Directory {
+            node: self.backup_node(path, Found::Directory(row)),
+            explicit: row.explicit,
+        }))
+    }
+
+    fn backup_node(&self, path: &Value, found: Found<'_>) -> Node {
+        let (path, state) = self.node(path, found);
+        Node {
+            path,
+            created: state.created.index().0,
+            modified: state.modified.index().0,
+            ttl: state.lease.map(|lease| lease.deadline.since(self.clock())),
         }
     }
 }
@@ -232,6 +285,9 @@ impl RowBuilder {
     fn add_node(&mut self, node: Node) -> Result<(Changed, Option<NonZeroU64>), &'static str> {
         if node.created > node.modified || node.modified > self.index {
             return Err("its indexes are out of range");
+        }
+        if node.ttl > Some(Duration::from_nanos(u64::MAX)) {
+            return Err("its TTL is out of range");
         }
         let parent = node.path.parent().ok_or("the root cannot have a record")?;
         *self.children.entry(parent).or_default() += 1;

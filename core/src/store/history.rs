@@ -347,6 +347,17 @@ impl History {
         }
     }
 
+    /// Drops all events, because the entry `at` moves the counter over `gap` without any.
+    pub(super) fn skip(&mut self, ledger: &mut Ledger, gap: Range<Revision>, at: Index) {
+        if !self.open.events.is_empty() {
+            self.close(ledger, gap.start, at);
+        }
+        while !self.closed.is_empty() {
+            self.drop_first(ledger);
+        }
+        self.oldest = gap.end.next();
+    }
+
     /// The oldest v2 index that is answered for.
     pub(super) fn oldest(&self) -> Revision {
         self.oldest

@@ -16,6 +16,7 @@
 //! [`Store::hash`]. Every change of a row passes the ledger, which keeps that hash and what the
 //! next checkpoint must write.
 
+mod advance;
 mod auth;
 mod backlog;
 pub mod backup;
@@ -114,8 +115,8 @@ pub struct Member {
 /// The replicated state.
 ///
 /// Invariants: entries are applied in order, each once; the clock never falls; the counter moves by
-/// one for each v2 event, and by nothing else; each node with a lease has it in the table, and the
-/// other way round; a refused command changes no table but `req`.
+/// one for each v2 event, or by [`Operation::advance_index`]; each node with a lease has it in the
+/// table, and the other way round; a refused command changes no table but `req`.
 ///
 /// A clone is a state of its own; what is large and never changes is shared.
 #[derive(Clone, Debug)]
@@ -431,6 +432,10 @@ impl Store {
     fn perform(&mut self, command: &Command) -> Result<Option<Arc<Event>>, StoreError> {
         if command.admitted.is_some_and(|at| at != self.auth.changed()) {
             return Err(self.refusal(Refusal::AuthChanged));
+        }
+        if let Some(index) = self.requested_index(&command.operation) {
+            self.advance_index(index);
+            return Ok(None);
         }
         let before = self.revision;
         let outcome = match &command.operation {

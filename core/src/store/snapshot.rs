@@ -13,6 +13,7 @@ use super::path::Path;
 use super::row::{Row, RowKey};
 use super::{Member, Store};
 use crate::ids::{LogId, NodeId, Revision};
+use crate::membership::ClusterFormat;
 use crate::time::ClusterTime;
 
 /// Keys, directories, TTLs, users and settings at one applied index, without history.
@@ -26,6 +27,7 @@ pub struct Snapshot {
     auth: Arc<Auth>,
     settings: Arc<Settings>,
     members: BTreeMap<NodeId, Arc<Member>>,
+    cluster_format: ClusterFormat,
     applied: LogId,
     revision: Revision,
     clock: ClusterTime,
@@ -41,6 +43,7 @@ impl Store {
             auth: self.auth.clone(),
             settings: self.settings.clone(),
             members: self.members.clone(),
+            cluster_format: self.cluster_format(),
             applied: self.applied,
             revision: self.revision,
             clock: self.clock,
@@ -74,6 +77,12 @@ impl Snapshot {
     #[must_use]
     pub const fn clock(&self) -> ClusterTime {
         self.clock
+    }
+
+    /// The active cluster format.
+    #[must_use]
+    pub const fn cluster_format(&self) -> ClusterFormat {
+        self.cluster_format
     }
 
     /// Users and roles.

@@ -1,0 +1,52 @@
+//! Raises the v2 index without a write, so that new in-order keys sort after imported ones.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use super::backup::INDEX_MAX;
+use super::{Operation, Publish, Store};
+use crate::ids::{NodeId, Revision};
+use crate::membership::ClusterFormat;
+
+const PREFIX: &str = "advance-index ";
+
+impl Operation {
+    /// Raises the index to `to` if it is lower, and then clears the history, which has no gaps.
+    /// Propose it only once cluster format 2 is active.
+    ///
+    /// It is encoded as a [`Publish`] by member 0, an ID that no member has, because released
+    /// programs match exhaustively on this enum.
+    #[must_use]
+    pub fn advance_index(to: Revision) -> Self {
+        Self::Publish(Publish {
+            member: NodeId::ZERO,
+            name: format!("{PREFIX}{to}"),
+            client_urls: Vec::new(),
+        })
+    }
+}
+
+impl Store {
+    /// The index that `operation` asks for, if [`Operation::advance_index`] made it.
+    pub(super) fn requested_index(&self, operation: &Operation) -> Option<Revision> {
+        let Operation::Publish(Publish {
+            member: NodeId::ZERO,
+            name,
+            ..
+        }) = operation
+        else {
+            return None;
+        };
+        let index: u64 = name.strip_prefix(PREFIX)?.parse().ok()?;
+        (self.cluster_format() >= ClusterFormat::V2).then_some(Revision(index.min(INDEX_MAX)))
+    }
+
+    pub(super) fn advance_index(&mut self, to: Revision) {
+        if to > self.revision {
+            self.finish_backlog();
+            self.history
+                .skip(&mut self.ledger, self.revision..to, self.applied.index);
+            (self.revision, self.before) = (to, to);
+        }
+    }
+}
