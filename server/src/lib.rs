@@ -12,6 +12,7 @@
 //! | [`v2`], [`admin`], [`version`] | API front ends |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
+//! | `backup` | Backup files, JSON exports and etcd's data directory |
 //! | [`telemetry`], [`config`], [`net`] | Logs and metrics; flags; sockets and DNS |
 //!
 //! Invariants:
@@ -26,6 +27,8 @@
 
 pub mod admin;
 pub mod auth;
+#[doc(hidden)]
+pub mod backup;
 pub mod bootstrap;
 pub mod calendar;
 #[doc(hidden)]

@@ -1,0 +1,118 @@
+//! Decodes etcd's write-ahead log.
+//!
+//! A segment is a series of frames. Each starts with 64 little-endian bits: the record's length in
+//! the low 56, and the number of padding bytes in the next three. Unused space is zero.
+
+use prost::Message;
+
+use super::proto::{Entry, HardState, Metadata, Record};
+
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+const HARD_STATE: i64 = 3;
+const CHECKSUM: i64 = 4;
+const SNAPSHOT: i64 = 5;
+
+/// The unit that a disk writes completely or not at all.
+const SECTOR_BYTES: usize = 512;
+
+/// The log that the segments read so far add up to.
+#[derive(Debug, Default)]
+pub struct Log {
+    pub(super) metadata: Option<Metadata>,
+    pub(super) commit: u64,
+    /// Ascending, with a gap wherever the member installed a snapshot.
+    pub(super) entries: Vec<Entry>,
+    /// Whether the log ends in an incomplete write.
+    pub(super) torn: bool,
+    crc: Option<u32>,
+}
+
+impl Log {
+    /// Appends the next segment.
+    ///
+    /// # Errors
+    /// The segment is corrupt, or does not continue the previous one.
+    pub fn read_segment(&mut self, segment: &[u8]) -> Result<(), String> {
+        if self.torn {
+            return Err("the previous segment is truncated".to_owned());
+        }
+        let mut offset = 0;
+        while let Some((record, end)) = frame(segment, offset) {
+            match self.read_record(record) {
+                Ok(()) => offset = end,
+                Err(_) if has_unwritten_sector(segment, offset + 8, end) => break,
+                Err(error) => return Err(format!("corrupt record at offset {offset}: {error}")),
+            }
+        }
+        let mut rest = segment[offset..].chunks(SECTOR_BYTES);
+        self.torn = !rest.all(is_zero);
+        if self.torn && self.commits_more(segment, offset) {
+            return Err(format!(
+                "corrupt record at offset {offset}, before committed entries"
+            ));
+        }
+        Ok(())
+    }
+
+    fn read_record(&mut self, bytes: &[u8]) -> Result<(), Box<dyn std::error::Error>> {
+        let Record { kind, crc, data } = Record::decode(bytes)?;
+        // Old segments are purged, so the first one read supplies the checksum to continue from.
+        let expected = crc32c::crc32c_append(self.crc.unwrap_or(crc), &data);
+        // Fuzzers cannot guess checksums.
+        if crc != expected && !cfg!(fuzzing) {
+            return Err("checksum mismatch".into());
+        }
+        self.crc = Some(crc);
+        match kind {
+            METADATA => self.metadata = Some(Metadata::decode(&*data)?),
+            ENTRY => {
+                // A new leader's entry replaces the one at its index and all that follow.
+                let entry = Entry::decode(&*data)?;
+                let kept = self.entries.partition_point(|old| old.index < entry.index);
+                self.entries.truncate(kept);
+                self.entries.push(entry);
+            }
+            HARD_STATE => self.commit = HardState::decode(&*data)?.commit,
+            CHECKSUM | SNAPSHOT => {}
+            _ => return Err(format!("unknown record type {kind}").into()),
+        }
+        Ok(())
+    }
+
+    /// Whether a record after `offset` commits entries that could not be read. What looks like an
+    /// interrupted last write is then damage, and ignoring it would lose acknowledged writes.
+    fn commits_more(&self, segment: &[u8], offset: usize) -> bool {
+        const HARD_STATE_BYTES_MAX: usize = 64;
+        let last = self
+            .entries
+            .last()
+            .map_or(0, |entry| entry.index)
+            .max(self.commit);
+        (offset..segment.len())
+            .step_by(8)
+            .filter_map(|offset| frame(segment, offset))
+            .filter(|(record, _)| record.len() <= HARD_STATE_BYTES_MAX)
+            .filter_map(|(record, _)| Record::decode(record).ok())
+            .filter(|record| record.kind == HARD_STATE)
+            .any(|record| HardState::decode(&*record.data).is_ok_and(|state| state.commit > last))
+    }
+}
+
+/// The record at `offset` and the offset of the next frame, if the segment holds all of it.
+fn frame(segment: &[u8], offset: usize) -> Option<(&[u8], usize)> {
+    let (prefix, rest) = segment.get(offset..)?.split_first_chunk::<8>()?;
+    let length = usize::try_from(u64::from_le_bytes(*prefix) & (u64::MAX >> 8)).ok()?;
+    let record = rest.get(..length)?;
+    let end = offset + prefix.len() + length + usize::from(prefix[7] & 7);
+    (length > 0 && end <= segment.len()).then_some((record, end))
+}
+
+fn has_unwritten_sector(segment: &[u8], start: usize, end: usize) -> bool {
+    let boundary = (start + 1).next_multiple_of(SECTOR_BYTES).min(end);
+    is_zero(&segment[start..boundary]) || segment[boundary..end].chunks(SECTOR_BYTES).any(is_zero)
+}
+
+fn is_zero(sector: &[u8]) -> bool {
+    [0; SECTOR_BYTES].starts_with(sector)
+}

@@ -1,0 +1,249 @@
+//! Writes and reads backup files as streams. docs/storage-formats.md describes the layout.
+
+use std::io::{self, Read};
+use std::mem;
+
+use quorate_core::store::backup::Record;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+const MAGIC: &[u8; 16] = b"quorate backup\n\0";
+
+/// The format version. A file with a new kind of [`Record`] needs a higher one, so that an older
+/// program refuses it instead of restoring a part.
+pub const VERSION: u32 = 1;
+
+/// etcdctl accepts a snapshot only if it is a multiple of this size followed by its SHA-256.
+const BLOCK_BYTES: u64 = 512;
+
+/// Well above the largest key and value. Bounds what a corrupt length can allocate.
+const FRAME_BYTES_MAX: u32 = 256 << 20;
+
+/// Where and when a backup was taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    /// The ID of the source cluster.
+    pub cluster_id: u64,
+    /// The v2 index of the state.
+    pub index: u64,
+    /// Seconds since the Unix epoch.
+    pub taken_at: i64,
+    /// The number of keys that follow.
+    pub keys: u64,
+}
+
+/// Why a backup cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The file has another format.
+    #[error("not a quorate backup; to convert etcd's data, use `quoratectl import`")]
+    NotABackup,
+    /// A later release wrote the file.
+    #[error("the backup has format {0} and this program reads {VERSION}; use a newer quoratectl")]
+    Version(u32),
+    /// The file ends early.
+    #[error("the backup is truncated; use another copy")]
+    Truncated,
+    /// The file was altered.
+    #[error("the backup is corrupt ({0}); use another copy")]
+    Corrupt(&'static str),
+    /// Reading failed.
+    #[error(transparent)]
+    Io(io::Error),
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::UnexpectedEof {
+            Self::Truncated
+        } else {
+            Self::Io(error)
+        }
+    }
+}
+
+/// Encodes a backup lazily, in chunks of about 120 KiB.
+pub fn encode(
+    header: Header,
+    mut records: impl Iterator<Item = Record>,
+) -> impl Iterator<Item = Vec<u8>> {
+    const CHUNK_BYTES: usize = 120 << 10;
+    let mut chunk = [MAGIC.as_slice(), &VERSION.to_le_bytes()].concat();
+    put_frame(&mut chunk, &header);
+    let mut unfinished = Some(Context::new(&SHA256));
+    let mut offset = 0;
+    std::iter::from_fn(move || {
+        let mut digest = unfinished.take()?;
+        for record in records.by_ref() {
+            put_frame(&mut chunk, &record);
+            if chunk.len() >= CHUNK_BYTES {
+                offset += chunk.len() as u64;
+                digest.update(&chunk);
+                unfinished = Some(digest);
+                return Some(mem::take(&mut chunk));
+            }
+        }
+        chunk.extend(0_u32.to_le_bytes());
+        chunk.extend((0..padding(offset + chunk.len() as u64)).map(|_| 0));
+        digest.update(&chunk);
+        chunk.extend(digest.finish().as_ref());
+        Some(mem::take(&mut chunk))
+    })
+}
+
+fn put_frame(out: &mut Vec<u8>, value: &impl Serialize) {
+    let start = out.len();
+    out.extend([0; 4]);
+    *out = postcard::to_extend(value, mem::take(out)).expect("plain data encodes");
+    let length = u32::try_from(out.len() - start - 4).unwrap_or(u32::MAX);
+    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+}
+
+const fn padding(offset: u64) -> u64 {
+    offset.next_multiple_of(BLOCK_BYTES) - offset
+}
+
+/// Iterates over the records of a backup. The checksum comes last, so no record can be trusted
+/// until the iteration has ended without an error.
+#[derive(Debug)]
+pub struct Reader<R> {
+    input: Input<R>,
+    header: Header,
+    keys: u64,
+    ended: bool,
+}
+
+impl<R: Read> Reader<R> {
+    /// Reads the header. `source` should be buffered.
+    ///
+    /// # Errors
+    /// The input does not start like a backup of a known version.
+    pub fn new(source: R) -> Result<Self, Error> {
+        let digest = Context::new(&SHA256);
+        let mut input = Input {
+            source,
+            digest,
+            offset: 0,
+            buffer: Vec::new(),
+        };
+        let complete = input.bytes(MAGIC.len() as u64).map(drop);
+        if !MAGIC.starts_with(&input.buffer) {
+            return Err(Error::NotABackup);
+        }
+        complete?;
+        match input.number()? {
+            VERSION => {}
+            other => return Err(Error::Version(other)),
+        }
+        let header = input.frame()?.ok_or(Error::Corrupt("no header"))?;
+        Ok(Self {
+            input,
+            header,
+            keys: 0,
+            ended: false,
+        })
+    }
+
+    /// The backup's header.
+    pub const fn header(&self) -> Header {
+        self.header
+    }
+
+    /// The checksum of what was read so far, in hex. After the last record, it is the backup's.
+    pub fn checksum(&self) -> String {
+        let digest = self.input.digest.clone().finish();
+        digest
+            .as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
+    }
+
+    /// The size of the backup, once all records are read.
+    pub const fn size(&self) -> u64 {
+        self.input.offset + SHA256_OUTPUT_LEN as u64
+    }
+
+    fn record(&mut self) -> Result<Option<Record>, Error> {
+        if let Some(record) = self.input.frame::<Record>()? {
+            self.keys += u64::from(record.value().is_some());
+            return Ok(Some(record));
+        }
+        self.input.bytes(padding(self.input.offset))?;
+        let mut stored = [0; SHA256_OUTPUT_LEN];
+        self.input.source.read_exact(&mut stored)?;
+        if stored != self.input.digest.clone().finish().as_ref() {
+            return Err(Error::Corrupt("checksum mismatch"));
+        }
+        if self.input.source.read(&mut [0])? != 0 {
+            return Err(Error::Corrupt("data follows the checksum"));
+        }
+        if self.keys != self.header.keys {
+            return Err(Error::Corrupt("wrong number of keys"));
+        }
+        Ok(None)
+    }
+}
+
+impl<R: Read> Iterator for Reader<R> {
+    type Item = Result<Record, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.ended {
+            return None;
+        }
+        let item = self.record().transpose();
+        self.ended = !matches!(item, Some(Ok(_)));
+        item
+    }
+}
+
+/// Hashes and counts the bytes that are read.
+struct Input<R> {
+    source: R,
+    digest: Context,
+    offset: u64,
+    buffer: Vec<u8>,
+}
+
+impl<R: Read> Input<R> {
+    fn bytes(&mut self, length: u64) -> Result<&[u8], Error> {
+        self.buffer.clear();
+        let read = self
+            .source
+            .by_ref()
+            .take(length)
+            .read_to_end(&mut self.buffer)?;
+        if read as u64 != length {
+            return Err(Error::Truncated);
+        }
+        self.digest.update(&self.buffer);
+        self.offset += length;
+        Ok(&self.buffer)
+    }
+
+    fn number(&mut self) -> Result<u32, Error> {
+        let bytes = self.bytes(4)?.try_into().expect("four bytes were read");
+        Ok(u32::from_le_bytes(bytes))
+    }
+
+    /// The next frame, or `None` for the empty one that ends the records.
+    fn frame<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Error> {
+        match self.number()? {
+            0 => Ok(None),
+            FRAME_BYTES_MAX.. => Err(Error::Corrupt("oversized record")),
+            length => match postcard::take_from_bytes(self.bytes(length.into())?) {
+                Ok((value, [])) => Ok(Some(value)),
+                Ok(_) | Err(_) => Err(Error::Corrupt("malformed record")),
+            },
+        }
+    }
+}
+
+impl<R> std::fmt::Debug for Input<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Input(offset {})", self.offset)
+    }
+}

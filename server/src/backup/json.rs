@@ -1,0 +1,41 @@
+//! Parses JSON that nests as deeply as the keys it describes.
+
+use quorate_core::store::Path;
+use serde::de::{DeserializeOwned, Error as _};
+
+/// A directory takes two levels, itself and its children, and a document wraps them in a few more.
+const DEPTH_MAX: usize = 2 * Path::NAMES_MAX + 8;
+
+/// Like `serde_json::from_slice`, whose own limit of 128 levels is too low for valid keys.
+///
+/// # Errors
+/// The text is not valid for `T`, or is nested more deeply than any key.
+pub fn parse<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
+    if depth(text) > DEPTH_MAX {
+        let message = format!("keys are nested more than {} levels deep", Path::NAMES_MAX);
+        return Err(serde_json::Error::custom(message));
+    }
+    let mut parser = serde_json::Deserializer::from_slice(text);
+    parser.disable_recursion_limit();
+    let value = T::deserialize(&mut parser)?;
+    parser.end()?;
+    Ok(value)
+}
+
+fn depth(text: &[u8]) -> usize {
+    let (mut deepest, mut depth, mut in_string) = (0, 0_usize, false);
+    let mut bytes = text.iter();
+    while let Some(byte) = bytes.next() {
+        match (byte, in_string) {
+            (b'"', _) => in_string = !in_string,
+            (b'\\', true) => _ = bytes.next(),
+            (b'{' | b'[', false) => {
+                depth += 1;
+                deepest = deepest.max(depth);
+            }
+            (b'}' | b']', false) => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    deepest
+}

@@ -1,0 +1,9 @@
+//! The files that carry data into and out of a cluster: backups, JSON exports and etcd's data
+//! directory.
+//!
+//! Public for `quoratectl` and the fuzz targets; not a stable interface.
+
+pub mod etcd;
+pub mod format;
+pub mod json;
+pub mod tree;

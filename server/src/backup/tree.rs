@@ -1,0 +1,202 @@
+//! A subtree of keys as JSON: what `quoratectl export` writes, or a recursive v2 listing.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_core::store::backup::INDEX_MAX;
+use quorate_core::store::{Path, Value};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::json;
+
+/// Keys and directories by path, without the root. A parent sorts before its children.
+pub type Tree = BTreeMap<Path, Entry>;
+
+/// A key or directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// `None` for a directory.
+    pub value: Option<Value>,
+    /// The remaining TTL in seconds.
+    pub ttl: Option<u64>,
+}
+
+/// An export has `nodes`, and a listing has `action` and `node`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with a \"nodes\" list")]
+struct Document {
+    #[serde(rename = "action")]
+    _action: Option<String>,
+    node: Option<Node>,
+    nodes: Option<Vec<Node>>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+#[serde(expecting = "an object with \"key\" and either \"value\" or \"dir\"")]
+struct Node {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dir: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl: Option<i64>,
+    #[serde(skip_serializing)]
+    nodes: Option<Vec<Self>>,
+    #[serde(skip_serializing)]
+    expiration: Option<String>,
+    #[serde(skip_serializing, rename = "createdIndex")]
+    _created: IgnoredAny,
+    #[serde(skip_serializing, rename = "modifiedIndex")]
+    _modified: IgnoredAny,
+}
+
+/// Writes an export with one node on each line, in order, so that two exports can be diffed.
+///
+/// # Errors
+/// Writing failed.
+pub fn write(tree: &Tree, mut out: impl Write) -> io::Result<()> {
+    let text_or_base64 = |bytes: &[u8]| match str::from_utf8(bytes) {
+        Ok(text) => (Some(text.to_owned()), None),
+        Err(_) => (None, Some(STANDARD.encode(bytes))),
+    };
+    out.write_all(b"{\"nodes\": [")?;
+    for (position, (path, entry)) in tree.iter().enumerate() {
+        let (key, key_base64) = text_or_base64(path);
+        let (value, value_base64) = entry
+            .value
+            .as_deref()
+            .map(text_or_base64)
+            .unwrap_or_default();
+        let node = Node {
+            key,
+            key_base64,
+            value,
+            value_base64,
+            dir: entry.value.is_none().then_some(true),
+            ttl: entry.ttl.map(|ttl| ttl.try_into().unwrap_or(i64::MAX)),
+            ..Node::default()
+        };
+        write!(out, "{}\n  ", if position == 0 { "" } else { "," })?;
+        serde_json::to_writer(&mut out, &node)?;
+    }
+    out.write_all(b"\n]}\n")?;
+    out.flush()
+}
+
+/// Parses an export or a listing. Parent directories need not be listed.
+///
+/// # Errors
+/// A message that names the position or the key at fault.
+pub fn parse(file: &[u8]) -> Result<Tree, String> {
+    let document: Document = json::parse(&to_utf8(file)?).map_err(|error| error.to_string())?;
+    let mut pending = match (document.node, document.nodes) {
+        (Some(node), None) => vec![node],
+        (None, Some(nodes)) => nodes,
+        _ => return Err("expected either \"nodes\" or \"node\" at the top level".to_owned()),
+    };
+    let mut tree = Tree::new();
+    while let Some(mut node) = pending.pop() {
+        pending.extend(node.nodes.take().unwrap_or_default());
+        let (path, entry) = node.into_entry()?;
+        if !path.is_root() && tree.insert(path.clone(), entry).is_some() {
+            return Err(format!("{path} is listed twice"));
+        }
+    }
+    let is_key = |path: &Path| tree.get(path).is_some_and(|entry| entry.value.is_some());
+    for path in tree.keys() {
+        if let Some(key) = path.ancestors().find(is_key) {
+            return Err(format!("{key} is a key, so it cannot contain {path}"));
+        }
+    }
+    Ok(tree)
+}
+
+impl Node {
+    fn into_entry(self) -> Result<(Path, Entry), String> {
+        let path = parse_path(&field("key", self.key, self.key_base64)?.unwrap_or_default())?;
+        let value = field("value", self.value, self.value_base64);
+        let value = match (value.map_err(|error| format!("{path}: {error}"))?, self.dir) {
+            (None, Some(true)) => None,
+            // etcdctl prints directories with an empty value.
+            (Some(value), Some(true)) if value.is_empty() => None,
+            _ if path.is_root() => return Err("a node has no \"key\"".to_owned()),
+            (Some(value), None | Some(false)) => Some(value.into()),
+            _ => return Err(format!("{path} needs either \"value\" or \"dir\": true")),
+        };
+        // Between a deadline and the removal, etcd lists an expiration with no or a negative TTL.
+        let ttl = match self.expiration {
+            Some(_) => Some(self.ttl.unwrap_or(0).max(0)),
+            None => self.ttl,
+        };
+        let ttl = ttl.map(u64::try_from).transpose();
+        let ttl = ttl.map_err(|_| format!("{path} has a negative \"ttl\""))?;
+        Ok((path, Entry { value, ttl }))
+    }
+}
+
+fn field(
+    name: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Option<Vec<u8>>, String> {
+    match (text, base64) {
+        (text, None) => Ok(text.map(String::into_bytes)),
+        (None, Some(base64)) => match STANDARD.decode(base64) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) => Err(format!("invalid \"{name}Base64\": {error}")),
+        },
+        (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}Base64\" are given")),
+    }
+}
+
+/// Removes a byte order mark, and converts the UTF-16 that PowerShell's `>` writes.
+fn to_utf8(file: &[u8]) -> Result<Cow<'_, [u8]>, String> {
+    let (text, unit): (_, fn([u8; 2]) -> u16) = match file {
+        [0xff, 0xfe, text @ ..] => (text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => (text, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, text @ ..] | text => {
+            let invalid = |error| format!("{error}; save the file as UTF-8");
+            return Ok(str::from_utf8(text).map_err(invalid)?.as_bytes().into());
+        }
+    };
+    let units: Vec<u16> = text.as_chunks().0.iter().copied().map(unit).collect();
+    let text = String::from_utf16(&units).map_err(|error| error.to_string())?;
+    Ok(text.into_bytes().into())
+}
+
+/// Parses a key as people write it, with or without slashes at its ends.
+///
+/// # Errors
+/// The key contains `.` or `..`, or exceeds the limits of [`Path`].
+pub fn parse_path(key: &[u8]) -> Result<Path, String> {
+    let names = key
+        .split(|&byte| byte == b'/')
+        .filter(|name| !name.is_empty());
+    let mut path = names.collect::<Vec<_>>().join(&b'/');
+    path.insert(0, b'/');
+    Path::new(&path).ok_or_else(|| {
+        let start = key[..key.len().min(200)].escape_ascii();
+        format!("the key \"{start}\" is too long, too deep, or has \".\" or \"..\" as a name")
+    })
+}
+
+/// The index in the name of an in-order key, which later in-order keys must exceed.
+#[must_use]
+pub fn in_order_index(path: &Path) -> Option<u64> {
+    let name = str::from_utf8(path.name())
+        .ok()
+        .filter(|name| name.len() == 20)?;
+    // Larger numbers are an application's own, such as padded timestamps.
+    name.parse().ok().filter(|&index| index < INDEX_MAX / 16)
+}
