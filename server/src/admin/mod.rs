@@ -1,5 +1,6 @@
 //! Endpoints for operators and monitoring systems.
 
+pub(crate) mod backup;
 pub mod debug;
 pub mod health;
 pub mod metrics;

@@ -95,7 +95,7 @@ impl<'a> Collection<'a> {
     }
 
     fn request(&self, method: Method, name: &str) -> Request {
-        Request::new(method, &format!("/v2/auth/{}s/{name}", self.kind))
+        Request::new(method, format!("/v2/auth/{}s/{name}", self.kind))
     }
 
     async fn get(&self, name: &str) -> Result<Value> {

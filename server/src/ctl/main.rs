@@ -3,13 +3,16 @@
 //! Commands shared with etcdctl v2 keep its flags, output and exit codes, because scripts depend
 //! on them. Retries and watch resumption come from `quorate::client`, which the proxy uses too.
 
+mod atomic_file;
 mod auth;
 mod client;
 mod dev;
 mod error;
 mod event;
+mod export;
 mod go_flags;
 mod health;
+mod import;
 mod job;
 mod keys;
 mod lock;
@@ -18,6 +21,8 @@ mod options;
 mod output;
 mod request;
 mod signals;
+mod snapshot;
+mod subtree;
 mod tree;
 mod watch;
 mod watcher;
@@ -76,6 +81,13 @@ enum Command {
     /// Enable or disable authentication
     #[command(subcommand)]
     Auth(auth::AuthCommand),
+    /// Save, inspect and restore backups
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
+    /// Write a subtree as JSON
+    Export(export::Export),
+    /// Import keys from a JSON file, a running etcd or etcd's data directory
+    Import(Box<import::Import>),
     /// Run a local cluster for development
     Dev(dev::Dev),
     /// Print a shell completion script
@@ -102,6 +114,9 @@ impl Command {
             Self::Role(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::Auth(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::MoveLeader(command) => command.run(options).await,
+            Self::Snapshot(command) => command.run(options).await,
+            Self::Export(command) => command.run(options).await,
+            Self::Import(command) => command.run(options).await,
             Self::Dev(command) => command.run(options).await,
             Self::Completion { shell } => {
                 let mut script = Vec::new();

@@ -100,7 +100,7 @@ impl Command {
                 let usage = "Provide an ID and a list of comma separated peerURL \
                              (0xabcd http://example.com,http://example1.com)";
                 let (id, urls) = required(id.zip(urls), usage)?;
-                let request = Request::new(Method::PUT, &format!("/v2/members/{id}"));
+                let request = Request::new(Method::PUT, format!("/v2/members/{id}"));
                 let request = request.json(&json!({ "peerURLs": peer_urls(&urls)? }));
                 cluster.client.send(request).await?.success()?;
                 let text = format!("Updated member with ID {id} in cluster");
@@ -109,7 +109,7 @@ impl Command {
             }
             Self::Promote { member } => {
                 let id = &cluster.find(&member)?.id;
-                let request = Request::new(Method::POST, &format!("/v2/members/{id}/promote"));
+                let request = Request::new(Method::POST, format!("/v2/members/{id}/promote"));
                 cluster.client.send(request).await?.success()?;
                 options.print(
                     &format!("Promoted member {id} to voter"),
@@ -229,7 +229,7 @@ impl<'a> Cluster<'a> {
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
-        let request = Request::new(Method::DELETE, &format!("/v2/members/{id}"));
+        let request = Request::new(Method::DELETE, format!("/v2/members/{id}"));
         self.client
             .send(request)
             .await

@@ -19,9 +19,6 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'.');
 
-/// The deepest JSON that is parsed. A listing nests two levels per directory.
-const NESTING_MAX: usize = 2 * quorate_core::store::Path::NAMES_MAX + 8;
-
 #[derive(Clone)]
 pub(crate) struct Request {
     method: Method,
@@ -33,7 +30,7 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    pub(crate) fn new(method: Method, path: &str) -> Self {
+    pub(crate) fn new(method: Method, path: impl AsRef<[u8]>) -> Self {
         Self {
             method,
             target: escape(path),
@@ -49,7 +46,7 @@ impl Request {
 
     /// A request for a key. `..` is resolved here, so that a key cannot name another route.
     pub(crate) fn key(method: Method, key: &str) -> Self {
-        Self::new(method, &format!("/v2/keys{}", clean_path(key)))
+        Self::new(method, format!("/v2/keys{}", clean_path(key)))
     }
 
     pub(crate) fn query(mut self, name: &str, value: impl Display) -> Self {
@@ -187,32 +184,12 @@ impl Response {
 
 /// Parses JSON that may be nested more deeply than `serde_json` allows by default.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
-    let mut deserializer = serde_json::Deserializer::from_slice(body);
-    if nesting(body) <= NESTING_MAX {
-        deserializer.disable_recursion_limit();
-    }
-    T::deserialize(&mut deserializer).map_err(|error| {
+    quorate::backup::json::parse(body).map_err(|error| {
         Error::new(format!(
             "invalid response ({error}); check that the endpoint is a client URL"
         ))
         .with_exit(exit::REQUEST_FAILED)
     })
-}
-
-fn nesting(json: &[u8]) -> usize {
-    let (mut depth, mut deepest, mut in_string) = (0_usize, 0, false);
-    let mut bytes = json.iter();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'\\' => drop(bytes.next()),
-            b'"' => in_string = !in_string,
-            b'{' | b'[' if !in_string => depth += 1,
-            b'}' | b']' if !in_string => depth = depth.saturating_sub(1),
-            _ => {}
-        }
-        deepest = deepest.max(depth);
-    }
-    deepest
 }
 
 #[cfg(test)]
@@ -227,7 +204,8 @@ mod tests {
 
     #[test]
     fn excessive_nesting_is_an_error() {
-        assert_eq!(nesting(br#"{"a":"\"[[","b":[{}]}"#), 3);
+        let brackets_in_a_string = format!(r#""\"{}""#, "[".repeat(100_000));
+        assert!(decode::<Value>(brackets_in_a_string.as_bytes()).is_ok());
         assert!(decode::<Value>(&vec![b'['; 100_000]).is_err());
     }
 }

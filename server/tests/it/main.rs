@@ -2,6 +2,7 @@
 
 mod auth;
 mod authority;
+mod backup;
 mod better;
 mod blocking;
 mod bootstrap;

@@ -1,0 +1,249 @@
+//! `import`: brings in keys from a JSON file, a running etcd or etcd's data directory.
+
+mod data_dir;
+mod follow;
+mod plan;
+mod source;
+mod target;
+
+use std::io::{self, Read as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use follow::{Mirror, TTL_GRACE};
+use plan::{Clock, Plan};
+use quorate::backup::tree::{self, Tree, in_order_index};
+use quorate_core::store::Path;
+use serde_json::json;
+use target::{Target, name_some};
+
+use crate::atomic_file::in_file;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::output::{self, errln, outln};
+use crate::subtree::{contains, parse_key};
+
+/// How far the target's index is put ahead of a source that is still being written to. Raising it
+/// again at the end would interrupt the watchers that have already moved.
+const FOLLOW_HEADROOM: u64 = 100_000_000;
+
+#[derive(Args)]
+#[command(group = ArgGroup::new("source").required(true))]
+pub(crate) struct Import {
+    /// A JSON file from `export`, or a recursive v2 listing; `-` is standard input
+    #[arg(group = "source")]
+    file: Option<PathBuf>,
+    /// Convert the data directory of a stopped etcd to a backup file; the only complete import
+    #[arg(long, group = "source", value_name = "DIR")]
+    #[arg(conflicts_with_all = ["prefix", "prune", "keep_index"])]
+    from_data_dir: Option<PathBuf>,
+    /// Copy the keys of a running etcd to the cluster at --endpoints
+    #[arg(long, group = "source", value_name = "URLS")]
+    from: Option<String>,
+    /// Check the source and show what would be done, without writing
+    #[arg(long)]
+    dry_run: bool,
+    /// Replace existing keys that differ, or an existing --to-file
+    #[arg(long)]
+    overwrite: bool,
+    /// Import only this subtree
+    #[arg(long, value_name = "PATH", value_parser = parse_key)]
+    prefix: Option<Path>,
+    /// Delete the keys below --prefix that the source does not have
+    #[arg(long, requires = "prefix")]
+    prune: bool,
+    /// Do not raise the cluster's index; new in-order keys may then sort before imported ones
+    #[arg(long)]
+    keep_index: bool,
+    #[command(flatten)]
+    conversion: data_dir::Conversion,
+    #[command(flatten)]
+    remote: source::SourceOptions,
+}
+
+impl Import {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        match (&self.file, &self.from, &self.from_data_dir) {
+            (Some(file), ..) => self.copy_file(file, options).await,
+            (_, Some(urls), _) => self.copy_cluster(urls, options).await,
+            (.., Some(directory)) => {
+                let summary = self
+                    .conversion
+                    .run(directory, self.overwrite, self.dry_run)?;
+                summary.print(options.is_json());
+                Ok(())
+            }
+            (None, None, None) => unreachable!("clap requires a source"),
+        }
+    }
+
+    async fn copy_file(&self, file: &std::path::Path, options: &Options) -> Result<()> {
+        let mut text = Vec::new();
+        if file.as_os_str() == "-" {
+            io::stdin().read_to_end(&mut text)?;
+        } else {
+            text = std::fs::read(file).map_err(in_file(file))?;
+        }
+        let mut wanted = tree::parse(&text).map_err(in_file(file))?;
+        let root = self.prefix.clone().unwrap_or_else(|| common_root(&wanted));
+        wanted.retain(|path, _| contains(&root, path));
+        if wanted.is_empty() && !root.is_root() {
+            return Err(in_file(file)(format!("has no keys at {root}")));
+        }
+        let client = Client::connect(options).await?;
+        let target = Target {
+            client,
+            clock: Clock::start(),
+            roots: vec![root],
+        };
+        if self.copy(&target, &wanted, 0, |_| true, options).await? {
+            finish(&target, &wanted, options).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_cluster(&self, urls: &str, options: &Options) -> Result<()> {
+        let prefix = self.prefix.clone().unwrap_or_else(Path::root);
+        let source = self.remote.connect(urls, prefix, options).await?;
+        let client = Client::connect(options).await?;
+        source.ensure_distinct(&client).await?;
+        errln!(
+            "Note: etcd's API does not show hidden keys (names that start with _) unless --hidden \
+             names them, passwords, or bytes that are not UTF-8. Users, roles, v3 keys and the \
+             keys' indexes are not copied. --from-data-dir imports the complete v2 store."
+        );
+        let target = Target {
+            client,
+            clock: Clock::start(),
+            roots: source.roots.clone(),
+        };
+        let (grace, headroom) = if self.remote.follow {
+            (TTL_GRACE, FOLLOW_HEADROOM)
+        } else {
+            (Duration::ZERO, 0)
+        };
+        let (copied, indexes) = source.read(target.clock, grace).await?;
+        for path in self.prefix.iter().chain(&self.remote.hidden) {
+            if !path.is_root() && !copied.contains_key(path) {
+                errln!("Warning: {path} does not exist in the source");
+            }
+        }
+        let highest = |indexes: &[u64]| indexes.iter().copied().max().unwrap_or(0);
+        let index = highest(&indexes).saturating_add(headroom);
+        if !self
+            .copy(&target, &copied, index, |path| source.sees(path), options)
+            .await?
+        {
+            return Ok(());
+        }
+        let mut mirror = Mirror {
+            source: &source,
+            target: &target,
+            copied,
+            indexes,
+        };
+        if self.remote.follow {
+            mirror.follow().await?;
+            if let Some(index) = self.index_for(&mirror.copied, highest(&mirror.indexes), index) {
+                target.advance_index(index).await?;
+            }
+        }
+        if source.index().await? > mirror.indexes[0] {
+            errln!(
+                "Warning: the source has changed since it was read; later writes were not copied"
+            );
+        }
+        finish(&target, &mirror.copied, options).await
+    }
+
+    /// Makes the target hold `wanted`. Returns false after a dry run.
+    async fn copy(
+        &self,
+        target: &Target,
+        wanted: &Tree,
+        source_index: u64,
+        is_in_scope: impl Fn(&Path) -> bool,
+        options: &Options,
+    ) -> Result<bool> {
+        let (mut current, index) = target.read(wanted).await?;
+        current.retain(|path, _| is_in_scope(path));
+        let plan = Plan::new(&current, wanted, self.prune, target.clock.now());
+        if !plan.conflicts.is_empty() && !self.overwrite {
+            return Err(Error::new(format!(
+                "the cluster has different contents at {}; pass --overwrite to replace them. \
+                 Nothing was changed",
+                name_some(&plan.conflicts)
+            )));
+        }
+        let index = self.index_for(wanted, source_index, index);
+        if self.dry_run {
+            print_plan(&plan, index, options);
+            return Ok(false);
+        }
+        if let Some(index) = index {
+            target.advance_index(index).await?;
+        }
+        target.apply(plan).await?;
+        Ok(true)
+    }
+
+    /// The index that the target must be raised to from `current`, if any.
+    fn index_for(&self, nodes: &Tree, source_index: u64, current: u64) -> Option<u64> {
+        let needed = nodes
+            .keys()
+            .filter_map(in_order_index)
+            .fold(source_index, u64::max);
+        (needed > current && !self.keep_index).then_some(needed)
+    }
+}
+
+async fn finish(target: &Target, nodes: &Tree, options: &Options) -> Result<()> {
+    target.verify(nodes).await?;
+    let keys = nodes.values().filter(|entry| entry.value.is_some()).count();
+    let directories = nodes.len() - keys;
+    if options.is_json() {
+        output::json(&json!({ "keys": keys, "directories": directories }));
+    } else {
+        outln!("Imported and verified {keys} keys and {directories} directories");
+    }
+    Ok(())
+}
+
+fn print_plan(plan: &Plan, index: Option<u64>, options: &Options) {
+    let text = |path: &Path| String::from_utf8_lossy(path).into_owned();
+    let deletes: Vec<_> = plan.deletes.iter().map(text).collect();
+    let mut writes: Vec<_> = plan
+        .puts
+        .iter()
+        .chain(&plan.directory_ttls)
+        .map(|(path, _)| text(path))
+        .collect();
+    writes.sort();
+    writes.dedup();
+    if options.is_json() {
+        return output::json(&json!({ "index": index, "delete": deletes, "write": writes }));
+    }
+    if let Some(index) = index {
+        outln!("raise the index to {index}");
+    }
+    for (verb, paths) in [("delete", &deletes), ("write", &writes)] {
+        for path in paths {
+            outln!("{verb} {}", output::printable(path));
+        }
+    }
+    outln!(
+        "Dry run: {} to write, {} to delete",
+        writes.len(),
+        deletes.len()
+    );
+}
+
+/// The deepest path that contains all nodes.
+fn common_root(nodes: &Tree) -> Path {
+    let first = nodes.keys().next().cloned().unwrap_or_else(Path::root);
+    let mut candidates = std::iter::once(first.clone()).chain(first.ancestors());
+    let common = candidates.find(|root| nodes.keys().all(|path| contains(root, path)));
+    common.unwrap_or_else(Path::root)
+}

@@ -1,0 +1,79 @@
+//! Streams a backup from a member into a blocking reader.
+
+use std::fs::File;
+use std::io::{self, Read, Write as _};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use quorate::backup::format;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::client::{Client, Request};
+use crate::error::{Error, Result};
+
+/// A backup may take any time as long as data keeps arriving.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) struct Download {
+    body: Incoming,
+    unread: Bytes,
+    copy: Option<File>,
+}
+
+pub(crate) async fn start(client: &Client) -> Result<Download> {
+    match client.open(Request::get("/admin/backup")).await {
+        Ok(response) => Ok(Download {
+            body: response.into_body(),
+            unread: Bytes::new(),
+            copy: None,
+        }),
+        Err(error) if error.is_transient() => Err(error),
+        Err(error) => Err(Error::new(format!(
+            "the server refused the backup: {error}. It must be a current quorate, and with \
+             authentication enabled, --username must have the root role"
+        ))),
+    }
+}
+
+impl Download {
+    /// Also writes everything that is read to `file`.
+    pub(super) fn copy_to(self, file: File) -> Self {
+        Self {
+            copy: Some(file),
+            ..self
+        }
+    }
+
+    /// Runs `consume` on a thread that may block.
+    pub(crate) async fn process<T: Send + 'static>(
+        self,
+        consume: impl FnOnce(Self) -> std::result::Result<T, format::Error> + Send + 'static,
+    ) -> Result<T> {
+        let result = spawn_blocking(|| consume(self)).await.map_err(Error::new)?;
+        result.map_err(Error::new)
+    }
+}
+
+impl Read for Download {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.unread.is_empty() {
+            let Some(frame) =
+                Handle::current().block_on(timeout(IDLE_TIMEOUT, self.body.frame()))?
+            else {
+                return Ok(0);
+            };
+            self.unread = frame
+                .map_err(io::Error::other)?
+                .into_data()
+                .unwrap_or_default();
+            if let Some(file) = &mut self.copy {
+                file.write_all(&self.unread)?;
+            }
+        }
+        (&mut self.unread).reader().read(buffer)
+    }
+}

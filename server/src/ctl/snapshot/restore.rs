@@ -1,0 +1,142 @@
+//! `snapshot restore`: creates one member's data directory from a backup.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::{Args, value_parser};
+use quorate::backup::format::Header;
+use quorate::config::{self, Invocation};
+use quorate_runtime::RestoreOptions;
+use serde_json::json;
+use time::OffsetDateTime;
+
+use super::summary::{self, Summary};
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::output::{self, errln, outln};
+
+/// The least distance between a backup's index and the restored cluster's.
+const BUMP_MIN: u64 = 1_000_000_000;
+
+/// More writes than a cluster sustains: 100,000 per second.
+const INDEXES_PER_MILLISECOND: i128 = 100;
+
+/// 2026-01-01 in Unix time. A recent origin keeps indexes within the 14 digits that Lua prints.
+const EPOCH: i64 = 1_767_225_600;
+
+#[derive(Args)]
+pub(crate) struct Restore {
+    file: PathBuf,
+    /// The directory to create; it must be empty or missing [default: NAME.quorate]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// This member's name
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// All members of the new cluster [default: as the server's flags say at its first start]
+    #[arg(long, value_name = "NAME=URL,...")]
+    initial_cluster: Option<String>,
+    /// This member's peer URLs, which must match --initial-cluster
+    #[arg(long, value_name = "URLS")]
+    initial_advertise_peer_urls: Option<String>,
+    /// The token of the new cluster [default: as the server's flags say]
+    #[arg(long, value_name = "TOKEN")]
+    initial_cluster_token: Option<String>,
+    /// Raise the index by exactly this much [default: beyond any index issued since the backup]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
+    bump_revision: Option<u64>,
+    /// Accepted for compatibility; a restored cluster never has older history
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Accepted for compatibility; the checksum is always verified
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Accepted for compatibility; the WAL is always in the data directory
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+}
+
+impl Restore {
+    pub(super) fn run(self, options: &Options) -> Result<()> {
+        let mut restore = RestoreOptions::default();
+        restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
+        restore.token = self.initial_cluster_token;
+        if self.wal_dir.is_some() {
+            errln!("Warning: ignoring --wal-dir; the WAL is always in the data directory");
+        }
+        let data_dir = self
+            .data_dir
+            .unwrap_or_else(|| format!("{}.quorate", self.name).into());
+
+        let summary = Summary::of_file(&self.file)?;
+        let mut reader = summary::open(&self.file)?;
+        let header = reader.header();
+        let index = match self.bump_revision {
+            Some(bump) => header.index.saturating_add(bump),
+            None => safe_index(header, OffsetDateTime::now_utc()),
+        };
+        (restore.index, restore.new_index) = (header.index, index);
+        restore.checksum.clone_from(&summary.sha256);
+        let records = std::iter::from_fn(|| match reader.next() {
+            Some(record) => Some(record.map_err(|error| error.to_string())),
+            None if reader.checksum() == summary.sha256 => None,
+            None => Some(Err("the file was replaced during the restore".to_owned())),
+        });
+        let records = output::count_progress("Restoring", Some(header.keys)).wrap_iter(records);
+        quorate_runtime::restore(&data_dir, restore, records).map_err(|error| {
+            Error::new(format!("cannot restore {}: {error}", self.file.display()))
+        })?;
+
+        let (keys, data_dir) = (header.keys, data_dir.to_string_lossy());
+        if options.is_json() {
+            output::json(&json!({ "dataDir": data_dir, "keys": keys, "index": index }));
+        } else {
+            outln!("Restored {keys} keys to {data_dir}; the index continues above {index}");
+        }
+        Ok(())
+    }
+
+    /// The initial members, if the flags name them, validated by the server's rules.
+    fn members(&self) -> Result<Option<BTreeMap<String, Vec<String>>>> {
+        let Some(cluster) = &self.initial_cluster else {
+            return match self.initial_advertise_peer_urls {
+                Some(_) => Err(Error::new(
+                    "--initial-advertise-peer-urls needs --initial-cluster",
+                )),
+                None => Ok(None),
+            };
+        };
+        let mut flags = vec![
+            format!("--name={}", self.name),
+            format!("--initial-cluster={cluster}"),
+        ];
+        let advertised = self.initial_advertise_peer_urls.as_ref();
+        flags.extend(advertised.map(|urls| format!("--initial-advertise-peer-urls={urls}")));
+        if cluster.contains("=https:") {
+            flags.extend([
+                "--peer-auto-tls".into(),
+                "--listen-peer-urls=https://[::]:2380".into(),
+            ]);
+        }
+        let parsed = config::parse(flags.into_iter().map(Into::into), []).map_err(Error::new)?;
+        let Invocation::Serve(server) = parsed else {
+            unreachable!("these flags describe a member");
+        };
+        let mut cluster = server.cluster;
+        if let (None, Some(listed)) = (advertised, cluster.members.get(&self.name)) {
+            cluster.peer_urls.clone_from(listed);
+        }
+        cluster.check_founders().map_err(Error::new)?;
+        Ok(Some(cluster.members))
+    }
+}
+
+/// An index that neither the backup's cluster nor an earlier restore can have reached by `now`.
+fn safe_index(backup: Header, now: OffsetDateTime) -> u64 {
+    let since = |start: i64| {
+        let milliseconds = now.unix_timestamp_nanos() / 1_000_000 - i128::from(start) * 1000;
+        u64::try_from(milliseconds * INDEXES_PER_MILLISECOND).unwrap_or(0)
+    };
+    let bump = since(backup.taken_at.max(EPOCH)).saturating_add(BUMP_MIN);
+    backup.index.saturating_add(bump).max(since(EPOCH))
+}

@@ -1,0 +1,225 @@
+//! `export`, and `import` into a running cluster.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use quorate::backup::tree;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use super::{Ctl, keys, on, put};
+use crate::blocking::ask;
+use crate::process::Process;
+
+fn value(server: &Process, key: &str) -> String {
+    keys(server.address, "GET", key).field("value")
+}
+
+#[test]
+fn an_export_imports_to_the_same_subtree() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let deep = format!("/app{}?value=deep", "/d".repeat(200));
+    let queued = "/app/q/00000000000000777777";
+    put(
+        &source,
+        &[
+            "/app/_h/%ff%3F?value=%fe%00",
+            "/app/empty?dir=true",
+            queued,
+            &deep,
+            "/apple",
+        ],
+    );
+    put(&source, &["/ttl?dir=true&ttl=900", "/ttl/key?ttl=600"]);
+    for key in ["app", "ttl"] {
+        ctl.run(&on(&source, &format!("export {key}/ --to-file={key}.json")));
+        ctl.run(&on(&target, &format!("import {key}.json")));
+    }
+    let exported = fs::read_to_string(ctl.path("app.json")).expect("exported");
+    assert!(exported.contains(r#""valueBase64":"/gA=""#) && !exported.contains("apple"));
+    assert_eq!(ctl.run(&on(&target, "export /app")).0, exported);
+    assert!((780..=900).contains(&keys(target.address, "GET", "/ttl").number("ttl")));
+    assert!((480..=600).contains(&keys(target.address, "GET", "/ttl/key").number("ttl")));
+    ctl.fails(&on(&source, "export /missing"), "does not exist");
+
+    // The raised index survives a crash.
+    drop(target);
+    let target = ctl.serve("target");
+    assert!(*keys(target.address, "POST", "/app/q").field("key") > *queued);
+}
+
+#[test]
+fn existing_keys_change_only_on_request() {
+    let ctl = Ctl::new();
+    let server = ctl.serve("data");
+    put(
+        &server,
+        &[
+            "/a/dir/x",
+            "/a/key?value=old",
+            "/a/parent",
+            "/a/extra?value=1",
+            "/b?value=1",
+        ],
+    );
+    let nodes = ["/a/dir", "/a/key", "/a/parent/_x"].map(|key| json!({"key": key, "value": "new"}));
+    fs::write(ctl.path("file"), json!({ "nodes": nodes }).to_string()).expect("written");
+    let index = || keys(server.address, "GET", "/").index();
+    let before = index();
+    ctl.fails(&on(&server, "import file"), "/a/dir, /a/key, /a/parent;");
+    ctl.fails(
+        &on(&server, "import file --prune --prefix=/b"),
+        "no keys at /b",
+    );
+    ctl.fails(&on(&server, "import file --follow"), "cannot be used with");
+    let plan = ctl.json(&on(&server, "import file --overwrite --dry-run"));
+    assert_eq!(plan["delete"], json!(["/a/dir", "/a/parent"]));
+    assert_eq!(index(), before);
+
+    ctl.run(&on(&server, "import file --overwrite"));
+    let values = || ["/a/dir", "/a/parent/_x", "/a/extra", "/b"].map(|key| value(&server, key));
+    assert_eq!(values(), ["new", "new", "1", "1"]);
+
+    // A guest has to make do with listings.
+    ctl.run(&on(&server, "user add root:secret"));
+    ctl.run(&on(&server, "auth enable"));
+    let before = index();
+    ctl.run(&on(&server, "import file --prune --prefix=/a"));
+    assert_eq!(values(), ["new", "new", "", "1"]);
+    assert_eq!(index(), before + 1, "equal keys are not written again");
+    assert!(
+        ctl.run(&on(&server, "export"))
+            .1
+            .contains("omits hidden keys")
+    );
+}
+
+#[test]
+fn json_is_read_in_common_encodings_and_mistakes_are_named() {
+    let text = r#"{"action":"get","node":{"dir":true,"nodes":[{"key":"/é","value":"☃"}]}}"#;
+    let expected = tree::parse(r#"{"nodes":[{"key":"é/","value":"☃"}]}"#.as_bytes());
+    assert_eq!(expected.as_ref().expect("valid").len(), 1);
+    let marked = format!("\u{feff}{text}\r\n");
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect();
+    let files: [Vec<u8>; 3] = [
+        utf16(u16::to_le_bytes),
+        utf16(u16::to_be_bytes),
+        marked.into(),
+    ];
+    for file in files {
+        assert_eq!(tree::parse(&file), expected);
+    }
+    for (nodes, reason) in [
+        (r#"{"key":"/a","vaule":""}"#, "unknown field `vaule`"),
+        (r#"{"key":"/a"}"#, "/a needs either"),
+        (r#"{"value":""}"#, "no \"key\""),
+        (r#"{"key":"/../a","value":""}"#, "\"..\""),
+        (r#"{"key":"/a","value":"","ttl":-1}"#, "negative"),
+        (r#"{"key":"/a","value":""},{"key":"a","dir":true}"#, "twice"),
+        (
+            r#"{"key":"/a","value":""},{"key":"/a/b","value":""}"#,
+            "cannot contain",
+        ),
+        (&r#"{"nodes":["#.repeat(10_000), "nested"),
+    ] {
+        let error = tree::parse(format!(r#"{{"nodes":[{nodes}]}}"#).as_bytes()).expect_err(nodes);
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn follow_copies_changes_until_it_is_interrupted() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    put(
+        &source,
+        &["/gone/x", "/a/_h/old", "/_unnamed?value=1", "/lock?ttl=600"],
+    );
+    put(&target, &["/own?value=1"]);
+    let line = format!("import --from={} --hidden=/a/_h --follow", source.address);
+    ctl.fails(&on(&source, &line), "the same cluster");
+    let mut command = ctl.command(&on(&target, &line));
+    let mut import = command
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("it runs");
+    let mut log = BufReader::new(import.stderr.take().expect("piped"))
+        .lines()
+        .map_while(Result::ok);
+    let has_started = log.any(|line| line.starts_with("Following"));
+    let is_copied = |key: &str| {
+        put(&source, &[&format!("{key}?value=1")]);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while has_started && value(&target, key).is_empty() && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(20));
+        }
+        value(&target, key) == "1"
+    };
+    let mut copied = vec![is_copied("/a/_h/live")];
+    for directory in ["/gone?recursive=true", "/a?recursive=true"] {
+        keys(source.address, "DELETE", directory);
+    }
+    copied.push(is_copied("/a/_h/new"));
+    // This clears the source's history.
+    ask(
+        source.address,
+        "PUT",
+        "/admin/index",
+        r#"{"index":5000000000}"#,
+    )
+    .expect("a response");
+    copied.push(is_copied("/after-gap"));
+    // No watch reports a refresh.
+    put(&source, &["/lock?ttl=9000&refresh=true"]);
+    kill_process(Pid::from_child(&import), Signal::INT).expect("signalled");
+    assert!(
+        import.wait().expect("it ends").success(),
+        "{:?}",
+        log.collect::<Vec<_>>()
+    );
+
+    assert_eq!(copied, [true; 3]);
+    for key in ["/gone", "/a/_h/old", "/a/_h/live", "/_unnamed"] {
+        assert_eq!(keys(target.address, "GET", key).status, 404, "{key}");
+    }
+    assert_eq!(value(&target, "/own"), "1");
+    assert!((8800..=9002).contains(&keys(target.address, "GET", "/lock").number("ttl")));
+    assert!(keys(target.address, "POST", "/queue").index() > 5_000_000_000);
+}
+
+#[test]
+fn the_index_only_rises_and_only_in_cluster_format_2() {
+    let ctl = Ctl::new();
+    let raise = |server: &Process, index: u64| {
+        let body = json!({ "index": index }).to_string();
+        ask(server.address, "PUT", "/admin/index", &body).expect("a response")
+    };
+    let old = Process::start(&ctl.path("old"), &["--cluster-format=1"]);
+    assert_eq!(raise(&old, 500).status, 409);
+
+    // Each clean stop writes a checkpoint, which the next start verifies.
+    let server = ctl.serve("data");
+    put(&server, &["/a", "/b?ttl=600"]);
+    keys(server.address, "DELETE", "/a");
+    server.end("-TERM");
+    let server = ctl.serve("data");
+    assert_eq!(raise(&server, u64::MAX).status, 400);
+    assert_eq!(raise(&server, 500).document()["index"], 500);
+    put(&server, &["/a"]);
+    assert_eq!(raise(&server, 20).document()["index"], 501);
+    server.end("-TERM");
+    let server = ctl.serve("data");
+    let watch = |index| {
+        keys(
+            server.address,
+            "GET",
+            &format!("/a?wait=true&waitIndex={index}"),
+        )
+    };
+    assert_eq!(watch(500).document()["errorCode"], 401);
+    assert_eq!(watch(501).number("modifiedIndex"), 501);
+}

@@ -1,0 +1,118 @@
+//! Backup, restore, import and export, through `quoratectl` and server processes.
+
+mod etcd;
+mod format;
+mod import;
+mod restore;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value as Json;
+
+use crate::blocking::{self, Answer};
+use crate::client::Client;
+use crate::harness::Scratch;
+use crate::process::Process;
+
+/// Runs `quoratectl` in a scratch directory.
+struct Ctl(Scratch);
+
+impl Ctl {
+    fn new() -> Self {
+        Self(Scratch::new())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    fn serve(&self, data_dir: &str) -> Process {
+        Process::start(&self.path(data_dir), &[])
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+        command.env_clear().current_dir(self.path(""));
+        command
+            .args(["--no-sync", "--total-timeout=60s"])
+            .args(line.split(' '));
+        command
+    }
+
+    /// Expects success, and returns standard output and standard error.
+    #[track_caller]
+    fn run(&self, line: &str) -> (String, String) {
+        let output = self.command(line).output().expect("quoratectl runs");
+        assert!(output.status.success(), "{line}: {output:?}");
+        [output.stdout, output.stderr]
+            .map(|text| String::from_utf8(text).expect("UTF-8"))
+            .into()
+    }
+
+    #[track_caller]
+    fn json(&self, line: &str) -> Json {
+        serde_json::from_str(&self.run(&format!("--json {line}")).0).expect("JSON")
+    }
+
+    #[track_caller]
+    fn fails(&self, line: &str, reason: &str) {
+        let output = self.command(line).output().expect("quoratectl runs");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(1) && said.contains(reason),
+            "{line}: {output:?}"
+        );
+    }
+}
+
+/// A command line for `server`.
+fn on(server: &Process, line: &str) -> String {
+    format!("--endpoints={} {line}", server.address)
+}
+
+fn keys(address: SocketAddr, method: &str, target: &str) -> Answer {
+    blocking::ask(address, method, &format!("/v2/keys{target}"), "").expect("a response")
+}
+
+#[track_caller]
+fn put(server: &Process, targets: &[&str]) {
+    for target in targets {
+        let answer = keys(server.address, "PUT", target);
+        assert!(answer.is_done(), "{}", answer.body);
+    }
+}
+
+async fn status_as(server: &Process, credentials: &str, target: &str) -> u16 {
+    let basic = format!("Basic {}", STANDARD.encode(credentials));
+    let mut client = Client::connect(server.address).await;
+    client
+        .ask_with("GET", target, &[("Authorization", &basic)], "")
+        .await
+        .status
+}
+
+fn testdata(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("testdata")
+        .join(name)
+}
+
+/// The contents of all files below a directory, by relative path.
+fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let (mut found, mut pending) = (BTreeMap::new(), vec![root.to_owned()]);
+    while let Some(path) = pending.pop() {
+        if let Ok(entries) = fs::read_dir(&path) {
+            pending.extend(entries.map(|entry| entry.expect("an entry").path()));
+        } else {
+            let name = path.strip_prefix(root).expect("below the root").to_owned();
+            found.insert(name, fs::read(&path).expect("a file"));
+        }
+    }
+    found
+}
