@@ -40,6 +40,7 @@ pub mod fates {
 }
 
 pub mod fault {
+    pub const NOT_YET: [&str; 8] = ["M1", "M2", "M3", "M4", "M5", "M6", "M7", "P9"];
     pub use crate::faults::kind::{Intensities as Dials, *};
 }
 

@@ -9,11 +9,15 @@ use quorate_core::store::Settings;
 use serde::{Deserialize, Serialize};
 
 use crate::env::clock::nanos;
-use crate::faults::kind::{Fault, Intensities};
+use crate::faults::catalog::MEMBERSHIP;
+use crate::faults::kind::{Fault, Intensities, kinds};
 use crate::rng::{Draw, Purpose, Seed};
 use crate::workload::Mix;
 
-/// Which faults and loads a run prefers.
+/// The machines that can join a cluster in the `churn` profile.
+const SPARES: usize = 6;
+
+/// Which faults and loads a run prefers. Variants are only ever appended: seeds depend on them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
     /// A random half of everything is off, the rest has a strength of its own.
@@ -50,10 +54,12 @@ pub enum Profile {
     SyncError,
     /// More damage than there are whole copies: a cluster may stop for good, and must not lie.
     Beyond,
+    /// Members are added, promoted, removed and replaced under other faults.
+    Churn,
 }
 
 impl Profile {
-    /// All of them.
+    /// The profiles with fixed members. [`all`](Self::all) includes the others.
     pub const ALL: [Self; 16] = [
         Self::Swarm,
         Self::Figure8,
@@ -73,6 +79,11 @@ impl Profile {
         Self::Beyond,
     ];
 
+    /// Every profile.
+    pub fn all() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::Churn])
+    }
+
     const fn name(self) -> &'static str {
         match self {
             Self::Swarm => "swarm",
@@ -91,6 +102,7 @@ impl Profile {
             Self::Rot => "rot",
             Self::SyncError => "sync-error",
             Self::Beyond => "beyond",
+            Self::Churn => "churn",
         }
     }
 }
@@ -105,9 +117,9 @@ impl FromStr for Profile {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|profile| profile.name() == text);
+        let found = Self::all().find(|profile| profile.name() == text);
         found.ok_or_else(|| {
-            let names: Vec<_> = Self::ALL.into_iter().map(Self::name).collect();
+            let names: Vec<_> = Self::all().map(Self::name).collect();
             format!(
                 "unknown profile `{text}`; expected one of {}",
                 names.join(", ")
@@ -165,7 +177,7 @@ impl FromStr for Run {
 pub struct Options {
     /// Its name.
     pub run: Run,
-    /// How many members, all of them voters.
+    /// The number of initial members, all of them voters.
     pub members: usize,
     /// How many clients.
     pub clients: usize,
@@ -241,7 +253,13 @@ impl Options {
         options.config.log_bytes_max = log.unwrap_or(options.config.log_bytes_max);
         // C4 has a profile of its own.
         options.dials.set(Fault::C4, 0);
+        for kind in MEMBERSHIP {
+            options.dials.set(kind.fault, 0);
+        }
         options.direct(&mut draw(6));
+        options
+            .dials
+            .set(Fault::P9, upgrades(run.profile, &mut draw(10)));
         if options.members == 1 && options.dials.on(Fault::D12) {
             // Who is alone with a full disk has nobody to hand over to: it refuses as soon as its
             // log needs a segment, which it should do before there is room again.
@@ -249,6 +267,17 @@ impl Options {
             options.dials.set(Fault::D12, 100);
         }
         options
+    }
+
+    /// The number of simulated machines: the initial members, then those that may join.
+    #[must_use]
+    pub fn nodes(&self) -> usize {
+        self.members + if self.has_churn() { SPARES } else { 0 }
+    }
+
+    /// Whether the members change during the run.
+    pub(crate) fn has_churn(&self) -> bool {
+        self.run.profile == Profile::Churn
     }
 
     /// The longest election timeout, E.
@@ -393,6 +422,24 @@ impl Options {
                     (Fault::N2, draw.between(1, 50)),
                 ]);
             }
+            Profile::Churn => {
+                self.members = *draw.pick(&[1, 2, 3, 3, 3, 4, 5]);
+                // Changes need a responsive quorum, so other faults are rarer than in the swarm.
+                for kind in kinds().filter(|_| draw.percent(40)) {
+                    self.dials.set(kind.fault, 0);
+                }
+                for kind in MEMBERSHIP {
+                    let is_on = matches!(kind.fault, Fault::M1 | Fault::M6) || draw.percent(60);
+                    self.dials
+                        .set(kind.fault, u64::from(is_on) * draw.between(30, 100));
+                }
+                self.dials.set(Fault::D6, *draw.pick(&[0, 100, 100]));
+                let operations = draw.between(150, 400);
+                self.think = Duration::from_nanos(
+                    nanos(self.unit()) * 50 * self.clients as u64 / operations,
+                );
+                self.operations = operations;
+            }
             Profile::Whole => {
                 self.clients = self.clients.min(8);
                 self.operations = draw.between(50, 200);
@@ -408,6 +455,16 @@ impl Options {
             }
         }
     }
+}
+
+/// The intensity of P9. One run in four starts in cluster format 1, and at the lowest intensity
+/// usually stays there.
+fn upgrades(profile: Profile, draw: &mut Draw) -> u64 {
+    // The bound of T4 leaves no time for additional restarts.
+    if profile == Profile::LeaderKiller || !draw.one_in(4) {
+        return 0;
+    }
+    *draw.pick(&[1, 30, 60, 100])
 }
 
 /// The longest election timeout of `config`.
@@ -541,7 +598,7 @@ mod tests {
 
     #[test]
     fn names_of_runs_are_read_back() {
-        for profile in Profile::ALL {
+        for profile in Profile::all() {
             let run = Run { profile, seed: 7 };
             assert_eq!(run.to_string().parse(), Ok(run));
         }
@@ -569,7 +626,10 @@ mod tests {
             assert!(all.iter().any(|options| options.members == members));
         }
         let on = |fault| all.iter().filter(|options| options.dials.on(fault)).count();
-        for kind in crate::faults::kind::kinds().filter(|kind| kind.fault != Fault::C4) {
+        assert!((25..75).contains(&on(Fault::P9)));
+        let mut directed = vec![Fault::C4, Fault::P9];
+        directed.extend(MEMBERSHIP.iter().map(|kind| kind.fault));
+        for kind in kinds().filter(|kind| !directed.contains(&kind.fault)) {
             assert!((60..140).contains(&on(kind.fault)), "{}", kind.fault);
         }
     }

@@ -178,8 +178,8 @@ impl Plan {
                 plan.format
             ));
         }
-        let members = plan.knobs.members;
         plan.knobs.check()?;
+        let members = plan.options().nodes();
         for operation in &plan.operations {
             let PlannedOperation { client, wanted, .. } = operation;
             if *client >= plan.knobs.clients || wanted.seat >= members {

@@ -10,7 +10,7 @@ use quorate_sim::check::{determinism, ttl};
 use quorate_sim::faults::kind::Fault;
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
-use quorate_sim::run::{Instrumentation, Report, run, run_plan, run_with};
+use quorate_sim::run::{Instrumentation, Report, planned, run, run_plan, run_with};
 use quorate_sim::search::sweep::explained;
 use quorate_sim::trace::coverage::{Marks, Reach};
 use quorate_sim::trace::timeline::Span;
@@ -73,9 +73,7 @@ fn three_hundred_seeds_of_the_swarm_hold_and_run_alike_twice() {
 
 #[test]
 fn every_profile_holds() {
-    let directed = Profile::ALL
-        .into_iter()
-        .filter(|&profile| profile != Profile::Swarm);
+    let directed = Profile::all().filter(|&profile| profile != Profile::Swarm);
     let runs: Vec<Run> = directed
         .flat_map(|profile| (0..3).map(move |seed| Run { profile, seed }))
         .collect();
@@ -99,6 +97,22 @@ fn beyond_the_fault_atlas_a_cluster_stops_rather_than_lies() {
     });
     let marks = marks.into_inner().expect("no panic");
     assert_eq!(marks.missing(Reach::Beyond), [] as [&str; 0]);
+}
+
+#[test]
+fn churn_passes_and_replays_from_its_plan_with_checks_off() {
+    let profile = Profile::Churn;
+    let runs: Vec<Run> = (0..30).map(|seed| Run { profile, seed }).collect();
+    each(&runs, |name| {
+        let (report, plan) = planned(Options::new(name), Instrumentation::default());
+        held(&report, |look| run(name, look))?;
+        let unchecked = Instrumentation {
+            checks: false,
+            ..Instrumentation::default()
+        };
+        let replayed = run_plan(&Plan::parse(&plan.to_string())?, unchecked);
+        determinism::equal(report.hash, replayed.hash).map_err(|error| format!("{name}: {error}"))
+    });
 }
 
 #[test]

@@ -17,7 +17,7 @@ pub(super) const RULES: Rules = Rules {
 pub struct Image {
     hard_state: HardState,
     /// The entry before the first one held.
-    start: LogId,
+    pub(super) start: LogId,
     terms: Vec<Term>,
     /// It once held the log through here, and damage took some of that: until it is back, the node
     /// neither votes nor acknowledges.
@@ -129,7 +129,7 @@ impl Image {
     }
 }
 
-/// The durable images of all nodes. All of them vote.
+/// The durable images of all nodes.
 #[derive(Clone, Debug)]
 pub struct Durability {
     images: Vec<Image>,
@@ -200,6 +200,19 @@ impl Durability {
     /// # Errors
     /// R8: it is not on the disks of a majority, or a leader counted an entry of an older term.
     pub fn commits(&self, seat: usize, id: LogId, leads_in: Option<Term>) -> Verdict {
+        self.commits_with(seat, id, leads_in, &|seats| {
+            2 * seats.len() > self.images.len()
+        })
+    }
+
+    /// As [`commits`](Self::commits), for any configuration.
+    pub(super) fn commits_with(
+        &self,
+        seat: usize,
+        id: LogId,
+        leads_in: Option<Term>,
+        is_quorum: &dyn Fn(&[usize]) -> bool,
+    ) -> Verdict {
         // Raft §5.4.2.
         ensure(
             leads_in.is_none_or(|term| term == id.term),
@@ -214,8 +227,7 @@ impl Durability {
                 image.holds(id) || image.owes.is_some_and(|owes| owes >= id.index)
             })
             .collect();
-        let majority = self.images.len() / 2 + 1;
-        ensure(holding.len() >= majority, "R8", &[seat], || {
+        ensure(is_quorum(&holding), "R8", &[seat], || {
             format!("n{seat} commits {id}, which is on the disks of {holding:?} only")
         })
     }
@@ -290,22 +302,30 @@ pub const fn vouches(body: &MessageBody) -> bool {
 /// # Errors
 /// R11.
 pub fn survives(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
+    survives_with(recovered, acknowledged, |_, seats| {
+        2 * seats.len() > recovered.len()
+    })
+}
+
+/// As [`survives`], where `elects` says whether the given seats can elect the holder of a log.
+pub(super) fn survives_with(
+    recovered: &[Image],
+    acknowledged: Option<LogId>,
+    elects: impl Fn(&Image, &[usize]) -> bool,
+) -> Verdict {
     let Some(id) = acknowledged else {
         return Ok(());
     };
-    let majority = recovered.len() / 2 + 1;
-    let may_vote = |image: &&Image| image.owes.is_none();
+    let may_vote = |image: &Image| image.owes.is_none();
     for (seat, image) in recovered.iter().enumerate() {
-        if !may_vote(&image) {
+        if !may_vote(image) || image.holds(id) {
             continue;
         }
         let last = image.last();
-        let voters = recovered
-            .iter()
-            .filter(may_vote)
-            .filter(|voter| voter.last() <= last)
-            .count();
-        ensure(voters < majority || image.holds(id), "R11", &[seat], || {
+        let voters: Vec<_> = (0..recovered.len())
+            .filter(|&voter| may_vote(&recovered[voter]) && recovered[voter].last() <= last)
+            .collect();
+        ensure(!elects(image, &voters), "R11", &[seat], || {
             format!("after a power cut n{seat} is electable, but its log at {last} lacks {id}")
         })?;
     }

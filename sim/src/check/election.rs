@@ -1,15 +1,17 @@
-//! R1 to R3, R16, V2, M8: election safety, monotonic terms and the conditions for campaigning.
+//! R1 to R3, R13, R16, R19, V2, M8: election safety, terms, votes and campaigns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::membership::MembershipMessage;
 use quorate_core::raft::{Message, MessageBody, Role};
 use quorate_core::{HardState, Index, Instant, LogId, NodeId, Term};
 
+use super::membership::is_quorum;
 use super::rule::{Rules, Sent, Step};
 use super::{Checks, Verdict, ensure};
 
 pub(super) const RULES: Rules = Rules {
-    step: &[terms_rise, one_leads_a_term],
+    step: &[terms_rise, votes_respect_logs, one_leads_a_term],
     send: &[votes_are_durable],
     ..Rules::NONE
 };
@@ -25,6 +27,10 @@ pub struct Election {
     terms: Vec<Term>,
     /// Per node: who would vote for it, in the last term that it asked about.
     grants: Vec<(Term, BTreeSet<NodeId>)>,
+    /// The last log entry of each candidate during its campaign.
+    candidates: BTreeMap<(Term, NodeId), LogId>,
+    /// Per node: the term and vote that R19 last saw.
+    ballots: Vec<HardState>,
 }
 
 /// What a message of an older term must leave alone (R16).
@@ -78,6 +84,8 @@ impl Election {
         Self {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
+            candidates: BTreeMap::new(),
+            ballots: vec![HardState::default(); seats],
             promised: vec![Term::ZERO; seats],
             terms: vec![Term::ZERO; seats],
             grants: vec![(Term::ZERO, BTreeSet::new()); seats],
@@ -190,9 +198,15 @@ impl Election {
     /// # Errors
     /// V2: it has not been told that it could win (thesis §9.6).
     pub fn asks(&self, seat: usize, term: Term) -> Verdict {
+        self.asks_with(seat, term, |grants| grants.len() + 1 > self.terms.len() / 2)
+    }
+
+    /// As [`asks`](Self::asks), where `suffice` says whether these peers' pre-votes are enough.
+    fn asks_with(&self, seat: usize, term: Term, suffice: impl Fn(&[NodeId]) -> bool) -> Verdict {
         let (of, grants) = &self.grants[seat];
-        let granted = if *of == term { grants.len() } else { 0 };
-        ensure(granted + 1 > self.terms.len() / 2, "V2", &[seat], || {
+        let grants: Vec<_> = grants.iter().copied().filter(|_| *of == term).collect();
+        let granted = grants.len();
+        ensure(suffice(&grants), "V2", &[seat], || {
             format!("n{seat} campaigns in term {term} with only {granted} pre-votes from peers")
         })
     }
@@ -229,16 +243,58 @@ fn terms_rise(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 }
 
 fn one_leads_a_term(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    match step.elected() {
-        Some(term) => checks.election.leads(step.seat, term),
+    let Some(term) = step.elected() else {
+        return Ok(());
+    };
+    let (seat, raft) = (step.seat, step.replica.raft());
+    checks.election.leads(seat, term)?;
+    let voted = |voter| checks.election.votes.get(&(voter, term)) == Some(&raft.id());
+    let voters: Vec<_> = (0..checks.ids.len())
+        .filter(|&voter| voter == seat || voted(voter))
+        .collect();
+    let configuration = raft.configuration();
+    ensure(
+        checks.is_quorum(configuration, &voters),
+        "R13",
+        &[seat],
+        || format!("n{seat} wins term {term} with the votes of {voters:?} in {configuration:?}"),
+    )
+}
+
+/// R19: a vote goes only to a `candidate` whose log is at least as recent as the voter's `own`.
+fn up_to_date(seat: usize, own: LogId, candidate: Option<LogId>) -> Verdict {
+    ensure(candidate >= Some(own), "R19", &[seat], || {
+        format!("n{seat}, whose log ends at {own}, votes for a log that ends at {candidate:?}")
+    })
+}
+
+/// Compares the actual logs, not the request, at the step in which the vote is cast.
+fn votes_respect_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (seat, raft, election) = (step.seat, step.replica.raft(), &mut checks.election);
+    let ballot = raft.hard_state();
+    if !checks.counts || std::mem::replace(&mut election.ballots[seat], ballot) == ballot {
+        return Ok(());
+    }
+    match ballot.vote.filter(|_| !checks.seats[seat].loaded) {
+        Some(id) if id == raft.id() => {
+            election.candidates.insert((ballot.term, id), raft.last());
+            Ok(())
+        }
+        Some(id) => {
+            let candidate = election.candidates.get(&(ballot.term, id));
+            up_to_date(seat, raft.last(), candidate.copied())
+        }
         None => Ok(()),
     }
 }
 
 fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let (seat, term, body) = (sent.seat, sent.message.term, &sent.message.body);
-    if let MessageBody::PreVote { .. } | MessageBody::PreVoteReply { .. } = body {
-        // Their term is one that would be; they promise nothing in it.
+    if let MessageBody::PreVote { .. }
+    | MessageBody::PreVoteReply { .. }
+    | MessageBody::Membership(MembershipMessage::Query | MembershipMessage::Removed) = body
+    {
+        // These do not carry the sender's current term, and promise nothing.
         return Ok(());
     }
     let (election, durable) = (
@@ -246,8 +302,14 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         checks.durability.image(seat).hard_state(),
     );
     if let MessageBody::Vote { transfer, .. } = body {
-        if checks.counts && !transfer {
-            election.asks(seat, term)?;
+        // A request may leave after its sender has found a leader and a new configuration.
+        let raft = sent.replica.raft();
+        if checks.counts && !transfer && raft.role() == Role::Candidate {
+            election.asks_with(seat, term, |grants| {
+                is_quorum(raft.configuration(), |id| {
+                    id == raft.id() || grants.contains(&id)
+                })
+            })?;
         }
         election.votes(seat, term, sent.replica.raft().id(), durable)?;
     }
@@ -266,6 +328,19 @@ mod tests {
         HardState {
             term: Term(term),
             vote: Some(NodeId(vote)),
+        }
+    }
+
+    #[test]
+    fn r19_a_vote_for_an_outdated_log() {
+        let id = |term, index| LogId {
+            term: Term(term),
+            index: Index(index),
+        };
+        assert_eq!(up_to_date(0, id(2, 5), Some(id(2, 5))), Ok(()));
+        assert_eq!(up_to_date(0, id(2, 5), Some(id(3, 1))), Ok(()));
+        for candidate in [Some(id(2, 4)), Some(id(1, 9)), None] {
+            assert_eq!(id_of(&up_to_date(0, id(2, 5), candidate)), "R19");
         }
     }
 

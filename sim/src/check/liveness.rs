@@ -1,4 +1,4 @@
-//! V1 to V6, V8, V9, M8: progress after faults end. L3, W5: shutdown ends all requests and watches.
+//! V1 to V10, M8: progress after faults end. L3, W5: shutdown ends all requests and watches.
 //!
 //! The [heal phase](crate::world::heal) calls most of these. `unit` is the longest election
 //! timeout, E.
@@ -298,7 +298,8 @@ pub fn told(behind: Option<(WatchId, usize)>) -> Verdict {
 /// is known who leads. Whether that is done.
 ///
 /// # Errors
-/// M8: it took longer than 3 E, or another one leads, or in a later term than the next.
+/// M8: no election began within 3 E, or the target does not lead within 12 E. It may lose an
+/// election, so the caller repeats the request at any other winner.
 pub fn handed_over(
     nodes: &[usize],
     asked: Leader,
@@ -307,10 +308,11 @@ pub fn handed_over(
     unit: Duration,
 ) -> Result<bool, Violation> {
     let (term, to) = asked;
-    if leads == Some((term.next(), to)) {
+    if leads.is_some_and(|(now, leader)| now > term && leader == to) {
         return Ok(true);
     }
-    let is_open = leads.is_none_or(|(now, _)| now == term) && waited <= unit * 3;
+    let is_ignored = leads.is_some_and(|(now, _)| now == term);
+    let is_open = waited <= unit * if is_ignored { 3 } else { 12 };
     ensure(is_open, "M8", nodes, || {
         format!("transfer to n{to} in term {term} failed: the leader is {leads:?} after {waited:?}")
     })?;
@@ -497,9 +499,10 @@ mod tests {
         assert_eq!(at(None, 3), Ok(false));
         let id = |leads, waited| at(leads, waited).map_err(|violation| id_of(&Err(violation)));
         assert_eq!(id(Some((Term(3), 0)), 4), Err("M8"));
-        assert_eq!(id(None, 4), Err("M8"));
-        assert_eq!(id(Some((Term(4), 0)), 1), Err("M8"), "another");
-        assert_eq!(id(Some((Term(5), 2)), 1), Err("M8"), "not at once");
+        assert_eq!(id(None, 13), Err("M8"));
+        assert_eq!(id(Some((Term(5), 0)), 4), Ok(false), "lost an election");
+        assert_eq!(id(Some((Term(5), 0)), 13), Err("M8"));
+        assert_eq!(id(Some((Term(6), 2)), 5), Ok(true), "won a later one");
     }
 
     #[test]

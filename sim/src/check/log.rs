@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::raft::{Configuration, Entry, Payload};
+use quorate_core::raft::{Configuration, Entry};
 use quorate_core::{Index, LogId, Term};
 
 use super::rule::{Rules, Step};
@@ -382,9 +382,7 @@ fn beginnings_are_of_the_ledger(checks: &mut Checks, step: &Step<'_>) -> Verdict
         checks.logs.installs(seat, raft.log_start(), ledger)?;
         in_force(seat, shown, founders, raft.log_start(), ledger)?;
     }
-    if checks.seats[seat].loaded {
-        in_force(seat, shown, founders, raft.last(), ledger)?;
-    }
+
     Ok(())
 }
 

@@ -38,10 +38,14 @@ impl Checks {
                 }
             }
             MessageBody::PreVoteReply { granted: true } => self.election.grants(seat, term, from),
-            MessageBody::Append { round, .. } => self.questions.hears(seat, term, *round),
-            // Among three, the question is a round by itself, and waits for no other.
+            MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {
+                self.questions.hears(seat, term, *round)
+            }
+            // With up to three voters, a request is a round by itself and may overtake others.
+            // So the order is only checked in larger clusters of fixed size.
             MessageBody::ReadIndex { .. }
-                if self.founders.voters.len() > 3
+                if self.ids.len() > 3
+                    && self.ids.len() == self.founders.voters.len()
                     && raft.is_leader()
                     && raft.hard_state().term == term =>
             {
@@ -53,7 +57,6 @@ impl Checks {
             | MessageBody::Vote { .. }
             | MessageBody::VoteReply { .. }
             | MessageBody::TimeoutNow
-            | MessageBody::Heartbeat { .. }
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::Membership(_)
             | MessageBody::Propose { .. }
@@ -73,7 +76,8 @@ impl Checks {
         message: &Message,
     ) -> (Term, Option<Untouched>) {
         let raft = replica.raft();
-        let is_stale = message.term < raft.hard_state().term;
+        let is_notice = matches!(message.body, MessageBody::Membership(_));
+        let is_stale = message.term < raft.hard_state().term && !is_notice;
         // Thesis §4.2.3: who has a leader does not hear who campaigns.
         let has_leader = raft.is_leader()
             || raft.leader().is_some()

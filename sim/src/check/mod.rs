@@ -32,6 +32,7 @@ pub mod linearizability;
 pub mod liveness;
 pub mod log;
 pub mod maintenance;
+pub(crate) mod membership;
 mod message_hooks;
 pub mod model;
 mod observe;
@@ -125,6 +126,9 @@ pub struct Checks {
     config: Config,
     /// Who votes from the beginning.
     founders: Configuration,
+    /// The ID of the node at each seat.
+    ids: Vec<NodeId>,
+    membership: membership::Changes,
     /// The last entry that took what was due, and whether there may have been more.
     expired: (LogId, ClusterTime, bool),
     /// The longest step of a clock.
@@ -138,6 +142,8 @@ pub struct Checks {
 struct Seat {
     /// The term in which it leads, if it does.
     leads: Option<Term>,
+    /// The start and end of its log when its configuration was last checked.
+    bounds: Option<(Index, LogId)>,
     /// The index before its log's first entry when it was looked at.
     start: Index,
     /// What it knew to be committed then.
@@ -197,7 +203,7 @@ struct Seat {
 
 impl Seat {
     /// What its log has got beyond where it ended when it was looked at.
-    fn new_entries<'a>(&self, raft: &'a Raft) -> impl Iterator<Item = &'a Entry> {
+    fn new_entries<'a>(&self, raft: &'a Raft) -> impl Iterator<Item = &'a Entry> + use<'a> {
         let known = self.last.max(raft.log_start().index);
         (known.0 + 1..=raft.last().index.0).filter_map(|index| raft.entry(Index(index)))
     }
@@ -223,7 +229,20 @@ impl Checks {
     /// no steps longer than `grain`.
     #[must_use]
     pub fn new(on: bool, founders: Configuration, grain: Duration, config: Config) -> Self {
-        let seats = founders.voters.len();
+        // With fixed members a quorum is just a count, so the order of the IDs does not matter.
+        let ids = founders.voters.iter().copied().collect();
+        Self::with_nodes(on, founders, ids, grain, config)
+    }
+
+    /// As [`new`](Self::new), given the ID at each seat, including nodes that may join later.
+    pub(crate) fn with_nodes(
+        on: bool,
+        founders: Configuration,
+        ids: Vec<NodeId>,
+        grain: Duration,
+        config: Config,
+    ) -> Self {
+        let seats = ids.len();
         let window = 2 * config.election_timeout;
         Self {
             on,
@@ -251,6 +270,8 @@ impl Checks {
             machines: vec![Machine::default(); seats],
             config,
             founders,
+            ids,
+            membership: membership::Changes::default(),
             expired: (LogId::ZERO, ClusterTime::ZERO, true),
             grain,
             window,

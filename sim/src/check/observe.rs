@@ -83,7 +83,9 @@ impl Checks {
             return Ok(());
         }
         let last = self.ledger.iter().next_back().expect("just committed").id;
-        self.durability.commits(seat, last, step.leads)?;
+        let is_quorum = |seats: &[usize]| self.is_quorum(raft.configuration(), seats);
+        self.durability
+            .commits_with(seat, last, step.leads, &is_quorum)?;
         for index in (known.0 + 1..=last.index.0).map(Index) {
             let entry = self.ledger.get(index).expect("up to the last");
             let renews = matches!(entry.payload, Payload::Renew { .. });

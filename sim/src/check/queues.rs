@@ -1,7 +1,7 @@
 //! B1, B4, D12: queues stay within the limits of [`Config`] and [`Settings`].
 
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::store::Settings;
+use quorate_core::store::{Operation, Settings};
 use quorate_core::{Config, Index, Queues};
 
 use super::rule::{Apply, Rest, Rules, Step};
@@ -51,7 +51,7 @@ pub fn within(
             uncommitted_max,
         ),
         ("B1", "held messages", queues.held, HELD_MAX * peers),
-        ("B4", "questions", queues.reads, config.reads_max),
+        ("B4", "reads", queues.reads, config.reads_max),
         ("B4", "watches", queues.watches, config.watches_max),
     ];
     for (id, what, many, most) in limits {
@@ -116,9 +116,10 @@ pub fn took_in(seat: usize, free: bool) -> Verdict {
 /// `seat` leads, was told that its disk is full, and has put this into its log since.
 ///
 /// # Errors
-/// D12: a write, for which there is room elsewhere or nowhere.
+/// D12: a write other than a delete or a member announcement.
 pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
-    let is_write = matches!(entry.payload, Payload::Command(_));
+    let is_write = matches!(&entry.payload, Payload::Command(command)
+        if !matches!(command.operation, Operation::Delete(_) | Operation::Publish(_)));
     ensure(!is_write, "D12", &[seat], || {
         format!("leader n{seat} accepts {} with a full disk", entry.id)
     })
@@ -218,7 +219,7 @@ fn queues_are_bounded(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     }
     state.queues = queues;
     let last = raft.entry(raft.last().index).map_or(0, Entry::weight);
-    let peers = checks.founders.voters.len() - 1;
+    let peers = checks.ids.len() - 1;
     within(seat, queues, (state.led_with, last), peers, config)
 }
 

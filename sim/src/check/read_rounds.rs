@@ -136,7 +136,9 @@ fn answers_are_noted(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         return Ok(());
     }
     let (seat, term) = (sent.seat, sent.message.term);
-    if let MessageBody::AppendReply { round, .. } = sent.message.body {
+    if let MessageBody::AppendReply { round, .. } | MessageBody::HeartbeatReply { round, .. } =
+        sent.message.body
+    {
         checks.questions.vouches(seat, term, round);
     }
     if let MessageBody::ReadIndexReply { .. } = sent.message.body {

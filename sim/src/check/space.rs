@@ -215,7 +215,7 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     }
     let (state, start) = (&checks.seats[seat], raft.log_start().index);
     let has_trimmed = state.start != start && !state.loaded && !state.installed;
-    if !has_trimmed || step.leads != step.led || checks.founders.voters.len() == 1 {
+    if !has_trimmed || step.leads != step.led {
         return Ok(());
     }
     // Who does not lead does not know what others have, and who is silent may be gone for ever.

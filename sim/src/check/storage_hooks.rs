@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_core::store::{Changes, SliceId, Store};
 use quorate_core::{Index, LogId, Write};
 
-use super::durability::{Image, survives};
+use super::durability::{Image, survives_with};
 use super::space::{self, Written};
 use super::state::{Shown, States};
 use super::{Checks, Verdict, ensure, maintenance};
@@ -141,6 +141,10 @@ impl Checks {
     /// R11.
     pub fn forked(&self, recovered: &[Image]) -> Verdict {
         let acknowledged = self.ledger.get(self.witness.acknowledged());
-        survives(recovered, acknowledged.map(|entry| entry.id))
+        let elects = |image: &Image, voters: &[usize]| {
+            let term_at = |index| image.term_at(index);
+            self.is_quorum(self.configuration_of(image.start.index, &term_at).1, voters)
+        };
+        survives_with(recovered, acknowledged.map(|entry| entry.id), elects)
     }
 }

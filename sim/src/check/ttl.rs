@@ -357,12 +357,17 @@ pub fn churned(model: &Model, ledger: &Ledger, now: Time, least: Duration) -> Ve
     for (path, _, lease) in model.leased() {
         let granting = ledger.get(lease.by).expect("granted by a committed entry");
         let lived = now.since(granting.stamped);
-        ensure(lived <= 3 * lease.granted.max(least), "T4", &[], || {
-            format!(
-                "{path} with TTL {:?} still exists after {lived:?}",
-                lease.granted
-            )
-        })?;
+        ensure(
+            lived <= lease.granted.max(least).saturating_mul(3),
+            "T4",
+            &[],
+            || {
+                format!(
+                    "{path} with TTL {:?} still exists after {lived:?}",
+                    lease.granted
+                )
+            },
+        )?;
     }
     Ok(())
 }

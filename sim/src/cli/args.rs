@@ -98,7 +98,7 @@ pub(crate) enum Command {
         /// Stop at the first failure.
         #[arg(long)]
         fail_fast: bool,
-        /// Use only this profile [default: 80% swarm, the other profiles in turn].
+        /// Use only this profile [default: 70% swarm, 10% churn, the other profiles in turn].
         #[arg(long)]
         profile: Option<Profile>,
     },

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_sim::check::determinism;
-use quorate_sim::faults::kind::NOT_YET;
+
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::report::diagram;
@@ -244,10 +244,10 @@ fn run_one(
     node: Option<usize>,
 ) -> io::Result<bool> {
     let options = subject.options();
-    if let Some(node) = node.filter(|&node| node >= options.members) {
+    if let Some(node) = node.filter(|&node| node >= options.nodes()) {
         let what = format!(
             "invalid --node {node}: the last node is {}",
-            options.members - 1
+            options.nodes() - 1
         );
         return Err(io::Error::other(what));
     }
@@ -357,7 +357,7 @@ fn run_many(
         "{passed} seeds passed, {failed} failed in {took:.1?}: {rate:.1} seeds/s"
     )?;
     writeln!(out, "{}", totals.marks)?;
-    writeln!(out, "faults not implemented: {}", NOT_YET.join(" "))?;
+
     let lacking = match profile {
         None => totals.lacking(),
         Some(_) => Vec::new(),

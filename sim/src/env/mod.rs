@@ -1,5 +1,6 @@
 //! The simulated environment of a member: clock, network, disk and stored data.
 
+pub(crate) mod bandwidth;
 pub mod clock;
 pub mod disk;
 pub mod network;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_core::raft::MessageBody;
 
+use super::bandwidth::{Bandwidth, Lane};
 use crate::env::clock::{Time, nanos};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::{FaultSchedule, FaultSite, Place};
@@ -67,6 +68,8 @@ struct Link {
     /// Arrival times of what is in flight, for N10.
     flying: VecDeque<Time>,
     capacity: usize,
+    /// N15. `None` is unlimited.
+    bandwidth: Option<Bandwidth>,
     clogged_until: Time,
     /// N9: after that.
     stutter: Option<Stutter>,
@@ -184,6 +187,35 @@ impl Network {
             arrivals.push(at + Duration::from_nanos(draw.skewed(nanos(self.unit) * 12)));
         }
         arrivals
+    }
+
+    /// The delay that limited bandwidth adds to a message, or `None` if the send queue is full.
+    pub(crate) fn transmit(
+        &mut self,
+        now: Time,
+        (from, to): (usize, usize),
+        lane: Lane,
+        bytes: usize,
+    ) -> Option<Duration> {
+        match &mut self.links[from * self.seats + to].bandwidth {
+            None => Some(Duration::ZERO),
+            Some(link) if link.backlog(now, lane) > self.unit * 4 => None,
+            Some(link) => Some(link.transmit(now, lane, bytes)),
+        }
+    }
+
+    /// Limits the bandwidth of every link.
+    pub(crate) fn throttle(&mut self, bytes_per_second: u64) {
+        for link in &mut self.links {
+            link.bandwidth = Some(Bandwidth::new(bytes_per_second));
+        }
+    }
+
+    /// Drops every message in flight.
+    pub(crate) fn reset_all(&mut self, now: Time) {
+        for link in &mut self.links {
+            link.reset = now;
+        }
     }
 
     /// Why a packet of `kind` cannot pass now.
@@ -419,6 +451,11 @@ impl Link {
         if here.befalls(Fault::N10, draw) {
             link.capacity = usize::try_from(draw.between(2, 20)).expect("up to 20");
         }
+        if here.befalls(Fault::N15, draw) {
+            // From 20 kB/s to 8 MB/s.
+            let rate = draw.between(2_000_000, 8_000_000) / here.dials().of(Fault::N15).max(1);
+            link.bandwidth = Some(Bandwidth::new(rate));
+        }
         link
     }
 
@@ -429,6 +466,7 @@ impl Link {
             mean: Duration::from_micros(50),
             flying: VecDeque::new(),
             capacity: usize::MAX,
+            bandwidth: None,
             clogged_until: Time(0),
             stutter: None,
             reset: Time(0),
@@ -489,6 +527,14 @@ pub struct Arrivals {
 }
 
 impl Arrivals {
+    /// Applies the result of [`Network::transmit`].
+    pub(crate) fn delay(&mut self, by: Option<Duration>) {
+        match by {
+            Some(by) => self.times = self.times.map(|at| at + by),
+            None => (self.len, self.noticed) = (0, true),
+        }
+    }
+
     const fn push(&mut self, at: Time) {
         self.times[self.len] = at;
         self.len += 1;

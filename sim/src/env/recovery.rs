@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use quorate_core::membership::Membership;
+use quorate_core::raft::Entry;
 use quorate_core::store::Store;
 use quorate_core::wal::{Tail, Wal, WalError, WalLimits};
 use quorate_core::{BirthRecord, HardState, NodeId, Opening};
@@ -68,7 +70,8 @@ pub fn recover(
         let what = format!("the tables hold {applied} and {listed:?}, not {tables:?}");
         return Err(Refusal::Broken(what));
     }
-    let log = recover_log(birth, disk, tables, limits, impaired)?;
+    let is_alone = |log: &[Entry]| Membership::recovered(birth, &store, log).is_sole_voter(node);
+    let log = open_log(disk, tables, limits, impaired, &is_alone)?;
     let opening = Opening {
         birth: birth.clone(),
         node,
@@ -83,7 +86,7 @@ pub fn recover(
     Ok((opening, log.wal))
 }
 
-/// As [`recover`], but for the tables: their rows are not read.
+/// As [`recover`], without loading the tables. Only for clusters whose members never change.
 ///
 /// # Errors
 /// As there.
@@ -93,6 +96,18 @@ pub fn recover_log(
     tables: &Tables,
     limits: WalLimits,
     impaired: bool,
+) -> Result<Log, Refusal> {
+    open_log(disk, tables, limits, impaired, &|_| {
+        birth.founders.len() == 1
+    })
+}
+
+fn open_log(
+    disk: &Rc<RefCell<Disk>>,
+    tables: &Tables,
+    limits: WalLimits,
+    impaired: bool,
+    is_alone: &dyn Fn(&[Entry]) -> bool,
 ) -> Result<Log, Refusal> {
     let broken = |what: String| Err(Refusal::Broken(what));
     let mut files = SimFiles::new(disk.clone());
@@ -104,8 +119,9 @@ pub fn recover_log(
     }
     disk.borrow_mut().forget();
     let hard_state = recovered.hard_state;
+    let alone = is_alone(&recovered.entries);
     let tail = recovered
-        .beside(tables.applied, birth.founders.len() == 1)
+        .beside(tables.applied, alone)
         .map_err(|misfit| Refusal::Broken(misfit.to_string()))?;
     wal.resume_with(&tail).map_err(Refusal::of_log)?;
     for &slice in &tables.slices {

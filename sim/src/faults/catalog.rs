@@ -102,6 +102,13 @@ pub const NETWORK: &[Kind] = &[
         disturbs: true,
         shown: Shown::ByItsEffects,
     },
+    Kind {
+        fault: Fault::N15,
+        what: "a link has little bandwidth; control messages overtake queued appends",
+        gap: 0,
+        disturbs: true,
+        shown: Shown::ByItsEffects,
+    },
 ];
 
 /// Disk faults.
@@ -325,6 +332,13 @@ pub const PROCESS: &[Kind] = &[
         shown: Shown::ByItsEffects,
     },
     Kind {
+        fault: Fault::P9,
+        what: "a node restarts with a newer or, before activation, an older cluster format",
+        gap: 2,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+    Kind {
         fault: Fault::P10,
         what: "a node shuts down gracefully and restarts",
         gap: 12,
@@ -335,6 +349,59 @@ pub const PROCESS: &[Kind] = &[
         fault: Fault::M8,
         what: "leadership is transferred to a random member",
         gap: 6,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+];
+
+/// Membership changes. They need the spare machines of the `churn` profile.
+pub const MEMBERSHIP: &[Kind] = &[
+    Kind {
+        fault: Fault::M1,
+        what: "a member is added, promoted or given new URLs, or its ID is claimed again",
+        gap: 3,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+    Kind {
+        fault: Fault::M2,
+        what: "a follower, a learner or a member that never started is removed",
+        gap: 10,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+    Kind {
+        fault: Fault::M3,
+        what: "the leader is removed",
+        gap: 10,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+    Kind {
+        fault: Fault::M4,
+        what: "a member is lost for good, removed and replaced",
+        gap: 20,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+    Kind {
+        fault: Fault::M5,
+        what: "two nodes receive different changes at once, and the leader may be isolated",
+        gap: 12,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+    Kind {
+        fault: Fault::M6,
+        what: "a partition, crash or leadership transfer interrupts a change",
+        gap: 4,
+        disturbs: true,
+        shown: Shown::AtOnce,
+    },
+    Kind {
+        fault: Fault::M7,
+        what: "a removed member keeps running and campaigning",
+        gap: 16,
         disturbs: true,
         shown: Shown::AtOnce,
     },

@@ -72,6 +72,15 @@ pub enum Fault {
     C7,
     N13,
     P8,
+    M1,
+    M2,
+    M3,
+    M4,
+    M5,
+    M6,
+    M7,
+    P9,
+    N15,
 }
 
 /// How many kinds there are.
@@ -79,7 +88,8 @@ pub const KINDS: usize = catalog::NETWORK.len()
     + catalog::DISK.len()
     + catalog::CLOCK.len()
     + catalog::PROCESS.len()
-    + catalog::CLIENT.len();
+    + catalog::CLIENT.len()
+    + catalog::MEMBERSHIP.len();
 
 impl Fault {
     /// Its row.
@@ -134,10 +144,6 @@ pub enum Shown {
     WithCrashes,
 }
 
-/// Kinds that need what core does not have yet: changes of the members, and a
-/// second version of a format.
-pub const NOT_YET: [&str; 8] = ["M1", "M2", "M3", "M4", "M5", "M6", "M7", "P9"];
-
 /// All kinds, family by family.
 pub fn kinds() -> impl Iterator<Item = &'static Kind> {
     catalog::NETWORK
@@ -146,6 +152,7 @@ pub fn kinds() -> impl Iterator<Item = &'static Kind> {
         .chain(catalog::CLOCK)
         .chain(catalog::PROCESS)
         .chain(catalog::CLIENT)
+        .chain(catalog::MEMBERSHIP)
 }
 
 /// How strong each kind is in this run, in percent of its range; zero is off.

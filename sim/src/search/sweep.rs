@@ -85,7 +85,7 @@ impl Totals {
 }
 
 /// Runs the seeds `from..from + seeds` of `profile` on all processors; of all profiles in turn,
-/// four fifths of them of the swarm, where none is named. `failed` is told of each failure, with
+/// as [`usual`] picks them, where none is named. `failed` is told of each failure, with
 /// lines; the first one ends it, where `fail_fast` says so. `told` hears of each seed that is done.
 pub fn sweep(
     profile: Option<Profile>,
@@ -157,6 +157,7 @@ pub fn usual(seed: u64) -> Profile {
     let directed = &Profile::ALL[1..];
     match (seed % 5, usize::try_from(seed / 5)) {
         (4, Ok(turn)) => directed[turn % directed.len()],
+        _ if seed % 10 == 3 => Profile::Churn,
         (_, _) => Profile::Swarm,
     }
 }

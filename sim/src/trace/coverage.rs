@@ -61,9 +61,9 @@ marks! {
     OlderTermCommitted Due "older-term-committed" "a later leader commits an older term's entry",
     TwoTruncated Due "two-truncated" "a member overwrites two entries or more",
     LeaderTruncated Due "leader-truncated" "a former leader's own entries are truncated",
-    ConfigurationTruncated NotYet "configuration-truncated" "a configuration is truncated",
-    TwoConfigurationsTruncated NotYet "two-configurations-truncated"
-        "two configurations are truncated at once",
+    ConfigurationTruncated Due "configuration-truncated" "a configuration is truncated",
+    TwoConfigurationsTruncated Due "two-configurations-truncated"
+        "recovery cuts two configurations from a log; R13 rules this out for a conflict",
     // Requests.
     ReadDropped Due "read-dropped" "a leader steps down with reads pending",
     RepeatedInLog Due "repeated-in-log" "a request is committed twice and applied once",
@@ -83,7 +83,7 @@ marks! {
     // Snapshots.
     InstalledUnderWatches Due "installed-under-watches" "a snapshot arrives with watches open",
     InstalledTwice Due "installed-twice" "two snapshots are installed back to back",
-    InstalledInConfiguration NotYet "installed-in-configuration"
+    InstalledInConfiguration Due "installed-in-configuration"
         "a snapshot is installed during a membership change",
     SnapshotResumed Due "snapshot-resumed" "an interrupted snapshot transfer resumes",
     SnapshotDropped Due "snapshot-dropped" "a received snapshot is discarded",
@@ -117,8 +117,8 @@ marks! {
     HistoryMoved Due "history-moved" "old history is dropped",
     HistoryRead Due "history-read" "history is read back from disk",
     // Members.
-    LeaderRemovedItself NotYet "leader-removed-itself" "a leader removes itself",
-    LearnerPromoted NotYet "learner-promoted" "a learner is promoted under a partition",
+    LeaderRemovedItself Due "leader-removed-itself" "a leader removes itself",
+    LearnerPromoted Due "learner-promoted" "a learner is promoted under a partition",
     EmptyRefused Due "empty-refused" "a member comes back with a wiped disk, and is refused",
     OneWayHealed Due "one-way-healed" "a one-way partition heals",
     DamageRefused Beyond "damage-refused" "a member refuses to start from a corrupt disk",
@@ -247,7 +247,7 @@ mod tests {
         marks.merge(&other);
         assert!(marks.contains(Mark::VoteLost));
         assert_eq!(marks.missing(Reach::Due), [] as [&str; 0]);
-        assert!(!marks.contains(Mark::LearnerPromoted));
-        assert!(marks.to_string().contains("cannot be reached yet: conf"));
+        assert!(!marks.contains(Mark::NoCore));
+        assert_eq!(marks.missing(Reach::NotYet), [] as [&str; 0]);
     }
 }

@@ -173,6 +173,9 @@ impl Client {
         }
         let text = format!("{client}.{number}");
         wish.vary(&self.memory, &text, &options.settings, &mut apart);
+        if apart.one_in(30) {
+            super::boundaries::apply(&mut wish, &mut apart);
+        }
         let (mut seat, mut pace) = (self.favourite, (1_000, Duration::ZERO));
         let mut early = 0;
         match &wish {

@@ -122,7 +122,8 @@ impl Mix {
             | Profile::Whole
             | Profile::Rot
             | Profile::SyncError
-            | Profile::Beyond => {}
+            | Profile::Beyond
+            | Profile::Churn => {}
         }
         Self {
             weights,

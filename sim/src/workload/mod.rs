@@ -1,5 +1,6 @@
 //! Simulated clients and the operations they issue.
 
+mod boundaries;
 pub mod client;
 mod generator;
 

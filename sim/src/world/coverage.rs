@@ -53,6 +53,8 @@ struct Seat {
     asked: Term,
     /// What was handed to its disk last.
     handed: Vec<LogId>,
+    /// The indexes of the configuration entries among those.
+    configurations: Vec<Index>,
     /// Terms it led.
     led: BTreeSet<Term>,
     /// The counter of the store that last came as a snapshot, and whether nothing came after.
@@ -66,6 +68,14 @@ struct Seat {
     torn: bool,
     reordered: bool,
     failed: bool,
+}
+
+impl Seat {
+    /// Forgets the configuration entries from index `from` on, and returns their number.
+    fn cut_configurations(&mut self, from: Index) -> usize {
+        let kept = self.configurations.partition_point(|&index| index < from);
+        self.configurations.drain(kept..).len()
+    }
 }
 
 /// A question about an election, or the answer to one, and how its receiver stood before.
@@ -151,6 +161,9 @@ impl CoverageTracker {
             }
             MessageBody::TimeoutNow => self.seats[to].asked = message.term.next(),
             MessageBody::PreVote { .. }
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::Membership(_)
             | MessageBody::Append { .. }
             | MessageBody::AppendReply { .. }
             | MessageBody::Propose { .. }
@@ -172,11 +185,21 @@ impl CoverageTracker {
         let seat = &mut self.seats[seat];
         if write.install.is_some() {
             seat.handed.clear();
+            seat.configurations.clear();
         }
         let Some(first) = write.entries.first() else {
             return;
         };
         seat.just_installed = false;
+        let truncated = seat.cut_configurations(first.id.index);
+        self.marks
+            .add_if(truncated > 0, Mark::ConfigurationTruncated);
+        let changes = write
+            .entries
+            .iter()
+            .filter(|entry| entry.payload.configuration().is_some());
+        seat.configurations
+            .extend(changes.map(|entry| entry.id.index));
         let kept = seat.handed.partition_point(|id| id.index < first.id.index);
         let gone = seat.handed.split_off(kept);
         seat.handed
@@ -374,6 +397,7 @@ impl CoverageTracker {
             failed: seat.failed,
             reordered: seat.reordered || reordered,
             led: std::mem::take(&mut seat.led),
+            configurations: std::mem::take(&mut seat.configurations),
             ..Seat::default()
         };
     }
@@ -387,6 +411,9 @@ impl CoverageTracker {
     pub(super) fn started(&mut self, seat: usize, replica: &Replica) {
         let raft = replica.raft();
         let seat = &mut self.seats[seat];
+        let lost = seat.cut_configurations(raft.last().index.next());
+        self.marks
+            .add_if(lost >= 2, Mark::TwoConfigurationsTruncated);
         let torn = std::mem::take(&mut seat.torn);
         let failed = std::mem::take(&mut seat.failed);
         self.marks.add_if(failed, Mark::SyncErrorRecovered);

@@ -7,7 +7,7 @@ use quorate_core::store::{HistoryLost, SliceId};
 use quorate_core::wal::Files;
 
 use super::World;
-use crate::check::{Verdict, Violation, durability};
+use crate::check::{Verdict, Violation, durability, ensure};
 use crate::env::clock::nanos;
 use crate::env::disk::{LatencyModel, SimFiles};
 use crate::env::tables::{read_slice, write_slices};
@@ -15,7 +15,7 @@ use crate::faults::kind::Fault;
 use crate::faults::schedule::{FaultSite, Place};
 use crate::rng::{Draw, Purpose};
 use crate::world::event::Event;
-use crate::world::node::{Checkpointing, LogTask, Process, ProcessState, Retry};
+use crate::world::node::{Checkpointing, LogTask, Process, Retry, Writing};
 
 /// Tells the occasions on which a slice of history is read back from those on which a log is found.
 const SLICES: u64 = 1 << 42;
@@ -23,22 +23,41 @@ const SLICES: u64 = 1 << 42;
 impl World {
     /// The thread of the log begins what waits for it, if it is idle.
     pub(crate) fn kick_log(&mut self, seat: usize) -> Verdict {
-        let node = &mut self.nodes[seat];
-        let ProcessState::Up(process) = &mut node.life else {
-            return Ok(());
-        };
-        if process.writing.is_some() {
+        if self.nodes[seat]
+            .process()
+            .is_none_or(|it| it.writing.is_some())
+        {
             return Ok(());
         }
-        match process.take_log_tasks(&node.disk, node.jobs) {
+        let job = self.nodes[seat].jobs;
+        self.arm_sync_error(seat, job, 100);
+        let disk = self.nodes[seat].disk.clone();
+        let process = self.nodes[seat].process_mut().expect("checked above");
+        let mut started = process.take_log_tasks(&disk, job);
+        // After an error, the WAL must also reject any further use.
+        let is_poisoned = started.is_err() && process.wal.prepare().is_err();
+        let fails = self.sync_failed(seat, job, is_poisoned)?;
+        let incarnation = self.nodes[seat].incarnation;
+        let process = self.nodes[seat].process_mut().expect("checked above");
+        if fails {
+            process.writing = Some(Writing {
+                number: job,
+                job: disk.borrow_mut().take_job(),
+                writes: Vec::new(),
+                trims: (0, true),
+                full: false,
+                replaces: false,
+                fails,
+            });
+            started = Ok(true);
+        }
+        match started {
             Ok(false) => Ok(()),
             Ok(true) => {
-                let incarnation = node.incarnation;
-                let job = node.jobs;
                 let burns = std::mem::take(&mut process.log_fuse);
                 let latency =
                     self.disk_latency(seat, LatencyModel::sync_latency) + self.dawdles(seat);
-                self.may_fail(seat, job);
+
                 if burns {
                     // P2: in the midst of a write.
                     let mut draw =
@@ -64,23 +83,36 @@ impl World {
         }
     }
 
-    /// D11: whether the sync of this job will fail.
-    fn may_fail(&mut self, seat: usize, job: u64) {
-        let failing = self.fates.dials.scale(Fault::D11, 100);
-        if failing == 0 {
+    /// D11: at full intensity, arms a sync error for one job in `one_in`.
+    pub(super) fn arm_sync_error(&self, seat: usize, job: u64, one_in: u64) {
+        let intensity = self.fates.dials.of(Fault::D11);
+        if intensity == 0 {
             return;
         }
         let mut draw = self
             .seed
             .draw(Purpose::DiskLatency, (1 << 32) | seat as u64, job);
-        let fails = draw.below(20_000) < failing;
-        let fails = self
-            .fates
-            .strikes(Fault::D11, Place::Node(seat), job, fails);
-        let process = self.nodes[seat].process_mut();
-        if let Some(writing) = process.and_then(|process| process.writing.as_mut()) {
-            writing.fails = fails;
+        let chance = draw.below(100 * one_in) < intensity;
+        if self.fates.allow(Fault::D11, Place::Node(seat), job, chance) {
+            self.nodes[seat].disk.borrow_mut().arm_sync_error(&mut draw);
         }
+    }
+
+    /// D11: whether the armed error occurred. If so, core must report it and leave the disk alone.
+    pub(super) fn sync_failed(
+        &mut self,
+        seat: usize,
+        job: u64,
+        is_reported: bool,
+    ) -> Result<bool, Violation> {
+        let Some(later) = self.nodes[seat].disk.borrow_mut().disarm_sync_error() else {
+            return Ok(false);
+        };
+        self.fates.note(Fault::D11, Place::Node(seat), job);
+        ensure(is_reported && later == 0, "D11", &[seat], || {
+            format!("n{seat} continues after a failed sync, with {later} more disk operations")
+        })?;
+        Ok(true)
     }
 
     pub(super) fn log_done(&mut self, seat: usize, incarnation: u64, job: u64) -> Verdict {

@@ -5,13 +5,14 @@ use std::time::Duration;
 use quorate_core::codec::{decode_message, encode_message};
 use quorate_core::raft::MessageBody;
 use quorate_core::store::Consistency;
-use quorate_core::{Input, NodeId, Output, PeerFault};
+use quorate_core::{Input, NodeId, Output, PeerFault, Term};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::World;
 use super::coverage::CoverageTracker;
 use crate::check::linearizability::Asked;
 use crate::check::{Verdict, Violation, integrity, liveness, queues};
+use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
 use crate::env::disk::LatencyModel;
 use crate::env::network::{Packet, TIMEOUT_NOW, kind_of};
@@ -53,6 +54,10 @@ impl World {
                 return Err(Violation::new("codec", &[from, to], what));
             }
         };
+        if !self.admits(from, to, &message.body)? {
+            return Ok(());
+        }
+        self.allow_activation(to);
         let from_id = self.nodes[from].id;
         let local = self.nodes[to].clock.read(self.now);
         let Some(process) = self.nodes[to].process_mut() else {
@@ -62,9 +67,18 @@ impl World {
         self.log
             .line(self.now, self.trace.steps(), &[to, from], what);
         self.watchdog.hears(self.now, to, from);
-        self.checks
-            .hears(self.now, to, from_id, &message, &process.replica);
-        let before = self.checks.before(local, &process.replica, &message);
+        let replica = &process.replica;
+        let before = if replica.membership().is_removed(from_id) {
+            // M7: a removed member has no influence, even with a higher term.
+            let is_notice = matches!(message.body, MessageBody::Membership(_));
+            (
+                Term::ZERO,
+                self.checks.strange(local, replica).filter(|_| !is_notice),
+            )
+        } else {
+            self.checks.hears(self.now, to, from_id, &message, replica);
+            self.checks.before(local, replica, &message)
+        };
         let heard = CoverageTracker::hears(from_id, &message, &process.replica);
         process.replica.step(
             local,
@@ -86,6 +100,7 @@ impl World {
     }
 
     pub(super) fn absorb(&mut self, seat: usize, input: Input) {
+        self.allow_activation(seat);
         let local = self.nodes[seat].clock.read(self.now);
         let Some(process) = self.nodes[seat].process_mut() else {
             return;
@@ -100,7 +115,7 @@ impl World {
 
     pub(super) fn take_turn(&mut self, seat: usize) -> Verdict {
         let mut turn = self.options.turn;
-        if self.ponders && seat == self.nodes.len() - 1 {
+        if self.ponders && seat == self.options.members - 1 {
             turn += Duration::from_micros(self.fates.dials.scale(Fault::P6, 20_000));
         }
         let (is_awake, incarnation) = (self.is_awake(seat), self.nodes[seat].incarnation);
@@ -152,10 +167,14 @@ impl World {
             };
             let output = process.replica.poll(local);
             self.checks.observe(self.now, seat, &process.replica)?;
+            self.track_membership(seat);
             let Some(output) = output else {
                 break;
             };
-            if let Some(fuse) = &mut process.fuse {
+            if let Some(fuse) = self.nodes[seat]
+                .process_mut()
+                .and_then(|it| it.fuse.as_mut())
+            {
                 if *fuse == 0 {
                     self.fates.count(Fault::P2);
                     self.marking.marks.add(Mark::CrashBetweenEffects);
@@ -176,6 +195,7 @@ impl World {
         self.set_alarm(seat);
         self.look_at_who_waits(seat)?;
         self.cancelled_are_answered(seat)?;
+        self.exit_if_removed(seat)?;
         self.maybe_stop(seat)
     }
 
@@ -266,7 +286,9 @@ impl World {
                 }
                 if let Some(process) = self.nodes[seat].process() {
                     self.scene.leaves(seat, to, &message);
+                    // A removed leader has already stepped down, so any successor will do.
                     if matches!(message.body, MessageBody::TimeoutNow)
+                        && process.replica.raft().is_leader()
                         && let Some(to) = self.seat_of(to)
                     {
                         let last = process.replica.raft().last();
@@ -279,7 +301,7 @@ impl World {
                 self.checks.sent(seat, &message.body, bytes.len())?;
                 self.trace
                     .event(self.now, trace::SENDS, seat as u64, xxh3_64(&bytes));
-                self.send(seat, to, kind_of(&message.body), bytes.into())
+                self.send(seat, to, &message.body, bytes.into())
             }
             Output::Checkpoint(changes) => self.checkpoint(seat, changes),
             Output::SendSnapshot { to } => {
@@ -306,7 +328,12 @@ impl World {
                 );
                 Ok(())
             }
-            Output::Reply { request, result } => self.reply(seat, request, result),
+            Output::Reply { request, result } => {
+                match self.operator.pending.remove(&(seat, request)) {
+                    Some((change, _)) => self.change_completed(seat, &change, &result),
+                    None => self.reply(seat, request, result),
+                }
+            }
             Output::Watching { watch, header } => {
                 self.checks.streams.begins(watch, header.revision);
                 self.plan_mark(seat, watch);
@@ -333,7 +360,8 @@ impl World {
                 ..
             } => self.watch_ends(seat, watch, reason, resume),
             Output::Fault {
-                fault: PeerFault::WrongIdentity | PeerFault::Malformed { .. },
+                fault:
+                    PeerFault::WrongIdentity | PeerFault::NotAMember | PeerFault::Malformed { .. },
                 ..
             } if self.expects_strangers(seat) => Ok(()),
             Output::Fault { peer, fault } => {
@@ -344,10 +372,27 @@ impl World {
         }
     }
 
-    fn send(&mut self, from: usize, to: NodeId, kind: u8, packet: Packet) -> Verdict {
+    fn send(&mut self, from: usize, to: NodeId, body: &MessageBody, packet: Packet) -> Verdict {
+        let kind = kind_of(body);
         let to = self.seat_of(to).expect("members send to members");
         let replays = self.fates.counters.of(Fault::N4);
-        let arrivals = self.network.send(self.now, from, to, kind, &mut self.fates);
+        let mut arrivals = self.network.send(self.now, from, to, kind, &mut self.fates);
+        // The old version sends everything on one stream.
+        let has_lanes = !self.versions[from].is_old() && !self.versions[to].is_old();
+        let lane = match has_lanes && body.is_control() {
+            true => Lane::Control,
+            false => Lane::Bulk,
+        };
+        let delay = self
+            .network
+            .transmit(self.now, (from, to), lane, packet.len());
+        if delay != Some(Duration::ZERO) {
+            self.fates.count(Fault::N15);
+            arrivals.delay(delay);
+        }
+        if let Some(heal) = &mut self.heal {
+            heal.sent(packet.len());
+        }
         if self.fates.counters.of(Fault::N4) > replays {
             self.marking
                 .replays(from, to, kind, arrivals.times().last());

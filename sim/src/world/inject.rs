@@ -56,8 +56,12 @@ impl World {
             self.schedule_strike(fault, count + 1);
         }
         let mut draw = self.seed.draw(Purpose::Fault, fault as u64, 2 * count + 1);
-        let drawn = draw.place(self.nodes.len());
-        let stroke = Injection {
+        let targets = self.in_service();
+        let drawn = targets
+            .get(draw.place(targets.len().max(1)))
+            .copied()
+            .unwrap_or(0);
+        let mut stroke = Injection {
             fault,
             count,
             victim,
@@ -75,7 +79,20 @@ impl World {
             Fault::P4 => self.cut_power(stroke),
             Fault::P5 => self.suspend_process(stroke),
             Fault::P7 => return self.meet_stranger(stroke),
-            Fault::P10 => return self.stop_in_order(&stroke),
+            Fault::P9 => {
+                self.note(&stroke, seat);
+                return self.change_version(seat, &mut stroke.draw);
+            }
+            Fault::P10 => {
+                self.note(&stroke, seat);
+                return self.shut_down(seat);
+            }
+            Fault::M1 | Fault::M2 | Fault::M3 | Fault::M4 | Fault::M5 | Fault::M6 | Fault::M7 => {
+                if self.options.has_churn() {
+                    self.note(&stroke, seat);
+                    return self.churn(fault, seat, &mut stroke.draw);
+                }
+            }
             Fault::M8 => return self.transfer(&stroke),
             Fault::C1 | Fault::C2 => self.jump_clock(&stroke),
             Fault::C3 => self.change_rate(stroke),
@@ -216,16 +233,14 @@ impl World {
         self.stranger(seat, &mut stroke.draw)
     }
 
-    /// P10.
-    fn stop_in_order(&mut self, stroke: &Injection) -> Verdict {
-        let seat = stroke.seat();
+    /// P10: begins a graceful shutdown, and kills the process if that takes too long.
+    pub(super) fn shut_down(&mut self, seat: usize) -> Verdict {
         let (is_awake, incarnation) = (self.is_awake(seat), self.nodes[seat].incarnation);
         let process = self.nodes[seat].process_mut();
         let Some(process) = process.filter(|process| is_awake && !process.stopping) else {
             return Ok(());
         };
         process.stopping = true;
-        self.note(stroke, seat);
         let at = self.now + self.options.unit() * 4;
         self.queue.push(at, Event::Stopped { seat, incarnation });
         self.input(seat, Input::Shutdown)
@@ -297,7 +312,7 @@ impl World {
     /// N6 and those that follow.
     fn cut_links(&mut self, mut stroke: Injection) {
         if self.nodes.len() > 1 {
-            let (fault, victim) = (stroke.fault, stroke.victim);
+            let (fault, victim) = (stroke.fault, Some(stroke.seat()));
             let node = self
                 .network
                 .strike(fault, self.now, victim, &mut stroke.draw);
@@ -335,7 +350,7 @@ impl World {
 
     /// A leader is cut off, and what it appends from now on is nowhere else. Mostly it crashes
     /// before it is back: its log then ends where others may have gone on.
-    fn strand(&mut self, seat: usize, draw: &mut Draw) {
+    pub(super) fn strand(&mut self, seat: usize, draw: &mut Draw) {
         let unit = nanos(self.options.unit());
         let away = draw.between(unit / 2, 2 * unit);
         let back = self.now + Duration::from_nanos(away);

@@ -21,14 +21,17 @@ use crate::world::node::{Caller, Process, ProcessState, Waiting};
 
 /// Names the crashes while a log is repaired.
 const REPAIR: u64 = 1 << 32;
+/// Separates sync errors during recovery from those of WAL jobs.
+const RECOVERY: u64 = 1 << 45;
 
 impl World {
     pub(super) fn start(&mut self, seat: usize) -> Verdict {
         if self.nodes[seat].dead || !matches!(self.nodes[seat].life, ProcessState::Down) {
             return Ok(());
         }
+        let incarnation = self.nodes[seat].incarnation;
+        self.arm_sync_error(seat, RECOVERY | incarnation, 8);
         let node = &mut self.nodes[seat];
-        let incarnation = node.incarnation;
         let mut draw = self.seed.draw(Purpose::Replica, seat as u64, incarnation);
         let mut clock_draw = self.seed.draw(Purpose::Clock, seat as u64, incarnation + 1);
         let here = self
@@ -41,7 +44,16 @@ impl World {
             node.disk.borrow_mut().set_full(false);
         }
         let (impaired, own) = (node.impaired, draw.next_u64());
-        match recover(birth, id, &node.disk, &node.tables, limits, impaired, own) {
+        let recovered = recover(birth, id, &node.disk, &node.tables, limits, impaired, own);
+        if self.sync_failed(seat, RECOVERY | incarnation, recovered.is_err())? {
+            let disk = &self.nodes[seat].disk;
+            let job = disk.borrow_mut().take_job();
+            disk.borrow_mut().fail(job, &mut draw);
+            self.gives_up(seat);
+            return Ok(());
+        }
+        let node = &mut self.nodes[seat];
+        match recovered {
             Ok((opening, wal)) => {
                 let job = node.disk.borrow_mut().take_job();
                 let (opening, wal) = (Box::new(opening), Box::new(wal));
@@ -97,9 +109,12 @@ impl World {
             .restarted(self.now, seat, held, start, entries, applied, owed)?;
         self.checks.log_found(seat, wal.disk_bytes());
         let local = node.clock.read(self.now);
-        let replica = Replica::new(self.options.config.clone(), *opening, local);
+        let options = self.launch(seat, &opening);
+        let replica = Replica::with_cluster(self.options.config.clone(), *opening, options, local);
         self.marking.started(seat, &replica);
-        node.life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
+        self.nodes[seat].life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
+        self.roster.machines[seat].has_led = false;
+        self.connect(seat);
         if self.log.is_on() {
             self.log.line(self.now, self.trace.steps(), &[seat], || {
                 format!("n{seat} starts: {held:?}, log after {start}, applied {applied}")
@@ -174,6 +189,7 @@ impl World {
             format!("n{seat} crashes")
         });
         self.checks.stops(self.now, seat);
+        self.operator.pending.retain(|&(at, _), _| at != seat);
         let marking = self.mark_crash(seat);
         let node = &mut self.nodes[seat];
         let here = self.fates.at(Place::Node(seat), incarnation);
@@ -238,9 +254,6 @@ impl World {
     /// spared, so that what is committed is somewhere, unless the run goes beyond that.
     fn damage(&mut self, seat: usize, incarnation: u64) {
         for fault in [Fault::D6, Fault::D7, Fault::D8, Fault::D9, Fault::D10] {
-            let others = self.nodes.iter().enumerate();
-            let impaired = others.filter(|(other, node)| *other != seat && node.is_impaired());
-            let most = (self.nodes.len() - 1) / 2;
             let mut draw = self.seed.draw(
                 Purpose::Damage,
                 seat as u64,
@@ -248,7 +261,7 @@ impl World {
             );
             let strikes = draw.percent(self.fates.dials.scale(fault, 60));
             let place = Place::Node(seat);
-            let is_spared = impaired.count() >= most && !self.options.goes_beyond();
+            let is_spared = !self.can_repair(seat) && !self.options.goes_beyond();
             if !is_spared && self.fates.allow(fault, place, incarnation, strikes) {
                 let node = &mut self.nodes[seat];
                 let seams = self.options.seams;

@@ -4,6 +4,7 @@
 //! `seat`, an index into the node list. The submodules hold the event handlers.
 
 pub mod bootstrap;
+mod churn;
 mod coverage;
 mod disk_jobs;
 mod driver;
@@ -12,12 +13,15 @@ pub mod heal;
 mod inject;
 mod lifecycle;
 pub mod node;
+mod operator;
 mod power_cuts;
 pub mod queue;
 mod requests;
+mod roster;
 mod snapshots;
 mod timeline;
 mod unknown_peers;
+mod upgrade;
 mod watchdog;
 mod watches;
 
@@ -52,10 +56,13 @@ use crate::workload::client::Client;
 use crate::world::bootstrap::BootstrapStats;
 use crate::world::event::Event;
 use crate::world::heal::Heal;
-use crate::world::node::{Node, birth};
+use crate::world::node::{Node, birth, node_ids};
 use crate::world::queue::Queue;
 use coverage::CoverageTracker;
+use operator::Operator;
+use roster::Roster;
 use snapshots::Transfer;
+use upgrade::Version;
 use watchdog::Watchdog;
 
 /// A run that takes more steps than this goes round in circles.
@@ -89,7 +96,10 @@ pub struct World {
     pub trace: Trace,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node>,
-    /// P6: the last node is slow.
+    roster: Roster,
+    operator: Operator,
+    versions: Vec<Version>,
+    /// P6: the last initial member is slow.
     ponders: bool,
     /// The clients; the last one only configures and probes.
     pub(crate) clients: Vec<Client>,
@@ -151,7 +161,8 @@ impl World {
             fates.remember();
         }
         let slow = seed.draw(Purpose::DiskLatency, u64::MAX, 0).place(members);
-        let ids: Vec<NodeId> = birth.nodes().map(|(id, _)| id).collect();
+        let ids = node_ids(&options);
+        let seats = ids.len();
         let nodes = ids.iter().enumerate().map(|(seat, &id)| {
             let mut draw = seed.draw(Purpose::Clock, seat as u64, 0);
             let clock = Clock::new(Time(0), fates.at(Place::Node(seat), BEGINNING), &mut draw);
@@ -164,7 +175,10 @@ impl World {
             };
             let times = u32::try_from(times).expect("a small factor");
             let mut draw = seed.draw(Purpose::DiskLatency, seat as u64, 0);
-            Node::formatted(id, clock, LatencyModel::new(times, &mut draw), limits)
+            Node {
+                dead: seat >= members,
+                ..Node::formatted(id, clock, LatencyModel::new(times, &mut draw), limits)
+            }
         });
         let nodes: Vec<Node> = nodes.collect();
         // P6: one node thinks slowly, and so takes in much at a time.
@@ -176,16 +190,22 @@ impl World {
             now: Time(0),
             queue: Queue::new(),
             trace: Trace::new(),
-            network: Network::new(seed, members, &mut fates, options.unit()),
+            network: Network::new(seed, seats, &mut fates, options.unit()),
             nodes,
+            roster: Roster::new(&birth, seats),
+            operator: Operator::default(),
+            versions: (0..seats)
+                .map(|seat| Version::initial(&options, seat))
+                .collect(),
             ponders,
             clients: (0..=options.clients)
                 .map(|n| Client::new(n, &options))
                 .collect(),
             paths: options.mix.paths(seed),
-            checks: Checks::new(
+            checks: Checks::with_nodes(
                 checks,
                 birth.configuration(),
+                ids,
                 grain(&options.dials),
                 options.config.clone(),
             ),
@@ -198,8 +218,8 @@ impl World {
             installed: 0,
             transfers: BTreeMap::new(),
             parcels: Vec::new(),
-            watchdog: Watchdog::new(members),
-            marking: CoverageTracker::new(members),
+            watchdog: Watchdog::new(seats),
+            marking: CoverageTracker::new(seats),
             heal: None,
             finished: false,
             unwanted: None,
@@ -255,11 +275,6 @@ impl World {
             self.look_for_unwanted()?;
         }
         self.judge()
-    }
-
-    /// All nodes, as a violation names them.
-    pub(crate) fn seats(&self) -> Vec<usize> {
-        (0..self.nodes.len()).collect()
     }
 
     fn look_for_unwanted(&self) -> Verdict {
@@ -441,7 +456,12 @@ impl World {
                 self.resume(seat);
                 Ok(())
             }
-            Event::Watchdog => self.watch_over(),
+            Event::Watchdog => {
+                if self.options.has_churn() && self.heal.is_none() {
+                    self.operate()?;
+                }
+                self.watch_over()
+            }
             Event::Cancel {
                 seat,
                 incarnation,

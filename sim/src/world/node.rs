@@ -11,12 +11,14 @@ use quorate_core::wal::{Wal, WalError, WalLimits};
 use quorate_core::{
     BirthRecord, DiskId, Founder, Index, NodeId, Opening, Replica, RequestId, WatchId, Write,
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::env::clock::{Clock, Time};
 use crate::env::disk::{Disk, Job, LatencyModel, SimFiles};
 use crate::env::snapshot::{Incoming, SnapshotData};
 use crate::env::tables::Tables;
 use crate::faults::schedule::FaultSite;
+use crate::options::Options;
 use crate::rng::Draw;
 use crate::workload::client::Attempt;
 use crate::world::event::Event;
@@ -391,7 +393,7 @@ impl Process {
     /// on the disk is left there as a job. Whether there was anything.
     ///
     /// # Errors
-    /// Anything but a full disk: nothing else fails in this world.
+    /// Any WAL error other than a full disk.
     pub fn take_log_tasks(&mut self, disk: &RefCell<Disk>, number: u64) -> Result<bool, WalError> {
         if self.backlog.is_empty() && self.retry != Retry::Now {
             return Ok(false);
@@ -477,6 +479,22 @@ fn or_full(outcome: Result<(), WalError>) -> Result<bool, WalError> {
         Err(WalError::Full) => Ok(false),
         Err(error) => Err(error),
     }
+}
+
+/// The member ID of the node at each seat.
+pub(crate) fn node_ids(options: &Options) -> Vec<NodeId> {
+    let spares = (options.members..options.nodes())
+        .map(|seat| NodeId(xxh3_64(&(seat as u64).to_le_bytes())));
+    birth(options.members)
+        .nodes()
+        .map(|(id, _)| id)
+        .chain(spares)
+        .collect()
+}
+
+/// The ID of the data directory at `seat`.
+pub(super) const fn disk_id(seat: usize) -> DiskId {
+    DiskId(seat as u128 + 1)
 }
 
 /// The record of a cluster of so many members. Their disks are numbered from 1.

@@ -79,6 +79,9 @@ impl World {
         count: u64,
         bad: Option<Sector>,
     ) -> Result<Image, Refusal> {
+        if !self.has_joined(seat) {
+            return Ok(Image::default());
+        }
         let node = &self.nodes[seat];
         let mut draw = self.seed.draw(Purpose::Fork, count, seat as u64 + 1);
         // It loses all that it may, whatever power cuts take in this run.
@@ -91,7 +94,10 @@ impl World {
         }
         let (birth, limits, impaired) = (&self.birth, self.limits, node.impaired);
         // Tables are the same whatever a disk loses: now and then is enough to load them.
-        if count.is_multiple_of(TABLES_EVERY) || self.options.fork_every == 0 {
+        if count.is_multiple_of(TABLES_EVERY)
+            || self.options.fork_every == 0
+            || self.options.has_churn()
+        {
             let (found, _) = recover(birth, node.id, &disk, &tables, limits, impaired, 0)?;
             let (term, applied) = (found.hard_state, found.store.applied());
             let image = Image::recovered(term, applied, found.log_start, &found.entries);

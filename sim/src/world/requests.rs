@@ -121,7 +121,26 @@ impl World {
         }
     }
 
+    /// Clients only know the initial members. As a proxy would, this spreads their requests over
+    /// the machines that are in service now.
+    fn reroute(&mut self, client: usize) {
+        let seats = self.in_service();
+        if let Some(pending) = &mut self.clients[client].pending {
+            let mut draw = self.seed.draw(
+                Purpose::Request,
+                pending.operation,
+                (1 << 33) | pending.attempt,
+            );
+            if !seats.contains(&pending.seat) || self.chaos_ended.is_none() && draw.percent(30) {
+                pending.seat = *draw.pick(&seats);
+            }
+        }
+    }
+
     fn ask(&mut self, client: usize, after: Duration) {
+        if self.options.has_churn() {
+            self.reroute(client);
+        }
         self.see_asked(client, after);
         let Some(pending) = &self.clients[client].pending else {
             return;

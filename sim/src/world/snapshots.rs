@@ -11,6 +11,7 @@ use quorate_core::{Input, LogId, NodeId, Write};
 
 use super::World;
 use crate::check::{Verdict, Violation, integrity};
+use crate::env::bandwidth::Lane;
 use crate::env::clock::nanos;
 use crate::env::disk::{LatencyModel, SimFiles};
 use crate::env::network::SNAPSHOT;
@@ -19,6 +20,7 @@ use crate::env::tables::remove_slices;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::rng::{Draw, Purpose};
+use crate::trace::coverage::Mark;
 use crate::world::event::Event;
 use crate::world::node::{LogTask, Storing};
 
@@ -235,7 +237,10 @@ impl World {
             .seed
             .draw(Purpose::Snapshot, number, 8 + transfer.pieces);
         let (from, to) = (transfer.from, transfer.to);
-        let sent = self.now + transfer.pace;
+        let queued = self
+            .network
+            .transmit(self.now, (from, to), Lane::Snapshot, 2_048);
+        let sent = self.now + transfer.pace.max(queued.unwrap_or(self.options.unit()));
         let at = self.network.stream(sent, from, to, &mut draw);
         self.queue.push(at, Event::Piece { transfer: number });
     }
@@ -521,6 +526,11 @@ impl World {
             process.log_fuse = true;
         }
         self.marking.installed(seat, process);
+        let is_changing =
+            self.roster.is_changing() || process.replica.raft().configuration().is_joint();
+        self.marking
+            .marks
+            .add_if(is_changing, Mark::InstalledInConfiguration);
         node.tables = parcel.tables.clone();
         self.installed += 1;
         self.checks.switched(seat, parcel.tables.applied);

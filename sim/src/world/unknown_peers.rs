@@ -5,6 +5,7 @@ use quorate_core::store::{ClientRequest, Command, Content, Operation, Path, Put,
 use quorate_core::{Index, Input, LogId, Term};
 
 use super::World;
+use super::node::disk_id;
 use crate::check::Verdict;
 use crate::rng::Draw;
 
@@ -20,10 +21,10 @@ impl World {
     /// nothing.
     pub(super) fn stranger(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
         let from = draw.place(self.nodes.len());
-        let (from_id, own) = (self.nodes[from].id, self.nodes[seat].id);
+        let from_id = self.nodes[from].id;
+        self.allow_activation(seat);
         let local = self.nodes[seat].clock.read(self.now);
-        let disk = |id| self.birth.founder(id).expect("all are founders").disk;
-        let (mut from_disk, mut to_disk) = (disk(from_id), disk(own));
+        let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(seat));
         let mut birth = self.birth.hash();
         match draw.below(3) {
             0 => birth ^= 1,

@@ -7,6 +7,7 @@ use quorate_core::{Instant, Term};
 use super::World;
 use crate::check::Verdict;
 use crate::check::leadership::{Lead, aged, deposed, remembers, stalled};
+use crate::check::membership::is_quorum;
 use crate::env::clock::{Time, nanos};
 use crate::faults::kind::{Counters, Fault, kinds};
 use crate::world::event::Event;
@@ -102,11 +103,9 @@ impl World {
             let lead = Lead {
                 seat,
                 term,
-                since: since.max(state.still),
+                since: since.max(state.still).max(self.roster.changed_at),
             };
-            let mut heard = state.heard.clone();
-            heard[seat] = self.now;
-            deposed(self.now, lead, &heard, unit)?;
+            deposed(self.now, lead, &[self.quorum_contact(seat)], unit)?;
             let hangs = state.writing.map(|(_, since)| since);
             let hangs = hangs.into_iter().chain(state.full).min();
             let disturbed = self.watchdog.disturbed.max(state.ahead);
@@ -116,7 +115,31 @@ impl World {
         Ok(())
     }
 
+    /// The latest time since which a quorum of its configuration has contacted `leader`.
+    fn quorum_contact(&self, leader: usize) -> Time {
+        let raft = self.nodes[leader]
+            .process()
+            .expect("a leader runs")
+            .replica
+            .raft();
+        let mut heard = self.watchdog.seats[leader].heard.clone();
+        heard[leader] = self.now;
+        let heard_since = |id, since| self.seat_of(id).is_some_and(|seat| heard[seat] >= since);
+        let has_quorum =
+            |&since: &Time| is_quorum(raft.configuration(), |id| heard_since(id, since));
+        heard
+            .iter()
+            .copied()
+            .filter(has_quorum)
+            .max()
+            .unwrap_or_default()
+    }
+
     fn look_at_age(&mut self, seat: usize) -> Verdict {
+        // A leader's staleness depends on its quorum, so it may jump when the voters change.
+        if self.roster.machines[seat].has_led {
+            return Ok(());
+        }
         let local = self.nodes[seat].clock.read(self.now);
         if self.nodes[seat].process().is_some() {
             let told = self.age(seat).map(|age| Instant(local.0 - nanos(age)));

@@ -800,9 +800,9 @@ fn weight(path: PathId, node: Option<Node>) -> u128 {
     let Some(node) = node else {
         return 0;
     };
-    let lease = node
-        .lease
-        .map_or((0, 0), |lease| (1 + lease.granted, lease.earliest));
+    let lease = node.lease.map_or((0, 0), |lease| {
+        (lease.granted.saturating_add(1), lease.earliest)
+    });
     let words = [
         path as u64,
         node.value.map_or(0, |value| 1 + value as u64),

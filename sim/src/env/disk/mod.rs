@@ -51,6 +51,10 @@ pub struct Disk {
     unreadable: BTreeSet<(Inode, usize)>,
     /// D11: what a sync has dropped is read once more, and then no longer.
     forgets: bool,
+    /// D11: the number of syncs that succeed before one fails.
+    syncs_left: Option<usize>,
+    /// D11: the length of the job when a sync failed.
+    failed_at: Option<usize>,
     /// D12.
     full: bool,
     /// Room that was held in reserve and is given back: what is left of it.
@@ -216,27 +220,41 @@ impl Disk {
         }
     }
 
-    /// D11: one of the syncs of this job fails, and its program ends there. The program after it
-    /// reads what was written, which is not durable, and will not be by a sync alone.
-    pub fn fail(&mut self, job: Job, draw: &mut Draw) {
+    /// D11: makes one of the next few syncs return an error.
+    pub(crate) fn arm_sync_error(&mut self, draw: &mut Draw) {
+        self.syncs_left = Some(*draw.pick(&[0, 0, 0, 1, 1, 2, 3]));
+    }
+
+    /// Disarms the error. If it occurred, returns how many operations followed it.
+    pub(crate) fn disarm_sync_error(&mut self) -> Option<usize> {
+        self.syncs_left = None;
+        self.failed_at.take().map(|at| self.job.len() - at)
+    }
+
+    fn sync(&mut self, operation: Operation) -> Result<(), FileError> {
+        self.job.push(operation);
+        let fails = self.syncs_left == Some(0);
+        self.syncs_left = self.syncs_left.and_then(|left| left.checked_sub(1));
+        if fails {
+            self.failed_at = Some(self.job.len());
+            return Err(FileError::Other("injected sync error".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// D11: completes `job` up to its last sync, which fails. The next process can still read
+    /// the data, but another sync alone will not make it durable.
+    pub fn fail(&mut self, mut job: Job, draw: &mut Draw) {
         self.job.clear();
-        let is_sync =
-            |operation: &Operation| matches!(operation, Operation::Sync(_) | Operation::SyncNames);
-        let syncs = job.iter().filter(|operation| is_sync(operation)).count();
-        let mut left = draw.place(syncs.max(1));
-        for operation in job {
-            if is_sync(&operation) && left == 0 {
-                if let Operation::Sync(inode) = operation
-                    && let Some(platter) = self.media.files.get_mut(&inode)
-                {
-                    platter.dropped.extend(platter.volatile.keys());
-                    platter.unsynced.clear();
-                    self.forgets = draw.percent(50);
-                }
-                return;
-            }
-            left -= usize::from(is_sync(&operation));
-            self.media.play(operation);
+        let is_sync = |it: &Operation| matches!(it, Operation::Sync(_) | Operation::SyncNames);
+        let rest = job.split_off(job.iter().rposition(is_sync).unwrap_or(job.len()));
+        self.complete(job);
+        if let Some(Operation::Sync(inode)) = rest.first()
+            && let Some(platter) = self.media.files.get_mut(inode)
+        {
+            platter.dropped.extend(platter.volatile.keys());
+            platter.unsynced.clear();
+            self.forgets = draw.percent(50);
         }
     }
 
@@ -479,13 +497,11 @@ impl Files for SimFiles {
     fn sync(&mut self, name: &str) -> Result<(), FileError> {
         let disk = &mut *self.0.borrow_mut();
         let inode = disk.inode(name)?;
-        disk.job.push(Operation::Sync(inode));
-        Ok(())
+        disk.sync(Operation::Sync(inode))
     }
 
     fn sync_dir(&mut self) -> Result<(), FileError> {
-        self.0.borrow_mut().job.push(Operation::SyncNames);
-        Ok(())
+        self.0.borrow_mut().sync(Operation::SyncNames)
     }
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), FileError> {

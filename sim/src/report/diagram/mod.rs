@@ -16,7 +16,7 @@ use crate::trace::timeline::{
     Recording, Ring, Sign, Standing, Timeline, Transfer, Try, Writing,
 };
 use crate::world::event::Event;
-use crate::world::node::birth;
+use crate::world::node::node_ids;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
@@ -65,9 +65,11 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
     rows.head("run", &json!(report.run.to_string()));
     rows.head("replay", &json!(replay));
     rows.head("header", &json!(options.to_string()));
-    rows.head("members", &json!(options.members));
-    let birth = birth(options.members);
-    let ids: Vec<_> = birth.nodes().map(|(id, _)| id.0.to_string()).collect();
+    rows.head("members", &json!(options.nodes()));
+    let ids: Vec<_> = node_ids(options)
+        .iter()
+        .map(|id| id.0.to_string())
+        .collect();
     rows.head("ids", &json!(ids));
     rows.head("clients", &json!(options.clients));
     rows.head("unit", &json!(nanos(options.unit()) / 1_000));

@@ -13,42 +13,17 @@ use crate::world::node::ProcessState;
 impl World {
     /// Chaos ends.
     pub(crate) fn begin_heal(&mut self) {
-        let members = self.nodes.len();
-        let mut draw = self.seed.draw(Purpose::Heal, 0, 0);
-        let mut seats: Vec<usize> = (0..members).collect();
-        for place in (1..members).rev() {
-            seats.swap(place, draw.place(place + 1));
-        }
-        let size = if draw.percent(50) {
-            members
-        } else {
-            members / 2 + 1
-        };
-        // Of those that are whole there is a majority: damage spares one.
-        seats.sort_by_key(|&seat| self.nodes[seat].is_impaired());
-        let whole = self.nodes.iter().filter(|node| !node.is_impaired());
-        let is_stuck = whole.count() < members / 2 + 1;
-        let size = if is_stuck { members } else { size };
-        self.marking.marks.add_if(is_stuck, Mark::NoCore);
-        let outsiders = seats.split_off(size.min(seats.len()));
-        seats.sort_unstable();
-        let core = seats;
         self.fates.end();
         self.network.heal();
-        for seat in 0..members {
+        self.finish_upgrade();
+        for seat in 0..self.nodes.len() {
             self.mend(seat);
         }
-        for seat in outsiders {
-            self.leave_out(seat, &mut draw);
-        }
-        for &seat in &core {
-            self.queue.push(self.now, Event::Start { seat });
-        }
         self.lose_patience();
-        self.heal = Some(Heal {
-            core,
+        let mut heal = Heal {
+            core: Vec::new(),
             begun: self.now,
-            stage: if is_stuck { Stage::Stuck } else { Stage::Elect },
+            stage: Stage::Elect,
             since: self.now,
             backlog: Duration::ZERO,
             is_whole: false,
@@ -61,8 +36,37 @@ impl World {
             took: Duration::ZERO,
             loses_lead: false,
             slow: None,
-        });
+            large_messages: 0,
+        };
+        match self.options.has_churn() {
+            true => self.begin_finish_change(&mut heal),
+            false => self.choose_core(&mut heal),
+        }
+        self.heal = Some(heal);
         self.queue.push(self.now, Event::Tick);
+    }
+
+    /// Picks the healthy majority among voters that no longer change, and cuts the others off.
+    pub(super) fn choose_core(&mut self, heal: &mut Heal) {
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 0);
+        let mut seats = self.voters();
+        draw.shuffle(&mut seats);
+        seats.sort_by_key(|&seat| self.nodes[seat].is_impaired());
+        let majority = seats.len() / 2 + 1;
+        // Only the `beyond` profile corrupts a majority.
+        let is_stuck = self.nodes[seats[majority - 1]].is_impaired();
+        self.marking.marks.add_if(is_stuck, Mark::NoCore);
+        if !is_stuck && draw.percent(50) {
+            for seat in seats.split_off(majority) {
+                self.leave_out(seat, &mut draw);
+            }
+        }
+        seats.sort_unstable();
+        for &seat in &seats {
+            self.queue.push(self.now, Event::Start { seat });
+        }
+        heal.core = seats;
+        self.advance(heal, if is_stuck { Stage::Stuck } else { Stage::Elect });
     }
 
     /// No fault strikes a node any more, nor lasts.
@@ -126,11 +130,7 @@ impl World {
     fn leave_out(&mut self, seat: usize, draw: &mut Draw) {
         // Dead, or cut off in one direction or both, for ever: where election livelocks live.
         match draw.below(4) {
-            0 => {
-                self.crash(seat, None);
-                // It may have crashed before, to be started again at a time still to come.
-                self.nodes[seat].dead = true;
-            }
+            0 => self.decommission(seat),
             1 => self.network.isolate(seat, false, false),
             2 => {
                 self.network.isolate(seat, true, false);

@@ -45,7 +45,7 @@ impl World {
     /// Now and then it dies meanwhile, and of what it wrote last something is damaged.
     fn damage_end(&mut self, seat: usize) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 7);
-        if draw.percent(60) {
+        if draw.percent(60) && self.can_repair(seat) {
             self.crash(seat, Some(Duration::from_millis(1)));
             let node = &mut self.nodes[seat];
             node.impaired |= node.disk.borrow_mut().damage(Fault::D6, 0, &mut draw);

@@ -10,7 +10,7 @@ use crate::check::linearizability::Asked;
 use crate::check::{Verdict, liveness};
 use crate::rng::Purpose;
 use crate::world::World;
-use crate::world::node::{LogTask, Node};
+use crate::world::node::LogTask;
 
 /// Room for some elections.
 const FEW_VOTES: usize = 4;
@@ -22,13 +22,13 @@ impl World {
     /// D12: now and then a disk is full for a while. Its member leads, or is asked to.
     pub(super) fn begin_full(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 4);
-        let (wanted, seat) = (draw.percent(40), draw.place(self.nodes.len()));
-        let all = self.seats();
+        let (wanted, seat) = (draw.percent(40), *draw.pick(&self.voters()));
+        let all = self.voters();
         let Some((_, leader)) = self.leader_of(&all).filter(|_| wanted) else {
             return self.begin_stop(heal);
         };
         heal.probes = 0;
-        if all.len() > 2 && draw.percent(30) && self.nodes.iter().all(Node::may_lead) {
+        if all.len() > 2 && draw.percent(30) && self.all_may_lead() {
             heal.core.retain(|&other| other != leader);
             self.advance(heal, Stage::Cramped(leader));
             return heal
@@ -57,7 +57,7 @@ impl World {
     /// Another one leads before long, if there is one; and questions are answered.
     pub(super) fn full(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
         let unit = self.options.unit();
-        let all = self.seats();
+        let all = self.voters();
         let leader = self.leader_of(&all).map(|(_, leader)| leader);
         // It may take the lead first, and a request to take it is lost.
         let is_left = waited > unit * 2 && leader.is_some_and(|leader| leader != seat);
@@ -122,11 +122,10 @@ impl World {
     fn leave_cramped(&mut self, heal: &mut Heal, led: usize) -> Verdict {
         self.advance(heal, heal.stage);
         if self.seed.draw(Purpose::Heal, 0, 8).percent(50) {
-            self.crash(led, None);
-            self.nodes[led].dead = true;
+            self.decommission(led);
             return Ok(());
         }
-        heal.core = self.seats();
+        heal.core = self.voters();
         self.fill(led, MANY_VOTES)
     }
 

@@ -6,9 +6,11 @@
 mod begin;
 mod divergent_leader;
 mod full_disk;
+mod membership;
 mod partition;
 mod probe;
 mod shutdown;
+mod slow_link;
 mod view;
 
 use std::time::Duration;
@@ -58,10 +60,18 @@ pub struct Heal {
     loses_lead: bool,
     /// The next write to the log of this one takes long, but no election timeout.
     slow: Option<usize>,
+    /// The number of large messages sent over slow links.
+    large_messages: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
+    /// A bare quorum must finish the membership change in progress.
+    FinishChange,
+    /// All nodes are connected, and this voter is being replaced.
+    Replace(usize),
+    /// This leader replicates large writes over slow links.
+    SlowLink(Leader),
     /// Waits for the core to run and to have a leader.
     Elect,
     /// Waits for a fresh write.
@@ -119,8 +129,10 @@ impl Heal {
     /// the core has shown that it works.
     pub(crate) fn loses(&self, sent: Time) -> bool {
         let is_over = match self.stage {
-            Stage::Elect | Stage::Write | Stage::Stuck => false,
+            Stage::Elect | Stage::Write | Stage::FinishChange | Stage::Stuck => false,
             Stage::Settle
+            | Stage::Replace(_)
+            | Stage::SlowLink(_)
             | Stage::Bridge
             | Stage::Rest
             | Stage::Prompt
@@ -156,6 +168,9 @@ impl Heal {
             Stage::Elect | Stage::Write | Stage::Settle | Stage::Bridge | Stage::Rest => true,
             Stage::Full(_) => std::mem::take(&mut self.loses_lead),
             Stage::Prompt
+            | Stage::FinishChange
+            | Stage::Replace(_)
+            | Stage::SlowLink(_)
             | Stage::HandOver(_)
             | Stage::Behind(_)
             | Stage::Alone(_)
@@ -196,6 +211,9 @@ impl World {
         let unit = self.options.unit();
         let waited = self.now.since(heal.since);
         let verdict = match heal.stage {
+            Stage::FinishChange => self.finish_change(&mut heal, waited),
+            Stage::Replace(seat) => self.replace(&mut heal, seat, waited),
+            Stage::SlowLink(leader) => self.slow_link(&heal, leader, waited),
             Stage::Elect => self.elect(&mut heal, waited),
             Stage::Write => self.fresh_write(&mut heal, waited),
             Stage::Settle => self.settle(&mut heal, waited),
@@ -308,7 +326,7 @@ impl World {
         self.tells_time(heal)?;
         self.stay_apart(heal)?;
         self.was_quiet(heal)?;
-        if heal.core.len() == self.nodes.len() {
+        if heal.core.len() == self.voters().len() {
             return if self.parts(heal) {
                 Ok(())
             } else {
@@ -329,12 +347,11 @@ impl World {
     /// now. Whoever hears the leader must not help to depose it (thesis §4.2.3).
     fn parts(&mut self, heal: &mut Heal) -> bool {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 1);
-        let wanted = self.nodes.len() > 2 && draw.percent(30);
+        let wanted = self.voters().len() > 2 && draw.percent(30);
         let Some((_, leader)) = heal.leader.filter(|_| wanted) else {
             return false;
         };
-        let seats = self.nodes.len();
-        let other = (leader + 1 + draw.place(seats - 1)) % seats;
+        let other = self.other_voter(leader, &mut draw);
         self.network.part(leader, other);
         heal.core.retain(|&seat| seat != other);
         heal.apart = self.apart(&heal.core);
@@ -355,7 +372,7 @@ impl World {
     /// Whoever is outside of the core is well from now on.
     fn rejoin(&mut self, heal: &mut Heal) {
         self.network.heal();
-        let all = self.seats();
+        let all = self.voters();
         for &seat in &all {
             self.nodes[seat].dead = false;
             if matches!(self.nodes[seat].life, ProcessState::Down) {

@@ -7,7 +7,6 @@ use crate::check::liveness::Leader;
 use crate::check::{Verdict, liveness};
 use crate::rng::Purpose;
 use crate::world::World;
-use crate::world::node::Node;
 
 /// Where more log is kept, or checkpoints are further apart, it takes many writes until a snapshot
 /// is needed.
@@ -21,8 +20,8 @@ impl World {
     pub(super) fn begin_apart(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 5);
         let (wanted, forgets) = (draw.percent(40), draw.percent(70));
-        let wanted = wanted && self.nodes.len() > 2 && self.nodes.iter().all(Node::may_lead);
-        let all = self.seats();
+        let wanted = wanted && self.voters().len() > 2 && self.all_may_lead();
+        let all = self.voters();
         let Some((term, seat)) = self.leader_of(&all).filter(|_| wanted) else {
             return self.begin_full(heal);
         };
@@ -34,7 +33,11 @@ impl World {
         }
         for client in 0..self.options.clients {
             let is_elsewhere = !forgets && client % 4 == 1;
-            let seat = (seat + usize::from(is_elsewhere)) % all.len();
+            let seat = if is_elsewhere {
+                self.next_voter(seat)
+            } else {
+                seat
+            };
             self.ask_as(client, self.fresh(client), seat);
             self.ask_needlessly(client);
         }
@@ -105,7 +108,7 @@ impl World {
 
     pub(super) fn come_together(&mut self, heal: &mut Heal) {
         self.network.heal();
-        heal.core = self.seats();
+        heal.core = self.voters();
     }
 
     /// V5: nobody waits any more before long.

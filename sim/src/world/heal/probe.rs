@@ -70,7 +70,12 @@ impl World {
         self.put(None, &"large ".repeat(1_000), None)
     }
 
-    fn put(&self, client: Option<ClientRequest>, value: &str, ttl: Option<Duration>) -> Asked {
+    pub(super) fn put(
+        &self,
+        client: Option<ClientRequest>,
+        value: &str,
+        ttl: Option<Duration>,
+    ) -> Asked {
         let put = Put {
             path: probed(),
             content: Content::Value(Value::from(value)),
@@ -104,9 +109,15 @@ impl World {
         if let Some(heal) = &mut self.heal
             && matches!(
                 heal.stage,
-                Stage::Write | Stage::Prompt | Stage::Full(_) | Stage::Cramped(_)
+                Stage::Write
+                    | Stage::Prompt
+                    | Stage::Full(_)
+                    | Stage::Cramped(_)
+                    | Stage::SlowLink(_)
             )
-            && (is_read || heal.probes > 0 || matches!(heal.stage, Stage::Write | Stage::Prompt))
+            && (is_read
+                || heal.probes > 0
+                || !matches!(heal.stage, Stage::Full(_) | Stage::Cramped(_)))
         {
             heal.took = self.now.since(heal.since);
             heal.probes += 1;

@@ -12,7 +12,6 @@ use crate::check::{Verdict, liveness, space};
 use crate::faults::kind::Fault;
 use crate::rng::Purpose;
 use crate::world::World;
-use crate::world::node::Node;
 
 /// What a question or a write takes at most: ten messages and their turns, and two syncs, each of
 /// which may wait for another.
@@ -22,7 +21,7 @@ impl World {
     /// Where a heartbeat is long enough to be told from a few messages and syncs, the same is asked
     /// as before.
     pub(super) fn begin_prompt(&mut self, heal: &mut Heal) -> Verdict {
-        let all = self.seats();
+        let all = self.voters();
         let is_too_short = self.options.config.heartbeat_interval < PROMPT * 2;
         let Some((_, leader)) = self.leader_of(&all).filter(|_| !is_too_short) else {
             return self.end(heal);
@@ -35,7 +34,7 @@ impl World {
 
     /// V3: each is answered after a few messages and syncs, and waits for no timer.
     pub(super) fn prompt(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let all = self.seats();
+        let all = self.voters();
         let leader = self.leader_of(&all);
         let is_open = self.clients[self.options.clients].pending.is_some();
         let took = if is_open { waited } else { heal.took };
@@ -52,7 +51,7 @@ impl World {
 
     /// V5, V6, and a last look at everything. Then, now and then, a transfer, a full disk, a stop.
     pub(super) fn end(&mut self, heal: &mut Heal) -> Verdict {
-        let all = self.seats();
+        let all = self.voters();
         liveness::answered(self.still_waits(&all))?;
         if self.checks.are_on() {
             liveness::told(self.checks.streams.behind(&self.checks.model))?;
@@ -60,7 +59,7 @@ impl World {
                 if let Some(process) = node.process() {
                     let reads = process.reads_history();
                     self.checks.watches_meet(seat, &process.replica, reads)?;
-                    if heal.core.len() == self.nodes.len() {
+                    if heal.core.len() == self.voters().len() {
                         space::sent_all(seat, process.replica.raft().sending().len())?;
                     }
                     if heal.core.contains(&seat) {
@@ -72,12 +71,16 @@ impl World {
             }
         }
         self.nothing_overdue(heal)?;
+        self.check_format()?;
+        if self.begin_slow_link(heal) {
+            return Ok(());
+        }
         let mut draw = self.seed.draw(Purpose::Heal, 0, 2);
-        let wanted = self.nodes.len() > 1 && draw.percent(50);
+        let wanted = self.voters().len() > 1 && draw.percent(50);
         let Some((term, leader)) = self.leader_of(&all).filter(|_| wanted) else {
             return self.begin_apart(heal);
         };
-        let to = (leader + 1 + draw.place(self.nodes.len() - 1)) % self.nodes.len();
+        let to = self.other_voter(leader, &mut draw);
         if !self.nodes[to].may_lead() {
             return self.begin_apart(heal);
         }
@@ -101,6 +104,12 @@ impl World {
         if liveness::handed_over(&heal.core, asked, leads, waited, unit)? {
             return self.begin_apart(heal);
         }
+        if let Some((term, winner)) = leads
+            && term > asked.0
+        {
+            let to = self.nodes[asked.1].id;
+            return self.input(winner, Input::Transfer { to });
+        }
         Ok(())
     }
 
@@ -109,7 +118,7 @@ impl World {
     pub(super) fn begin_stop(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 3);
         let (wanted, is_full) = (draw.percent(50), draw.percent(50));
-        let seat = draw.place(self.nodes.len());
+        let seat = *draw.pick(&self.voters());
         if !wanted {
             self.begin_orphans(heal);
             return Ok(());
@@ -118,7 +127,7 @@ impl World {
             self.finish();
             return Ok(());
         }
-        if self.nodes.len() > 1 && draw.percent(30) {
+        if self.voters().len() > 1 && draw.percent(30) {
             self.advance(heal, Stage::CutOff(seat));
             // Where it still hears, it knows who leads after it.
             self.network.isolate(seat, draw.percent(50), false);
@@ -129,7 +138,7 @@ impl World {
             self.ask_apart(asked, seat);
             return Ok(());
         }
-        let all = self.seats();
+        let all = self.voters();
         if all.len() > 2 && draw.percent(30) {
             self.begin_bereft(heal, seat);
             return Ok(());
@@ -155,18 +164,17 @@ impl World {
     /// would ask for votes at the same moment for ever (Raft §5.2).
     fn begin_orphans(&mut self, heal: &mut Heal) {
         let differs = [Fault::C3, Fault::C4, Fault::C6];
-        let all = self.seats();
+        let all = self.voters();
         let leader = self.leader_of(&all).map(|(_, leader)| leader);
         let Some(leader) = leader.filter(|_| {
             let alike = differs.iter().all(|&fault| !self.options.dials.on(fault));
-            all.len() > 2 && alike && self.nodes.iter().all(Node::may_lead)
+            all.len() > 2 && alike && self.all_may_lead()
         }) else {
             return self.finish();
         };
         self.network
             .level(self.options.config.election_timeout / 100);
-        self.crash(leader, None);
-        self.nodes[leader].dead = true;
+        self.decommission(leader);
         heal.core.retain(|&seat| seat != leader);
         self.advance(heal, Stage::Orphans);
     }
@@ -203,17 +211,16 @@ impl World {
     /// One dies for ever, `seat` or the next, and whoever leads is to stop: it must not offer the
     /// lead to the dead.
     fn begin_bereft(&mut self, heal: &mut Heal, seat: usize) {
-        let all = self.seats();
+        let all = self.voters();
         let Some((_, leader)) = self.leader_of(&all) else {
             return self.finish();
         };
         let gone = if seat == leader {
-            (seat + 1) % all.len()
+            self.next_voter(seat)
         } else {
             seat
         };
-        self.crash(gone, None);
-        self.nodes[gone].dead = true;
+        self.decommission(gone);
         heal.core.retain(|&seat| seat != gone);
         self.advance(heal, Stage::Bereft(leader));
     }

@@ -6,9 +6,30 @@ use quorate_core::Term;
 use quorate_core::raft::Raft;
 
 use crate::check::liveness;
+use crate::rng::Draw;
 use crate::world::World;
 
 impl World {
+    /// A random voter other than `seat`.
+    pub(super) fn other_voter(&self, seat: usize, draw: &mut Draw) -> usize {
+        let mut others = self.voters();
+        others.retain(|&other| other != seat);
+        *draw.pick(&others)
+    }
+
+    /// The voter after `seat`, wrapping around.
+    pub(super) fn next_voter(&self, seat: usize) -> usize {
+        let voters = self.voters();
+        *voters.iter().find(|&&it| it > seat).unwrap_or(&voters[0])
+    }
+
+    /// Whether every voter is running with an intact log.
+    pub(super) fn all_may_lead(&self) -> bool {
+        self.voters()
+            .iter()
+            .all(|&seat| self.nodes[seat].may_lead())
+    }
+
     /// The leader that all of `core` follow.
     pub(super) fn leader_of(&self, core: &[usize]) -> Option<(Term, usize)> {
         let leader = core.iter().copied().find(|&seat| {

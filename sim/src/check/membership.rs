@@ -1,0 +1,271 @@
+//! R12, R13: members use the right configuration, and configurations change safely.
+//! L5: a membership request takes effect at most once, and never after a refusal.
+//!
+//! The quorum arithmetic here is independent of core's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_core::membership::{Membership, MembershipChange};
+use quorate_core::raft::{Configuration, Payload};
+use quorate_core::{Index, LogId, NodeId, Term};
+
+use super::rule::{Commit, Rules, Step};
+use super::{Checks, Verdict, ensure};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[changes_are_safe, latest_configuration_is_active],
+    commit: &[committed_members_are_consistent],
+    ..Rules::NONE
+};
+
+/// The membership changes of a run.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Changes {
+    /// Every configuration that was ever appended, committed or not.
+    appended: BTreeMap<LogId, Configuration>,
+    committed: Option<Arc<Membership>>,
+    /// URLs that were refused or replaced. Each request has its own, so none may appear again.
+    retired_urls: BTreeSet<String>,
+}
+
+/// Whether the nodes that satisfy `includes` are a majority of each half of `configuration`.
+pub(crate) fn is_quorum(configuration: &Configuration, includes: impl Fn(NodeId) -> bool) -> bool {
+    let is_majority = |voters: &BTreeSet<NodeId>| {
+        2 * voters.iter().filter(|&&id| includes(id)).count() > voters.len()
+    };
+    let outgoing = &configuration.outgoing;
+    is_majority(&configuration.voters) && (outgoing.is_empty() || is_majority(outgoing))
+}
+
+/// R13: `new` has a voter, and each of its quorums intersects each quorum of `old`.
+fn quorums_intersect(seat: usize, old: &Configuration, new: &Configuration) -> Verdict {
+    let voters: Vec<_> = old.voters.union(&old.outgoing).copied().collect();
+    let can_split = (0..1_u32 << voters.len()).any(|subset| {
+        let includes = |id| {
+            voters
+                .binary_search(&id)
+                .is_ok_and(|bit| (subset >> bit) & 1 == 1)
+        };
+        is_quorum(old, includes) && is_quorum(new, |id| !includes(id))
+    });
+    ensure(!can_split && !new.voters.is_empty(), "R13", &[seat], || {
+        format!("n{seat} goes from {old:?} to {new:?}, whose quorums do not intersect")
+    })
+}
+
+/// R13: a change is appended only after the `previous` one is committed. One that `changes_voters`
+/// also needs a commit in the leader's own term.
+fn in_sequence(
+    seat: usize,
+    entry: LogId,
+    previous: Index,
+    committed: LogId,
+    changes_voters: bool,
+) -> Verdict {
+    ensure(previous <= committed.index, "R13", &[seat], || {
+        format!("n{seat} appends configuration {entry} while the one at {previous} is uncommitted")
+    })?;
+    ensure(
+        !changes_voters || committed.term >= entry.term,
+        "R13",
+        &[seat],
+        || format!("n{seat} changes the voters at {entry} before committing in its term"),
+    )
+}
+
+fn urls(membership: &Membership) -> impl Iterator<Item = &String> {
+    membership
+        .members()
+        .values()
+        .flat_map(|info| &info.peer_urls)
+}
+
+impl Changes {
+    fn commit(&mut self, new: &Arc<Membership>) -> Verdict {
+        let revived = urls(new).find(|url| self.retired_urls.contains(*url));
+        ensure(revived.is_none(), "L5", &[], || {
+            format!("the request for {revived:?} took effect twice, or after its refusal")
+        })?;
+        let Some(old) = self.committed.replace(new.clone()) else {
+            return Ok(());
+        };
+        let replaced = urls(&old).filter(|url| urls(new).all(|kept| kept != *url));
+        self.retired_urls.extend(replaced.cloned());
+        for (id, info) in new.members() {
+            let claimed = old.members().get(id).and_then(|old| old.identity.as_ref());
+            let is_same = claimed.is_none() || claimed == info.identity.as_ref();
+            ensure(is_same && !old.is_removed(*id), "R13", &[], || {
+                format!("member ID {id} is reused by {info:?}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Checks {
+    /// Whether the nodes at `seats` are a quorum of `configuration`.
+    pub(super) fn is_quorum(&self, configuration: &Configuration, seats: &[usize]) -> bool {
+        is_quorum(configuration, |id| {
+            seats.iter().any(|&seat| self.ids[seat] == id)
+        })
+    }
+
+    /// The latest configuration, and its index, in a log that was compacted through `start`.
+    pub(super) fn configuration_of(
+        &self,
+        start: Index,
+        term_at: &dyn Fn(Index) -> Option<Term>,
+    ) -> (Index, &Configuration) {
+        let is_in_log = |id: LogId| match id.index <= start {
+            true => self
+                .ledger
+                .get(id.index)
+                .is_some_and(|entry| entry.id == id),
+            false => term_at(id.index) == Some(id.term),
+        };
+        let latest = self
+            .membership
+            .appended
+            .iter()
+            .rfind(|(id, _)| is_in_log(**id));
+        latest.map_or((Index::ZERO, &self.founders), |(id, found)| {
+            (id.index, found)
+        })
+    }
+
+    /// L5: `seat` reports that `change` has no effect.
+    pub(crate) fn change_refused(&mut self, seat: usize, change: &MembershipChange) -> Verdict {
+        let (MembershipChange::Add { peer_urls, .. }
+        | MembershipChange::UpdateUrls { peer_urls, .. }) = change
+        else {
+            return Ok(());
+        };
+        let mut current = self.membership.committed.iter().flat_map(|it| urls(it));
+        let is_unused = !current.any(|url| peer_urls.contains(url))
+            && self.membership.retired_urls.insert(peer_urls[0].clone());
+        ensure(is_unused, "L5", &[seat], || {
+            format!("n{seat} refuses {change:?}, which is committed")
+        })
+    }
+}
+
+/// L3: an acknowledged `change` is part of the `committed` membership, or was superseded.
+pub(crate) fn acknowledged(
+    seat: usize,
+    change: &MembershipChange,
+    committed: &Membership,
+) -> Verdict {
+    let members = committed.members();
+    let (id, is_visible) = match change {
+        MembershipChange::Add { id, .. } | MembershipChange::UpdateUrls { id, .. } => {
+            (id, members.contains_key(id))
+        }
+        MembershipChange::Claim { id, identity } => {
+            (id, committed.find_by_disk(identity.disk) == Some(*id))
+        }
+        MembershipChange::Promote { id } => (id, committed.configuration().is_voter(*id)),
+        MembershipChange::Remove { id } => (id, false),
+        _ => unreachable!("the simulator never requests {change:?}"),
+    };
+    ensure(
+        is_visible || committed.is_removed(*id),
+        "L3",
+        &[seat],
+        || format!("n{seat} acknowledges {change:?}, but the membership is {committed:?}"),
+    )
+}
+
+fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (seat, raft) = (step.seat, step.replica.raft());
+    for entry in checks.seats[seat].new_entries(raft) {
+        let Some(new) = entry.payload.configuration() else {
+            continue;
+        };
+        if checks.membership.appended.contains_key(&entry.id) {
+            continue;
+        }
+        let term_at = |index| raft.entry(index).map(|entry| entry.id.term);
+        let (previous, old) = checks.configuration_of(raft.log_start().index, &term_at);
+        let committed = checks
+            .ledger
+            .iter()
+            .next_back()
+            .map_or(LogId::ZERO, |it| it.id);
+        in_sequence(
+            seat,
+            entry.id,
+            previous,
+            committed,
+            old.voters != new.voters,
+        )?;
+        quorums_intersect(seat, old, new)?;
+        checks.membership.appended.insert(entry.id, new.clone());
+    }
+    Ok(())
+}
+
+fn latest_configuration_is_active(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (seat, raft) = (step.seat, step.replica.raft());
+    let (start, last) = (raft.log_start().index, raft.last());
+    if checks.seats[seat].bounds.replace((start, last)) == Some((start, last)) {
+        return Ok(());
+    }
+    let term_at = |index| raft.entry(index).map(|entry| entry.id.term);
+    let (_, expected) = checks.configuration_of(start, &term_at);
+    let active = raft.configuration();
+    ensure(active == expected, "R12", &[seat], || {
+        format!("at {last}, n{seat} uses {active:?} instead of {expected:?}")
+    })
+}
+
+fn committed_members_are_consistent(checks: &mut Checks, commit: &Commit) -> Verdict {
+    if let Payload::Membership(membership) = &commit.entry(&checks.ledger).payload {
+        checks.membership.commit(membership)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::id_of;
+    use super::*;
+
+    fn joint(outgoing: &[u64], voters: &[u64]) -> Configuration {
+        Configuration {
+            outgoing: outgoing.iter().copied().map(NodeId).collect(),
+            ..Configuration::of(voters.iter().copied().map(NodeId))
+        }
+    }
+
+    #[test]
+    fn a_joint_quorum_needs_both_majorities() {
+        let both = joint(&[1, 2, 3], &[3, 4, 5]);
+        assert!(is_quorum(&both, |id| (2..=4).contains(&id.0)));
+        assert!(!is_quorum(&both, |id| id.0 <= 3));
+        assert!(!is_quorum(&both, |id| id.0 >= 3));
+    }
+
+    #[test]
+    fn r13_removing_two_voters_needs_a_joint_step() {
+        let (old, new) = (joint(&[], &[1, 2, 3]), joint(&[], &[1]));
+        let both = joint(&[1, 2, 3], &[1]);
+        assert_eq!(quorums_intersect(0, &old, &both), Ok(()));
+        assert_eq!(quorums_intersect(0, &both, &new), Ok(()));
+        assert_eq!(id_of(&quorums_intersect(0, &old, &new)), "R13");
+        assert_eq!(id_of(&quorums_intersect(0, &new, &joint(&[], &[]))), "R13");
+    }
+
+    #[test]
+    fn r13_changes_wait_for_commits() {
+        let id = |term, index| LogId {
+            term: Term(term),
+            index: Index(index),
+        };
+        let after = |committed, voters| in_sequence(0, id(2, 9), Index(5), committed, voters);
+        assert_eq!(after(id(2, 5), true), Ok(()));
+        assert_eq!(after(id(1, 5), false), Ok(()));
+        assert_eq!(id_of(&after(id(2, 4), false)), "R13");
+        assert_eq!(id_of(&after(id(1, 5), true)), "R13");
+    }
+}

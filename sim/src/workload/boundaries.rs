@@ -1,0 +1,71 @@
+//! Moves the numbers in a request to integer boundaries, where arithmetic tends to overflow.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::Revision;
+use quorate_core::store::{ClientRequest, Operation, Scope, When};
+
+use super::Wish;
+use crate::rng::Draw;
+
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+/// Replaces the TTLs, indexes and limits in `wish`.
+pub(super) fn apply(wish: &mut Wish, draw: &mut Draw) {
+    let command = match wish {
+        Wish::Write(command) => Arc::make_mut(command),
+        Wish::Watch { since, .. } => {
+            *since = Some(Revision(number(draw)));
+            return;
+        }
+        // A read with a huge minimum index would rightly never finish.
+        Wish::Read(_) => return,
+    };
+    if let Some(ClientRequest::Numbered { acked, .. }) = &mut command.client {
+        *acked = number(draw);
+    }
+    match &mut command.operation {
+        Operation::Put(put) => {
+            put.ttl = Some(duration(draw));
+            if let When::Matches(compare) = &mut put.when {
+                compare.modified = Some(Revision(number(draw)));
+            }
+        }
+        Operation::Append(append) => append.ttl = Some(duration(draw)),
+        Operation::Delete(delete) => {
+            if let Scope::Matches(compare) = &mut delete.scope {
+                compare.modified = Some(Revision(number(draw)));
+            }
+        }
+        Operation::Configure(settings) => {
+            settings.history_events = number(draw);
+            settings.history_bytes = number(draw);
+            settings.history_age = duration(draw);
+            settings.requests_max = number(draw);
+        }
+        Operation::Publish(_) | Operation::Authorize(_) => {}
+    }
+}
+
+/// A number within one of the limit of a 32- or 64-bit integer, or of as many nanoseconds.
+fn number(draw: &mut Draw) -> u64 {
+    let limit = *draw.pick(&[
+        1 << 31,
+        1 << 32,
+        (1 << 63) / NANOS_PER_SECOND,
+        u64::MAX / NANOS_PER_SECOND,
+        1 << 63,
+        u64::MAX,
+    ]);
+    (limit - 1).saturating_add(draw.below(3))
+}
+
+fn duration(draw: &mut Draw) -> Duration {
+    match draw.below(4) {
+        0 => Duration::from_nanos(number(draw)),
+        // Whether the deadline overflows depends on the cluster time.
+        1 => Duration::from_nanos(u64::MAX - draw.below(60 * NANOS_PER_SECOND)),
+        _ => Duration::from_secs(number(draw)),
+    }
+}

@@ -1,0 +1,142 @@
+//! Injects membership changes (M1 to M7).
+
+use std::time::Duration;
+
+use quorate_core::membership::MembershipChange;
+use quorate_core::{DiskId, Input};
+
+use super::World;
+use super::event::Event;
+use crate::check::Verdict;
+use crate::env::clock::nanos;
+use crate::faults::kind::Fault;
+use crate::rng::Draw;
+
+const MEMBERS_MAX: usize = 7;
+
+impl World {
+    /// Injects `fault`, at `seat` unless the fault implies its target.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only membership faults")]
+    pub(super) fn churn(&mut self, fault: Fault, seat: usize, draw: &mut Draw) -> Verdict {
+        let leader = self.leader().unwrap_or(seat);
+        let change = match fault {
+            Fault::M1 => self.growth(draw),
+            Fault::M5 => {
+                let change = self.any_change(draw);
+                self.submit_to(leader, change)?;
+                if draw.percent(50) {
+                    self.operator.interrupt_after = Some(0);
+                }
+                self.any_change(draw)
+            }
+            Fault::M6 => {
+                if draw.one_in(5) && self.is_awake(leader) {
+                    self.input(
+                        leader,
+                        Input::Transfer {
+                            to: self.nodes[seat].id,
+                        },
+                    )?;
+                }
+                self.operator.interrupt_after = Some(draw.below(2));
+                self.any_change(draw)
+            }
+            _ if !self.may_shrink(draw) => self.growth(draw),
+            Fault::M2 => {
+                let others = self.seats_where(|it| it != leader && self.is_member(it));
+                self.removal(pick(&others, draw).unwrap_or(seat))
+            }
+            Fault::M3 => self.removal(leader),
+            Fault::M4 => {
+                // The operator's periodic work removes the lost member.
+                if self.can_progress_without(&[seat]) {
+                    self.decommission(seat);
+                }
+                self.growth(draw)
+            }
+            Fault::M7 => {
+                self.roster.machines[seat].ignores_removal = true;
+                self.removal(seat)
+            }
+            _ => unreachable!("{fault} is not a membership fault"),
+        };
+        self.submit(change, draw)
+    }
+
+    /// Switches a machine off for good.
+    pub(super) fn decommission(&mut self, seat: usize) {
+        self.crash(seat, None);
+        self.nodes[seat].dead = true;
+    }
+
+    /// M6: `leader` has appended a configuration that it has not sent yet.
+    pub(super) fn interrupt_change(&mut self, leader: usize) {
+        let left = self.operator.interrupt_after;
+        self.operator.interrupt_after = left.and_then(|left| left.checked_sub(1));
+        if left != Some(0) || self.chaos_ended.is_some() {
+            return;
+        }
+        let mut draw = self.operator_draw(1);
+        let seat = pick(&self.in_service(), &mut draw).unwrap_or(leader);
+        let unit = self.options.unit();
+        match draw.below(5) {
+            0 | 1 => self.strand(leader, &mut draw),
+            2 => self.network.cut_off(seat, self.now, self.now + unit * 3),
+            _ => {
+                let at = self.now + Duration::from_nanos(draw.skewed(nanos(unit) / 20));
+                let incarnation = self.nodes[seat].incarnation;
+                self.queue.push(at, Event::Burn { seat, incarnation });
+            }
+        }
+    }
+
+    /// The next machine to add. The last one is reserved for the heal phase.
+    fn spare(&self) -> Option<usize> {
+        (0..self.nodes.len() - 1).find(|&seat| !self.is_member(seat) && !self.is_removed(seat))
+    }
+
+    /// Keeps most clusters from spending the run with a single voter.
+    fn may_shrink(&self, draw: &mut Draw) -> bool {
+        self.voters().len() > 3 || draw.percent(if self.spare().is_some() { 60 } else { 10 })
+    }
+
+    fn any_change(&mut self, draw: &mut Draw) -> MembershipChange {
+        match draw.percent(60) && self.may_shrink(draw) {
+            true => self.removal(*draw.pick(&self.voters())),
+            false => self.growth(draw),
+        }
+    }
+
+    /// A change that removes no member. Some of these are invalid and must be refused.
+    fn growth(&mut self, draw: &mut Draw) -> MembershipChange {
+        let members = self.seats_where(|seat| self.is_member(seat));
+        let learners = self.seats_where(|it| self.roster.committed.is_learner(self.nodes[it].id));
+        if let Some(seat) = pick(&learners, draw).filter(|_| draw.percent(50)) {
+            self.roster.machines[seat].is_held_back = false;
+            return MembershipChange::Promote {
+                id: self.nodes[seat].id,
+            };
+        }
+        if let Some(seat) = self.spare()
+            && members.len() < MEMBERS_MAX
+            && draw.percent(75)
+        {
+            self.roster.machines[seat].is_held_back = draw.percent(15);
+            return self.addition(seat, draw.percent(30));
+        }
+        let seat = *draw.pick(&self.seats_where(|seat| self.has_joined(seat)));
+        match draw.below(4) {
+            // A wiped disk claims the ID of its predecessor.
+            0 => self.claim(seat, DiskId(draw.next_u64().into())),
+            1 => self.addition(seat, true),
+            _ => MembershipChange::UpdateUrls {
+                id: self.nodes[seat].id,
+                peer_urls: self.unique_urls(),
+            },
+        }
+    }
+}
+
+fn pick(seats: &[usize], draw: &mut Draw) -> Option<usize> {
+    (!seats.is_empty()).then(|| *draw.pick(seats))
+}

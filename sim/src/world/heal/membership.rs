@@ -1,0 +1,123 @@
+//! V7: after churn, the cluster finishes its membership change and accepts new ones.
+//!
+//! These stages leave only voters, with which the rest of the heal phase runs.
+
+use std::time::Duration;
+
+use quorate_core::membership::MembershipChange;
+
+use super::{Heal, Stage};
+use crate::check::{Verdict, ensure};
+use crate::rng::Purpose;
+use crate::world::World;
+use crate::world::event::Event;
+
+/// The time allowed for each stage, in longest election timeouts, on top of catching up.
+const TIMEOUTS_MAX: u32 = 40;
+
+impl World {
+    /// In half of the runs, cuts off every node that the quorum can do without.
+    pub(super) fn begin_finish_change(&mut self, heal: &mut Heal) {
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 9);
+        let (mut seats, is_minimal) = (self.in_service(), draw.percent(50));
+        draw.shuffle(&mut seats);
+        let mut isolated = Vec::new();
+        for seat in seats {
+            self.queue.push(self.now, Event::Start { seat });
+            isolated.push(seat);
+            if is_minimal && self.can_progress_without(&isolated) {
+                let direction = draw.below(3);
+                self.network.isolate(seat, direction == 1, direction == 2);
+            } else {
+                heal.core.extend(isolated.pop());
+            }
+        }
+        self.advance(heal, Stage::FinishChange);
+    }
+
+    pub(super) fn finish_change(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
+        let leader = self.leader().and_then(|seat| self.nodes[seat].process());
+        let term = leader.map(|it| it.replica.raft().hard_state().term);
+        // An isolated leader has stepped down after 2 E.
+        let is_done = waited > self.options.unit() * 2
+            && term == Some(self.roster.applied.term)
+            && !self.roster.is_changing();
+        // A change that was approved before the isolation may need the isolated nodes.
+        let isolated = self.seats_where(|seat| !heal.core.contains(&seat));
+        if !is_done && self.can_progress_without(&isolated) {
+            return self.await_progress(heal, waited, "the change in progress to finish");
+        }
+        self.network.heal();
+        // A delayed request must not change the members during the later stages.
+        self.network.reset_all(self.now);
+        let replaced = *self.operator_draw(2).pick(&self.voters());
+        self.advance(heal, Stage::Replace(replaced));
+        Ok(())
+    }
+
+    /// Adds the reserved machine, promotes all learners and removes `replaced`.
+    pub(super) fn replace(
+        &mut self,
+        heal: &mut Heal,
+        replaced: usize,
+        waited: Duration,
+    ) -> Verdict {
+        self.operate()?;
+        for seat in self.seats_where(|seat| self.is_removed(seat) && self.knows_no_member(seat)) {
+            self.decommission(seat);
+        }
+        let (reserve, committed) = (self.nodes.len() - 1, self.roster.committed.clone());
+        let mut draw = self.operator_draw(3);
+        let is_alive = |seat: usize| !self.nodes[seat].dead || self.nodes[seat].process().is_some();
+        let awaited = if !self.operator.pending.is_empty() || self.roster.is_changing() {
+            "a request to complete"
+        } else if !self.is_member(reserve) {
+            let change = self.addition(reserve, draw.percent(30));
+            self.submit(change, &mut draw)?;
+            "an addition"
+        } else if let Some(&id) = committed.configuration().learners.first() {
+            if !committed.members()[&id].auto_promote {
+                self.submit(MembershipChange::Promote { id }, &mut draw)?;
+            }
+            "a promotion"
+        } else if self.is_member(replaced) {
+            self.submit(self.removal(replaced), &mut draw)?;
+            "a removal"
+        } else if self.seats_where(is_alive) != self.voters() {
+            "removed members to exit"
+        } else {
+            self.choose_core(heal);
+            return Ok(());
+        };
+        self.await_progress(heal, waited, awaited)
+    }
+
+    /// Whether all voters known to `seat` have left, so that none can report its removal.
+    fn knows_no_member(&self, seat: usize) -> bool {
+        self.nodes[seat].process().is_some_and(|process| {
+            let (replica, current) = (&process.replica, self.roster.committed.members());
+            let mut peers = replica.peer_directory().peers.keys();
+            !peers
+                .any(|id| current.contains_key(id) && replica.raft().configuration().is_voter(*id))
+        })
+    }
+
+    fn await_progress(&self, heal: &mut Heal, waited: Duration, awaited: &str) -> Verdict {
+        let seats = self.in_service();
+        heal.backlog = heal.backlog.max(self.backlog(&seats));
+        if waited <= self.options.unit() * TIMEOUTS_MAX + heal.backlog * 2 {
+            return Ok(());
+        }
+        // A disk can fail between the leader's health check and the change that relies on it.
+        ensure(!self.can_progress_without(&[]), "V7", &seats, || {
+            format!(
+                "waited {waited:?} for {awaited} in {:?} with {:?} pending: {}",
+                self.roster.committed.configuration(),
+                self.operator.pending,
+                self.states(&seats)
+            )
+        })?;
+        self.advance(heal, Stage::Stuck);
+        Ok(())
+    }
+}

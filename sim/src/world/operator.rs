@@ -1,0 +1,155 @@
+//! The simulated operator: submits membership requests, and starts and stops the machines.
+
+use std::collections::BTreeMap;
+
+use quorate_core::membership::{Identity, MembershipChange};
+use quorate_core::store::Response;
+use quorate_core::{DiskId, Input, RequestError, RequestId};
+
+use super::World;
+use super::event::Event;
+use super::node::disk_id;
+use crate::check::{Verdict, ensure, membership};
+use crate::env::clock::Time;
+use crate::rng::{Draw, Purpose};
+
+/// Separates the operator's random stream from those of the faults.
+const STREAM: u64 = 1 << 44;
+
+#[derive(Debug, Default)]
+pub(super) struct Operator {
+    /// Requests without a response and their deadlines, by the seat that received them.
+    pub pending: BTreeMap<(usize, RequestId), (MembershipChange, Time)>,
+    /// M6: how many configuration entries pass before one is interrupted.
+    pub interrupt_after: Option<u64>,
+    urls_issued: u64,
+}
+
+impl World {
+    pub(super) fn operator_draw(&self, topic: u64) -> Draw {
+        self.seed.draw(Purpose::Fault, STREAM | topic, self.now.0)
+    }
+
+    /// Peer URLs that no other request has, so that the request can be recognized in the log.
+    pub(super) fn unique_urls(&mut self) -> Vec<String> {
+        self.operator.urls_issued += 1;
+        vec![format!("http://host{}:2380", self.operator.urls_issued)]
+    }
+
+    pub(super) fn addition(&mut self, seat: usize, learner: bool) -> MembershipChange {
+        MembershipChange::Add {
+            id: self.nodes[seat].id,
+            peer_urls: self.unique_urls(),
+            learner,
+        }
+    }
+
+    pub(super) fn removal(&self, seat: usize) -> MembershipChange {
+        MembershipChange::Remove {
+            id: self.nodes[seat].id,
+        }
+    }
+
+    pub(super) fn claim(&self, seat: usize, disk: DiskId) -> MembershipChange {
+        MembershipChange::Claim {
+            id: self.nodes[seat].id,
+            identity: Identity::new(format!("n{}", disk.0), disk, [0; 32]),
+        }
+    }
+
+    /// Sends `change` to a random node, unless the same request is still pending.
+    pub(super) fn submit(&mut self, change: MembershipChange, draw: &mut Draw) -> Verdict {
+        let seats = self.seats_where(|seat| self.accepts_changes(seat));
+        if seats.is_empty() || self.operator.pending.values().any(|(it, _)| *it == change) {
+            return Ok(());
+        }
+        self.submit_to(*draw.pick(&seats), change)
+    }
+
+    pub(super) fn submit_to(&mut self, seat: usize, change: MembershipChange) -> Verdict {
+        if !self.accepts_changes(seat) {
+            return Ok(());
+        }
+        let local = self.nodes[seat].clock.read(self.now);
+        let process = self.nodes[seat].process_mut().expect("checked above");
+        process.taken += 1;
+        let request = RequestId(process.taken);
+        self.log.line(self.now, self.trace.steps(), &[seat], || {
+            format!("n{seat} < {request} {change:?}")
+        });
+        process
+            .replica
+            .change_membership(local, request, change.clone());
+        let deadline = self.now + self.options.unit() * 2;
+        self.operator
+            .pending
+            .insert((seat, request), (change, deadline));
+        self.take_turn(seat)
+    }
+
+    fn accepts_changes(&self, seat: usize) -> bool {
+        self.nodes[seat].process().is_some() && self.is_awake(seat) && !self.versions[seat].is_old()
+    }
+
+    /// Checks the response to a request, and starts a machine whose claim succeeded.
+    pub(super) fn change_completed(
+        &mut self,
+        seat: usize,
+        change: &MembershipChange,
+        result: &Result<Response, RequestError>,
+    ) -> Verdict {
+        match result {
+            Ok(_) => membership::acknowledged(seat, change, &self.roster.committed)?,
+            Err(RequestError::Dropped) => return Ok(()),
+            Err(_) => return self.checks.change_refused(seat, change),
+        }
+        if let MembershipChange::Claim { id, .. } = *change
+            && let Some(joiner) = self.seat_of(id).filter(|&it| !self.has_joined(it))
+            && let Some(process) = self.nodes[seat].process()
+            && let Some(ticket) = process.replica.join_ticket(id)
+        {
+            self.roster.machines[joiner].ticket = Some(ticket);
+            self.nodes[joiner].dead = false;
+            self.queue.push(self.now, Event::Start { seat: joiner });
+        }
+        Ok(())
+    }
+
+    /// Periodic work: cancels overdue requests, lets added machines join and removes lost ones.
+    pub(super) fn operate(&mut self) -> Verdict {
+        let is_healing = self.chaos_ended.is_some();
+        for (&(seat, request), &(_, deadline)) in &self.operator.pending.clone() {
+            let is_pending = self.operator.pending.contains_key(&(seat, request));
+            if !is_healing && deadline < self.now && is_pending && self.is_awake(seat) {
+                self.input(seat, Input::Cancel { request })?;
+            }
+        }
+        let mut draw = self.operator_draw(0);
+        for seat in self.seats_where(|seat| self.nodes[seat].dead && self.is_member(seat)) {
+            if self.has_joined(seat) {
+                self.submit(self.removal(seat), &mut draw)?;
+            } else if is_healing || !self.roster.machines[seat].is_held_back {
+                self.submit(self.claim(seat, disk_id(seat)), &mut draw)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn ignores_removal(&self, seat: usize) -> bool {
+        self.roster.machines[seat].ignores_removal && self.chaos_ended.is_none()
+    }
+
+    /// Shuts a member down for good once it knows of its removal, as the runtime does.
+    pub(super) fn exit_if_removed(&mut self, seat: usize) -> Verdict {
+        let node = &self.nodes[seat];
+        let knows = node.process().is_some_and(|it| it.replica.is_removed());
+        if !knows || node.dead || self.ignores_removal(seat) {
+            return Ok(());
+        }
+        ensure(self.is_removed(seat), "R13", &[seat], || {
+            format!("n{seat} exits although its removal is not committed")
+        })?;
+        self.nodes[seat].dead = true;
+        self.shut_down(seat)
+    }
+}

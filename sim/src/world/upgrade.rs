@@ -1,0 +1,183 @@
+//! Software versions, the peer handshake that announces them, and rolling upgrades (P9).
+//!
+//! The old version is the current replica limited to cluster format 1.
+
+use std::time::Duration;
+
+use quorate_core::membership::{
+    ClusterFormat, ClusterOptions, ClusterSecret, Membership, MembershipMessage,
+};
+use quorate_core::raft::{MessageBody, Payload};
+use quorate_core::{Input, Opening};
+
+use super::World;
+use super::node::disk_id;
+use crate::check::{Verdict, Violation, ensure};
+use crate::faults::kind::Fault;
+use crate::options::Options;
+use crate::rng::Draw;
+
+/// The highest cluster format that a node's software supports.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Version {
+    /// In the current or latest process.
+    running: ClusterFormat,
+    /// From the next start on.
+    installed: ClusterFormat,
+    /// In any process so far.
+    highest: ClusterFormat,
+}
+
+impl Version {
+    pub(super) const fn initial(options: &Options, seat: usize) -> Self {
+        let format = match options.dials.on(Fault::P9) && seat < options.members {
+            true => ClusterFormat::V1,
+            false => ClusterFormat::LATEST,
+        };
+        Self {
+            running: format,
+            installed: format,
+            highest: format,
+        }
+    }
+
+    pub(super) fn is_old(self) -> bool {
+        self.running < ClusterFormat::LATEST
+    }
+}
+
+impl World {
+    /// P9: upgrades the next old node or, now and then, rolls `seat` back.
+    pub(super) fn change_version(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
+        let old = self
+            .in_service()
+            .into_iter()
+            .find(|&it| self.versions[it].installed < ClusterFormat::LATEST);
+        let (seat, format) = match old {
+            Some(old) if draw.percent(85) => (old, ClusterFormat::LATEST),
+            _ if self.roster.committed.format() == ClusterFormat::V1 => (seat, ClusterFormat::V1),
+            _ => return Ok(()),
+        };
+        self.versions[seat].installed = format;
+        self.shut_down(seat)
+    }
+
+    /// Completes an upgrade that has begun, when the fault phase ends.
+    pub(super) fn finish_upgrade(&mut self) {
+        let has_begun = |it: &Version| it.installed.max(it.highest) == ClusterFormat::LATEST;
+        if self.versions.iter().any(has_begun) {
+            (0..self.nodes.len()).for_each(|seat| self.force_upgrade(seat));
+        }
+    }
+
+    fn force_upgrade(&mut self, seat: usize) {
+        self.versions[seat].installed = ClusterFormat::LATEST;
+        if self.versions[seat].is_old() && self.nodes[seat].process().is_some() {
+            self.crash(seat, Some(Duration::from_millis(1)));
+        }
+    }
+
+    /// P9: a healthy cluster uses the highest format that all its members support.
+    pub(super) fn check_format(&self) -> Verdict {
+        let voters = self.voters();
+        let supported = voters.iter().map(|&seat| self.versions[seat].running).min();
+        let active = self.roster.committed.format();
+        ensure(Some(active) == supported, "P9", &voters, || {
+            format!("the cluster uses format {active}, but its members support {supported:?}")
+        })
+    }
+
+    /// Selects the version and options of a starting process.
+    pub(super) fn launch(&mut self, seat: usize, opening: &Opening) -> ClusterOptions {
+        let stored = Membership::recovered(&opening.birth, &opening.store, &opening.entries);
+        let version = &mut self.versions[seat];
+        // The old version cannot open a directory in the new format.
+        version.running = version.installed.max(stored.format());
+        version.highest = version.highest.max(version.running);
+        let mut options = ClusterOptions::new(ClusterSecret([opening.seed.to_le_bytes()[0]; 32]));
+        options.format_max = version.running;
+        options.ticket = self.roster.machines[seat].ticket.clone();
+        options
+    }
+
+    /// Connects a new process to the peers that it can reach.
+    pub(super) fn connect(&mut self, seat: usize) {
+        for peer in self.seats_where(|peer| peer != seat && self.nodes[peer].process().is_some()) {
+            let is_open = |from, to| self.network.cut(self.now, from, to, 0).is_none();
+            if self.is_awake(peer) && is_open(seat, peer) && is_open(peer, seat) {
+                self.handshake(seat, peer);
+                self.handshake(peer, seat);
+            }
+        }
+    }
+
+    /// Introduces `from` to `to`, and returns whether `to` accepts the connection. Like the
+    /// runtime, a member accepts a peer whose addition it missed only while it has no leader.
+    fn handshake(&mut self, from: usize, to: usize) -> bool {
+        let (id, format) = (self.nodes[from].id, self.versions[from].running);
+        let Some(process) = self.nodes[to].process_mut() else {
+            return false;
+        };
+        let replica = &mut process.replica;
+        let (known, directory) = (replica.peer_format(id), replica.peer_directory());
+        let accepts = known.is_some()
+            || directory.peers.contains_key(&id)
+            || directory.removed.contains(&id)
+            || replica.raft().leader().is_none();
+        if accepts && known != Some(format) {
+            replica.peer_connected(id, disk_id(from), format);
+        }
+        accepts
+    }
+
+    /// Whether the transport at `to` passes a message on to the replica.
+    pub(super) fn admits(
+        &mut self,
+        from: usize,
+        to: usize,
+        body: &MessageBody,
+    ) -> Result<bool, Violation> {
+        if !self.handshake(from, to) {
+            return Ok(false);
+        }
+        if self.versions[to].is_old() && needs_format_2(body) {
+            // A rollback can race with activation. That member must then be upgraded again.
+            let was_upgraded = self.versions[to].highest > ClusterFormat::V1;
+            ensure(
+                was_upgraded || self.is_removed(to),
+                "P9",
+                &[from, to],
+                || format!("n{to} only supports format 1, but n{from} sends it {body:?}"),
+            )?;
+            self.force_upgrade(to);
+            return Ok(false);
+        }
+        let is_notice = matches!(body, MessageBody::Membership(MembershipMessage::Removed));
+        Ok(!(is_notice && self.ignores_removal(to)))
+    }
+
+    /// A leader may activate a format on any input. This gives it an empty one, so that the
+    /// checkers do not attribute the new entry to the input that follows.
+    pub(super) fn allow_activation(&mut self, seat: usize) {
+        let local = self.nodes[seat].clock.read(self.now);
+        if let Some(process) = self.nodes[seat].process_mut()
+            && process.replica.required_format() < self.versions[seat].running
+        {
+            process.replica.step(local, Input::Deadline);
+        }
+    }
+}
+
+fn needs_format_2(body: &MessageBody) -> bool {
+    if let MessageBody::Append { entries, .. } = body {
+        return entries
+            .iter()
+            .any(|entry| matches!(entry.payload, Payload::Membership(_)));
+    }
+    matches!(
+        body,
+        MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::Membership(_)
+    )
+}
