@@ -44,6 +44,9 @@ const LEADER_WAIT_ELECTIONS: u32 = 4;
 /// How long clients of a proxy get to take what is theirs: most of them only wait for events.
 const PROXY_GRACE: Duration = Duration::from_secs(1);
 
+/// How long a removed member keeps sending its last responses.
+const REMOVED_GRACE: Duration = Duration::from_secs(2);
+
 /// A member, or a proxy of members, that serves clients.
 #[derive(Debug)]
 pub struct Server {
@@ -55,6 +58,8 @@ pub struct Server {
 #[derive(Debug)]
 enum Behind {
     Member(Running),
+    /// The member learned during startup that it was removed, and has stopped.
+    Removed,
     /// What keeps a proxy up to date; it ends when dropped.
     Proxy(JoinSet<()>),
 }
@@ -127,6 +132,9 @@ impl Server {
             );
         } else if !is_proxy {
             options.cluster.check_founders()?;
+            if options.extended().force_new_cluster {
+                warn!("ignoring --force-new-cluster: the data directory is not initialized");
+            }
         }
         let client_tls = options.client_tls.as_ref();
         let load = |tls| Tls::load(tls, &options.data_dir).map(Arc::new);
@@ -163,7 +171,10 @@ impl Server {
         tokio::select! {
             // Without a leader a member can still tell what it knows.
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, told) => {}
-            ended = running.ended() => ended?,
+            ended = running.ended() => {
+                ended?;
+                return Ok(Self { serving, behind: Behind::Removed });
+            }
         }
         router.open(Backend::Member(Box::new(App::new(
             node, &options, log_level,
@@ -203,8 +214,8 @@ impl Server {
         &self.serving.metrics_addresses
     }
 
-    /// Serves until `stop` is over, or the member dies; then clients get a little time to take what
-    /// is theirs, and the member ends in order.
+    /// Serves until `stop` completes, or until the member fails or is removed from the cluster.
+    /// Except after a failure, responses in progress get a grace period.
     ///
     /// # Errors
     /// What the member died of.
@@ -217,6 +228,7 @@ impl Server {
         }
         let mut running = match self.behind {
             Behind::Member(running) => running,
+            Behind::Removed => return Ok(()),
             Behind::Proxy(_following) => {
                 stop.await;
                 info!("stopping");
@@ -227,7 +239,13 @@ impl Server {
         };
         tokio::select! {
             () = stop => info!("stopping"),
-            ended = running.ended() => return Ok(ended?),
+            ended = running.ended() => {
+                ended?;
+                // The member was removed. The response to that request may not be sent yet.
+                self.serving.stop.send_replace(true);
+                let _ = tokio::time::timeout(REMOVED_GRACE, self.serving.task).await;
+                return Ok(());
+            }
         }
         self.serving.stop.send_replace(true);
         // The member answers what it has taken in and ends its watches, so connections end too.
@@ -431,6 +449,9 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
 
 fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     let mut extended = quorate_runtime::ExtendedOptions::default();
+    extended.join = !options.cluster.may_format;
+    extended.force_new_cluster = options.extended().force_new_cluster;
+    extended.cluster_format = Some(options.extended().cluster_format);
     extended.quota_bytes = options.extended().quota_bytes;
     extended.reserve_first_indexes = true;
     extended

@@ -3,6 +3,8 @@
 //! Callers can construct [`Options`](super::Options), so it cannot gain fields. These settings
 //! travel in a private field of its `cluster` instead.
 
+use quorate_core::membership::ClusterFormat;
+
 use super::flags::Flags;
 use super::{UsageError, values};
 
@@ -10,6 +12,10 @@ use super::{UsageError, values};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Extended {
+    /// Whether this member keeps its data but becomes the only member of a new cluster.
+    pub force_new_cluster: bool,
+    /// The highest cluster format that this member offers.
+    pub cluster_format: ClusterFormat,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
 }
@@ -17,6 +23,8 @@ pub struct Extended {
 impl Extended {
     pub(super) fn check(flags: &Flags) -> Result<Self, UsageError> {
         Ok(Self {
+            force_new_cluster: flags.is_on("force-new-cluster"),
+            cluster_format: flags.one_of("cluster-format", [ClusterFormat::V1, ClusterFormat::V2]),
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
         })
     }

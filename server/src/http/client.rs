@@ -31,6 +31,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest answer that is read.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
+/// The header that identifies a member list, for use in a long poll.
+pub(crate) const MEMBERS_VERSION: &str = "x-quorate-members-version";
+
 /// Carries requests to other servers. Connections are kept for the next one.
 pub(crate) type HttpClient = Client<HttpsConnector<HttpConnector<Hosts>>, Full<Bytes>>;
 
@@ -69,6 +72,8 @@ pub(crate) struct Answer {
     pub(crate) index: u64,
     /// Whether the server is a quorate.
     pub(crate) is_quorate: bool,
+    /// The [`MEMBERS_VERSION`] header.
+    pub(crate) members_version: Option<String>,
     /// Null where it is no JSON.
     pub(crate) body: Value,
 }
@@ -122,6 +127,10 @@ impl ApiClient {
             Ok(Answer {
                 status: head.status,
                 is_quorate: is_quorate(&head.headers),
+                members_version: head
+                    .headers
+                    .get(MEMBERS_VERSION)
+                    .and_then(|version| Some(version.to_str().ok()?.to_owned())),
                 index: index
                     .and_then(|index| index.to_str().ok()?.parse().ok())
                     .unwrap_or(0),
