@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use http::Method;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
 use super::Relay;
 use super::pool::Endpoint;
 use crate::config::gateway::{Options, Source, target};
 use crate::http::client::{ApiClient, MemberUrls};
+use crate::http::member_watch;
 use crate::net::dns::{Dns, DnsError};
 use crate::random;
 
@@ -76,21 +77,24 @@ pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
         .map_err(SourceError::from)
 }
 
-/// Keeps the endpoints of `relay` up to date, for ever; `known` are those of the start.
+/// Keeps the endpoints of `relay` current, starting from `known`.
 pub(super) async fn follow(options: &Options, relay: &Relay, mut known: Endpoints) {
     loop {
         let asked = options
             .follow_members
             .then(|| Instant::now() + MEMBERS_INTERVAL);
-        if options.follow_members {
-            // Where no member answers, those that DNS has by now may.
-            let members = members(options, relay).await;
-            let members = members.unwrap_or_else(|| relay.pool().endpoints().cloned().collect());
-            relay.becomes(with_last_resort(members, &known.all));
-        }
         let Some(next) = known.valid_until.into_iter().chain(asked).min() else {
             return;
         };
+        if options.follow_members {
+            if let Some(members) = Members::fetch(options, relay).await {
+                let _ = timeout_at(next.into(), members.follow(relay, &known.all)).await;
+            } else {
+                // No member responds, but endpoints that DNS has added since may.
+                let current = relay.pool().endpoints().cloned().collect();
+                relay.becomes(with_last_resort(current, &known.all));
+            }
+        }
         sleep_until(next.into()).await;
         if known
             .valid_until
@@ -184,27 +188,56 @@ const fn is_unsure(error: &Option<DnsError>) -> bool {
     matches!(error, Some(DnsError::Unknown { .. }))
 }
 
-/// Where the members say that clients are served; `None` where no member answers.
-async fn members(options: &Options, relay: &Relay) -> Option<Vec<Endpoint>> {
-    let order = relay.pool().order(random::below);
-    for scheme in ["http", "https"] {
-        let caller = ApiClient::new(scheme == "https", options.trusted_ca.as_deref()).ok()?;
-        for endpoint in &order {
-            let url = format!("{scheme}://{}/v2/members", endpoint.place());
-            let asked = caller.ask(Method::GET, &url, "", MEMBERS_TIMEOUT);
-            let Ok(answer) = asked.await else {
-                continue;
-            };
-            let urls = MemberUrls::read(&answer.body).clients;
-            let targets: Vec<_> = urls.iter().filter_map(|url| target(url).ok()).collect();
-            if !targets.is_empty() {
-                let must_prove = order.iter().any(|endpoint| endpoint.must_prove);
-                let endpoint = |target| Endpoint { target, must_prove };
-                return Some(targets.into_iter().map(endpoint).collect());
+/// The member list as one member reported it.
+struct Members {
+    client: ApiClient,
+    urls: Vec<String>,
+    version: Option<String>,
+    must_prove: bool,
+}
+
+impl Members {
+    /// Requests the list from each endpoint in turn. `None` if none responds.
+    async fn fetch(options: &Options, relay: &Relay) -> Option<Self> {
+        let order = relay.pool().order(random::below);
+        for scheme in ["http", "https"] {
+            let client = ApiClient::new(scheme == "https", options.trusted_ca.as_deref()).ok()?;
+            for endpoint in &order {
+                let url = format!("{scheme}://{}/v2/members", endpoint.place());
+                let Ok(response) = client.ask(Method::GET, &url, "", MEMBERS_TIMEOUT).await else {
+                    continue;
+                };
+                let members = Self {
+                    client: client.clone(),
+                    urls: MemberUrls::read(&response.body).clients,
+                    version: response.members_version,
+                    must_prove: order.iter().any(|endpoint| endpoint.must_prove),
+                };
+                if !members.endpoints().is_empty() {
+                    return Some(members);
+                }
             }
         }
+        None
     }
-    None
+
+    /// Applies this list and every later change to `relay`. Never returns.
+    async fn follow(mut self, relay: &Relay, configured: &[Endpoint]) {
+        loop {
+            relay.becomes(with_last_resort(self.endpoints(), configured));
+            let (urls, version) =
+                member_watch::next_change(&self.client, &self.urls, self.version.as_deref()).await;
+            (self.urls, self.version) = (urls.clients, Some(version));
+        }
+    }
+
+    fn endpoints(&self) -> Vec<Endpoint> {
+        let must_prove = self.must_prove;
+        let targets = self.urls.iter().filter_map(|url| target(url).ok());
+        targets
+            .map(|target| Endpoint { target, must_prove })
+            .collect()
+    }
 }
 
 /// `members`, and where nobody of them is there the endpoints that were `known`.

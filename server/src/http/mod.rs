@@ -8,6 +8,7 @@ mod connection;
 pub(crate) mod json;
 pub mod lenient;
 mod listener;
+pub(crate) mod member_watch;
 pub mod reply;
 pub(crate) mod streaming;
 

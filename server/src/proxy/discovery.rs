@@ -15,6 +15,7 @@ use super::Proxy;
 use crate::bootstrap;
 use crate::config::{BootstrapMethod, Cluster, Options};
 use crate::http::client::{ApiClient, MemberUrls};
+use crate::http::member_watch;
 
 /// How long a member may take to name the others.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,6 +49,7 @@ enum Witnesses {
 /// What a member says.
 struct Answer {
     urls: MemberUrls,
+    version: Option<String>,
     is_quorate: bool,
     /// Every member has a client URL.
     is_whole: bool,
@@ -62,6 +64,8 @@ pub(super) struct Finder {
     are_named: bool,
     interval: Duration,
     known: MemberUrls,
+    /// The version of `known`, if the members support long polls.
+    version: Option<String>,
     memory: PathBuf,
     throttle: LogThrottle<&'static str>,
 }
@@ -88,12 +92,13 @@ impl Finder {
             },
             interval: options.proxy.refresh_interval,
             known,
+            version: None,
             memory,
             throttle: LogThrottle::default(),
         }
     }
 
-    /// Keeps `proxy` up to date, for ever, after a first look.
+    /// Keeps the proxy's endpoints current, by long polls and periodic refreshes. Never returns.
     pub(super) async fn follow(mut self, proxy: &Proxy, mut found: Found) {
         let mut pause = PAUSE;
         loop {
@@ -102,7 +107,16 @@ impl Finder {
                 Found::Some => self.interval.min(2 * pause),
                 Found::All => self.interval,
             };
+            let (client, _) = proxy.callers();
+            let mut members = self.known.clients.clone();
+            members.retain(|url| !proxy.own.is_at(url));
+            let change = member_watch::next_change(&client, &members, self.version.as_deref());
             tokio::select! {
+                (urls, version) = change => {
+                    proxy.becomes(&urls.clients, true);
+                    self.remember(urls, Some(version));
+                    continue;
+                }
                 () = sleep(pause) => {}
                 // Not at once: many clients may find out together.
                 () = proxy.failover.exhausted.notified() => sleep(PAUSE.min(pause)).await,
@@ -127,17 +141,23 @@ impl Finder {
             }
         };
         proxy.becomes(&answer.urls.clients, answer.is_quorate);
-        if answer.urls != self.known {
-            if let Err(error) = write(&self.memory, &answer.urls) {
-                let path = self.memory.display();
-                warn!(%path, %error, "cannot save the member list for the next start");
-            }
-            self.known = answer.urls;
-        }
+        self.remember(answer.urls, answer.version);
         if answer.is_whole {
             Found::All
         } else {
             Found::Some
+        }
+    }
+
+    /// Stores the member list, on disk too if it changed.
+    fn remember(&mut self, urls: MemberUrls, version: Option<String>) {
+        self.version = version;
+        if urls != self.known {
+            if let Err(error) = write(&self.memory, &urls) {
+                let path = self.memory.display();
+                warn!(%path, %error, "cannot save the member list for the next start");
+            }
+            self.known = urls;
         }
     }
 
@@ -218,6 +238,7 @@ async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
                 if !urls.clients.is_empty() {
                     return Ok(Answer {
                         urls,
+                        version: answer.members_version,
                         is_quorate: answer.is_quorate,
                         is_whole: MemberUrls::are_whole(&answer.body),
                     });
