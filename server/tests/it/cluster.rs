@@ -36,32 +36,63 @@ struct Member {
     log: PathBuf,
     /// Beside those of the cluster.
     flags: Vec<String>,
+    program: Option<PathBuf>,
     process: Option<Child>,
 }
 
 impl Cluster {
     /// A cluster of `size` members of which none runs, each to be started with `flags` as well.
     pub(crate) fn new(size: usize, flags: &[&str]) -> Self {
-        let scratch = Scratch::new();
-        let member = |place: usize| {
-            let name = format!("m{place}");
-            Member {
-                clients: free_port(),
-                peers: free_port(),
-                data_dir: scratch.join(&name),
-                log: scratch.join(&format!("{name}.log")),
-                flags: Vec::new(),
-                process: None,
-                name,
-            }
-        };
-        Self {
-            members: (0..size).map(member).collect(),
+        let mut cluster = Self {
+            members: Vec::new(),
             flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
             scheme: "http",
             way: None,
-            scratch,
+            scratch: Scratch::new(),
+        };
+        for _ in 0..size {
+            cluster.allocate();
         }
+        cluster
+    }
+
+    /// Reserves a name, ports and a directory for one more member, and returns its number.
+    pub(crate) fn allocate(&mut self) -> usize {
+        let name = format!("m{}", self.members.len());
+        let log = self.scratch.join(&format!("{name}.log"));
+        File::create(&log).expect("a log");
+        self.members.push(Member {
+            clients: free_port(),
+            peers: free_port(),
+            data_dir: self.scratch.join(&name),
+            log,
+            flags: Vec::new(),
+            program: None,
+            process: None,
+            name,
+        });
+        self.members.len() - 1
+    }
+
+    /// Makes a member join the running cluster at its next start.
+    pub(crate) fn set_joining(&mut self, place: usize) {
+        self.members[place]
+            .flags
+            .push("--initial-cluster-state=existing".to_owned());
+    }
+
+    /// Selects the binary for a member's next start. `None` is the one under test.
+    pub(crate) fn set_program(&mut self, place: usize, program: Option<PathBuf>) {
+        self.members[place].program = program;
+    }
+
+    /// Gives a member another peer port for its next start.
+    pub(crate) fn change_peer_port(&mut self, place: usize) {
+        self.members[place].peers = free_port();
+    }
+
+    pub(crate) fn peer_url(&self, place: usize) -> String {
+        format!("{}://{}", self.scheme, self.peers(place))
     }
 
     /// Has the members speak TLS to each other, with what their flags say.
@@ -118,6 +149,10 @@ impl Cluster {
         assert!(member.process.is_none(), "{} runs", member.name);
         let log = File::options().create(true).append(true).open(&member.log);
         let mut command = command(&member.data_dir, &[]);
+        if let Some(program) = &member.program {
+            let default = std::mem::replace(&mut command, Command::new(program));
+            command.args(default.get_args()).env_clear();
+        }
         command
             .args(["--heartbeat-interval=50", "--election-timeout=300"])
             .arg(format!("--name={}", member.name))
@@ -153,12 +188,17 @@ impl Cluster {
 
     /// Waits until a member has ended by itself: its exit status.
     pub(crate) async fn ended(&mut self, place: usize) -> Option<i32> {
-        let mut process = self.members[place].process.take().expect("it runs");
-        let ended = || {
-            let ended = process.try_wait().expect("a child");
-            async move { ended }
-        };
-        self.until("a member ends", ended).await.code()
+        // The process stays registered until it exits, so that a failing test still kills it.
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let process = self.members[place].process.as_mut().expect("it runs");
+            if let Some(status) = process.try_wait().expect("a child") {
+                self.members[place].process = None;
+                return status.code();
+            }
+            assert!(Instant::now() < deadline, "no exit:\n{}", self.log(place));
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Stops a member in its tracks, until it is woken.

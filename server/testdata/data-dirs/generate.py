@@ -1,0 +1,157 @@
+#!/usr/bin/env python3
+"""Writes data directory fixtures with a released quorate binary.
+
+usage: generate.py PROGRAM RELEASE
+
+Creates RELEASE-stopped.tar.gz (after SIGTERM) and RELEASE-killed.tar.gz (after SIGKILL) next to
+this script. Each holds `data/`, and `responses.json` with requests and that release's responses.
+server/tests/it/released_data.rs replays them against the current server.
+"""
+
+import base64
+import contextlib
+import http.client
+import json
+import signal
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+Exchange = dict[str, Any]
+
+
+def send(port: int, request: str, body: str = "", user: str = "root", key: str = "") -> Exchange:
+    """Sends "METHOD TARGET" as `user`, with `key` as the idempotency key."""
+    method, target = request.split()
+    headers = {}
+    if user:
+        headers["Authorization"] = "Basic " + base64.b64encode(f"{user}:secret".encode()).decode()
+    if key:
+        headers["Idempotency-Key"] = key
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as client:
+        client.request(method, target, body, headers)
+        response = client.getresponse()
+        return {
+            "method": method,
+            "target": target,
+            "headers": headers,
+            "status": response.status,
+            "response": json.loads(response.read() or "null"),
+        }
+
+
+def must(port: int, request: str, body: str = "", key: str = "") -> Exchange:
+    """Sends a request that has to succeed."""
+    exchange = send(port, request, body, key=key)
+    if exchange["status"] >= 300:
+        sys.exit(f"request failed: {exchange}")
+    return exchange
+
+
+@contextlib.contextmanager
+def member(program: str, data: Path, stop: signal.Signals) -> Iterator[int]:
+    """Runs a single member, yields its client port, and ends it with `stop`."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    command = [
+        program,
+        f"--data-dir={data}",
+        f"--listen-client-urls=http://127.0.0.1:{port}",
+        "--listen-peer-urls=http://127.0.0.1:0",
+        "--wal-segment-bytes=1MiB",
+        "--disk-reserve-bytes=0",
+        "--history-bytes=256KiB",  # Small enough that some history slices are closed.
+        "--log-level=error",
+    ]
+    with subprocess.Popen(command) as process:
+        try:
+            while process.poll() is None:
+                with contextlib.suppress(ConnectionError):
+                    must(port, "GET /v2/keys/")
+                    break
+                time.sleep(0.05)
+            yield port
+        finally:
+            process.send_signal(stop)
+
+
+def populate(port: int, name: str) -> list[Exchange]:
+    """Writes every kind of data below /NAME. Returns the writes that can be repeated."""
+    keys = f"/v2/keys/{name}"
+    must(port, f"PUT {keys}/expired?value=gone&ttl=1")
+    while send(port, f"GET {keys}/expired")["status"] == 200:
+        time.sleep(0.1)
+    for number in range(6):
+        must(port, f"PUT {keys}/large?value={str(number) * 4000}")
+    for request in [
+        f"PUT {keys}/deep/er/key?value=%C3%A4%0A%22",
+        f"PUT {keys}/_hidden?value=hidden",
+        f"PUT {keys}/empty?dir=true",
+        f"PUT {keys}/ttl?value=leased&ttl=1000",
+        f"PUT {keys}/ttl?refresh=true&ttl=100000&prevExist=true",
+        f"PUT {keys}/ttl-dir?dir=true&ttl=200000",
+        f"PUT {keys}/swapped?value=1",
+        f"PUT {keys}/swapped?value=2&prevValue=1",
+        f"PUT {keys}/deleted/key?value=1",
+        f"DELETE {keys}/deleted?recursive=true",
+    ]:
+        must(port, request)
+    role = {"role": name, "permissions": {"kv": {"read": [f"/{name}/*"], "write": []}}}
+    must(port, f"PUT /v2/auth/roles/{name}", json.dumps(role))
+    user = {"user": name, "password": "secret", "roles": [name]}
+    must(port, f"PUT /v2/auth/users/{name}", json.dumps(user))
+    return [
+        must(port, f"POST {keys}/queue?value=once", key=f"{name}-applied"),
+        send(port, f"PUT {keys}/swapped?value=3&prevValue=1", key=f"{name}-refused"),
+    ]
+
+
+def observe(port: int, last_index: int) -> Iterator[Exchange]:
+    """Reads back the keys, the permissions and all of history."""
+    yield must(port, "GET /v2/keys/?recursive=true")
+    for table in ["enable", "users", "roles"]:
+        yield must(port, f"GET /v2/auth/{table}")
+    for name in ["first", "second"]:
+        for user in ["first", "second", ""]:
+            yield send(port, f"GET /v2/keys/{name}/_hidden", user=user)
+    for index in range(1, last_index + 1):
+        yield must(port, f"GET /v2/keys/?wait=true&recursive=true&waitIndex={index}")
+
+
+def generate(program: str, archive: Path, stop: signal.Signals) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        data, responses = Path(scratch, "data"), Path(scratch, "responses.json")
+        # The first run ends in a checkpoint. If the second is killed, it is only in the log.
+        with member(program, data, signal.SIGTERM) as port:
+            must(port, "PUT /v2/auth/users/root", '{"user":"root","password":"secret"}')
+            must(port, "PUT /v2/auth/enable")
+            revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
+            must(port, "PUT /v2/auth/roles/guest", json.dumps(revoke))
+            exchanges = populate(port, "first")
+        with member(program, data, stop) as port:
+            exchanges += populate(port, "second")
+            last = must(port, "PUT /v2/keys/last?value=last")
+            exchanges += observe(port, last["response"]["node"]["modifiedIndex"])
+            must(port, "PUT /v2/keys/_expiring?value=soon&ttl=2")
+        responses.write_text(json.dumps(exchanges, indent=1))
+        with tarfile.open(archive, "w:gz") as tar:
+            for path in [data, responses]:
+                tar.add(path, path.name)
+
+
+def main() -> None:
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    program, release = sys.argv[1:]
+    for name, stop in [("stopped", signal.SIGTERM), ("killed", signal.SIGKILL)]:
+        generate(program, Path(__file__).with_name(f"{release}-{name}.tar.gz"), stop)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,187 @@
+//! Learners, URL updates, leadership transfer, authorization and refusals in `/v2/members`.
+
+use serde_json::Value::Null;
+use serde_json::json;
+
+use super::operator::{JSON, assert_refused};
+use crate::cluster::Cluster;
+use crate::harness::Served;
+
+#[tokio::test]
+async fn a_permanent_learner_votes_only_after_promotion() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let learner = cluster.allocate();
+    cluster.add_and_start(0, learner, true).await;
+    cluster.wait_for_health(learner).await;
+    assert_eq!(
+        cluster
+            .ask(learner, "PUT", "/v2/keys/a", "value=1")
+            .await
+            .status,
+        201
+    );
+    assert_eq!(cluster.member_entry(0, learner).await["isLearner"], true);
+    assert_eq!(
+        cluster
+            .metric_value(learner, "etcd_server_is_learner")
+            .await,
+        "1"
+    );
+    cluster.kill(learner);
+    assert_eq!(
+        cluster.ask(0, "PUT", "/v2/keys/a", "value=2").await.status,
+        200
+    );
+
+    cluster.run(learner);
+    let id = cluster.member_id(0, learner).await;
+    let (promote, target) = (format!("/{id}/promote"), json!({ "id": id }));
+    assert_refused(
+        &cluster.members_api(0, "PUT", "/leader", &target).await,
+        &id,
+    );
+    assert_eq!(
+        cluster
+            .change(learner, "POST", &promote, &Null)
+            .await
+            .status,
+        204
+    );
+    assert_eq!(
+        cluster.member_entry(learner, learner).await["isLearner"],
+        Null
+    );
+    assert_refused(&cluster.change(0, "POST", &promote, &Null).await, &id);
+    assert_eq!(
+        cluster
+            .metric_value(learner, "etcd_server_is_learner")
+            .await,
+        "0"
+    );
+
+    let transfer = || async {
+        let response = cluster
+            .members_api(cluster.leader().await, "PUT", "/leader", &target)
+            .await;
+        (response.status == 204 && cluster.leader().await == learner).then_some(())
+    };
+    cluster.until("the promoted member leads", transfer).await;
+}
+
+#[tokio::test]
+async fn a_removal_that_would_lose_the_quorum_is_refused() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let (live, dead) = (cluster.member_id(0, 1).await, cluster.member_id(0, 2).await);
+    cluster.kill(2);
+    cluster.wait_for_health(0).await;
+    let refused = cluster
+        .members_api(0, "DELETE", &format!("/{live}"), &Null)
+        .await;
+    assert_refused(&refused, &dead);
+
+    cluster.remove(0, 2).await;
+    assert_eq!(
+        cluster
+            .change(1, "DELETE", &format!("/{dead}"), &Null)
+            .await
+            .status,
+        410
+    );
+    // A member that was removed while it was down finds out at every later start.
+    for _ in 0..2 {
+        cluster.run(2);
+        cluster.expect_exit_after_removal(2).await;
+    }
+}
+
+#[tokio::test]
+async fn members_move_to_new_peer_urls() {
+    let mut cluster = Cluster::start(2, &[]).await;
+    // Both move, so neither could reach the other at its bootstrap URL.
+    for member in 0..2 {
+        let path = format!("/{}", cluster.member_id(0, member).await);
+        cluster.change_peer_port(member);
+        let body = json!({"peerURLs": [cluster.peer_url(member)]});
+        assert_eq!(cluster.change(0, "PUT", &path, &body).await.status, 204);
+        cluster.kill(member);
+        cluster.run(member);
+        cluster.wait_for_health(member).await;
+    }
+}
+
+#[tokio::test]
+async fn only_root_changes_members_when_auth_is_enabled() {
+    let cluster = Cluster::start(1, &[]).await;
+    for user in ["root", "bob"] {
+        let body = json!({"user": user, "password": "pw"}).to_string();
+        let created = cluster
+            .ask(0, "PUT", &format!("/v2/auth/users/{user}"), &body)
+            .await;
+        assert_eq!(created.status, 201);
+    }
+    assert_eq!(
+        cluster.ask(0, "PUT", "/v2/auth/enable", "").await.status,
+        200
+    );
+    let root = [JSON, ("Authorization", "Basic cm9vdDpwdw==")];
+    let bob = [JSON, ("Authorization", "Basic Ym9iOnB3")];
+    let id = cluster.member_id(0, 0).await;
+    let body = json!({"peerURLs": [cluster.peer_url(0)], "id": id}).to_string();
+    for (method, path, status_for_root) in [
+        ("POST", String::new(), 409),
+        ("PUT", format!("/{id}"), 204),
+        ("PUT", "/leader".to_owned(), 204),
+        ("POST", "/1/promote".to_owned(), 404),
+        ("DELETE", "/1".to_owned(), 404),
+    ] {
+        for (headers, status) in [(&[JSON][..], 401), (&bob, 401), (&root, status_for_root)] {
+            let target = format!("/v2/members{path}");
+            let response = cluster
+                .client(0)
+                .await
+                .ask_with(method, &target, headers, &body)
+                .await;
+            assert_eq!(response.status, status, "{method} {target}: {response:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_cluster_format_flag_postpones_activation() {
+    let mut cluster = Cluster::start(1, &["--cluster-format=1"]).await;
+    assert_eq!(cluster.active_format(0).await, 1);
+    let second = cluster.allocate();
+    let body = json!({"peerURLs": [cluster.peer_url(second)]});
+    assert_refused(&cluster.members_api(0, "POST", "", &body).await, "format");
+    cluster.kill(0);
+    cluster.set_flags(0, vec!["--cluster-format=2".to_owned()]);
+    cluster.run(0);
+    cluster.wait_for_format_2(0).await;
+    assert_eq!(cluster.change(0, "POST", "", &body).await.status, 201);
+    // The new member never starts, and the cluster keeps its quorum.
+    cluster.remove(0, second).await;
+}
+
+#[tokio::test]
+async fn a_long_poll_reports_changes_of_its_own_cluster_only() {
+    let server = Served::start(&[]).await;
+    let list = server.ask("GET", "/v2/members", "").await;
+    let version = list.header("X-Quorate-Members-Version").unwrap();
+    let foreign = server.ask("GET", "/v2/members/changes?after=1-1", "").await;
+    assert_eq!(foreign.status, 409);
+    let outdated = format!("/v2/members/changes?after={version}0");
+    assert!(
+        server
+            .ask("GET", &outdated, "")
+            .await
+            .body
+            .contains(version)
+    );
+
+    let mut poll = server.client().await;
+    poll.open(&format!("/v2/members/changes?after={version}"))
+        .await;
+    assert!(poll.is_quiet().await);
+    server.stop().await;
+    assert_eq!(poll.piece().await.as_deref(), Some("{}\n"));
+}

@@ -1,0 +1,11 @@
+//! Membership changes, disaster recovery and rolling upgrades on real processes.
+
+mod api;
+mod load;
+mod operator;
+mod recovery;
+mod resize;
+mod upgrade;
+
+/// Keeps so little log that new and lagging members need a snapshot.
+const SHORT_LOG: &[&str] = &["--checkpoint-bytes=16KiB", "--log-retention-bytes=16KiB"];

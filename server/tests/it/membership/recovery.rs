@@ -1,0 +1,67 @@
+//! Recovery from a lost disk and from a lost majority.
+
+use std::fs;
+
+use super::load::{Load, Target};
+use crate::cluster::Cluster;
+
+#[tokio::test]
+async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let load = Load::start(&Target::Members(cluster.addresses()[..2].to_vec()));
+    let old_id = cluster.member_id(0, 2).await;
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+    // The old ID cannot be claimed a second time.
+    cluster.set_joining(2);
+    cluster.run(2);
+    assert_eq!(cluster.ended(2).await, Some(1), "{}", cluster.log(2));
+
+    cluster.remove(0, 2).await;
+    cluster.add_and_start(1, 2, false).await;
+    cluster.wait_for_voter(1, 2).await;
+    assert_ne!(cluster.member_id(1, 2).await, old_id);
+    cluster.kill(0);
+    load.verify(&cluster, &[1, 2]).await;
+}
+
+#[tokio::test]
+async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let load = Load::start(&Target::Members(cluster.addresses()[..1].to_vec()));
+    load.progresses(&cluster).await;
+    assert_eq!(
+        cluster.ask(0, "PUT", "/v2/keys/a", "value=1").await.status,
+        201
+    );
+    for member in 0..3 {
+        cluster.kill(member);
+    }
+    cluster.set_flags(0, vec!["--force-new-cluster".to_owned()]);
+    cluster.run(0);
+    load.progresses(&cluster).await;
+    assert_eq!(cluster.member_list(0).await.len(), 1);
+    cluster.kill(0);
+    cluster.set_flags(0, Vec::new());
+    cluster.run(0);
+    let joined = cluster.grow(0).await;
+
+    // The old majority returns and writes, but only to its own cluster.
+    cluster.run(1);
+    cluster.run(2);
+    cluster.wait_for_health(1).await;
+    assert_eq!(
+        cluster
+            .ask(1, "PUT", "/v2/keys/old", "value=1")
+            .await
+            .status,
+        201
+    );
+    load.verify(&cluster, &[0, joined]).await;
+    assert_eq!(
+        cluster.ask(joined, "GET", "/v2/keys/a", "").await.status,
+        200
+    );
+    assert_eq!(cluster.ask(0, "GET", "/v2/keys/old", "").await.status, 404);
+    assert_eq!(cluster.member_list(0).await.len(), 2);
+}

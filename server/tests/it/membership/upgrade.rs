@@ -1,0 +1,142 @@
+//! Rolling upgrade from, and rollback to, release db3e498.
+//!
+//! ```sh
+//! QUORATE_OLD_BINARY=/path/to/quorate cargo test -p quorate --test it -- --ignored upgrade::
+//! ```
+
+use std::path::PathBuf;
+use std::{env, fs};
+
+use super::SHORT_LOG;
+use super::load::{Load, Target};
+use crate::cluster::Cluster;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Version {
+    Old,
+    /// The current binary with `--cluster-format 1`.
+    Pinned,
+    New,
+}
+
+fn start(cluster: &mut Cluster, member: usize, version: Version) {
+    let old = env::var_os("QUORATE_OLD_BINARY").expect("QUORATE_OLD_BINARY is set");
+    cluster.set_program(
+        member,
+        (version == Version::Old).then(|| PathBuf::from(old)),
+    );
+    let pin = (version == Version::Pinned).then(|| "--cluster-format=1".to_owned());
+    cluster.set_flags(member, Vec::from_iter(pin));
+    cluster.run(member);
+}
+
+async fn restart(cluster: &mut Cluster, load: &Load, member: usize, version: Version) {
+    assert_eq!(cluster.stop(member).await, Some(0));
+    start(cluster, member, version);
+    cluster.wait_for_health(member).await;
+    load.progresses(cluster).await;
+}
+
+async fn old_cluster_under_load() -> (Cluster, Load) {
+    let mut cluster = Cluster::new(3, SHORT_LOG);
+    for member in 0..3 {
+        start(&mut cluster, member, Version::Old);
+    }
+    cluster.leader().await;
+    let load = Load::start(&Target::Members(cluster.addresses()));
+    load.progresses(&cluster).await;
+    (cluster, load)
+}
+
+/// Kills `member`, and restarts it once it can only catch up by snapshot.
+async fn catch_up_by_snapshot(cluster: &mut Cluster, member: usize, version: Version) {
+    cluster.kill(member);
+    let reached = cluster.raft(cluster.leader().await, "last").await.as_u64();
+    let form = format!("value={}", "x".repeat(16 << 10));
+    let trim = || async {
+        let leader = cluster.leader().await;
+        cluster.ask(leader, "PUT", "/v2/keys/filler", &form).await;
+        (cluster.raft(leader, "first").await.as_u64()? > reached? + 1).then_some(())
+    };
+    cluster.until("the leader trims its log", trim).await;
+    let since = cluster.log(member).len();
+    start(cluster, member, version);
+    cluster.logs(member, since, "snapshot").await;
+    cluster.wait_for_health(member).await;
+}
+
+async fn replace_wiped(cluster: &mut Cluster, member: usize) {
+    fs::remove_dir_all(cluster.data_dir(member)).expect("a data directory");
+    cluster.remove(0, member).await;
+    cluster.wait_for_format_2(0).await;
+    cluster.set_program(member, None);
+    cluster.add_and_start(0, member, false).await;
+    cluster.wait_for_voter(0, member).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
+    let (mut cluster, load) = old_cluster_under_load().await;
+    for member in 0..2 {
+        restart(&mut cluster, &load, member, Version::New).await;
+        assert_eq!(cluster.active_format(member).await, 1);
+    }
+    restart(&mut cluster, &load, 2, Version::New).await;
+    cluster.wait_for_format_2(1).await;
+
+    // After activation, the old binary refuses the directory and leaves it usable.
+    cluster.kill(1);
+    start(&mut cluster, 1, Version::Old);
+    assert_eq!(cluster.ended(1).await, Some(1));
+    assert!(cluster.log(1).lines().last().unwrap().contains("format"));
+    start(&mut cluster, 1, Version::New);
+    cluster.wait_for_health(1).await;
+
+    cluster.kill(2);
+    replace_wiped(&mut cluster, 2).await;
+    load.verify(&cluster, &[0, 1, 2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn rolls_back_before_activation() {
+    let (mut cluster, load) = old_cluster_under_load().await;
+    // One pinned member is enough to postpone activation.
+    for (member, version) in [(0, Version::Pinned), (1, Version::New), (2, Version::New)] {
+        restart(&mut cluster, &load, member, version).await;
+    }
+    assert_eq!(cluster.active_format(2).await, 1);
+    cluster.kill(2);
+    start(&mut cluster, 2, Version::Old);
+    cluster.wait_for_health(2).await;
+    for member in [1, 0] {
+        restart(&mut cluster, &load, member, Version::Old).await;
+    }
+    load.verify(&cluster, &[0, 1, 2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn snapshots_pass_between_old_and_new_members() {
+    let (mut cluster, load) = old_cluster_under_load().await;
+    catch_up_by_snapshot(&mut cluster, 0, Version::New).await;
+    restart(&mut cluster, &load, 1, Version::New).await;
+    catch_up_by_snapshot(&mut cluster, 2, Version::Old).await;
+    // The old binary also reads the snapshot that the new one installed.
+    restart(&mut cluster, &load, 0, Version::Old).await;
+    load.verify(&cluster, &[0, 1, 2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn repairs_an_old_cluster_that_has_lost_a_member() {
+    let (mut cluster, load) = old_cluster_under_load().await;
+    cluster.kill(2);
+    for member in 0..2 {
+        restart(&mut cluster, &load, member, Version::New).await;
+    }
+    assert_eq!(cluster.active_format(0).await, 1);
+    replace_wiped(&mut cluster, 2).await;
+    load.verify(&cluster, &[0, 1, 2]).await;
+}

@@ -1,0 +1,115 @@
+//! Data directories written by released versions must open with all their contents.
+//!
+//! `testdata/data-dirs/generate.py` creates the archives and records the expected responses.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+use crate::client::Client;
+use crate::cluster::PATIENCE;
+use crate::harness::Scratch;
+use crate::process::Process;
+
+/// `root:secret`.
+const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
+
+#[tokio::test]
+async fn opens_a_cleanly_stopped_db3e498_directory() {
+    check("db3e498-stopped.tar.gz").await;
+}
+
+#[tokio::test]
+async fn opens_a_killed_db3e498_directory() {
+    check("db3e498-killed.tar.gz").await;
+}
+
+async fn check(archive: &str) {
+    let scratch = Scratch::new();
+    let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/data-dirs");
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf")
+        .arg(archives.join(archive))
+        .current_dir(scratch.join(""));
+    assert!(tar.status().expect("tar runs").success());
+    let recorded = fs::read(scratch.join("responses.json")).expect("recorded responses");
+    let recorded: Vec<Value> = serde_json::from_slice(&recorded).expect("JSON");
+    assert!(!recorded.is_empty());
+
+    // The later starts read this version's log, and then its checkpoint.
+    for signal in ["-KILL", "-TERM", "-TERM"] {
+        let server = Process::start(&scratch.join("data"), &[]);
+        let mut client = Client::connect(server.address).await;
+        for exchange in &recorded {
+            replay(&mut client, exchange).await;
+        }
+        let written = client
+            .ask_with("POST", "/v2/keys/_new", &ROOT, "value=1")
+            .await;
+        assert_eq!(written.status, 201, "{}", written.body);
+        let expiry = async {
+            while client
+                .ask_with("GET", "/v2/keys/_expiring", &ROOT, "")
+                .await
+                .status
+                != 404
+            {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(PATIENCE, expiry)
+            .await
+            .expect("a stored TTL expires");
+        let members = client.ask("GET", "/v2/members", "").await;
+        assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("2"));
+        server.end(signal);
+    }
+}
+
+async fn replay(client: &mut Client, exchange: &Value) {
+    fn text(value: &Value) -> &str {
+        value.as_str().expect("a string")
+    }
+    let headers = exchange["headers"].as_object().expect("headers").iter();
+    let headers: Vec<_> = headers
+        .map(|(name, value)| (name.as_str(), text(value)))
+        .collect();
+    let (method, target) = (text(&exchange["method"]), text(&exchange["target"]));
+    let response = client.ask_with(method, target, &headers, "").await;
+    assert_eq!(
+        exchange["status"], response.status,
+        "{target}: {}",
+        response.body
+    );
+    let actual = serde_json::from_str(&response.body).expect("JSON");
+    let expected = &exchange["response"];
+    assert!(
+        equal_but_for_time(expected, &actual),
+        "{target}:\n{expected}\n{actual}"
+    );
+}
+
+/// TTLs count down only while the member runs, and expiration dates follow today's clock.
+fn equal_but_for_time(expected: &Value, actual: &Value) -> bool {
+    match (expected, actual) {
+        (Value::Object(old), Value::Object(new)) => {
+            old.keys().eq(new.keys())
+                && old.iter().all(|(name, value)| match name.as_str() {
+                    "expiration" => true,
+                    "ttl" => {
+                        let ttls = value.as_i64().zip(new[name].as_i64());
+                        ttls.is_some_and(|(old, new)| (-2..300).contains(&(old - new)))
+                    }
+                    _ => equal_but_for_time(value, &new[name]),
+                })
+        }
+        (Value::Array(old), Value::Array(new)) => {
+            old.len() == new.len() && old.iter().zip(new).all(|(a, b)| equal_but_for_time(a, b))
+        }
+        _ => expected == actual,
+    }
+}
