@@ -1,0 +1,137 @@
+//! UDP relays that partition the members without firewall rules.
+//!
+//! Each member advertises a relay as its peer URL. Members dial from ephemeral ports, so the relay
+//! identifies a sender by finding its socket in `/proc`.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+/// Longer than the idle timeout of a peer connection, so only dead flows are closed.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(15);
+
+const DATAGRAM_BYTES: usize = 1 << 16;
+
+#[derive(Clone, Default)]
+pub(crate) struct Network(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// Process IDs by member.
+    processes: BTreeMap<u16, u32>,
+    /// Datagrams from the first member to the second are dropped.
+    blocked: BTreeSet<(u16, u16)>,
+}
+
+/// The traffic between one dialing socket and a relay's member.
+struct Flow {
+    dialer: u16,
+    upstream: UdpSocket,
+}
+
+impl Network {
+    pub(crate) fn register(&self, member: u16, process: u32) {
+        self.state().processes.insert(member, process);
+    }
+
+    pub(crate) fn block(&self, from: u16, to: u16) {
+        self.state().blocked.insert((from, to));
+    }
+
+    pub(crate) fn heal(&self) {
+        self.state().blocked.clear();
+    }
+
+    /// Relays datagrams from `public` to `member` at `private` until the test exits.
+    pub(crate) fn relay(
+        &self,
+        member: u16,
+        public: SocketAddr,
+        private: SocketAddr,
+    ) -> io::Result<()> {
+        let socket = Arc::new(UdpSocket::bind(public)?);
+        let network = self.clone();
+        thread::spawn(move || {
+            let mut flows = BTreeMap::<SocketAddr, Weak<Flow>>::new();
+            let mut buffer = vec![0; DATAGRAM_BYTES];
+            while let Ok((length, source)) = socket.recv_from(&mut buffer) {
+                flows.retain(|_, flow| flow.strong_count() > 0);
+                if let Entry::Vacant(entry) = flows.entry(source) {
+                    entry.insert(
+                        network
+                            .open_flow(member, &socket, source)
+                            .unwrap_or_default(),
+                    );
+                }
+                if let Some(flow) = flows[&source].upgrade()
+                    && network.allows(flow.dialer, member)
+                {
+                    let _ = flow.upstream.send_to(&buffer[..length], private);
+                }
+            }
+        });
+        Ok(())
+    }
+
+    /// Starts the thread that carries `member`'s replies to `source`. That thread owns the flow.
+    fn open_flow(
+        &self,
+        member: u16,
+        public: &Arc<UdpSocket>,
+        source: SocketAddr,
+    ) -> Option<Weak<Flow>> {
+        let dialer = self.owner_of(source.port())?;
+        let upstream = UdpSocket::bind("127.0.0.1:0").ok()?;
+        upstream.set_read_timeout(Some(FLOW_TIMEOUT)).ok()?;
+        let flow = Arc::new(Flow { dialer, upstream });
+        let handle = Arc::downgrade(&flow);
+        let (network, public) = (self.clone(), Arc::clone(public));
+        thread::spawn(move || {
+            let mut buffer = vec![0; DATAGRAM_BYTES];
+            loop {
+                match flow.upstream.recv(&mut buffer) {
+                    Ok(length) if network.allows(member, dialer) => {
+                        let _ = public.send_to(&buffer[..length], source);
+                    }
+                    Err(error) if error.kind() != io::ErrorKind::Interrupted => return,
+                    Ok(_) | Err(_) => {}
+                }
+            }
+        });
+        Some(handle)
+    }
+
+    /// The member whose process has a UDP socket on `port`.
+    fn owner_of(&self, port: u16) -> Option<u16> {
+        let suffix = format!(":{port:04X}");
+        let socket = fs::read_to_string("/proc/net/udp")
+            .ok()?
+            .lines()
+            .find_map(|line| {
+                let fields: Vec<_> = line.split_whitespace().collect();
+                let (address, inode) = (fields.get(1)?, fields.get(9)?);
+                address
+                    .ends_with(&suffix)
+                    .then(|| format!("socket:[{inode}]"))
+            })?;
+        let processes = self.state().processes.clone();
+        processes.into_iter().find_map(|(member, process)| {
+            fs::read_dir(format!("/proc/{process}/fd"))
+                .ok()?
+                .filter_map(|file| fs::read_link(file.ok()?.path()).ok())
+                .any(|link| link.as_os_str() == socket.as_str())
+                .then_some(member)
+        })
+    }
+
+    fn allows(&self, from: u16, to: u16) -> bool {
+        !self.state().blocked.contains(&(from, to))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("relays do not panic")
+    }
+}
