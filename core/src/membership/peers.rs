@@ -75,7 +75,8 @@ pub struct PeerDirectory {
     pub peers: BTreeMap<NodeId, Founder>,
     /// Members whose removal is committed.
     pub removed: BTreeSet<NodeId>,
-    /// The cluster secret, once this member knows that it is committed.
+    /// The cluster secret. One from an uncommitted entry counts too: only members have seen it, and
+    /// a restarted member may need it to reach the leader that can confirm the commit.
     pub secret: Option<ClusterSecret>,
 }
 
@@ -89,8 +90,7 @@ impl PeerDirectory {
         let mut peers = BTreeMap::new();
         let mut secret = committed.secret;
         for membership in [committed].into_iter().chain(later) {
-            // An entry is only appended once its predecessor is committed.
-            secret = secret.or(membership.secret.filter(|_| membership.version > 1));
+            secret = secret.or(membership.secret);
             for (id, identity) in membership.identities().filter(|&(id, _)| id != own) {
                 let peer = Founder {
                     name: identity.name.clone(),
