@@ -483,6 +483,7 @@ impl Replica {
         for Proposal { request, command } in self.requests.superseded(entry.id) {
             self.propose_anew(request, command, before.index);
         }
+        let live_bytes = self.store.live_bytes();
         let result = match &entry.payload {
             Payload::Command(command) => {
                 let result = self.store.apply(entry.id, entry.stamp, command);
@@ -506,6 +507,8 @@ impl Replica {
             self.on_membership_applied(now);
         }
         self.schedule.applied(now, entry.weight());
+        self.schedule
+            .freed(live_bytes.saturating_sub(self.store.live_bytes()));
         self.watches.applied(&self.store);
         // What an older leader stamped counts from this one's first entry (`Payload::Renew`).
         let is_own = self.raft.is_leader() && entry.id.term == self.raft.hard_state().term;

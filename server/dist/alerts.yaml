@@ -56,6 +56,16 @@ groups:
           description: >-
             Writes wait for fsync. Check for competing I/O or a failing disk.
 
+      - alert: QuorateQuotaNearlyReached
+        expr: quorate_live_bytes > 0.9 * (etcd_server_quota_backend_bytes > 0)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The live data on {{ $labels.instance }} is above 90% of the quota"
+          description: >-
+            Writes that add data will be refused. Delete keys or raise --quota-backend-bytes.
+
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
         labels:

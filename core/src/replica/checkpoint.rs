@@ -4,6 +4,10 @@ use crate::config::Config;
 use crate::ids::LogId;
 use crate::time::{Duration, Instant};
 
+/// Under disk pressure, the threshold in bytes is lower by this factor and deleted data counts
+/// toward it, since only a checkpoint frees the log and the rows of deleted keys.
+const PRESSURE_DIVISOR: u64 = 4;
+
 /// At most one checkpoint is in flight. The next is due when enough log has been applied since it
 /// was taken, or when the first change after it has grown old.
 #[derive(Clone, Debug)]
@@ -18,6 +22,9 @@ pub(super) struct Schedule {
     /// A failed checkpoint is not tried again at once.
     not_before: Instant,
     failures: u32,
+    /// Live bytes deleted since the last checkpoint began.
+    freed: u64,
+    is_under_pressure: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -37,11 +44,18 @@ impl Schedule {
             changed_at: None,
             not_before: now,
             failures: 0,
+            freed: 0,
+            is_under_pressure: false,
         }
     }
 
-    pub(super) const fn set_interval(&mut self, interval: Duration) {
-        self.interval = interval;
+    pub(super) const fn set_disk_pressure(&mut self, is_short: bool) {
+        self.is_under_pressure = is_short;
+    }
+
+    /// An entry has shrunk the live data by `bytes`.
+    pub(super) const fn freed(&mut self, bytes: u64) {
+        self.freed = self.freed.saturating_add(bytes);
     }
 
     /// An entry of `bytes` has been applied.
@@ -56,7 +70,10 @@ impl Schedule {
         if self.in_flight.is_some() {
             return None;
         }
-        let due = if self.is_failing() || self.bytes >= self.bytes_max {
+        let reclaimable = self.freed.saturating_add(self.bytes as u64);
+        let is_urgent =
+            self.is_under_pressure && reclaimable >= self.bytes_max as u64 / PRESSURE_DIVISOR;
+        let due = if is_urgent || self.is_failing() || self.bytes >= self.bytes_max {
             changed_at
         } else {
             changed_at + self.interval
@@ -67,6 +84,7 @@ impl Schedule {
     /// A checkpoint of everything applied through `applied` has been handed out.
     pub(super) fn begin(&mut self, applied: LogId) {
         assert!(self.in_flight.is_none(), "two checkpoints in flight");
+        self.freed = 0;
         let bytes = core::mem::take(&mut self.bytes);
         self.in_flight = Some(InFlight {
             applied,

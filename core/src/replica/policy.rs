@@ -11,11 +11,7 @@ use super::Replica;
 use crate::ids::{RequestId, Revision};
 use crate::output::RequestError;
 use crate::store::{Command, Listing, Refusal, SliceEvents, StoreError};
-use crate::time::{Duration, Instant};
-
-/// Under disk pressure, changes are checkpointed this soon, since only a checkpoint frees the log
-/// and the rows of deleted keys.
-const PRESSURE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+use crate::time::Instant;
 
 /// Under disk pressure, the log kept for lagging peers shrinks by this factor.
 const PRESSURE_LOG_DIVISOR: usize = 8;
@@ -72,14 +68,10 @@ impl Replica {
     /// Sets whether the disk is short of space even without history. While it is, the member
     /// checkpoints sooner and keeps less log.
     pub fn set_disk_pressure(&mut self, is_short: bool) {
-        let mut interval = self.config.checkpoint_interval;
-        let mut log_bytes = self.config.log_bytes_max;
-        if is_short {
-            interval = interval.min(PRESSURE_CHECKPOINT_INTERVAL);
-            log_bytes /= PRESSURE_LOG_DIVISOR;
-        }
-        self.schedule.set_interval(interval);
-        self.raft.set_log_bytes_max(log_bytes);
+        let divisor = if is_short { PRESSURE_LOG_DIVISOR } else { 1 };
+        self.schedule.set_disk_pressure(is_short);
+        self.raft
+            .set_log_bytes_max(self.config.log_bytes_max / divisor);
     }
 
     /// Checks a write against the quota, and reserves its growth until it is answered.

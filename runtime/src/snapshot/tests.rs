@@ -23,7 +23,7 @@ use crate::storage::files::DiskSpace;
 use crate::storage::history;
 use crate::storage::recovery::load;
 use crate::storage::snapshot_source::Summary;
-use crate::storage::tables::Tables;
+use crate::storage::tables::{Compaction, Tables};
 use crate::testing::{Scratch, files_below};
 
 fn at(index: u64) -> LogId {
@@ -314,7 +314,10 @@ fn a_snapshot_on_its_way_makes_room_for_tables_that_open_anew() {
     let source = sender.source();
     let mut frames = source.frames(source.header().next(0, &[]), Vec::new());
     assert!(matches!(frames.next(), Some(Ok(_))));
-    assert!(sender.tables.reopen().is_err(), "they are being read");
+    assert!(
+        sender.tables.reopen(Compaction::Background).is_err(),
+        "they are being read"
+    );
     assert!(matches!(frames.next(), Some(Err(_))));
     assert!(frames.next().is_none());
     drop(source);

@@ -19,7 +19,7 @@ use crate::snapshot::{Incoming, Installed};
 use crate::storage::files::{Directory, DiskSpace};
 use crate::storage::history;
 use crate::storage::snapshot_source::{SnapshotSource, Summary};
-use crate::storage::tables::{Tables, TablesError};
+use crate::storage::tables::{Compaction, Tables, TablesError};
 use crate::workers::reclaim::{CHECK_INTERVAL, Reclaimer};
 use crate::workers::wal::LogMail;
 
@@ -56,6 +56,7 @@ pub(crate) struct Checkpointer {
     reclaimer: Reclaimer,
     /// A full compaction has been tried since the last checkpoint.
     is_compacted: bool,
+    compaction: Compaction,
 }
 
 /// Why there is no checkpoint.
@@ -92,6 +93,7 @@ impl Checkpointer {
             is_short: false,
             reclaimer,
             is_compacted: false,
+            compaction: Compaction::Background,
         }
     }
 
@@ -125,8 +127,15 @@ impl Checkpointer {
     fn reclaim(&mut self) {
         self.reclaimer.make_room(self.summary.slices(), None);
         // Reopening would abort the snapshots being sent.
-        let is_sending = self.tables.as_ref().is_some_and(Tables::has_views);
-        if self.is_compacted || is_sending || !self.reclaimer.should_compact(&self.directory) {
+        let Some(tables) = self.tables.as_ref().filter(|tables| !tables.has_views()) else {
+            return;
+        };
+        let compaction = self.reclaimer.compaction().unwrap_or(self.compaction);
+        if compaction != self.compaction && !tables.is_choked() {
+            self.compaction = compaction;
+            self.reopen();
+        }
+        if self.is_compacted || !self.reclaimer.should_compact(&self.directory) {
             return;
         }
         self.is_compacted = true;
@@ -169,7 +178,7 @@ impl Checkpointer {
     fn tables(&mut self) -> Result<&mut Tables, TablesError> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
-            None => Tables::open(&self.directory)?,
+            None => Tables::open_with(&self.directory, self.compaction)?,
         };
         Ok(self.tables.insert(tables))
     }
@@ -185,6 +194,7 @@ impl Checkpointer {
         // Closes those before.
         self.tables = Some(tables);
         self.directory = directory;
+        self.compaction = Compaction::Background;
         self.reclaimer.adopt(summary.slices());
         self.summary = summary;
         self.has_room();
@@ -230,6 +240,7 @@ impl Checkpointer {
         debug!(applied = %changes.applied, bytes, ?took, "checkpoint");
         self.show();
         if is_choked {
+            self.compaction = Compaction::Background;
             warn!(level0, "table compaction stalled; reopening the tables");
             self.reopen();
         }
@@ -255,6 +266,7 @@ impl Checkpointer {
         self.driver.metrics.checkpoint.failed.inc();
         if failure.full {
             self.is_short = true;
+            self.compaction = Compaction::Paused;
             let _ = self.log.send(LogMail::CheckpointOutOfSpace);
         }
         self.reopen();
@@ -272,7 +284,7 @@ impl Checkpointer {
         let Some(tables) = self.tables.take() else {
             return;
         };
-        match tables.reopen() {
+        match tables.reopen(self.compaction) {
             Ok(tables) => self.tables = Some(tables),
             Err(error) => error!(what = error.what, "cannot reopen the tables"),
         }

@@ -16,10 +16,14 @@ use crate::config::Options;
 use crate::mailbox::{Mail, Shared};
 use crate::storage::files::{Directory, DiskSpace, disk_usage};
 use crate::storage::history;
+use crate::storage::tables::Compaction;
 use crate::util::log_throttle::LogThrottle;
 
 /// How often free space is checked between checkpoints.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Space is kept free for a copy of the tables, but no more than one compaction should write.
+const COMPACTION_BYTES_MAX: u64 = 512 << 20;
 
 /// The assumed size of a table row besides its values.
 const ROW_BYTES: usize = 64;
@@ -35,6 +39,8 @@ pub(crate) struct Reclaimer {
     /// The slices through this v2 index are evicted.
     evicted: Revision,
     is_under_pressure: bool,
+    /// A background compaction fits besides the headroom.
+    can_compact: bool,
     /// Space has been short since compaction was last considered.
     was_short: bool,
     warnings: LogThrottle,
@@ -58,6 +64,7 @@ impl Reclaimer {
             segment_bytes,
             evicted: Revision::ZERO,
             is_under_pressure: false,
+            can_compact: true,
             was_short: false,
             warnings: LogThrottle::new(1, Duration::from_secs(60)),
         }
@@ -92,7 +99,15 @@ impl Reclaimer {
         let is_full = self.driver.metrics.log.full.get() != 0;
         let reserve = if is_full { self.reserve_bytes } else { 0 };
         let pending = new_bytes + checkpoint.map_or(0, estimate_row_bytes);
-        let wanted = reserve.saturating_add(self.headroom.min(volume.total / 4) + pending);
+        let needed = reserve.saturating_add(self.headroom.min(volume.total / 4) + pending);
+        let tables = self
+            .driver
+            .metrics
+            .checkpoint
+            .table_bytes
+            .get()
+            .unsigned_abs();
+        let wanted = needed.saturating_add(tables.min(COMPACTION_BYTES_MAX));
         let sizes = slices.iter().map(|slice| slice.bytes);
         let count = slices_to_evict(sizes.clone(), volume.available, wanted);
         let freed: u64 = sizes.take(count).sum();
@@ -108,7 +123,16 @@ impl Reclaimer {
             }
         }
         self.was_short |= volume.available < wanted;
-        self.set_pressure(is_full || volume.available + freed < wanted);
+        self.can_compact = volume.available + freed >= wanted;
+        self.set_pressure(is_full || volume.available + freed < needed);
+    }
+
+    /// How the tables should be compacted; `None` between the thresholds to pause and to resume.
+    pub(super) fn compaction(&self) -> Option<Compaction> {
+        match self.is_under_pressure {
+            true => Some(Compaction::Paused),
+            false => self.can_compact.then_some(Compaction::Background),
+        }
     }
 
     /// Whether the tables in `directory` are to be rewritten now: space is short, the copy fits,

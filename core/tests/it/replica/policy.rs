@@ -197,8 +197,7 @@ fn evicted_history_is_reported_as_cleared() {
     for _ in 0..5 {
         solo.write(set("/a", 1)).unwrap();
     }
-    solo.replica.set_disk_pressure(true);
-    solo.pass(2 * SECOND);
+    solo.pass(Config::default().checkpoint_interval);
     assert_eq!(solo.checkpoints.len(), 1);
     let hash = solo.replica.store().hash();
     solo.replica.history_evicted(Revision(3));
@@ -206,6 +205,22 @@ fn evicted_history_is_reported_as_cleared() {
     let oldest = Revision(4);
     assert_eq!(solo.ended, [(WatchId(1), EndReason::Cleared { oldest })]);
     assert_eq!(solo.replica.store().hash(), hash);
+}
+
+#[test]
+fn under_disk_pressure_a_large_delete_is_checkpointed_at_once() {
+    let mut solo = Solo::new(Config {
+        checkpoint_bytes: 10_000,
+        ..Config::default()
+    });
+    solo.write(set("/a", 10_000)).unwrap();
+    solo.write(delete("/a")).unwrap();
+    assert_eq!(solo.checkpoints.len(), 1);
+    solo.replica.set_disk_pressure(true);
+    solo.run();
+    assert_eq!(solo.checkpoints.len(), 2);
+    solo.write(set("/a", 1)).unwrap();
+    assert_eq!(solo.checkpoints.len(), 2, "small changes still wait");
 }
 
 #[test]

@@ -60,15 +60,29 @@ pub(crate) struct TablesError {
     pub(crate) what: String,
 }
 
+/// Whether the store compacts by itself.
+///
+/// A compaction that runs out of space leaves its partial output behind until the store is
+/// reopened, and reopening starts it again. Pausing is the way out of that cycle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Compaction {
+    Background,
+    Paused,
+}
+
 /// A row to write; without a value, to remove.
 pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
 
 impl Tables {
     /// Makes an empty store in `directory`, or opens the one there. The caller has verified it.
     pub(crate) fn open(directory: &Path) -> Result<Self, TablesError> {
+        Self::open_with(directory, Compaction::Background)
+    }
+
+    pub(crate) fn open_with(directory: &Path, compaction: Compaction) -> Result<Self, TablesError> {
         let database = Database::builder(directory)
             // With two, one re-queues compactions in a loop while the other works (measured).
-            .worker_threads(1)
+            .worker_threads_unchecked(usize::from(compaction == Compaction::Background))
             // Read once at start and by compactions: a cache would hold what is never read again.
             .cache_size(1 << 20)
             .max_cached_files(Some(CACHED_FILES_MAX))
@@ -86,11 +100,11 @@ impl Tables {
 
     /// Closes and opens the store: after an error its compaction never runs again. Not as long as
     /// there are views of it; those who have one are asked to leave.
-    pub(crate) fn reopen(self) -> Result<Self, TablesError> {
+    pub(crate) fn reopen(self, compaction: Compaction) -> Result<Self, TablesError> {
         self.closing.store(true, Ordering::Relaxed);
         let directory = self.directory.clone();
         drop(self);
-        Self::open(&directory)
+        Self::open_with(&directory, compaction)
     }
 
     /// Writes `changes`, which ascend by key, atomically and durably. Says how many bytes of keys

@@ -56,7 +56,7 @@ fn reopened_it_goes_on() {
     fill(scratch.path());
     let tables = Tables::open(scratch.path())
         .expect("opens")
-        .reopen()
+        .reopen(Compaction::Background)
         .expect("again");
     tables.ingest([row(1, 9)]).expect("ingested");
     let found = tables.rows().next().expect("a row").expect("readable");
@@ -70,7 +70,7 @@ fn a_key_that_would_be_cut_is_refused() {
     let longest = (vec![7; KEY_BYTES_MAX], Some(vec![1]));
     tables.ingest([longest.clone()]).expect("it fits");
     assert!(tables.ingest([(vec![8; KEY_BYTES_MAX + 1], None)]).is_err());
-    let tables = tables.reopen().expect("opens");
+    let tables = tables.reopen(Compaction::Background).expect("opens");
     let found: Vec<_> = tables
         .rows()
         .map(|row| row.expect("readable").0.len())
