@@ -4,3 +4,4 @@ pub(crate) mod backup;
 pub mod debug;
 pub mod health;
 pub mod metrics;
+pub mod status;

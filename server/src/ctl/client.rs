@@ -113,6 +113,12 @@ impl Client {
             self.failover.detect_server(&response.headers);
         }
         if !self.options.no_sync {
+            if response.status == StatusCode::NOT_FOUND {
+                return Err(Error::new(
+                    "the endpoint does not serve the v2 API: use a client URL rather than a peer \
+                     URL, and start etcd with --enable-v2",
+                ));
+            }
             let members = response.json::<MemberList>()?.members;
             let advertised = members.into_iter().flat_map(|member| member.client_urls);
             let mut urls = self.seeds.to_vec();

@@ -7,6 +7,7 @@ mod atomic_file;
 mod auth;
 mod client;
 mod dev;
+mod doctor;
 mod error;
 mod event;
 mod export;
@@ -22,7 +23,9 @@ mod output;
 mod request;
 mod signals;
 mod snapshot;
+mod status;
 mod subtree;
+mod survey;
 mod tree;
 mod watch;
 mod watcher;
@@ -65,6 +68,10 @@ enum Command {
     Lock(lock::Lock),
     /// Take part in a leader election, or observe one
     Elect(lock::Elect),
+    /// Show the leader, lag, disk space and format of every member
+    Status,
+    /// Look for problems and explain how to fix them
+    Doctor(doctor::Doctor),
     /// Check the health of every member
     ClusterHealth(health::ClusterHealth),
     /// List, add, remove and replace members
@@ -108,6 +115,8 @@ impl Command {
             Self::ExecWatch(command) => command.run(options).await,
             Self::Lock(command) => command.run(options).await,
             Self::Elect(command) => command.run(options).await,
+            Self::Status => status::run(options).await,
+            Self::Doctor(command) => command.run(options).await,
             Self::ClusterHealth(command) => command.run(options).await,
             Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::User(command) => command.run(options).await.map_err(Error::unprefixed),

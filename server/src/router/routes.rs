@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, StatusCode, Version, header};
 
-use crate::admin::{backup, debug, health, metrics};
+use crate::admin::{backup, debug, health, metrics, status};
 use crate::http::body::Body;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
@@ -88,6 +88,7 @@ impl App {
             b"/version" => version::serve(&head.method),
             b"/health" => self.probe(head).await,
             b"/metrics" => metrics::serve(self).await,
+            b"/admin/status" => status::serve(self, head).await,
             b"/admin/backup" => backup::download(self, head)
                 .await
                 .unwrap_or_else(|it| it.reply()),

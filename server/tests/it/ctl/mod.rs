@@ -1,8 +1,10 @@
 //! quoratectl against real clusters. `tests/etcdctl` compares its output with etcdctl's.
 
 mod commands;
+mod doctor;
 mod failover;
 mod locks;
+mod members;
 
 use std::net::SocketAddr;
 use std::process::Stdio;

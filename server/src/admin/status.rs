@@ -1,0 +1,131 @@
+//! `GET /admin/status`: a member's own view of the cluster, for `quoratectl status` and `doctor`.
+//! It needs no quorum, and is restricted to root when authentication is on.
+
+use http::request::Parts;
+use http::{Method, StatusCode};
+use quorate_core::RequestError;
+use quorate_core::store::Auth;
+use quorate_runtime::Node;
+use serde::{Deserialize, Serialize};
+
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+
+/// The response document. Missing fields take defaults, so that versions can differ.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct MemberStatus {
+    /// The member ID, in hexadecimal.
+    pub id: String,
+    /// The version of the binary.
+    pub version: String,
+    /// The ID of the leader, if one is known.
+    pub leader: Option<String>,
+    /// The Raft term.
+    pub term: u64,
+    /// The last log index applied.
+    pub applied: u64,
+    /// Whether the leader is repairing this member's corrupt log.
+    pub repairing: bool,
+    /// The active cluster format.
+    pub format: u8,
+    /// The highest cluster format this member offers.
+    pub format_max: u8,
+    /// The number of keys and directories.
+    pub keys: usize,
+    /// The size of the WAL, tables and history.
+    pub data_bytes: u64,
+    /// Free space on the data directory's file system.
+    pub disk_free_bytes: Option<u64>,
+    /// The size of that file system.
+    pub disk_total_bytes: Option<u64>,
+    /// Whether writes are refused for lack of disk space.
+    pub disk_full: bool,
+    /// Whether authentication is on.
+    pub auth_enabled: bool,
+    /// The paths that the guest role may read.
+    pub guest_read: Vec<String>,
+    /// The paths that the guest role may write.
+    pub guest_write: Vec<String>,
+    /// The connections to the other started members.
+    pub peers: Vec<PeerLink>,
+    /// Recent applied indexes with their state hashes, oldest first.
+    pub state_hashes: Vec<(u64, String)>,
+}
+
+/// The state of the connection to one peer.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct PeerLink {
+    /// The peer's member ID.
+    pub id: String,
+    /// Whether a QUIC connection is established.
+    pub connected: bool,
+    /// How many log entries the peer lacks. Only the leader knows this.
+    pub lag: Option<u64>,
+    /// The category of `error`.
+    pub error_kind: Option<String>,
+    /// Why there is no connection.
+    pub error: Option<String>,
+}
+
+pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
+    if head.method != Method::GET {
+        return reply::not_allowed("GET");
+    }
+    if let Err(denied) = app.admit_root(head).await {
+        return Failure::from(denied).reply();
+    }
+    match collect(&app.node).await {
+        Ok(status) => {
+            let document = serde_json::to_string(&status).expect("strings and numbers");
+            reply::json(StatusCode::OK, document + "\n")
+        }
+        Err(error) => Failure::busy(error.to_string()).reply(),
+    }
+}
+
+async fn collect(node: &Node) -> Result<MemberStatus, RequestError> {
+    let view = node.view().await?;
+    let diagnostics = node.diagnostics().await?;
+    let (raft, disk) = (&view.status, &diagnostics.disk);
+    let auth = node.auth();
+    let guest = auth.roles().get(Auth::GUEST);
+    let peers = diagnostics.peers.iter().map(|(id, peer)| PeerLink {
+        id: id.to_string(),
+        connected: peer.is_connected,
+        lag: peer.lag,
+        error_kind: peer
+            .error
+            .as_ref()
+            .map(|error| error.kind.as_str().to_owned()),
+        error: peer.error.as_ref().map(|error| error.message.clone()),
+    });
+    let hashes = diagnostics.recent_hashes.iter();
+    Ok(MemberStatus {
+        id: raft.id.to_string(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        leader: raft.leader.map(|leader| leader.to_string()),
+        term: raft.term.0,
+        applied: raft.applied.index.0,
+        repairing: raft.repairing.is_some(),
+        format: diagnostics.membership.format().0,
+        format_max: diagnostics.format_max.0,
+        keys: view.counts.0,
+        data_bytes: disk.wal_bytes + disk.table_bytes + disk.history_bytes,
+        disk_free_bytes: disk.available_bytes,
+        disk_total_bytes: disk.total_bytes,
+        disk_full: disk.is_full,
+        auth_enabled: auth.is_enabled(),
+        guest_read: guest.and_then(|role| role.read.clone()).unwrap_or_default(),
+        guest_write: guest
+            .and_then(|role| role.write.clone())
+            .unwrap_or_default(),
+        peers: peers.collect(),
+        state_hashes: hashes
+            .map(|(index, hash)| (index.0, format!("{hash:032x}")))
+            .collect(),
+    })
+}

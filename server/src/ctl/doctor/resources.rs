@@ -1,0 +1,158 @@
+//! Checks of one member's resources: disk space, quota, fsync latency and certificates.
+
+use quorate::admin::status::MemberStatus;
+
+use super::finding::Finding;
+use crate::output::bytes;
+
+/// A slower 99th percentile delays writes noticeably.
+const FSYNC_SECONDS_MAX: f64 = 0.064;
+
+const CERTIFICATE_WARNING_DAYS: u64 = 30;
+const DAY_SECONDS: u64 = 24 * 3600;
+
+pub(super) fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Option<Finding> {
+    let fix =
+        "free space or enlarge the volume; deleting keys or lowering --history-bytes also helps";
+    if status.disk_full {
+        return Some(Finding::failure(
+            "disk",
+            format!("the disk of {name} is full, so it refuses writes"),
+            fix,
+        ));
+    }
+    let (free, total) = status.disk_free_bytes.zip(status.disk_total_bytes)?;
+    let space = format!("{} of {} free", bytes(free), bytes(total));
+    Some(
+        if free < free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30)) {
+            Finding::failure(
+                "disk",
+                format!("the disk of {name} is nearly full: {space}"),
+                fix,
+            )
+        } else {
+            Finding::ok("disk", format!("{name} has {space}"))
+        },
+    )
+}
+
+pub(super) fn quota(name: &str, metrics: &str) -> Option<Finding> {
+    let (_, quota) = samples(metrics, "etcd_server_quota_backend_bytes").next()?;
+    let (_, used) = samples(metrics, "quorate_live_bytes").next()?;
+    (quota > 0 && used >= quota / 10 * 9).then(|| {
+        let cause = format!("{name} uses {} of its {} quota", bytes(used), bytes(quota));
+        Finding::failure(
+            "quota",
+            cause,
+            "delete keys, or raise --quota-backend-bytes",
+        )
+    })
+}
+
+/// Judges the WAL's fsync latency since the member started.
+pub(super) fn fsync(name: &str, metrics: &str) -> Option<Finding> {
+    let buckets = || samples(metrics, "etcd_disk_wal_fsync_duration_seconds_bucket");
+    let (_, total) = buckets().last().filter(|&(_, total)| total > 0)?;
+    let (bound, _) = buckets().find(|&(_, count)| count >= total - total / 100)?;
+    let seconds: f64 = bound.parse().ok()?;
+    let message = format!(
+        "99% of {total} fsyncs on {name} took up to {} ms",
+        seconds * 1e3
+    );
+    Some(if seconds > FSYNC_SECONDS_MAX {
+        Finding::warning(
+            "fsync",
+            message,
+            "move the data directory to a faster or less busy disk",
+        )
+    } else {
+        Finding::ok("fsync", message)
+    })
+}
+
+pub(super) fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
+    let fix = "replace the file; the member reloads it without a restart";
+    let judge = |(flag, expiry): (&str, u64)| {
+        let Some(days) = expiry.checked_sub(now).map(|left| left / DAY_SECONDS) else {
+            return Finding::failure(
+                "certificate",
+                format!("--{flag} of {name} has expired"),
+                fix,
+            );
+        };
+        let message = format!("--{flag} of {name} expires in {days} days");
+        if days < CERTIFICATE_WARNING_DAYS {
+            Finding::warning("certificate", message, fix)
+        } else {
+            Finding::ok("certificate", message)
+        }
+    };
+    samples(metrics, "quorate_certificate_expiry_seconds")
+        .map(judge)
+        .collect()
+}
+
+/// The integer samples of a Prometheus metric, each with the value of its first label.
+fn samples<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+    metrics.lines().filter_map(move |line| {
+        let rest = line
+            .strip_prefix(name)
+            .filter(|rest| rest.starts_with(['{', ' ']))?;
+        let (labels, value) = rest.rsplit_once(' ')?;
+        Some((
+            labels.split('"').nth(1).unwrap_or_default(),
+            value.parse().ok()?,
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::finding::Severity;
+    use super::*;
+
+    #[test]
+    fn the_disk_threshold_scales_with_the_disk() {
+        for (free_mib, total_mib, expected) in [
+            (100, 512, Severity::Failure),
+            (300, 512, Severity::Ok),
+            (900, 10_000, Severity::Failure),
+            (50_000, 1_000_000, Severity::Ok),
+        ] {
+            let mut status = MemberStatus::default();
+            status.disk_free_bytes = Some(free_mib << 20);
+            status.disk_total_bytes = Some(total_mib << 20);
+            assert_eq!(
+                disk("a", &status, None).expect("a finding").severity,
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn fsync_latency_is_judged_by_its_99th_percentile() {
+        for (fast, expected) in [(990, Severity::Ok), (989, Severity::Warning)] {
+            let metrics =
+                [("0.008", fast), ("0.256", 1000), ("+Inf", 1000)].map(|(bound, count)| {
+                    format!(
+                        "etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} {count}\n"
+                    )
+                });
+            assert_eq!(
+                fsync("a", &metrics.concat()).expect("a finding").severity,
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn certificates_are_reported_a_month_before_they_expire() {
+        let expiry = 100 * DAY_SECONDS;
+        let metrics = format!("quorate_certificate_expiry_seconds{{flag=\"cert-file\"}} {expiry}");
+        let on = |day| certificates("a", &metrics, day * DAY_SECONDS)[0].severity;
+        assert_eq!(
+            [70, 71, 101].map(on),
+            [Severity::Ok, Severity::Warning, Severity::Failure]
+        );
+    }
+}

@@ -1,0 +1,212 @@
+//! `status` and `doctor`.
+
+use std::fs;
+use std::net::{TcpListener, UdpSocket};
+use std::time::{Duration, Instant, SystemTime};
+
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::{Ctl, PROGRAM, Running, TIMEOUT};
+use crate::authority::Authority;
+use crate::cluster::Cluster;
+use crate::harness::Scratch;
+
+/// Independent of the free space on the test machine.
+const DOCTOR: &str = "doctor --min-free-disk=0";
+
+/// Repeats `command` until it exits with `code` and prints `cause`, with `fix` on the next line.
+async fn diagnoses(ctl: &Ctl, command: &str, code: i32, cause: &str, fix: &str) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let finished = ctl.spawn(command).finish().await;
+        let mut lines = finished
+            .stdout
+            .lines()
+            .skip_while(|line| !line.contains(cause));
+        if finished.code == Some(code) && lines.nth(1).is_some_and(|line| line.contains(fix)) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "no {cause:?} in {finished:?}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Makes each advertised peer port act like a firewall that passes TCP and drops UDP, and starts
+/// the members on other ports.
+fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, UdpSocket); 2] {
+    [0, 1].map(|place| {
+        let port = cluster.peers(place);
+        let sockets = (
+            TcpListener::bind(port).expect("TCP"),
+            UdpSocket::bind(port).expect("UDP"),
+        );
+        cluster.set_flags(place, vec!["--listen-peer-urls=http://127.0.0.1:0".into()]);
+        cluster.run(place);
+        sockets
+    })
+}
+
+#[tokio::test]
+async fn a_dead_member_is_named() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    diagnoses(&ctl, DOCTOR, 0, "3 members have equal hashes", "").await;
+    cluster.kill(0);
+    let status = ctl.json("status").await;
+    assert_eq!(status["members"][0]["state"], "unreachable");
+    let id = status["members"][0]["id"].as_str().expect("an ID");
+    diagnoses(
+        &ctl,
+        DOCTOR,
+        5,
+        "m0 is down",
+        &format!("quoratectl member replace {id}"),
+    )
+    .await;
+    cluster.kill(1);
+    diagnoses(&ctl, DOCTOR, 5, "there is no leader", "majority").await;
+    assert!(
+        ctl.spawn("status")
+            .exits(5)
+            .await
+            .stdout
+            .contains("Leader: none. 0 of 3")
+    );
+}
+
+#[tokio::test]
+async fn blocked_udp_is_named() {
+    let mut cluster = Cluster::start(2, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    diagnoses(&ctl, DOCTOR, 0, "2 members have equal hashes", "").await;
+    cluster.stop(0).await;
+    cluster.stop(1).await;
+    let _firewall = start_behind_firewall(&mut cluster);
+    let fix = format!("allow UDP to http://{}", cluster.peers(1));
+    diagnoses(&ctl, DOCTOR, 5, "m0 cannot reach m1: UDP is blocked", &fix).await;
+}
+
+#[tokio::test]
+async fn blocked_udp_is_suspected_when_a_new_cluster_cannot_form() {
+    let mut cluster = Cluster::new(2, &[]);
+    let _firewall = start_behind_firewall(&mut cluster);
+    let ctl = Ctl::new(&cluster.addresses());
+    diagnoses(&ctl, DOCTOR, 5, "cannot reach its peers", "allow UDP").await;
+}
+
+#[tokio::test]
+async fn a_disk_below_the_threshold_is_named() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let command = "doctor --min-free-disk=1000000000GiB";
+    diagnoses(
+        &ctl,
+        command,
+        5,
+        "disk of m0 is nearly full",
+        "enlarge the volume",
+    )
+    .await;
+    assert!(ctl.ok(DOCTOR).await.contains("fsyncs on m0"));
+}
+
+#[tokio::test]
+#[ignore = "needs a mount namespace"]
+async fn a_nearly_full_volume_is_named() {
+    let scratch = Scratch::new();
+    let script = r#"mount -t tmpfs -o size=160m tmpfs "$TMPDIR" &&
+        fallocate -l 130m "$TMPDIR/filler" &&
+        exec "$0" dev --json --members=1 --port=0 -- \
+            --wal-segment-bytes=1MiB --disk-reserve-bytes=1MiB"#;
+    let mut unshare = Command::new("unshare");
+    unshare
+        .args(["-rm", "sh", "-c", script, PROGRAM])
+        .env("TMPDIR", scratch.join(""));
+    let mut dev = Running::start(&mut unshare);
+    let cluster: Value = serde_json::from_str(&dev.line().await).expect("JSON");
+    let ctl = Ctl(cluster["endpoints"].as_str().expect("URLs").to_owned());
+    diagnoses(
+        &ctl,
+        "doctor",
+        5,
+        "disk of dev1 is nearly full",
+        "enlarge the volume",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_nearly_exhausted_quota_is_named() {
+    let cluster = Cluster::start(1, &["--quota-backend-bytes=1048576"]).await;
+    cluster
+        .ask(
+            0,
+            "PUT",
+            "/v2/keys/large",
+            &format!("value={}", "x".repeat(1_000_000)),
+        )
+        .await;
+    let ctl = Ctl::new(&cluster.addresses());
+    diagnoses(
+        &ctl,
+        DOCTOR,
+        5,
+        "of its 1.00 MiB quota",
+        "--quota-backend-bytes",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn guest_access_is_reported_to_root_only() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    for command in ["user add root:secret", "user add app:secret", "auth enable"] {
+        ctl.ok(command).await;
+    }
+    for command in ["doctor", "status", "-u app:secret status", "move-leader m0"] {
+        ctl.fails(command, 4, "Insufficient credentials").await;
+    }
+    let doctor = format!("-u root:secret {DOCTOR}");
+    diagnoses(
+        &ctl,
+        &format!("{doctor} --strict"),
+        5,
+        "may read /*, write /*",
+        "role revoke guest",
+    )
+    .await;
+    ctl.ok("-u root:secret role revoke guest --rw --path /*")
+        .await;
+    assert!(ctl.ok(&doctor).await.contains("guests have no access"));
+}
+
+#[tokio::test]
+async fn an_expiring_certificate_is_reported_over_mutual_tls() {
+    let mut cluster = Cluster::new(1, &[]);
+    let authority = Authority::new("CA");
+    let expiry = SystemTime::now() + Duration::from_secs(84 * 3600);
+    let (cert, key) = authority.sign("m0", |params| params.not_after = expiry.into());
+    let [ca, cert, key] =
+        [("ca", authority.pem()), ("cert", cert), ("key", key)].map(|(name, pem)| {
+            fs::write(cluster.path(name), pem).expect("a file");
+            format!("--{name}-file={}", cluster.path(name).display())
+        });
+    let doctor = format!("{ca} {cert} {key} {DOCTOR}");
+    let url = format!("https://{}", cluster.addresses()[0]);
+    let [listen, advertise] =
+        ["listen", "advertise"].map(|verb| format!("--{verb}-client-urls={url}"));
+    cluster.set_flags(0, vec![ca, cert, key, listen, advertise]);
+    cluster.run(0);
+    let ctl = Ctl(url);
+    diagnoses(
+        &ctl,
+        &doctor,
+        0,
+        "--cert-file of m0 expires in 3 days",
+        "replace the file",
+    )
+    .await;
+    diagnoses(&ctl, DOCTOR, 5, "cannot reach", "--ca-file").await;
+}

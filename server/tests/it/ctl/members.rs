@@ -1,0 +1,82 @@
+//! `member` and `move-leader`.
+
+use super::Ctl;
+use crate::cluster::Cluster;
+
+/// Waits until `count` members are started voters.
+async fn voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
+    let all_vote = || async {
+        let list = ctl.spawn("member list").finish().await.stdout;
+        let voters = list
+            .lines()
+            .filter(|line| line.contains("name=") && !line.contains("isLearner"));
+        (voters.count() == count).then_some(())
+    };
+    cluster.until("the members vote", all_vote).await;
+}
+
+#[tokio::test]
+async fn a_wiped_member_is_replaced_and_can_lead() {
+    let mut cluster = Cluster::start(3, &["--election-timeout=1500"]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    voters(&cluster, &ctl, 3).await;
+    ctl.set("/key").await;
+    ctl.fails("member replace m2", 1, "is healthy").await;
+    cluster.kill(2);
+    std::fs::remove_dir_all(cluster.data_dir(2)).expect("removed");
+    ctl.set("/key").await;
+    ctl.fails("member replace m2 no-url", 1, "invalid peer URL")
+        .await;
+    ctl.fails("member replace m2 --name m1", 1, "already has")
+        .await;
+
+    let added = ctl.json("member replace m2").await;
+    let peers = added["initialCluster"].as_str().expect("a list");
+    cluster.set_flags(
+        2,
+        vec![
+            format!("--initial-cluster={peers}"),
+            "--initial-cluster-state=existing".into(),
+        ],
+    );
+    cluster.run(2);
+    voters(&cluster, &ctl, 3).await;
+    ctl.ok("move-leader m2").await;
+    assert_eq!(ctl.json("status").await["leader"], added["added"]["id"]);
+    assert_eq!(
+        Ctl::new(&cluster.addresses()[2..])
+            .ok("get --local /key")
+            .await,
+        "value\n"
+    );
+}
+
+#[tokio::test]
+async fn a_learner_is_added_promoted_and_removed() {
+    let mut cluster = Cluster::new(2, &["--election-timeout=1500"]);
+    cluster.set_flags(
+        0,
+        vec![format!("--initial-cluster=m0=http://{}", cluster.peers(0))],
+    );
+    cluster.set_flags(1, vec!["--initial-cluster-state=existing".into()]);
+    cluster.run(0);
+    cluster.serves(0).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let added = ctl
+        .json(&format!(
+            "member add --learner m1 http://{}",
+            cluster.peers(1)
+        ))
+        .await;
+    let id = added["added"]["id"].as_str().expect("an ID");
+    ctl.fails(&format!("member promote {id}"), 1, "learner")
+        .await;
+    cluster.run(1);
+    cluster.serves(1).await;
+    let promote =
+        || async { (ctl.spawn("member promote m1").finish().await.code == Some(0)).then_some(()) };
+    cluster.until("the promotion", promote).await;
+    voters(&cluster, &ctl, 2).await;
+    ctl.ok(&format!("member remove {id}")).await;
+    assert_eq!(cluster.ended(1).await, Some(0));
+}
