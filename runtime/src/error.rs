@@ -46,7 +46,7 @@ pub enum StartError {
         /// The first thing found.
         found: String,
     },
-    /// There is nothing there, and nobody said that a new member shall be made.
+    /// The directory is empty, and the options allow neither a bootstrap nor a join.
     #[error(
         "{} is empty or missing: is the right disk mounted? To join a cluster, list its members \
          in --initial-cluster; to create one, start with --initial-cluster-state new",
@@ -70,8 +70,7 @@ pub enum StartError {
         /// What is understood here.
         known: u32,
     },
-    /// The others founded the cluster with another disk in this member's place: this one was wiped
-    /// or replaced meanwhile. The operator removes the old member and adds this one.
+    /// The cluster knows this member with another data directory. Remove it and add it again.
     #[error(
         "member {member} has already been bootstrapped with another data directory; this one was \
          wiped or replaced. Run `member remove` for the old {member}, then `member add`, and \
@@ -81,7 +80,7 @@ pub enum StartError {
         /// What this member is called.
         member: String,
     },
-    /// The caller's list of founders lacks this member. The operator names it there.
+    /// The list of initial members does not include this one.
     #[error("--initial-cluster does not name this member, {member:?}")]
     NotListed {
         /// What this member is called.
@@ -90,7 +89,7 @@ pub enum StartError {
     /// Something is damaged or missing. The operator restores or replaces the member.
     #[error(transparent)]
     Damaged(#[from] Damage),
-    /// The system said no. The operator sees to permissions, mounts and space.
+    /// An I/O error, or a refusal to join a cluster or to force a new one.
     #[error("cannot {doing} {}: {source}", .path.display())]
     Io {
         /// What was tried.
@@ -100,7 +99,7 @@ pub enum StartError {
         /// The system's answer.
         source: io::Error,
     },
-    /// The table store said no though its files are sound.
+    /// The table store failed although its files are intact.
     #[error("cannot open the tables in {}: {what}", .path.display())]
     Tables {
         /// The directory.
@@ -108,7 +107,7 @@ pub enum StartError {
         /// The store's answer.
         what: String,
     },
-    /// Nobody can be heard at this address. The operator frees it, or names another one.
+    /// The peer port cannot be opened.
     #[error("cannot listen for peers on {address} (UDP): {source}; see --listen-peer-urls")]
     Listen {
         /// Where.
@@ -116,7 +115,7 @@ pub enum StartError {
         /// The system's answer.
         source: io::Error,
     },
-    /// The certificates for peers are not as they should be. The operator mends the files.
+    /// The peer certificate files are unusable.
     #[error("invalid peer TLS configuration: {what}")]
     PeerTls {
         /// Which file, and what is wrong with it.
@@ -165,7 +164,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&error.kind())
 }
 
-/// A file that is not what this member wrote.
+/// A corrupt or missing file.
 #[derive(Debug, Error)]
 #[error("{}{}: {what}. {advice}", .path.display(), at(*.offset))]
 pub struct Damage {

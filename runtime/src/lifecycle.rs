@@ -38,21 +38,19 @@ use crate::workers::history::HistoryReader;
 use crate::workers::reclaim::Reclaimer;
 use crate::workers::wal::WalWriter;
 
-/// How long the workers may take to end after the driver: one write or one checkpoint, which a disk
-/// that fails may hold up for ever. They are left behind then; the end of the process ends them.
+/// How long to wait for the workers after the driver stops. A failing disk can block them forever.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the last messages may take to leave; then they are lost, as messages may be.
+/// How long to wait for peer connections to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Starts the member in `options.data_dir`, which is made first if it is empty and may be.
+/// Starts the member in `options.data_dir`, formatting the directory if it is new.
 ///
-/// When this returns the member is born and runs; alone, it leads within an election timeout. The
-/// birth of several takes as long as the last of them takes to come; meanwhile it is said whom this
-/// one waits for. Dropping the future ends the member, before its birth at once.
+/// Returns once the member is initialized and running. A new cluster waits for all its initial
+/// members, and logs which are missing. Dropping the future stops the member.
 ///
 /// # Errors
-/// See [`StartError`]: each says who has to do what.
+/// See [`StartError`].
 ///
 /// # Panics
 /// Where the limits contradict each other (see [`Options::check`]), or outside a tokio runtime with
@@ -94,7 +92,7 @@ pub(crate) async fn start_in(
             let _ = ended.send(result);
         }
     };
-    // Whoever drops the future drops this, which ends what has begun.
+    // Dropping the future drops this, which stops the thread.
     let running = Running { inbox, end };
     Builder::new()
         .name("quorate".to_owned())
@@ -105,7 +103,7 @@ pub(crate) async fn start_in(
     Ok((node, running))
 }
 
-/// A member that runs. Dropped, it is asked to stop, and nobody waits for it.
+/// A running member. Dropping this requests a shutdown without waiting for it.
 #[derive(Debug)]
 pub struct Running {
     inbox: Arc<Inbox<Mail>>,
@@ -113,14 +111,14 @@ pub struct Running {
 }
 
 impl Running {
-    /// Waits until the member has ended, by itself or after [`Running::ask_to_stop`]. Its directory
-    /// is free then.
+    /// Waits until the member has stopped and released its directory: after
+    /// [`Running::ask_to_stop`], its removal from the cluster, or a fatal error.
     ///
     /// # Errors
-    /// What it ended of.
+    /// The error that stopped the member.
     ///
     /// # Panics
-    /// Where it is asked again after it has told.
+    /// If called again after it has returned.
     pub async fn ended(&mut self) -> Result<(), Fatal> {
         (&mut self.end).await.unwrap_or_else(|_| {
             Err(Fatal::Panic {
@@ -130,7 +128,7 @@ impl Running {
         })
     }
 
-    /// Asks it to take in nothing new, finish what is begun, make a last checkpoint and end.
+    /// Begins a graceful shutdown: finish pending requests, then write a final checkpoint.
     pub fn ask_to_stop(&self) {
         let _ = self.inbox.send(Mail::Shutdown);
     }
@@ -160,7 +158,7 @@ impl Drop for Running {
     }
 }
 
-/// The life of a member, on its own thread, from a directory to an orderly end.
+/// The member's main thread, from opening the directory to shutdown.
 fn live(
     options: &Options,
     extended: &ExtendedOptions,
@@ -205,8 +203,8 @@ fn live(
     )
 }
 
-/// Opens the directory and brings the member to where it can run. `None` where it is asked to stop
-/// before it is born; where it fails, the directory is free again.
+/// Opens the directory, then initializes and recovers the member. Returns `None` if it is asked to
+/// stop first.
 fn prepare(
     options: &Options,
     extended: &ExtendedOptions,
@@ -234,7 +232,7 @@ fn prepare(
     Ok(begun.map(|(start, peers)| (data_dir, start, peers)))
 }
 
-/// The driver runs here, its workers beside it.
+/// Spawns the workers and runs the driver on this thread.
 fn run(
     data_dir: DataDir,
     start: RecoveredState,
@@ -313,7 +311,7 @@ fn run(
         })
     };
 
-    // Whoever still waits learns that there will be no answer.
+    // Fails the requests that are still queued.
     shared.inbox.abandon();
     match &result {
         Ok(()) => {
@@ -335,7 +333,7 @@ fn run(
         drop(data_dir);
     } else {
         error!("a storage thread did not stop in time; check the disk");
-        // It may still write, so nobody else may have the directory before the process is gone.
+        // The thread may still write, so keep the directory locked until the process exits.
         mem::forget(data_dir);
     }
     info!("stopped");

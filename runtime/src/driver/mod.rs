@@ -112,7 +112,7 @@ impl Driver {
     /// the transport, which is to be closed.
     ///
     /// # Errors
-    /// What stopped it before. The replica is dropped then: what it has not said it never says.
+    /// A fatal error. The replica is dropped with its remaining outputs.
     pub(crate) fn run(mut self) -> Result<Option<Transport>, Fatal> {
         let mut batch = Vec::new();
         let mut more = true;
@@ -150,7 +150,7 @@ impl Driver {
         }
     }
 
-    /// When to go on though nothing arrives.
+    /// When to wake up even if no mail arrives.
     fn deadline(&self) -> Option<Instant> {
         let checkpoint = self.checkpoint.map(|(_, complain)| complain);
         let stop = self.stop.map(|since| since + STOP_MAX);
@@ -286,7 +286,7 @@ impl Driver {
         }
     }
 
-    /// Has a snapshot sent; what comes of it is told when it has.
+    /// Starts a snapshot transfer, whose result arrives later as mail.
     fn send_snapshot(&mut self, to: NodeId, source: Result<SnapshotSource, String>) -> Input {
         let prepared = source.and_then(|source| {
             let streams = self.peers.transport().map(|it| it.snapshot_streams(to));
@@ -312,7 +312,7 @@ impl Driver {
         }
     }
 
-    /// Whether there may be more to do at once.
+    /// Dispatches the replica's outputs. Returns whether more may be ready.
     fn handle_outputs(&mut self, now: Instant) -> bool {
         for _ in 0..OUTPUTS_PER_ROUND {
             let output = self.replica.poll(now);
@@ -329,7 +329,7 @@ impl Driver {
         true
     }
 
-    /// Before anybody is told of a change of users and roles, it holds for all who ask next.
+    /// Publishes changed users and roles before the change is acknowledged.
     fn show_auth(&self) {
         let auth = self.replica.store().auth();
         if !Arc::ptr_eq(auth, &self.shared.auth.load()) {
@@ -404,7 +404,7 @@ impl Driver {
         }
     }
 
-    /// Counts changes of the leader as they happen, not when somebody asks.
+    /// Logs, counts and publishes a change of leader.
     fn watch_leader(&mut self, now: Instant) {
         let leader = self.replica.raft().leader();
         if leader == self.leader.0 {
@@ -424,7 +424,7 @@ impl Driver {
         }
     }
 
-    /// This member as it is; its metrics show the same from now on.
+    /// Takes a [`View`] and refreshes the metrics from it.
     fn view(&self, now: Instant) -> View {
         let (_, since) = self.leader;
         let metrics = &self.shared.metrics;
@@ -451,7 +451,7 @@ impl Driver {
         view
     }
 
-    /// A stuck checkpoint cannot be helped, only told: the log grows meanwhile.
+    /// Logs a checkpoint that takes too long, since the WAL grows meanwhile.
     fn watch_checkpoint(&mut self, now: Instant) {
         if let Some((since, complain)) = self.checkpoint
             && complain <= now
@@ -462,7 +462,7 @@ impl Driver {
         }
     }
 
-    /// Whether everything that was begun is done.
+    /// Whether shutdown is complete.
     fn is_over(&self, now: Instant) -> Result<bool, Fatal> {
         let Some(since) = self.stop else {
             return Ok(false);

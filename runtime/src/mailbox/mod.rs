@@ -25,7 +25,7 @@ use crate::transport::Arrival;
 use inbox::Inbox;
 use watcher::{WatchEnd, Watcher};
 
-/// What the driver and all handles have in common.
+/// State shared by the driver, its workers and all client handles.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) inbox: Arc<Inbox<Mail>>,
@@ -46,10 +46,10 @@ pub(crate) struct Shared {
     pub(crate) data_dir: PathBuf,
 }
 
-/// What a watch begins with, or how it ended before that.
+/// Receives a new watch, or the reason why it could not start.
 pub(crate) type Started = oneshot::Sender<Result<(Header, Watcher), WatchEnd>>;
 
-/// What can come to the driver.
+/// A message to the driver.
 pub(crate) enum Mail {
     /// From a client.
     Propose { command: Command, reply: Reply },
@@ -62,13 +62,13 @@ pub(crate) enum Mail {
         credit: u32,
         started: Started,
     },
-    /// A watcher has read on.
+    /// A watcher consumed events and has room for more.
     Credit { watch: WatchId, events: u32 },
-    /// A watcher asks how far it is.
+    /// A watcher requests a progress notification.
     Progress { watch: WatchId },
     /// A watcher is gone.
     Unwatch { watch: WatchId },
-    /// Somebody wants to see the member as it is.
+    /// A request for the member's status.
     View { reply: oneshot::Sender<View> },
     /// Starts a leadership transfer, and reports whether it could.
     TransferLeadership {
@@ -89,15 +89,15 @@ pub(crate) enum Mail {
         to: NodeId,
         source: Result<SnapshotSource, String>,
     },
-    /// From another thread of this member, already in core's words.
+    /// An input that goes to the replica unchanged.
     Input(Input),
     /// The history slices through this v2 index are being deleted to free disk space.
     HistoryEvicted { through: Revision },
     /// Whether disk space is low even without history.
     DiskPressure(bool),
-    /// Another thread of this member is dead.
+    /// A worker thread failed.
     Fatal(Fatal),
-    /// Finish and end.
+    /// Shut down gracefully.
     Shutdown,
 }
 

@@ -275,8 +275,12 @@ async fn leadership_moves_to_the_named_member() {
 async fn a_forced_cluster_keeps_the_data_and_refuses_the_old_members() {
     let [mut a, mut b, mut c] = three().await;
     c.write("/before").await;
-    // A clean stop would checkpoint; this leaves the write only in the WAL.
-    c.write("/flush").await;
+    // Followers may apply an entry before they have synced it.
+    let synced = async || {
+        let status = c.node().view().await.ok()?.status;
+        (status.persisted >= status.applied.index).then_some(())
+    };
+    eventually("the WAL sync", synced).await;
     let (old_id, old_cluster) = (c.node().id(), c.node().cluster_id());
     for host in [&mut a, &mut b, &mut c] {
         host.kill().await;

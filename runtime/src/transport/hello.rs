@@ -29,23 +29,22 @@ const DOMAIN: &[u8] = b"quorate/1 hello\0";
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-quorate-hello";
 const EXPORTER_BYTES: usize = 32;
 
-/// What a member says of itself. Fields are only ever appended; another version may have them
-/// otherwise from the third on.
+/// A member's introduction. Fields are only ever appended within one protocol version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     /// The versions of the protocol it speaks. In postcard its numbers are the first two bytes.
     pub(super) protocol: Versions,
     /// The cluster formats it can work in.
     pub(super) formats: Versions,
-    /// A number of its process: a restarted peer has another one.
+    /// A random number that changes when the sender restarts.
     pub(super) run: u64,
     /// `--initial-cluster-token`.
     pub(super) token: String,
-    /// The hash of the record it is born with.
+    /// The hash of its bootstrap record, once it is initialized.
     pub(super) cluster: Option<u128>,
     /// Who it is.
     pub(super) founder: Founder,
-    /// Whom the dialer means: a wrong URL must not cost the right connection.
+    /// The name of the member being dialed, so that a wrong URL cannot displace a good connection.
     pub(super) to: Option<String>,
     /// Encoded after the other fields. Members that know only format 1 neither send nor read it.
     #[serde(skip)]
@@ -143,7 +142,7 @@ impl Role {
     }
 }
 
-/// Says hello and hears the peer's, which is verified but not yet judged. The dialer speaks first.
+/// Exchanges hellos, the dialer's first. Verifies the peer's signature, but not its membership.
 pub(super) async fn exchange(
     connection: &Connection,
     role: Role,

@@ -113,7 +113,7 @@ impl Kind {
     }
 }
 
-/// What members say beside messages. Variants are only ever appended.
+/// A frame that is not a Raft message. Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Control {
     Confirm(Confirmation),
@@ -249,7 +249,7 @@ impl Link {
         }
     }
 
-    /// Queues what is no message, or drops and counts it.
+    /// Queues a control frame, or drops and counts it.
     pub(super) fn control(&self, control: Control) {
         let bytes = match &control {
             Control::Confirm(confirmation) => {
@@ -301,7 +301,7 @@ impl Link {
         self.network.unregister(&self, &failure);
     }
 
-    /// Shows the round trip time to a member, for ever.
+    /// Samples the round-trip time. Never returns.
     async fn measure(&self) -> Failure {
         let metrics = &self.network.metrics;
         let mut ticks = interval(ROUND_TRIP_INTERVAL);
@@ -454,11 +454,11 @@ impl Link {
         }
     }
 
-    /// Waits while too much of this peer's waits for the driver. Nothing is read from it meanwhile.
+    /// Delivers one frame. Waiting for the peer's receive budget applies backpressure.
     async fn take_frame(&self, frame: &[u8]) -> Result<(), Failure> {
         self.peer.counts.received_bytes.inc_by(count(frame.len()));
         match codec::frame_tag(frame) {
-            // Nobody listens to a stranger: what it says may take far more memory than its frame.
+            // Skip decoding: a message can take far more memory than its frame.
             Some(TAG_MESSAGE)
                 if frame.len() > CONTROL_BYTES && self.network.member(self).is_none() =>
             {

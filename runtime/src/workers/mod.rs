@@ -22,7 +22,7 @@ pub(crate) struct Workers {
     pub(crate) history: Arc<Inbox<SliceId>>,
 }
 
-/// A worker that takes nothing more is dead; its last words are in the driver's inbox.
+/// A send fails only if the worker has died, and then its error is in the driver's inbox.
 impl Workers {
     pub(crate) fn write(&self, mail: LogMail) {
         let _ = self.log.send(mail);
