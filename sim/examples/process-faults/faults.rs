@@ -128,6 +128,8 @@ impl Change {
     fn attempt(self, endpoint: SocketAddr) -> Option<()> {
         let (Self::Add(member) | Self::Remove(member)) = self;
         let url = peer_url(member);
+        // A member that has just restarted may have an outdated list until it has served a read.
+        get(endpoint, "/health")?;
         let list = get(endpoint, "/v2/members")?;
         let listed = list["members"]
             .as_array()?
