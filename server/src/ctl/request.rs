@@ -172,7 +172,9 @@ impl Response {
             Some(message) => message.to_owned(),
             None => format!("unexpected status code {}", self.status.as_u16()),
         };
-        if let Some(reason) = self.headers.get("x-quorate-reason") {
+        // For unknown, duplicate and removed members, etcd's message already is the reason.
+        let is_explained = matches!(self.status.as_u16(), 404 | 409 | 410);
+        if !is_explained && let Some(reason) = self.headers.get("x-quorate-reason") {
             message = format!("{message}: {}", String::from_utf8_lossy(reason.as_bytes()));
         }
         if self.status.is_server_error() {
