@@ -30,6 +30,12 @@ impl Raft {
         }
     }
 
+    /// Whether this member refuses its clients' new data instead of forwarding it. A full follower
+    /// stops receiving entries, so it would never learn the result.
+    pub(crate) fn refuses_new_data(&self) -> bool {
+        self.is_quorum_full() || self.disk_full && !self.is_leader()
+    }
+
     pub(super) fn uses_heartbeats(&self) -> bool {
         self.membership().format() >= ClusterFormat::V2
     }

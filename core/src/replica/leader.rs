@@ -23,7 +23,7 @@ impl Replica {
         }
         let command = Arc::new(command);
         let payload = Payload::Command(command.clone());
-        if self.raft.is_quorum_full() && payload.is_refused_when_full() {
+        if self.raft.refuses_new_data() && payload.is_refused_when_full() {
             return self.reply(request, Err(RequestError::DiskFull));
         }
         // Whoever takes over from this leader shall have it.

@@ -93,13 +93,15 @@ fn without_a_quorum_of_free_disks_only_new_data_is_refused() {
 }
 
 #[test]
-fn one_full_member_of_three_blocks_no_write() {
+fn one_full_member_of_three_refuses_only_its_own_clients() {
     for place in [0, 1] {
         let mut cluster = ReplicaSet::new(3);
         let ids: [_; 3] = cluster.roles();
         cluster.step(ids[place], Input::DiskFull(true));
         for _ in 0..10 {
             assert_eq!(cluster.write(ids[2], set("/key", None)), Ok(()));
+            let refused = cluster.write(ids[place], set("/key", None));
+            assert_eq!(refused, Err(RequestError::DiskFull));
             cluster.run(Duration::from_millis(200));
         }
     }
