@@ -34,9 +34,15 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
         cluster.ask(0, "PUT", "/v2/keys/a", "value=1").await.status,
         201
     );
-    for member in 0..3 {
-        cluster.kill(member);
-    }
+    cluster.kill(1);
+    cluster.kill(2);
+    // A member may acknowledge a write that so far only the other two have on disk.
+    let synced = || async {
+        let persisted = cluster.raft(0, "persisted").await.as_u64()?;
+        (persisted >= cluster.raft(0, "last").await.as_u64()?).then_some(())
+    };
+    cluster.until("the survivor syncs its log", synced).await;
+    cluster.kill(0);
     cluster.set_flags(0, vec!["--force-new-cluster".to_owned()]);
     cluster.run(0);
     load.progresses(&cluster).await;
