@@ -64,6 +64,7 @@ pub(crate) fn enter(
             .unwrap_or_else(|_| enrollment.me.clone());
         force_new::force_new_cluster(data_dir, enrollment, me, options)?;
     }
+    force_new::record_flag(data_dir, extended.force_new_cluster)?;
     let enrollment = data_dir.enrollment(&context.identity)?;
     let mut peers = peers.unwrap_or_else(|| Peers::new(context, enrollment.me.clone()));
     let recovered = recover(data_dir, enrollment, options)?;

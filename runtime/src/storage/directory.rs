@@ -8,6 +8,7 @@
 //! birth          the bootstrap record, and whether this member is initialized
 //! ticket         the ID and first membership of a member that joined later
 //! force-new-cluster  present while `--force-new-cluster` changes the directory
+//! forced         present if the last start had `--force-new-cluster`
 //! CURRENT        which generation of tables counts
 //! tables.<gen>/  the table store: the last checkpoint
 //! wal/           the log since then, at least
@@ -48,6 +49,7 @@ const IDENTITY: &str = "identity";
 pub(super) const BIRTH: &str = "birth";
 pub(super) const TICKET: &str = "ticket";
 pub(super) const FORCE_NEW: &str = "force-new-cluster";
+pub(super) const FORCED: &str = "forced";
 const CURRENT: &str = "CURRENT";
 const WAL: &str = "wal";
 const HISTORY: &str = "history";
@@ -452,8 +454,8 @@ fn is_empty_directory(path: &Path) -> bool {
 /// Whether a file of this name may be ours.
 fn is_ours(name: &str) -> bool {
     let known = [
-        LOCK, VERSION, FORMATTING, IDENTITY, BIRTH, TICKET, FORCE_NEW, CURRENT, WAL, HISTORY,
-        RESERVE, INCOMING, FIXTURES, RESTORED,
+        LOCK, VERSION, FORMATTING, IDENTITY, BIRTH, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
+        HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
     let generation = name.trim_end_matches(".damaged").strip_prefix(TABLES);

@@ -6,13 +6,16 @@
 //! The change spans the tables, the WAL and the bootstrap record. The new record is first stored
 //! in a marker file, and any start that finds the marker finishes the change. A half-changed
 //! directory therefore never rejoins its old cluster.
+//!
+//! The flag is ignored if the previous start had it too. Left in a service file, it would otherwise
+//! split the regrown cluster into two that both accept writes.
 
 use std::io;
 
 use quorate_core::{BirthRecord, BirthState, Founder, LogId};
 use tracing::{info, warn};
 
-use super::directory::{DataDir, FORCE_NEW, TICKET, wal_error};
+use super::directory::{DataDir, FORCE_NEW, FORCED, TICKET, wal_error};
 use super::enrollment::Enrollment;
 use super::history;
 use super::recovery::{RecoveredState, recover};
@@ -25,6 +28,15 @@ pub(crate) fn is_pending(data_dir: &DataDir) -> bool {
     data_dir.path().join(FORCE_NEW).exists()
 }
 
+/// Records for the next start whether this one had the flag.
+pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartError> {
+    match (is_set, data_dir.path().join(FORCED).exists()) {
+        (true, false) => data_dir.store(FORCED, &true),
+        (false, true) => data_dir.remove_file(FORCED),
+        (true, true) | (false, false) => Ok(()),
+    }
+}
+
 /// Makes `me` the only member of a new cluster with this directory's data.
 ///
 /// # Errors
@@ -35,6 +47,15 @@ pub(crate) fn force_new_cluster(
     me: Founder,
     options: &Options,
 ) -> Result<(), StartError> {
+    let forced = data_dir.path().join(FORCED);
+    if forced.exists() && !is_pending(data_dir) {
+        warn!(
+            "ignoring --force-new-cluster: the previous start had it too; remove the flag, or \
+             delete {} and restart to force another new cluster",
+            forced.display()
+        );
+        return Ok(());
+    }
     let state = recover(data_dir, enrollment, options)?;
     let opening = &state.opening;
     if !is_pending(data_dir) {

@@ -306,6 +306,23 @@ async fn a_forced_cluster_keeps_the_data_and_refuses_the_old_members() {
 }
 
 #[tokio::test]
+async fn a_force_flag_left_in_place_does_not_split_the_regrown_cluster() {
+    let mut a = Host::first("a").await;
+    a.kill().await;
+    a.extended.force_new_cluster = true;
+    a.start().await;
+    let b = a.add(Host::new("b")).await;
+    // A start without the flag makes it effective again.
+    for (is_set, stays) in [(true, true), (false, true), (true, false)] {
+        a.kill().await;
+        a.extended.force_new_cluster = is_set;
+        a.start().await;
+        assert_eq!(a.node().cluster_id() == b.node().cluster_id(), stays);
+        a.has("/first").await;
+    }
+}
+
+#[tokio::test]
 async fn an_interrupted_force_is_finished_by_the_next_start() {
     let mut a = Host::first("a").await;
     let mut b = a.add(Host::new("b")).await;
