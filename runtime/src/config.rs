@@ -8,7 +8,7 @@ use quorate_core::membership::ClusterFormat;
 use quorate_core::wal::WalLimits;
 use quorate_core::{Config, Duration};
 
-use crate::transport::PeerTls;
+use crate::transport::{PeerTls, PeerTlsOptions};
 
 /// Everything [`start`](crate::start) needs to know.
 #[derive(Clone, Debug)]
@@ -101,6 +101,8 @@ pub struct ExtendedOptions {
     /// `--cluster-format`: the highest cluster format to offer, by default the latest. It has no
     /// effect once a higher one is active.
     pub cluster_format: Option<ClusterFormat>,
+    /// Further restrictions and certificates for peer TLS.
+    pub peer_tls: PeerTlsOptions,
     /// Writes to this member may not grow the live data beyond this many bytes.
     pub quota_bytes: Option<u64>,
     /// Whether a new cluster's first write gets index 3 instead of 1, as etcd clients expect.

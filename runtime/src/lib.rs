@@ -75,6 +75,6 @@ pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::directory::restore::{RestoreOptions, restore};
 pub use storage::directory::{disk_id, is_formatted, is_initialized};
-pub use transport::{PeerError, PeerErrorKind, PeerTls};
+pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 pub use util::dns_cache::DnsCache;
 pub use util::log_throttle::LogThrottle;

@@ -22,7 +22,7 @@ use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
 use crate::state::App;
 use crate::telemetry::logging::LogLevel;
-use crate::tls::{DeferredTls, Tls, TlsError};
+use crate::tls::{Audience, DeferredTls, Tls, TlsError};
 
 /// How long clients get to take what is already theirs when the server stops.
 const GRACE: Duration = Duration::from_secs(5);
@@ -137,7 +137,9 @@ impl Server {
             }
         }
         let client_tls = options.client_tls.as_ref();
-        let load = |tls| Tls::load(tls, &options.data_dir).map(Arc::new);
+        let versions = &options.extended().tls_versions;
+        let load =
+            |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
         let given = client_tls.filter(|tls| tls.pair.is_some());
         let given = given.map(load).transpose()?;
         let (router, tls) = (Router::new(), DeferredTls::default());
@@ -193,7 +195,9 @@ impl Server {
         let made = options.client_tls.as_ref().filter(|tls| tls.pair.is_none());
         if let Some(made) = made {
             let directory = options.data_dir.join("proxy");
-            serving.secure(tls, Arc::new(Tls::load(made, &directory)?));
+            let versions = &options.extended().tls_versions;
+            let loaded = Tls::load_for(Audience::Clients, made, versions, &directory)?;
+            serving.secure(tls, Arc::new(loaded));
         }
         let (proxy, tasks) = Proxy::start(options, serving.addresses.clone()).await?;
         info!(read_only = options.proxy.is_read_only, "proxy started");
@@ -306,8 +310,17 @@ fn peers(
     let is_served = !options.proxy.is_wanted && (tls.is_some() || cluster.scheme() == "http");
     let urls = if is_served { &*cluster.listen } else { &[] };
     let later = DeferredTls::default();
-    if let Some(tls) = tls {
-        let tls = Arc::new(Tls::load(&tls, &options.data_dir)?);
+    if let Some(mut tls) = tls {
+        let extended = options.extended();
+        tls.revoked.clone_from(&extended.peer_tls.crl);
+        tls.allowed_host.clone_from(&extended.peer_tls.allowed_host);
+        let versions = &extended.tls_versions;
+        let tls = Arc::new(Tls::load_for(
+            Audience::Peers,
+            &tls,
+            versions,
+            &options.data_dir,
+        )?);
         refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
         assert!(later.set(tls).is_ok(), "peer TLS is configured only once");
     }
@@ -452,6 +465,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.join = !options.cluster.may_format;
     extended.force_new_cluster = options.extended().force_new_cluster;
     extended.cluster_format = Some(options.extended().cluster_format);
+    extended.peer_tls = options.extended().peer_tls.clone();
     extended.quota_bytes = options.extended().quota_bytes;
     extended.reserve_first_indexes = true;
     extended

@@ -52,6 +52,7 @@ impl Peers {
         Self {
             options: TransportOptions {
                 format_max: format_max.clamp(ClusterFormat::V1, ClusterFormat::LATEST),
+                tls_options: context.extended.peer_tls.clone(),
                 ..TransportOptions::new(listen, tls, token, me, BTreeMap::new())
             },
             identity: Arc::clone(&context.identity),

@@ -1,19 +1,20 @@
 //! TLS code shared by peer and client connections: PEM files, reloading and verification.
 
+mod compat;
+mod crl;
+mod crypto;
+mod error;
+mod names;
 mod pem;
 mod reload;
 mod verify;
+mod x509;
 
-use std::sync::Arc;
-
-use rustls::crypto::CryptoProvider;
-
+#[doc(hidden)]
+pub use compat::{Checked, Renewed, Whose};
+pub use crypto::provider;
+pub use error::explain;
+pub use names::{NameRule, common_name, verify_host};
 pub use pem::PemFile;
-pub use reload::{Renewed, Source};
-pub use verify::{Checked, Whose, common_name};
-
-/// The cryptography of all of it. Always named: there may be another in the same program.
-#[must_use]
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
+pub use reload::{Reloader, Source};
+pub use verify::Verifier;

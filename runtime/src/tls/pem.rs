@@ -3,10 +3,15 @@
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{InconsistentKeys, RootCertStore};
+
+use super::crypto::provider;
+use super::x509;
 
 /// Where systems keep the CAs they trust; the first that exists counts.
 const SYSTEM_CAS: [&str; 5] = [
@@ -43,7 +48,7 @@ impl PemFile {
     /// They cannot be read, or there are none.
     pub fn read_ca(path: Option<&Path>, flag: &str) -> Result<Self, String> {
         let system = || SYSTEM_CAS.iter().map(Path::new).find(|path| path.exists());
-        let none = || format!("there is no CA to check certificates with: set {flag}");
+        let none = || format!("no system CA bundle found; set {flag}");
         Self::read(path.or_else(system).ok_or_else(none)?)
     }
 
@@ -55,7 +60,7 @@ impl PemFile {
         let certs: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.text).collect();
         let certs = certs.map_err(|e| self.wrong(e))?;
         if certs.is_empty() {
-            return Err(self.wrong("no certificate in it"));
+            return Err(self.wrong("no certificate found; expected PEM"));
         }
         Ok(certs)
     }
@@ -65,8 +70,37 @@ impl PemFile {
     /// # Errors
     /// There is none, or a broken one.
     pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
-        PrivateKeyDer::from_pem_slice(&self.text)
-            .map_err(|e| self.wrong(format_args!("no private key without a password in it: {e}")))
+        PrivateKeyDer::from_pem_slice(&self.text).map_err(|e| {
+            self.wrong(format_args!(
+                "no private key found; expected unencrypted PEM: {e}"
+            ))
+        })
+    }
+
+    /// Pairs the certificate chain in this file with its private key, for use in handshakes.
+    ///
+    /// # Errors
+    /// A file is malformed, or the key is unsupported or does not match the certificate.
+    pub fn with_key(&self, key: &Self) -> Result<Arc<SingleCertAndKey>, String> {
+        let chain = self.certificates()?;
+        let signer = provider()
+            .key_provider
+            .load_private_key(key.key()?)
+            .map_err(|_| {
+                key.wrong(
+"malformed or unsupported private key; use RSA (2048 to 4096 bits), ECDSA (P-256, P-384, P-521) \
+ or Ed25519")
+            })?;
+        // rustls would make this comparison too, but only for version 3 certificates.
+        let public_key = x509::parse(&chain[0]).map(|cert| cert.public_key().raw.to_vec());
+        let public_key = public_key.map_err(|_| self.wrong("malformed certificate"))?;
+        if signer
+            .public_key()
+            .is_some_and(|own| own.as_ref() != public_key.as_slice())
+        {
+            return Err(self.wrong_with(key, &InconsistentKeys::KeyMismatch.into()));
+        }
+        Ok(Arc::new(CertifiedKey::new(chain, signer).into()))
     }
 
     /// The certificates in it as those of CAs.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 use tracing::{info, warn};
 
-/// Files, and how something is made of them.
+/// A set of files and the configuration that is built from them.
 pub trait Source {
     /// The files as they were read.
     type Read: PartialEq;
@@ -29,15 +29,15 @@ pub trait Source {
     fn make(&self, read: &Self::Read) -> Result<Self::Made, String>;
 }
 
-/// What was made last of files that may change. Whoever took it before they did keeps it.
-pub struct Renewed<S: Source> {
+/// The latest valid configuration built from a set of files. Open connections keep their own.
+pub struct Reloader<S: Source> {
     source: S,
     current: ArcSwap<S::Made>,
     /// What was read last, good or not: the same is not tried twice.
     read: Mutex<Result<S::Read, String>>,
 }
 
-impl<S: Source> Renewed<S> {
+impl<S: Source> Reloader<S> {
     /// Reads the files for the first time, which blocks.
     ///
     /// # Errors
@@ -83,8 +83,7 @@ impl<S: Source> Renewed<S> {
             }
             Err(what) => {
                 warn!(
-                    "the {name} have changed and are not usable, so those read before stay in \
-                     use: {what}"
+                    "the {name} have changed and are not usable; keeping the previous ones: {what}"
                 );
                 None
             }
@@ -92,8 +91,8 @@ impl<S: Source> Renewed<S> {
     }
 }
 
-impl<S: Source + fmt::Debug> fmt::Debug for Renewed<S> {
+impl<S: Source + fmt::Debug> fmt::Debug for Reloader<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Renewed({:?})", self.source)
+        write!(f, "Reloader({:?})", self.source)
     }
 }

@@ -1,73 +1,212 @@
-//! Checks a certificate's common name and host name.
+//! Decides whether the certificate of a client, peer or server is trusted.
+//!
+//! A certificate is trusted if webpki finds a valid chain from it to a CA in the trusted file, or
+//! if it is pinned, that is, itself in that file. Either way it must be within its validity period,
+//! allowed for its role and not revoked, and must carry the required names.
 
-use std::fmt;
-use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, SignatureScheme,
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{
+    CertificateDer, ServerName, SignatureVerificationAlgorithm, TrustAnchor, UnixTime,
 };
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::time::ASN1Time;
+use x509_parser::x509::X509Version;
 
-/// Whose certificates are taken.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Whose {
-    /// Anybody's.
-    Anybodys,
-    /// Those with this common name: `--peer-cert-allowed-cn`.
-    CommonName(String),
-    /// Those that are valid for this host.
-    Host(ServerName<'static>),
+use super::crl::Crl;
+use super::crypto::ALGORITHMS;
+use super::error::from_webpki;
+use super::names::{NameRule, verify_host};
+use super::pem::PemFile;
+use super::x509::{Leaf, parse, sequence};
+
+/// A certificate verifier for either side of a connection. The default one trusts nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Verifier {
+    pinned: Vec<CertificateDer<'static>>,
+    anchors: Vec<TrustAnchor<'static>>,
+    /// Sent to clients, which choose their certificate by them.
+    issuers: Vec<DistinguishedName>,
+    crls: Vec<Crl>,
+    rules: Vec<NameRule>,
+    /// Checked in place of the handshake's server name.
+    host: Option<String>,
 }
 
-impl Whose {
-    fn check(&self, cert: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        match self {
-            Self::Anybodys => Ok(()),
-            Self::CommonName(wanted) => {
-                let found = common_name(cert);
-                if found.as_ref() == Some(wanted) {
-                    return Ok(());
-                }
-                let wanted = wanted.clone();
-                let wrong = Arc::new(WrongName { found, wanted });
-                Err(CertificateError::Other(OtherError(wrong)).into())
-            }
-            Self::Host(host) => verify_server_name(&ParsedCertificate::try_from(cert)?, host),
+#[derive(Clone, Copy)]
+enum Role {
+    Client,
+    Server,
+}
+
+impl Verifier {
+    /// Trusts the certificates in `trusted`, and those issued by the CAs among them.
+    ///
+    /// # Errors
+    /// The file has no usable certificate.
+    pub fn new(trusted: &PemFile) -> Result<Self, String> {
+        let mut verifier = Self::default();
+        for der in trusted.certificates()? {
+            let (Ok(cert), Ok(anchor)) = (parse(&der), webpki::anchor_from_trusted_cert(&der))
+            else {
+                continue;
+            };
+            let issuer = if may_issue(&cert) {
+                verifier.anchors.push(anchor.to_owned());
+                cert.subject()
+            } else {
+                cert.issuer()
+            };
+            verifier.issuers.push(issuer.as_raw().to_vec().into());
+            verifier.pinned.push(der.clone());
         }
+        if verifier.pinned.is_empty() {
+            return Err(trusted.wrong("no usable CA certificate"));
+        }
+        Ok(verifier)
+    }
+
+    /// Also refuses the certificates that `file` revokes.
+    ///
+    /// # Errors
+    /// The file does not hold revocation lists.
+    pub fn with_crls(mut self, file: Option<&PemFile>) -> Result<Self, String> {
+        if let Some(file) = file {
+            let invalid = || file.wrong("not a certificate revocation list in PEM or DER");
+            for der in file.revocations()? {
+                self.crls.push(Crl::parse(&der).ok_or_else(invalid)?);
+            }
+        }
+        Ok(self)
+    }
+
+    /// Also requires all of `rules`.
+    #[must_use]
+    pub fn with_names(mut self, rules: impl IntoIterator<Item = NameRule>) -> Self {
+        self.rules.extend(rules);
+        self
+    }
+
+    /// A copy for connecting to `host`, which need not be a valid TLS server name.
+    pub(crate) fn for_host(&self, host: &str) -> Self {
+        Self {
+            host: Some(host.to_owned()),
+            ..self.clone()
+        }
+    }
+
+    fn verify(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        role: Role,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let leaf = Leaf::new(cert)?;
+        let end_entity = EndEntityCert::try_from(&leaf.der).map_err(from_webpki)?;
+        if self.pinned.iter().any(|pinned| pinned == cert) {
+            self.check_pinned(&leaf.parsed, role, now)?;
+        } else {
+            let adapted = leaf.algorithms();
+            let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
+                adapted.iter().map(|algorithm| algorithm as _).collect();
+            let usage = match role {
+                Role::Client => KeyUsage::client_auth(),
+                Role::Server => KeyUsage::server_auth(),
+            };
+            let check = |path: &VerifiedPath<'_>| self.check_revocation(path);
+            end_entity
+                .verify_for_usage(
+                    &algorithms,
+                    &self.anchors,
+                    intermediates,
+                    now,
+                    usage,
+                    None,
+                    Some(&check),
+                )
+                .map_err(from_webpki)?;
+        }
+        self.rules.iter().try_for_each(|rule| rule.check(cert))
+    }
+
+    fn check_pinned(
+        &self,
+        cert: &X509Certificate<'_>,
+        role: Role,
+        time: UnixTime,
+    ) -> Result<(), CertificateError> {
+        let not_before = unix_time(cert.validity().not_before);
+        let not_after = unix_time(cert.validity().not_after);
+        let usage = cert
+            .extended_key_usage()
+            .map_err(|_| CertificateError::BadEncoding)?;
+        let allows_role = usage.is_none_or(|usage| match role {
+            Role::Client => usage.value.any || usage.value.client_auth,
+            Role::Server => usage.value.any || usage.value.server_auth,
+        });
+        if time < not_before {
+            Err(CertificateError::NotValidYetContext { time, not_before })
+        } else if time > not_after {
+            Err(CertificateError::ExpiredContext { time, not_after })
+        } else if !allows_role {
+            Err(CertificateError::InvalidPurpose)
+        } else if self.crls.iter().any(|crl| crl.revokes(cert)) {
+            Err(CertificateError::Revoked)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks each certificate of a valid chain against the lists of its issuer.
+    fn check_revocation(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
+        let mut issuer_key = sequence(&[path.anchor().subject_public_key_info.as_ref()]).into();
+        let leaf: &webpki::Cert<'_> = path.end_entity();
+        for link in path.intermediate_certificates().rev().chain([leaf]) {
+            let der = link.der();
+            let cert = parse(&der).map_err(|_| webpki::Error::BadDer)?;
+            if self.crls.iter().any(|crl| crl.revokes(&cert)) {
+                return Err(webpki::Error::CertRevoked);
+            }
+            // A list that the issuer did not sign may be missing entries.
+            let mut lists = self.crls.iter().filter(|crl| crl.covers(&cert)).peekable();
+            if lists.peek().is_some() && !lists.any(|crl| crl.is_signed_by(&issuer_key)) {
+                return Err(webpki::Error::InvalidCrlSignatureForPublicKey);
+            }
+            issuer_key = link.subject_public_key_info();
+        }
+        Ok(())
     }
 }
 
-/// A check against the CA, and of whose the certificate is.
-#[derive(Debug)]
-pub struct Checked<V: ?Sized> {
-    /// Whose it must be.
-    pub whose: Whose,
-    /// Everything else.
-    pub inner: Arc<V>,
+/// Whether a trusted certificate is a CA. Pinning a client's certificate must not let that client
+/// issue certificates for other users. Version 1 roots have no extension that could say so.
+fn may_issue(cert: &X509Certificate<'_>) -> bool {
+    cert.is_ca() || cert.version() == X509Version::V1 && cert.subject() == cert.issuer()
 }
 
-impl ServerCertVerifier for Checked<WebPkiServerVerifier> {
+fn unix_time(time: ASN1Time) -> UnixTime {
+    let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+}
+
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        end_entity: &CertificateDer<'_>,
+        cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = self.inner.verify_server_cert(
-            end_entity,
-            intermediates,
-            server_name,
-            ocsp_response,
-            now,
-        )?;
-        self.whose.check(end_entity)?;
-        Ok(verified)
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(cert, intermediates, Role::Server, now)?;
+        verify_host(cert, self.host.as_deref().unwrap_or(&server_name.to_str()))?;
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -75,8 +214,8 @@ impl ServerCertVerifier for Checked<WebPkiServerVerifier> {
         message: &[u8],
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls12_signature(message, cert, dss)
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
     }
 
     fn verify_tls13_signature(
@@ -84,31 +223,28 @@ impl ServerCertVerifier for Checked<WebPkiServerVerifier> {
         message: &[u8],
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls13_signature(message, cert, dss)
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 
-impl ClientCertVerifier for Checked<dyn ClientCertVerifier> {
+impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.issuers
     }
 
     fn verify_client_cert(
         &self,
-        end_entity: &CertificateDer<'_>,
+        cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self
-            .inner
-            .verify_client_cert(end_entity, intermediates, now)?;
-        self.whose.check(end_entity)?;
-        Ok(verified)
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify(cert, intermediates, Role::Client, now)?;
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -116,8 +252,8 @@ impl ClientCertVerifier for Checked<dyn ClientCertVerifier> {
         message: &[u8],
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls12_signature(message, cert, dss)
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
     }
 
     fn verify_tls13_signature(
@@ -125,46 +261,11 @@ impl ClientCertVerifier for Checked<dyn ClientCertVerifier> {
         message: &[u8],
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls13_signature(message, cert, dss)
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
-
-/// The common name of a certificate, if it has one.
-#[must_use]
-pub fn common_name(cert: &CertificateDer<'_>) -> Option<String> {
-    let (_, cert) = x509_parser::parse_x509_certificate(cert).ok()?;
-    let name = cert.subject().iter_common_name().next()?;
-    name.as_str().ok().map(str::to_owned)
-}
-
-/// A certificate of somebody else. rustls shows errors of others by `Debug`.
-struct WrongName {
-    found: Option<String>,
-    wanted: String,
-}
-
-impl fmt::Display for WrongName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let wanted = &self.wanted;
-        match &self.found {
-            Some(found) => write!(
-                f,
-                "it is {found:?}, --peer-cert-allowed-cn wants {wanted:?}"
-            ),
-            None => write!(f, "it has none, --peer-cert-allowed-cn wants {wanted:?}"),
-        }
-    }
-}
-
-impl fmt::Debug for WrongName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl std::error::Error for WrongName {}

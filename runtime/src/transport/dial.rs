@@ -98,10 +98,11 @@ pub(super) async fn connect(
     let endpoint = network
         .endpoint_for(address)
         .ok_or_else(|| lost("this host does not support the address family"))?;
-    let mut config = ClientConfig::new(network.credentials.sides().client);
+    let (client, server_name) = network.credentials.client_for(host);
+    let mut config = ClientConfig::new(client);
     config.transport_config(transport_config(&network.limits));
     let connecting = endpoint
-        .connect_with(config, address, host)
+        .connect_with(config, address, server_name)
         .map_err(|e| lost(&e.to_string()))?;
     let connection = timeout(network.limits.dial_timeout, connecting).await;
     Ok(connection.map_err(|_| no_response())??)

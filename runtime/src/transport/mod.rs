@@ -49,8 +49,8 @@ use crate::metrics::PeerMetrics;
 pub use diagnosis::{PeerError, PeerErrorKind};
 pub(crate) use join::JoinReply;
 use network::Network;
-pub use options::PeerTls;
 pub(crate) use options::TransportOptions;
+pub use options::{PeerTls, PeerTlsOptions};
 use refusal::CODE_BYE;
 use tls::Credentials;
 
@@ -181,7 +181,7 @@ impl Transport {
         metrics: Arc<PeerMetrics>,
         runtime: Handle,
     ) -> Result<Self, StartError> {
-        let credentials = Credentials::load(options.tls.clone());
+        let credentials = Credentials::load(options.tls.clone(), options.tls_options.clone());
         let credentials = credentials.map_err(|what| StartError::PeerTls { what })?;
         warn_of_open_network(&options);
         let sides = credentials.sides();

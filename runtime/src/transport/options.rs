@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::Founder;
 use quorate_core::membership::ClusterFormat;
+use rustls::pki_types::ServerName;
 
 /// How members prove to each other that a network may be theirs. Which member speaks is proved by
 /// its identity key in any case.
@@ -32,6 +33,18 @@ pub enum PeerTls {
     },
 }
 
+/// Further settings for [`PeerTls::Files`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PeerTlsOptions {
+    /// `--peer-crl-file`: revoked peer certificates.
+    pub crl: Option<PathBuf>,
+    /// `--peer-cert-allowed-hostname`: a host that every peer certificate must be valid for.
+    pub allowed_host: Option<ServerName<'static>>,
+    /// `--peer-client-cert-file` and `--peer-client-key-file`: used for outgoing connections.
+    pub client_pair: Option<(PathBuf, PathBuf)>,
+}
+
 /// Everything the transport needs to know.
 #[derive(Clone, Debug)]
 pub(crate) struct TransportOptions {
@@ -40,6 +53,7 @@ pub(crate) struct TransportOptions {
     pub(crate) listen: Vec<SocketAddr>,
     /// How the network is proved.
     pub(crate) tls: PeerTls,
+    pub(crate) tls_options: PeerTlsOptions,
     /// `--initial-cluster-token`.
     pub(crate) token: String,
     /// Who this member is. Disk and key are those of its identity.
@@ -64,6 +78,7 @@ impl TransportOptions {
         Self {
             listen,
             tls,
+            tls_options: PeerTlsOptions::default(),
             token,
             me,
             peers,

@@ -8,6 +8,7 @@ use quinn::{ConnectionError, ReadError, ReadExactError, TransportErrorCode, VarI
 use tracing::warn;
 
 use crate::metrics::{PeerMetrics, RefusalLabel};
+use crate::tls::explain;
 use crate::util::log_throttle::LogThrottle;
 
 /// The code of a connection closed since its member ends.
@@ -93,14 +94,13 @@ impl Reason {
         Self::ALL.get(usize::try_from(place).ok()?).copied()
     }
 
-    /// What a TLS alert says. The numbers are those of RFC 8446 §6, as rustls chooses them.
-    fn of_alert(code: TransportErrorCode) -> Option<Self> {
+    /// Classifies a TLS alert (RFC 8446 §6). 42 and 46 have many causes, which `text` tells apart.
+    fn of_alert(code: TransportErrorCode, text: &str) -> Option<Self> {
         const CRYPTO: u64 = 0x100;
         match u64::from(code).checked_sub(CRYPTO)? {
-            42 => Some(Self::WrongHost),
+            42 | 46 if text.contains("not valid for name") => Some(Self::WrongHost),
             45 => Some(Self::Expired),
-            // Only the check of the common name answers so.
-            46 => Some(Self::WrongName),
+            46 if text.contains("--peer-cert-allowed-cn") => Some(Self::WrongName),
             48 => Some(Self::UnknownCa),
             116 => Some(Self::NoCertificate),
             120 => Some(Self::Alpn),
@@ -113,13 +113,16 @@ impl Reason {
     fn tls_words(self, whose: &str, what: &str) -> String {
         let words = match self {
             Self::NoCertificate => {
-                format!("{whose} certificate is missing: none was shown, and one is required")
+                format!("{whose} certificate is missing: none was sent, but one is required")
             }
             Self::UnknownCa => format!(
                 "{whose} certificate is signed by a CA that --peer-trusted-ca-file does not hold"
             ),
             Self::Expired => format!("{whose} certificate is expired or not yet valid"),
-            Self::WrongHost => format!("{whose} certificate is not for the host of the peer URL"),
+            Self::WrongHost => format!(
+                "{whose} certificate is not for the host of the peer URL or of \
+                 --peer-cert-allowed-hostname"
+            ),
             Self::WrongName => {
                 format!("{whose} certificate has a common name that is not allowed")
             }
@@ -137,7 +140,7 @@ impl Reason {
         if what.is_empty() {
             words
         } else {
-            format!("{words} ({what})")
+            format!("{words} ({})", explain(what))
         }
     }
 }
@@ -189,18 +192,24 @@ impl Failure {
 impl From<ConnectionError> for Failure {
     fn from(error: ConnectionError) -> Self {
         match &error {
-            ConnectionError::TransportError(told) => match Reason::of_alert(told.code) {
-                Some(reason) => Self::refused(reason, reason.tls_words("the peer's", &told.reason)),
-                None => Self::Lost(error.to_string()),
-            },
-            ConnectionError::ConnectionClosed(told) => match Reason::of_alert(told.error_code) {
-                Some(reason) => {
-                    let what = String::from_utf8_lossy(&told.reason);
-                    let words = reason.tls_words("this member's", &what);
-                    Self::RefusedByPeer(Refusal::new(reason, words))
+            ConnectionError::TransportError(told) => {
+                match Reason::of_alert(told.code, &told.reason) {
+                    Some(reason) => {
+                        Self::refused(reason, reason.tls_words("the peer's", &told.reason))
+                    }
+                    None => Self::Lost(error.to_string()),
                 }
-                None => Self::Lost(error.to_string()),
-            },
+            }
+            ConnectionError::ConnectionClosed(told) => {
+                let text = String::from_utf8_lossy(&told.reason);
+                match Reason::of_alert(told.error_code, &text) {
+                    Some(reason) => Self::RefusedByPeer(Refusal::new(
+                        reason,
+                        reason.tls_words("this member's", &text),
+                    )),
+                    None => Self::Lost(error.to_string()),
+                }
+            }
             ConnectionError::ApplicationClosed(told) => {
                 let words = String::from_utf8_lossy(&told.reason);
                 match Reason::of_code(told.error_code) {

@@ -6,42 +6,65 @@
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, VerifierBuilderError, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::NoServerSessionStorage;
 use rustls::version::TLS13;
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
-use super::options::PeerTls;
-use crate::tls::{Checked, PemFile, Renewed, Source, Whose, provider};
+use super::options::{PeerTls, PeerTlsOptions};
+use crate::tls::{NameRule, PemFile, Reloader, Source, Verifier, provider};
 
 /// What both sides must speak.
 pub(super) const ALPN: &[u8] = b"quorate/1";
+
+/// The name in generated certificates, also sent for hosts that are not valid TLS server names.
+const PLACEHOLDER_NAME: &str = "quorate";
 
 /// The TLS part of both directions.
 #[derive(Clone)]
 pub(super) struct Sides {
     pub(super) client: Arc<QuicClientConfig>,
     pub(super) server: Arc<QuicServerConfig>,
+    /// What `client` was built from, if it verifies certificates.
+    verifying: Option<(Arc<rustls::ClientConfig>, Arc<Verifier>)>,
 }
 
 /// What new connections use, replaced when the files change.
 #[derive(Debug)]
-pub(super) struct Credentials(Renewed<Certificates>);
+pub(super) struct Credentials(Reloader<Certificates>);
 
 impl Credentials {
     /// Makes or reads them.
     ///
     /// # Errors
     /// Which file is wrong, and how.
-    pub(super) fn load(tls: PeerTls) -> Result<Self, String> {
-        Renewed::load(Certificates(tls)).map(Self)
+    pub(super) fn load(tls: PeerTls, options: PeerTlsOptions) -> Result<Self, String> {
+        Reloader::load(Certificates(tls, options)).map(Self)
     }
 
     pub(super) fn sides(&self) -> Sides {
         Sides::clone(&self.0.current())
+    }
+
+    /// The configuration and server name with which to dial `host`. rustls refuses some names that
+    /// resolve, such as `etcd.1`; the certificate is still verified against such a name.
+    pub(super) fn client_for<'a>(&self, host: &'a str) -> (Arc<QuicClientConfig>, &'a str) {
+        let sides = self.sides();
+        if ServerName::try_from(host).is_ok() {
+            return (sides.client, host);
+        }
+        let Some((config, verifier)) = sides.verifying else {
+            return (sides.client, PLACEHOLDER_NAME);
+        };
+        let mut config = rustls::ClientConfig::clone(&config);
+        config
+            .dangerous()
+            .set_certificate_verifier(Arc::new(verifier.for_host(host)));
+        let config = QuicClientConfig::try_from(config).expect("only the verifier differs");
+        (Arc::new(config), PLACEHOLDER_NAME)
     }
 
     /// Whether there is anything that may change.
@@ -57,7 +80,7 @@ impl Credentials {
 
 /// Where the certificates come from.
 #[derive(Debug)]
-struct Certificates(PeerTls);
+struct Certificates(PeerTls, PeerTlsOptions);
 
 /// The files as they were read, and what is done with them.
 #[derive(PartialEq, Eq)]
@@ -65,9 +88,11 @@ struct Material {
     cert: PemFile,
     key: PemFile,
     trusted_ca: PemFile,
-    /// Whether whoever connects must show a certificate.
-    asks: bool,
-    whose: Whose,
+    client_pair: Option<(PemFile, PemFile)>,
+    crl: Option<PemFile>,
+    /// Whether a connecting peer must present a certificate.
+    requires_certificate: bool,
+    names: Vec<NameRule>,
 }
 
 impl Source for Certificates {
@@ -76,29 +101,41 @@ impl Source for Certificates {
     type Made = Sides;
 
     fn name(&self) -> &'static str {
-        "TLS files for peers"
+        "peer TLS files"
     }
 
     fn read(&self) -> Result<Option<Material>, String> {
-        match &self.0 {
-            PeerTls::SelfMade => Ok(None),
+        let Self(
             PeerTls::Files {
                 cert,
                 key,
                 trusted_ca,
                 client_cert_auth,
                 allowed_cn,
-            } => Ok(Some(Material {
-                cert: PemFile::read(cert)?,
-                key: PemFile::read(key)?,
-                trusted_ca: PemFile::read_ca(trusted_ca.as_deref(), "--peer-trusted-ca-file")?,
-                asks: trusted_ca.is_some() || *client_cert_auth || allowed_cn.is_some(),
-                whose: match allowed_cn {
-                    Some(name) => Whose::CommonName(name.clone()),
-                    None => Whose::Anybodys,
-                },
-            })),
-        }
+            },
+            options,
+        ) = self
+        else {
+            return Ok(None);
+        };
+        let common_name = allowed_cn.clone().map(NameRule::CommonName);
+        let host = options.allowed_host.clone().map(NameRule::Host);
+        let names: Vec<_> = common_name.into_iter().chain(host).collect();
+        Ok(Some(Material {
+            cert: PemFile::read(cert)?,
+            key: PemFile::read(key)?,
+            trusted_ca: PemFile::read_ca(trusted_ca.as_deref(), "--peer-trusted-ca-file")?,
+            client_pair: match &options.client_pair {
+                Some((cert, key)) => Some((PemFile::read(cert)?, PemFile::read(key)?)),
+                None => None,
+            },
+            crl: options.crl.as_deref().map(PemFile::read).transpose()?,
+            requires_certificate: *client_cert_auth
+                || trusted_ca.is_some()
+                || options.crl.is_some()
+                || !names.is_empty(),
+            names,
+        }))
     }
 
     fn make(&self, read: &Option<Material>) -> Result<Sides, String> {
@@ -108,42 +145,31 @@ impl Source for Certificates {
 
 impl Material {
     fn sides(&self) -> Result<Sides, String> {
-        let certs = self.cert.certificates()?;
-        let key = self.key.key()?;
-        let roots = Arc::new(self.trusted_ca.roots()?);
-        let wrong_ca = |e: VerifierBuilderError| self.trusted_ca.wrong(e);
-        let wrong_pair = |e: rustls::Error| self.cert.wrong_with(&self.key, &e);
-        let inner =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider()).build();
-        let server_check = Arc::new(Checked {
-            whose: self.whose.clone(),
-            inner: inner.map_err(wrong_ca)?,
-        });
+        let incoming = self.cert.with_key(&self.key)?;
+        let outgoing = match &self.client_pair {
+            Some((cert, key)) => cert.with_key(key)?,
+            None => Arc::clone(&incoming),
+        };
+        let verifier = Verifier::new(&self.trusted_ca)?.with_crls(self.crl.as_ref())?;
+        let verifier = Arc::new(verifier.with_names(self.names.clone()));
         let client = client_builder()?
             .dangerous()
-            .with_custom_certificate_verifier(server_check)
-            .with_client_auth_cert(certs.clone(), key.clone_key())
-            .map_err(wrong_pair)?;
-        let server = server_builder()?;
-        let server = if self.asks {
-            let inner = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
-            server.with_client_cert_verifier(Arc::new(Checked {
-                whose: self.whose.clone(),
-                inner: inner.map_err(wrong_ca)?,
-            }))
+            .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
+            .with_client_cert_resolver(outgoing);
+        let server = if self.requires_certificate {
+            server_builder()?.with_client_cert_verifier(Arc::clone(&verifier) as _)
         } else {
-            server.with_no_client_auth()
+            server_builder()?.with_no_client_auth()
         };
-        let server = server.with_single_cert(certs, key).map_err(wrong_pair)?;
-        finish(client, server)
+        finish(client, server.with_cert_resolver(incoming), Some(verifier))
     }
 }
 
 /// A certificate that proves nothing, for peers that check nothing.
 fn self_made() -> Result<Sides, String> {
-    let what = |e: rcgen::Error| format!("cannot make a certificate: {e}");
+    let what = |e: rcgen::Error| format!("cannot generate a certificate: {e}");
     let key = rcgen::KeyPair::generate().map_err(what)?;
-    let params = rcgen::CertificateParams::new(vec!["quorate".to_owned()]).map_err(what)?;
+    let params = rcgen::CertificateParams::new(vec![PLACEHOLDER_NAME.to_owned()]).map_err(what)?;
     let cert = params.self_signed(&key).map_err(what)?;
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let any = Arc::new(AnyCertificate(provider()));
@@ -154,8 +180,8 @@ fn self_made() -> Result<Sides, String> {
     let server = server_builder()?
         .with_no_client_auth()
         .with_single_cert(vec![cert.der().clone()], key)
-        .map_err(|e| format!("cannot use the certificate just made: {e}"))?;
-    finish(client, server)
+        .map_err(|e| format!("cannot use the generated certificate: {e}"))?;
+    finish(client, server, None)
 }
 
 fn client_builder()
@@ -175,6 +201,7 @@ fn server_builder()
 fn finish(
     mut client: rustls::ClientConfig,
     mut server: rustls::ServerConfig,
+    verifier: Option<Arc<Verifier>>,
 ) -> Result<Sides, String> {
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
@@ -183,11 +210,13 @@ fn finish(
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     server.max_early_data_size = 0;
+    let verifying = verifier.map(|verifier| (Arc::new(client.clone()), verifier));
     let client = QuicClientConfig::try_from(client).map_err(|e| e.to_string())?;
     let server = QuicServerConfig::try_from(server).map_err(|e| e.to_string())?;
     Ok(Sides {
         client: Arc::new(client),
         server: Arc::new(server),
+        verifying,
     })
 }
 

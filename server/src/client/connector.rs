@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
-use quorate_runtime::tls::{PemFile, Source};
-use rustls::RootCertStore;
+use quorate_runtime::tls::{PemFile, Source, Verifier};
 
 use crate::config::Trust;
 use crate::http::client::{Hosts, HttpClient, carrier};
@@ -52,9 +51,9 @@ impl Source for Connector {
     }
 
     fn make(&self, read: &Read) -> Result<HttpClient, String> {
-        let roots = read.trusted_ca.as_ref().map(PemFile::roots);
+        let verifier = read.trusted_ca.as_ref().map(Verifier::new);
         let pair = read.pair.as_ref();
-        let pair = pair.map(|[cert, key]| Ok::<_, String>((cert.certificates()?, key.key()?)));
+        let pair = pair.map(|[cert, key]| cert.with_key(key));
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(self.dial_timeout);
         // What is sent and not taken in this time breaks the connection, as in `tcp(7)`.
@@ -65,7 +64,7 @@ impl Source for Connector {
         http.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
         // Small requests must not wait for large ones (Nagle).
         http.set_nodelay(true);
-        let roots = roots.transpose()?.unwrap_or_else(RootCertStore::empty);
-        carrier(http, roots, pair.transpose()?)
+        let verifier = verifier.transpose()?.unwrap_or_default();
+        carrier(http, verifier, pair.transpose()?)
     }
 }

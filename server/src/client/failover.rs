@@ -10,7 +10,7 @@ use http::uri::PathAndQuery;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use quorate_runtime::LogThrottle;
-use quorate_runtime::tls::Renewed;
+use quorate_runtime::tls::Reloader;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{debug, warn};
@@ -36,7 +36,7 @@ const FAILURE_WAIT: Duration = Duration::from_secs(5);
 /// An HTTP client for a whole cluster.
 #[derive(Debug)]
 pub struct Failover {
-    pub(crate) connector: Renewed<Connector>,
+    pub(crate) connector: Reloader<Connector>,
     endpoints: Mutex<Endpoints>,
     is_quorate: AtomicBool,
     request_ids: Arc<RequestIds>,
@@ -82,7 +82,7 @@ impl Failover {
     /// # Errors
     /// A TLS file is unreadable or invalid.
     pub fn new(trust: Trust, timeout: Duration) -> Result<Self, String> {
-        let connector = Renewed::load(Connector {
+        let connector = Reloader::load(Connector {
             trust,
             dial_timeout: Some(timeout),
             write_timeout: None,
@@ -96,7 +96,7 @@ impl Failover {
     }
 
     pub(crate) fn with_connector(
-        connector: Renewed<Connector>,
+        connector: Reloader<Connector>,
         failure_wait: Duration,
         response_timeout: Option<Duration>,
         via: Option<HeaderValue>,

@@ -318,11 +318,16 @@ impl Restrictions {
     }
 
     /// The first flag of them that was given.
-    fn first(&self) -> Option<&'static str> {
+    fn first(&self, flags: &Flags) -> Option<&'static str> {
         first_given([
             ("peer-trusted-ca-file", self.trusted_ca.is_some()),
             ("peer-client-cert-auth", self.client_cert_auth),
             ("peer-cert-allowed-cn", self.allowed_cn.is_some()),
+            (
+                "peer-cert-allowed-hostname",
+                flags.is_given("peer-cert-allowed-hostname"),
+            ),
+            ("peer-crl-file", flags.is_given("peer-crl-file")),
         ])
     }
 }
@@ -349,7 +354,7 @@ fn tls(
         if proxy::is_wanted(flags) {
             return Ok(PeerTls::SelfMade);
         }
-        if let Some(flag) = restrictions.first() {
+        if let Some(flag) = restrictions.first(flags) {
             return refused(format!(
                 "--{flag} would protect nothing: --listen-peer-urls is http; use https URLs \
                  there, in --initial-advertise-peer-urls and in --initial-cluster"
@@ -361,6 +366,12 @@ fn tls(
         }
         return Ok(PeerTls::SelfMade);
     }
+    if flags.text("tls-max-version") == "TLS1.2" {
+        warnings.push("--tls-max-version does not apply to peers: QUIC needs TLS 1.3".to_owned());
+    }
+    if pair.is_none() && flags.is_given("peer-client-cert-file") {
+        return refused("--peer-client-cert-file needs --peer-cert-file".to_owned());
+    }
     if auto_tls && pair.is_none() {
         let text = "--peer-auto-tls encrypts peer traffic but does not authenticate peers; use \
              --peer-cert-file and --peer-trusted-ca-file for that";
@@ -369,7 +380,7 @@ fn tls(
     if auto_tls && pair.is_some() {
         warnings.push("ignoring --peer-auto-tls because --peer-cert-file is set".to_owned());
     }
-    match (pair, restrictions.first()) {
+    match (pair, restrictions.first(flags)) {
         (Some((cert, key)), _) => Ok(PeerTls::Files {
             cert,
             key,

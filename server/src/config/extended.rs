@@ -4,9 +4,11 @@
 //! travel in a private field of its `cluster` instead.
 
 use quorate_core::membership::ClusterFormat;
+use quorate_runtime::PeerTlsOptions;
+use rustls::SupportedProtocolVersion;
 
 use super::flags::Flags;
-use super::{UsageError, values};
+use super::{UsageError, tls, values};
 
 /// Further validated settings; see [`Options::extended`](super::Options::extended).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +18,10 @@ pub struct Extended {
     pub force_new_cluster: bool,
     /// The highest cluster format that this member offers.
     pub cluster_format: ClusterFormat,
+    /// Further restrictions and certificates for peer TLS.
+    pub peer_tls: PeerTlsOptions,
+    /// The TLS versions that TCP listeners accept.
+    pub tls_versions: Vec<&'static SupportedProtocolVersion>,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
 }
@@ -25,6 +31,8 @@ impl Extended {
         Ok(Self {
             force_new_cluster: flags.is_on("force-new-cluster"),
             cluster_format: flags.one_of("cluster-format", [ClusterFormat::V1, ClusterFormat::V2]),
+            peer_tls: tls::peer_options(flags)?,
+            tls_versions: tls::versions(flags)?,
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
         })
     }

@@ -89,7 +89,7 @@ pub(super) fn is_wanted(flags: &Flags) -> bool {
 fn trust(flags: &Flags, whose: &str) -> Result<Trust, UsageError> {
     let file = |which: &str| flags.path(&format!("{whose}{which}"));
     Ok(Trust {
-        pair: pair(flags, whose)?,
+        pair: pair(flags, &format!("{whose}client-"))?.or(pair(flags, whose)?),
         trusted_ca: file("trusted-ca-file").or_else(|| file("ca-file")),
     })
 }

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use quorate_runtime::PeerTls;
-use rustls::SupportedCipherSuite;
+use quorate_runtime::{PeerTls, PeerTlsOptions};
 use rustls::crypto::ring::ALL_CIPHER_SUITES;
 use rustls::pki_types::ServerName;
+use rustls::version::{TLS12, TLS13};
+use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 
 use super::UsageError;
 use super::flags::Flags;
@@ -49,7 +50,7 @@ impl ClientTls {
             hosts: told.iter().filter_map(|url| secure_host(url)).collect(),
             client_cert_auth: flags.is_on("client-cert-auth") || ca_file.is_some(),
             trusted_ca: flags.path("trusted-ca-file").or(ca_file),
-            allowed_host: allowed_host(flags)?,
+            allowed_host: flags.read_given("client-cert-allowed-hostname", host_name)?,
             revoked: flags.path("client-crl-file"),
             cipher_suites: cipher_suites(flags, warnings)?,
         };
@@ -178,15 +179,31 @@ fn secure_host(url: &str) -> Option<ServerName<'static>> {
     counts.then(|| ServerName::try_from(host.to_owned()).ok())?
 }
 
-fn allowed_host(flags: &Flags) -> Result<Option<ServerName<'static>>, UsageError> {
-    const FLAG: &str = "client-cert-allowed-hostname";
-    if !flags.is_given(FLAG) {
-        return Ok(None);
+fn host_name(text: &str) -> Result<ServerName<'static>, String> {
+    ServerName::try_from(text.to_owned()).map_err(|_| "expected a host or an address".to_owned())
+}
+
+/// The peer TLS flags that [`PeerTls`] has no fields for.
+pub(super) fn peer_options(flags: &Flags) -> Result<PeerTlsOptions, UsageError> {
+    let mut options = PeerTlsOptions::default();
+    options.crl = flags.path("peer-crl-file");
+    options.allowed_host = flags.read_given("peer-cert-allowed-hostname", host_name)?;
+    options.client_pair = pair(flags, "peer-client-")?;
+    Ok(options)
+}
+
+/// The versions from `--tls-min-version` to `--tls-max-version`.
+pub(super) fn versions(
+    flags: &Flags,
+) -> Result<Vec<&'static SupportedProtocolVersion>, UsageError> {
+    let min: usize = flags.one_of("tls-min-version", [0, 1]);
+    let max = flags.one_of("tls-max-version", [0, 1]);
+    if min > max {
+        return Err(UsageError::new(
+            "--tls-min-version=TLS1.3 is above --tls-max-version=TLS1.2",
+        ));
     }
-    let host = flags.text(FLAG);
-    let parsed = ServerName::try_from(host.to_owned());
-    let wrong = |_| format!("--{FLAG}={host}: expected a host or an address");
-    parsed.map(Some).map_err(|e| UsageError::new(wrong(e)))
+    Ok([&TLS12, &TLS13][min..=max].to_vec())
 }
 
 /// As etcd does it: what is named counts for TLS 1.2, and 1.3, whose suites are all good, keeps

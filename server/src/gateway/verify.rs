@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_runtime::tls::{PemFile, provider};
-use rustls::client::WebPkiServerVerifier;
+use quorate_runtime::tls::{self, PemFile, provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
@@ -59,10 +58,9 @@ impl Verifier {
 
     /// The CAs are read each time, for the file may have changed.
     fn witness(&self) -> Result<Witness, String> {
-        let roots = PemFile::read_ca(self.trusted_ca.as_deref(), "--trusted-ca-file")?.roots()?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
+        let roots = PemFile::read_ca(self.trusted_ca.as_deref(), "--trusted-ca-file")?;
         Ok(Witness {
-            verifier: verifier.build().map_err(|error| error.to_string())?,
+            verifier: tls::Verifier::new(&roots)?,
             has_seen: AtomicBool::new(false),
         })
     }
@@ -71,7 +69,7 @@ impl Verifier {
 /// Checks one certificate as any client would, and remembers whether it was right.
 #[derive(Debug)]
 struct Witness {
-    verifier: Arc<WebPkiServerVerifier>,
+    verifier: tls::Verifier,
     has_seen: AtomicBool,
 }
 

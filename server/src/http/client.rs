@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{io, vec};
@@ -17,9 +18,9 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quorate_runtime::DnsCache;
-use quorate_runtime::tls::{PemFile, provider};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use quorate_runtime::tls::{PemFile, Verifier, provider};
+use rustls::ClientConfig;
+use rustls::sign::SingleCertAndKey;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -57,9 +58,6 @@ impl Service<Name> for Hosts {
     }
 }
 
-/// A certificate chain, and the key to it.
-pub(crate) type Pair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
 /// Asks other servers, and reads what they say.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiClient(HttpClient);
@@ -85,14 +83,14 @@ impl ApiClient {
     /// # Errors
     /// It cannot be read, in one line.
     pub(crate) fn new(uses_tls: bool, trusted_ca: Option<&Path>) -> Result<Self, String> {
-        let roots = if uses_tls {
-            PemFile::read_ca(trusted_ca, "--trusted-ca-file")?.roots()?
+        let verifier = if uses_tls {
+            Verifier::new(&PemFile::read_ca(trusted_ca, "--trusted-ca-file")?)?
         } else {
-            RootCertStore::empty()
+            Verifier::default()
         };
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        Ok(Self(carrier(http, roots, None)?))
+        Ok(Self(carrier(http, verifier, None)?))
     }
 
     /// Asks by this way.
@@ -142,24 +140,22 @@ impl ApiClient {
     }
 }
 
-/// Reaches servers by `http`, with TLS where a URL wants it: believes those that `roots` vouch for,
-/// and shows them `pair`.
+/// Builds a client that, for `https` URLs, checks servers with `verifier` and presents `pair`.
 ///
 /// # Errors
-/// The key is not that of the certificate, in one line.
+/// The cryptography provider supports no TLS version.
 pub(crate) fn carrier(
     mut http: HttpConnector<Hosts>,
-    roots: RootCertStore,
-    pair: Option<Pair>,
+    verifier: Verifier,
+    pair: Option<Arc<SingleCertAndKey>>,
 ) -> Result<HttpClient, String> {
     let tls = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
-        .with_root_certificates(roots);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let tls = match pair {
-        Some((certs, key)) => tls
-            .with_client_auth_cert(certs, key)
-            .map_err(|error| error.to_string())?,
+        Some(pair) => tls.with_client_cert_resolver(pair),
         None => tls.with_no_client_auth(),
     };
     http.enforce_http(false);

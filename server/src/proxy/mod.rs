@@ -18,7 +18,7 @@ use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
-use quorate_runtime::tls::Renewed;
+use quorate_runtime::tls::Reloader;
 use quorate_runtime::{CONTENT_TYPE, LogThrottle};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -61,7 +61,7 @@ pub struct Proxy {
     failover: Arc<Failover>,
     /// Requests that may be under way to members, each of which takes a connection.
     in_flight: Arc<Semaphore>,
-    for_peers: Renewed<Connector>,
+    for_peers: Reloader<Connector>,
     own: Own,
     /// How this proxy signs what it passes on, to know it again.
     via: HeaderValue,
@@ -100,7 +100,7 @@ impl Proxy {
     fn new(options: &Options, listening: Vec<SocketAddr>) -> Result<Self, String> {
         let flags = &options.proxy;
         let connector = |trust: &Trust| {
-            Renewed::load(Connector {
+            Reloader::load(Connector {
                 trust: trust.clone(),
                 dial_timeout: flags.dial_timeout,
                 write_timeout: flags.write_timeout,
@@ -225,7 +225,7 @@ impl Proxy {
 
     /// For questions of the proxy itself: to client URLs, and to peer URLs.
     fn callers(&self) -> (ApiClient, ApiClient) {
-        let caller = |by: &Renewed<Connector>| ApiClient::by((*by.current()).clone());
+        let caller = |by: &Reloader<Connector>| ApiClient::by((*by.current()).clone());
         (caller(&self.failover.connector), caller(&self.for_peers))
     }
 

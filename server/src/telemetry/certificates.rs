@@ -29,6 +29,8 @@ pub(crate) fn register(node: &Node, options: &Options) {
         files.push(("peer-cert-file", cert.clone()));
         files.extend(trusted_ca.clone().map(|ca| ("peer-trusted-ca-file", ca)));
     }
+    let outgoing = options.extended().peer_tls.client_pair.clone();
+    files.extend(outgoing.map(|(cert, _)| ("peer-client-cert-file", cert)));
     if !files.is_empty() {
         let collector = Box::new(CertificateFiles(files));
         node.metrics()

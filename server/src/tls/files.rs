@@ -3,24 +3,47 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_runtime::tls::{Checked, PemFile, Source, Whose, provider};
-use rustls::ServerConfig;
-use rustls::client::verify_server_name;
+use quorate_runtime::tls::{NameRule, PemFile, Source, Verifier, provider, verify_host};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::NoServerSessionStorage;
+use rustls::{ServerConfig, SupportedProtocolVersion};
 use tracing::warn;
 
 use super::H2;
 use crate::config::ClientTls;
 
+/// Whether a listener is configured by the client or the peer flags.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Audience {
+    Clients,
+    Peers,
+}
+
+impl Audience {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Clients => "client",
+            Self::Peers => "peer",
+        }
+    }
+
+    pub(super) const fn ca_flag(self) -> &'static str {
+        match self {
+            Self::Clients => "--trusted-ca-file",
+            Self::Peers => "--peer-trusted-ca-file",
+        }
+    }
+}
+
 /// Where the certificates come from, and what is done with them.
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) tls: ClientTls,
-    cert: PathBuf,
-    key: PathBuf,
+    pub(super) audience: Audience,
+    pub(super) versions: Vec<&'static SupportedProtocolVersion>,
+    pub(super) cert: PathBuf,
+    pub(super) key: PathBuf,
 }
 
 /// The files as they were read.
@@ -40,37 +63,18 @@ pub(super) struct Serving {
 }
 
 impl Files {
-    pub(super) fn new(tls: ClientTls, (cert, key): (PathBuf, PathBuf)) -> Self {
-        Self { tls, cert, key }
-    }
-
-    /// Who decides about the certificates of clients, if they must show one.
-    fn check(&self, read: &Read) -> Result<Option<Arc<dyn ClientCertVerifier>>, String> {
+    /// The verifier for client certificates, if they are required.
+    fn verifier(&self, read: &Read) -> Result<Option<Verifier>, String> {
         let Some(trusted_ca) = &read.trusted_ca else {
             return Ok(None);
         };
-        let roots = Arc::new(trusted_ca.roots()?);
-        let mut inner = WebPkiClientVerifier::builder_with_provider(roots, provider());
-        if let Some(revoked) = &read.revoked {
-            // As in etcd, a CA without a list has revoked nothing.
-            let lists = revoked.revocations()?;
-            inner = inner.with_crls(lists).allow_unknown_revocation_status();
-        }
-        // The CAs have been looked at, so the list is wrong where there is one.
-        let inner = inner.build().map_err(|error| match &read.revoked {
-            Some(revoked) => revoked.wrong(format_args!(
-                "{error}; it must be of version 2, which has a number (crlnumber of openssl ca)"
-            )),
-            None => trusted_ca.wrong(error),
-        })?;
-        let anybodys = || Whose::Anybodys;
-        let whose = self.tls.allowed_host.clone();
-        let whose = whose.map_or_else(anybodys, Whose::Host);
-        Ok(Some(Arc::new(Checked { whose, inner })))
+        let verifier = Verifier::new(trusted_ca)?.with_crls(read.revoked.as_ref())?;
+        let host = self.tls.allowed_host.clone().map(NameRule::Host);
+        Ok(Some(verifier.with_names(host)))
     }
 
-    /// Says what clients will not like about the certificate. It is served all the same: some do
-    /// not mind, and the files can be replaced without a restart.
+    /// Warns about defects that clients may reject. The certificate is still used, because some
+    /// clients do not verify it and it can be replaced without a restart.
     fn warn_of(&self, file: &PemFile, cert: &CertificateDer<'_>) {
         let Ok((_, parsed)) = x509_parser::parse_x509_certificate(cert) else {
             return;
@@ -90,14 +94,11 @@ impl Files {
             warn!("{}", file.wrong(why));
             return;
         }
-        let Ok(parsed) = ParsedCertificate::try_from(cert) else {
-            return;
-        };
         let mut checks = self
             .tls
             .hosts
             .iter()
-            .map(|host| verify_server_name(&parsed, host));
+            .map(|host| verify_host(cert, &host.to_str()));
         if let Some(Err(error)) = checks.find(Result::is_err) {
             let why = format!("does not cover a host in --advertise-client-urls: {error}");
             warn!("{}", file.wrong(why));
@@ -110,12 +111,15 @@ impl Source for Files {
     type Made = Serving;
 
     fn name(&self) -> &'static str {
-        "client TLS files"
+        match self.audience {
+            Audience::Clients => "client TLS files",
+            Audience::Peers => "peer TLS files (TCP)",
+        }
     }
 
     fn read(&self) -> Result<Read, String> {
         let trusted_ca = self.tls.trusted_ca.as_deref();
-        let trusted_ca = || PemFile::read_ca(trusted_ca, "--trusted-ca-file");
+        let trusted_ca = || PemFile::read_ca(trusted_ca, self.audience.ca_flag());
         let revoked = self.tls.revoked.as_deref();
         Ok(Read {
             cert: PemFile::read(&self.cert)?,
@@ -130,22 +134,20 @@ impl Source for Files {
         let cert = certs[0].clone();
         let provider = CryptoProvider {
             cipher_suites: self.tls.cipher_suites.clone(),
-            ..rustls::crypto::ring::default_provider()
+            ..Arc::unwrap_or_clone(provider())
         };
         let builder = ServerConfig::builder_with_provider(Arc::new(provider));
-        let builder = builder.with_safe_default_protocol_versions();
-        let builder = builder.map_err(|e| format!("--cipher-suites: {e}"))?;
-        let check = self.check(read)?;
-        let asks = check.is_some();
-        let builder = match check {
-            Some(check) => builder.with_client_cert_verifier(check),
+        let builder = builder.with_protocol_versions(&self.versions);
+        let builder = builder.map_err(|e| format!("--cipher-suites and --tls-max-version: {e}"))?;
+        let verifier = self.verifier(read)?.map(Arc::new);
+        let verifies_clients = verifier.is_some();
+        let builder = match verifier {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
             None => builder.with_no_client_auth(),
         };
-        let mut config = builder
-            .with_single_cert(certs, read.key.key()?)
-            .map_err(|e| read.cert.wrong_with(&read.key, &e))?;
+        let mut config = builder.with_cert_resolver(read.cert.with_key(&read.key)?);
         config.alpn_protocols = vec![H2.to_vec(), b"http/1.1".to_vec()];
-        if asks {
+        if verifies_clients {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }

@@ -14,8 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_runtime::LogThrottle;
-use quorate_runtime::tls::{Renewed, common_name};
+use quorate_runtime::tls::{Reloader, common_name};
 use rustls::server::Acceptor;
+use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
@@ -27,6 +28,7 @@ use tokio_rustls::server::TlsStream;
 use tracing::{debug, warn};
 
 use crate::config::ClientTls;
+pub(crate) use files::Audience;
 use files::Files;
 use refusal::Refusal;
 
@@ -50,9 +52,9 @@ pub struct CommonName(pub Arc<str>);
 /// TLS towards clients.
 #[derive(Debug)]
 pub struct Tls {
-    files: Renewed<Files>,
+    files: Reloader<Files>,
     /// Who was told in the log to have failed, and why.
-    throttle: LogThrottle<(IpAddr, &'static str)>,
+    throttle: LogThrottle<(IpAddr, String)>,
 }
 
 /// What is there once the files were read: those of `--auto-tls` are made when the data directory
@@ -70,9 +72,9 @@ pub(crate) struct Secured {
     pub(crate) name: Option<CommonName>,
 }
 
-/// Files for TLS towards clients are not as they should be. The operator mends them.
+/// A TLS file is missing or invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("client TLS: {0}")]
+#[error("{0}")]
 pub struct TlsError(String);
 
 impl Tls {
@@ -82,13 +84,31 @@ impl Tls {
     /// # Errors
     /// Which file is wrong, and how.
     pub fn load(tls: &ClientTls, data_dir: &Path) -> Result<Self, TlsError> {
+        Self::load_for(Audience::Clients, tls, ALL_VERSIONS, data_dir)
+    }
+
+    /// Like [`Tls::load`], for either kind of listener and only the given protocol versions.
+    pub(crate) fn load_for(
+        audience: Audience,
+        tls: &ClientTls,
+        versions: &[&'static SupportedProtocolVersion],
+        data_dir: &Path,
+    ) -> Result<Self, TlsError> {
         let pair = match &tls.pair {
             Some(pair) => Ok(pair.clone()),
             None => self_signed::pair(data_dir, &tls.hosts),
         };
-        let files = pair.and_then(|pair| Renewed::load(Files::new(tls.clone(), pair)));
+        let files = pair.and_then(|(cert, key)| {
+            Reloader::load(Files {
+                tls: tls.clone(),
+                audience,
+                versions: versions.to_vec(),
+                cert,
+                key,
+            })
+        });
         Ok(Self {
-            files: files.map_err(TlsError)?,
+            files: files.map_err(|error| TlsError(format!("{} TLS: {error}", audience.name())))?,
             throttle: LogThrottle::default(),
         })
     }
@@ -132,7 +152,8 @@ impl Tls {
     }
 
     async fn handshake(&self, stream: TcpStream, here: SocketAddr) -> Result<Secured, Refusal> {
-        let broken = |error: io::Error| Refusal::new(&error, None);
+        let audience = self.files.source().audience;
+        let broken = |error: io::Error| Refusal::new(&error, audience, None);
         let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
         let begun = begun.map_err(broken)?;
         // An address is never named, so it is the one that was connected to.
@@ -143,7 +164,7 @@ impl Tls {
         let stream = match finishing.into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                let refusal = Refusal::new(&error, Some((&asked, &serving.cert)));
+                let refusal = Refusal::new(&error, audience, Some((&asked, &serving.cert)));
                 part(stream).await;
                 return Err(refusal);
             }
@@ -165,11 +186,14 @@ impl Tls {
 
     fn tell(&self, client: IpAddr, refusal: &Refusal) {
         let Refusal { reason, words } = refusal;
+        let audience = self.files.source().audience.name();
+        // One cause must not hide another. Messages differ in their details, such as the time.
+        let cause = words.chars().take_while(|&c| c != ':').take(64).collect();
         match reason {
-            Some(reason) if self.throttle.allow((client, reason)) => {
-                warn!(%client, reason, "client TLS handshake failed: {words}");
+            Some(reason) if self.throttle.allow((client, cause)) => {
+                warn!(%client, reason, "{audience} TLS handshake failed: {words}");
             }
-            _ => debug!(%client, "client TLS handshake failed: {words}"),
+            _ => debug!(%client, "{audience} TLS handshake failed: {words}"),
         }
     }
 }

@@ -3,10 +3,11 @@
 use std::io;
 use std::time::Duration;
 
-use rustls::client::verify_server_name;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::ParsedCertificate;
+use quorate_runtime::tls::{explain, verify_host};
+use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, Error};
+
+use super::files::Audience;
 
 /// Why there is no TLS with a client.
 #[derive(Debug, PartialEq, Eq)]
@@ -18,7 +19,12 @@ pub(super) struct Refusal {
 
 impl Refusal {
     /// `served` is the host that the client asked for, and the certificate it got.
-    pub(super) fn new(error: &io::Error, served: Option<(&str, &CertificateDer<'_>)>) -> Self {
+    pub(super) fn new(
+        error: &io::Error,
+        audience: Audience,
+        served: Option<(&str, &CertificateDer<'_>)>,
+    ) -> Self {
+        let ca_flag = audience.ca_flag();
         let inner = error.get_ref().and_then(|e| e.downcast_ref::<Error>());
         let Some(inner) = inner else {
             return Self {
@@ -33,11 +39,24 @@ impl Refusal {
         let (reason, words) = match inner {
             Error::NoCertificatesPresented => (
                 "no_certificate",
-                "the client sent no certificate, but --client-cert-auth or --trusted-ca-file \
-                 requires one"
-                    .to_owned(),
+                format!(
+                    "the client sent no certificate, but one is required; clients also withhold \
+                     one whose CA is not in {ca_flag} or whose key type is unsupported"
+                ),
             ),
-            Error::InvalidCertificate(why) => ("certificate", refused(why)),
+            Error::InvalidCertificate(CertificateError::UnknownIssuer) => (
+                "certificate",
+                format!("the certificate is not signed by a CA in {ca_flag}"),
+            ),
+            Error::InvalidCertificate(_) => ("certificate", explain(&inner.to_string()).to_owned()),
+            Error::PeerIncompatible(why) => (
+                "tls",
+                format!(
+                    "no common TLS parameters ({why:?}); compare the client's settings with \
+                     --tls-min-version, --tls-max-version, --cipher-suites and the server's key \
+                     type"
+                ),
+            ),
             Error::AlertReceived(alert) => ("alert", told(*alert, served)),
             other => ("tls", other.to_string()),
         };
@@ -55,20 +74,9 @@ impl Refusal {
     }
 }
 
-/// What is wrong with the certificate of a client.
-fn refused(why: &CertificateError) -> String {
-    if *why == CertificateError::UnknownIssuer {
-        return "its certificate is not signed by a CA in --trusted-ca-file".to_owned();
-    }
-    format!("its certificate is refused: {why}")
-}
-
 /// What a client says against this server, and whether the name is the reason.
 fn told(alert: AlertDescription, served: Option<(&str, &CertificateDer<'_>)>) -> String {
-    let mismatch = served.and_then(|(asked, cert)| {
-        let cert = ParsedCertificate::try_from(cert).ok()?;
-        verify_server_name(&cert, &ServerName::try_from(asked).ok()?).err()
-    });
+    let mismatch = served.and_then(|(host, cert)| verify_host(cert, host).err());
     match mismatch {
         Some(Error::InvalidCertificate(why)) => {
             format!("the client rejected this server, {alert:?}: {why}")

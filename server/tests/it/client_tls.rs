@@ -456,7 +456,11 @@ async fn files_that_cannot_be_served_are_named_at_the_start() {
     let with_list = [&flags[..], &[&list, &ca]].concat();
     files.give(&files.authority.sign("server", |_| {}));
     let path = files.path("ca").display().to_string();
-    check_refused(&data, &with_list, &[&path, "of version 2"]);
+    check_refused(
+        &data,
+        &with_list,
+        &[&path, "not a certificate revocation list"],
+    );
     assert!(!data.exists(), "nothing was made");
 
     // Some clients do not mind, so these are served, with a word.

@@ -8,6 +8,7 @@ mod blocking;
 mod bootstrap;
 mod caller;
 mod capacity;
+mod certificates;
 mod client;
 mod client_tls;
 mod cluster;

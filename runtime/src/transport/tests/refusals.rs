@@ -27,7 +27,7 @@ impl Rogue {
     /// One that would be let in as `b`, if it did nothing wrong.
     fn new(victim: &Member) -> Self {
         let endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
-        let credentials = Credentials::load(PeerTls::SelfMade).expect("made");
+        let credentials = Credentials::load(PeerTls::SelfMade, Default::default()).expect("made");
         let identity = Identity::generate();
         let mut hello = victim.transport().network.hello(None);
         hello.to = Some("a".to_owned());

@@ -311,7 +311,8 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
 #[test]
 fn files_that_are_wrong_are_named() {
     let ca = Ca::new("ca");
-    let load = |files: &Files| super::super::tls::Credentials::load(files.tls());
+    let load =
+        |files: &Files| super::super::tls::Credentials::load(files.tls(), Default::default());
     let check = |name: &str, pem: &str, part: &str| {
         let files = Files::new(&ca, &ca.sign(|_| {}));
         load(&files).expect("they are good");
@@ -331,7 +332,8 @@ fn files_that_are_wrong_are_named() {
 fn a_broken_replacement_keeps_what_was_there() {
     let ca = Ca::new("ca");
     let files = Files::new(&ca, &ca.sign(|_| {}));
-    let credentials = super::super::tls::Credentials::load(files.tls()).expect("good");
+    let credentials =
+        super::super::tls::Credentials::load(files.tls(), Default::default()).expect("good");
     assert!(credentials.refresh().is_none(), "nothing changed");
     // The certificate first: for a while its key is another's.
     let next = ca.sign(|_| {});
@@ -344,4 +346,32 @@ fn a_broken_replacement_keeps_what_was_there() {
     assert!(credentials.refresh().is_none());
     files.write("key", &next.1);
     assert!(credentials.refresh().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_that_are_not_valid_server_names_are_dialed_and_verified() {
+    let ca = Ca::new("ca");
+    let wildcard = ca.sign(|params| {
+        params.subject_alt_names = vec![SanType::DnsName("*.1".try_into().expect("a name"))];
+    });
+    let files = Files::new(&ca, &wildcard);
+    for (tls, host, is_valid) in [
+        (PeerTls::SelfMade, "etcd.1", true),
+        (files.tls(), "etcd.1", true),
+        (files.tls(), "etcd.2", false),
+    ] {
+        let [a, b] = pair(tls.clone(), tls);
+        let network = &b.transport().network;
+        match dial(network, &network.all_peers()[0], host, a.address())
+            .await
+            .map(drop)
+        {
+            // The dial loop may have connected first.
+            Ok(()) | Err(Failure::Duplicate) if is_valid => {}
+            Err(Failure::Refused(refusal)) if !is_valid => {
+                assert_eq!(refusal.reason.label(), "tls_wrong_host")
+            }
+            other => panic!("{host}: {other:?}"),
+        }
+    }
 }

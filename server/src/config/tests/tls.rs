@@ -98,3 +98,33 @@ fn cipher_suites_are_those_named_and_what_tls_1_3_has() {
     let error = asked(&["--cipher-suites=x"], &[]).expect_err("no suite");
     assert!(error.to_string().contains("TLS_AES_128_GCM_SHA256"));
 }
+
+#[test]
+fn outgoing_certificates_and_peer_restrictions_are_validated() {
+    let flags = [
+        "--proxy=on",
+        "--cert-file=a",
+        "--key-file=b",
+        "--client-cert-file=c",
+        "--client-key-file=d",
+    ];
+    assert_eq!(
+        options(&flags, &[]).proxy.for_clients.pair,
+        Some(("c".into(), "d".into()))
+    );
+    check_refused(
+        &["--client-cert-file=c"],
+        "--client-cert-file needs --client-key-file",
+    );
+    check_refused(
+        &["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"],
+        "--tls-min-version=TLS1.3 is above --tls-max-version=TLS1.2",
+    );
+    for flag in ["--peer-crl-file=a", "--peer-cert-allowed-hostname=a"] {
+        let error = asked(&[flag], &[]).expect_err("peer URLs are http");
+        assert!(
+            error.to_string().contains("would protect nothing"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,271 @@
+//! Certificates that etcd accepts and web browsers would not, and the TLS flags for peers.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_runtime::tls::{PemFile, Verifier, explain, provider, verify_host};
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier as _;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, SupportedProtocolVersion};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use crate::auth::{as_root, people};
+use crate::caller::Requests;
+use crate::cluster::{Cluster, write};
+use crate::harness::{Scratch, Served};
+use crate::process::Process;
+
+const BOTH: &str = "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0";
+
+/// A file made by testdata/tls/generate.
+fn path(name: &str) -> String {
+    let extension = if name.contains('.') { "" } else { ".pem" };
+    format!(
+        "{}/testdata/tls/{name}{extension}",
+        env!("CARGO_MANIFEST_DIR")
+    )
+}
+
+fn file(name: &str) -> PemFile {
+    PemFile::read(path(name).as_ref()).expect("a fixture")
+}
+
+fn pair_flags(prefix: &str, name: &str) -> Vec<String> {
+    ["cert", "key"]
+        .map(|part| format!("--{prefix}{part}-file={}", path(name)))
+        .to_vec()
+}
+
+fn flags(prefix: &str, name: &str, trusted: &str, more: &[&str]) -> Vec<String> {
+    let mut flags = pair_flags(prefix, name);
+    flags.push(format!("--{prefix}trusted-ca-file={}", path(trusted)));
+    flags.extend(more.iter().map(|&flag| flag.to_owned()));
+    flags
+}
+
+fn borrowed(flags: &[String]) -> Vec<&str> {
+    flags.iter().map(String::as_str).collect()
+}
+
+/// The status of a GET with the certificate `cert` and the key of `key`; `None` if TLS fails.
+async fn get(
+    address: SocketAddr,
+    (cert, key): (&str, &str),
+    version: &'static SupportedProtocolVersion,
+) -> Option<u16> {
+    let key = provider()
+        .key_provider
+        .load_private_key(file(key).key().expect("a key"));
+    let pair = CertifiedKey::new(
+        file(cert).certificates().expect("a chain"),
+        key.expect("a key"),
+    );
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[version])
+        .expect("a supported version")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier::new(&file("ca")).expect("a CA")))
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
+    let stream = TcpStream::connect(address).await.expect("a server");
+    let name = ServerName::from(address.ip());
+    let stream = TlsConnector::from(Arc::new(config))
+        .connect(name, stream)
+        .await
+        .ok()?;
+    let (status, _) = Requests::over(stream)
+        .await
+        .ok()?
+        .ask("GET", "")
+        .await
+        .ok()?;
+    Some(status.as_u16())
+}
+
+#[test]
+fn valid_certificates_are_accepted_and_refusals_name_their_cause() {
+    let crl = Some("ca.crl");
+    for (cert, trusted, crl, expected) in [
+        ("v1", "ca", crl, "accepted"),
+        ("v1-by-intermediate", "ca", None, "accepted"),
+        ("p521", "ca", crl, "accepted"),
+        ("by-p521", "ca-p521-v1", crl, "accepted"),
+        ("v1", "ca-p521-v1", None, "not signed by a trusted CA"),
+        ("v1-wrong-ca", "ca", None, "another CA of the same name"),
+        ("sha512-wrong-ca", "ca", None, "another CA of the same name"),
+        ("v1-expired", "ca", None, "expired"),
+        ("v1-revoked", "ca", crl, "revoked"),
+        ("revoked", "ca", crl, "revoked"),
+        ("v1-by-intermediate", "ca", crl, "revoked"),
+        ("revoked", "ca", Some("ca-same-name.crl"), "replace the CRL"),
+        ("by-v1", "ca", None, "must be version 3"),
+        ("by-leaf", "ca", None, "not a CA"),
+        ("sha1", "ca", None, "SHA-1"),
+        ("server-only", "ca", None, "clientAuth"),
+        ("self-signed", "ca", None, "not itself trusted"),
+        // Pinning admits that certificate only, and waives no other check.
+        ("self-signed", "self-signed", None, "accepted"),
+        ("leaf", "leaf", crl, "accepted"),
+        ("v1", "v1", None, "accepted"),
+        ("p521", "leaf", None, "not signed by a trusted CA"),
+        ("by-leaf", "leaf", None, "not a CA"),
+        ("by-v1", "v1", None, "must be version 3"),
+        ("v1-expired", "v1-expired", None, "expired"),
+        ("revoked", "revoked", crl, "revoked"),
+        ("server-only", "server-only", None, "clientAuth"),
+    ] {
+        let verifier = Verifier::new(&file(trusted)).expect("a trusted file");
+        let verifier = verifier.with_crls(crl.map(file).as_ref()).expect("a CRL");
+        let chain = file(cert).certificates().expect("a chain");
+        let result = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+        let result = result.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
+        assert!(
+            explain(&result).contains(expected),
+            "{cert}, trusting {trusted}: {result}"
+        );
+    }
+}
+
+#[test]
+fn a_version_1_certificate_with_any_byte_changed_is_refused() {
+    let verifier = Verifier::new(&file("ca")).expect("a CA");
+    let original = file("v1").certificates().expect("a chain").remove(0);
+    for position in 0..original.len() {
+        for bit in [0x01, 0x20, 0x80] {
+            let mut changed = original.to_vec();
+            changed[position] ^= bit;
+            let result = verifier.verify_client_cert(&changed.into(), &[], UnixTime::now());
+            assert!(result.is_err(), "byte {position}, bit {bit:#x}");
+        }
+    }
+}
+
+#[test]
+fn host_names_match_as_in_go() {
+    for (name, host, expected) in [
+        ("*.test", "pod.test", true),
+        ("*.test", "POD.Test.", true),
+        ("etcd.1", "etcd.1", true),
+        ("::1", "::1", true),
+        ("*.test", "test", false),
+        ("*.test", "a.pod.test", false),
+        ("p*.test", "pod.test", false),
+        ("*.0.0.1", "127.0.0.1", false),
+        ("127.0.0.2", "127.0.0.1", false),
+    ] {
+        let made = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
+        assert_eq!(
+            verify_host(made.cert.der(), host).is_ok(),
+            expected,
+            "{name} for {host}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn handshakes_work_with_version_1_and_p521_and_need_the_private_key() {
+    let crl = format!("--client-crl-file={}", path("ca.crl"));
+    let scratch = Scratch::new();
+    let flags = flags("", "p521", "ca", &[BOTH, &crl]);
+    let mut server = Process::start(&scratch.join("data"), &borrowed(&flags));
+    for version in [&TLS12, &TLS13] {
+        for (pair, expected) in [
+            (("v1", "v1"), Some(404)),
+            (("p521", "p521"), Some(404)),
+            (("v1", "leaf"), None),
+            (("p521", "ca-p521-v1"), None),
+            (("v1-revoked", "v1-revoked"), None),
+        ] {
+            assert_eq!(
+                get(server.address, pair, version).await,
+                expected,
+                "{pair:?}"
+            );
+        }
+    }
+    server.says("the private key does not match");
+    server.says("the certificate is revoked");
+    assert!(file("v1").with_key(&file("v1")).is_ok());
+    assert!(file("v1").with_key(&file("leaf")).is_err());
+}
+
+#[tokio::test]
+async fn the_last_common_name_is_the_user() {
+    let flags = flags("", "leaf", "ca", &[BOTH, "--client-cert-auth"]);
+    let server = Served::start(&borrowed(&flags)).await;
+    let mut root = server.client().await;
+    people(&mut root).await;
+    as_root(&mut root, "PUT", "/v2/auth/enable", "").await;
+    let pair = ("two-names", "two-names");
+    assert_eq!(get(server.address, pair, &TLS13).await, Some(401));
+    let grant = r#"{"role":"writer","grant":{"kv":{"read":["/a"]}}}"#;
+    as_root(&mut root, "PUT", "/v2/auth/roles/writer", grant).await;
+    assert_eq!(get(server.address, pair, &TLS13).await, Some(404));
+}
+
+#[tokio::test]
+async fn tls_versions_can_be_restricted() {
+    for (flag, allowed, refused) in [
+        ("--tls-min-version=TLS1.3", &TLS13, &TLS12),
+        ("--tls-max-version=TLS1.2", &TLS12, &TLS13),
+    ] {
+        let server = Served::start(&borrowed(&flags("", "leaf", "ca", &[BOTH, flag]))).await;
+        assert_eq!(
+            get(server.address, ("leaf", "leaf"), allowed).await,
+            Some(404)
+        );
+        assert_eq!(get(server.address, ("leaf", "leaf"), refused).await, None);
+    }
+}
+
+fn two_members(flags: &[String]) -> Cluster {
+    let mut cluster = Cluster::new(2, &[]).secured();
+    for member in 0..2 {
+        cluster.set_flags(member, flags.to_vec());
+        cluster.run(member);
+    }
+    cluster
+}
+
+#[tokio::test]
+async fn peers_with_acceptable_certificates_form_a_cluster() {
+    let crl = format!("--peer-crl-file={}", path("ca.crl"));
+    let restrictions = [
+        &*crl,
+        "--peer-cert-allowed-cn=alice",
+        "--peer-cert-allowed-hostname=localhost",
+    ];
+    let outgoing = pair_flags("peer-client-", "v1");
+    for flags in [
+        flags("peer-", "self-signed", "self-signed", &[]),
+        flags("peer-", "two-names", "ca", &restrictions),
+        flags("peer-", "server-only", "ca", &borrowed(&outgoing)),
+    ] {
+        let cluster = two_members(&flags);
+        write(&cluster, "k").await;
+    }
+}
+
+#[tokio::test]
+async fn refused_peers_are_logged_with_the_cause() {
+    let crl = format!("--peer-crl-file={}", path("ca.crl"));
+    for (cert, flag, cause) in [
+        ("two-names", "--peer-cert-allowed-cn=root", "common name"),
+        ("revoked", &crl, "the certificate is revoked"),
+        (
+            "leaf",
+            "--peer-cert-allowed-hostname=other",
+            "not valid for name",
+        ),
+        ("server-only", "", "clientAuth"),
+        ("self-signed", "", "not itself trusted"),
+    ] {
+        let cluster = two_members(&flags("peer-", cert, "ca", &[flag]));
+        cluster.logs(0, 0, cause).await;
+        let log = cluster.log(0);
+        assert_eq!(log.contains("common name"), cert == "two-names", "{log}");
+        assert!(!log.contains("serving clients"), "{log}");
+    }
+}
