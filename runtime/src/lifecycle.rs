@@ -188,6 +188,7 @@ fn live(
         birth: start.opening.birth.clone(),
         metrics,
         watch_credit: options.watch_credit,
+        auth_changes: watch::Sender::new(()),
         auth: ArcSwap::new(Arc::clone(start.opening.store.auth())),
         membership: ArcSwap::from_pointee(start.membership.clone()),
         member_changes,

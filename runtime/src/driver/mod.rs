@@ -334,6 +334,7 @@ impl Driver {
         let auth = self.replica.store().auth();
         if !Arc::ptr_eq(auth, &self.shared.auth.load()) {
             self.shared.auth.store(Arc::clone(auth));
+            self.shared.auth_changes.send_replace(());
         }
     }
 

@@ -44,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) transfer_timeout: Duration,
     pub(crate) format_gate: FormatGate,
     pub(crate) data_dir: PathBuf,
+    /// Signaled after `auth` is replaced.
+    pub(crate) auth_changes: watch::Sender<()>,
 }
 
 /// Receives a new watch, or the reason why it could not start.

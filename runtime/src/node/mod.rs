@@ -219,6 +219,13 @@ impl Node {
         self.shared.auth.load_full()
     }
 
+    /// Signals each later change of [`Node::auth`], before any watch receives an event that follows
+    /// the change in the log.
+    #[must_use]
+    pub fn auth_changes(&self) -> tokio::sync::watch::Receiver<()> {
+        self.shared.auth_changes.subscribe()
+    }
+
     /// This member's metrics. What comes from core is as fresh as the last [`Node::view`].
     #[must_use]
     pub fn metrics(&self) -> &Metrics {

@@ -124,23 +124,46 @@ impl Authorizer<'_> {
         if !auth.is_enabled() {
             return Ok(Permit { auth });
         }
-        let who = self.identify(head, &auth).await?;
-        if may(&auth, who.as_deref()) {
+        let claim = Claim::of(head);
+        let user = claim.verify(&auth, self.passwords).await?;
+        if may(&auth, user) {
             Ok(Permit { auth })
         } else {
             Err(Denied::Credentials)
         }
     }
+}
 
-    /// The user a request comes from, or nobody where it does not say.
-    async fn identify(&self, head: &Parts, auth: &Auth) -> Result<Option<String>, Denied> {
-        let Some(credentials) = Credentials::read(&head.headers)? else {
-            return Ok(certified(head).filter(|name| auth.users().contains_key(name)));
+/// The identity that a request claims, not yet verified.
+pub(super) struct Claim {
+    credentials: Result<Option<Credentials>, Denied>,
+    certified: Option<String>,
+}
+
+impl Claim {
+    pub(super) fn of(head: &Parts) -> Self {
+        Self {
+            credentials: Credentials::read(&head.headers),
+            certified: certified(head),
+        }
+    }
+
+    /// The authenticated user, or `None` for a guest.
+    pub(super) async fn verify(
+        &self,
+        auth: &Auth,
+        passwords: &Passwords,
+    ) -> Result<Option<&str>, Denied> {
+        let credentials = self.credentials.as_ref().map_err(|&denied| denied)?;
+        let Some(Credentials { name, password }) = credentials else {
+            return Ok(self
+                .certified
+                .as_deref()
+                .filter(|&name| auth.users().contains_key(name)));
         };
-        let Credentials { name, password } = credentials;
-        let user = auth.users().get(&name);
+        let user = auth.users().get(name);
         let hash = user.map(|user| &*user.password);
-        match self.passwords.is_right(&name, &password, hash).await {
+        match passwords.is_right(name, password, hash).await {
             Ok(true) if user.is_some() => Ok(Some(name)),
             Ok(_) => Err(Denied::Credentials),
             Err(PasswordError::Busy | PasswordError::Unfit) => Err(Denied::Busy),

@@ -2,3 +2,4 @@
 
 pub mod authorize;
 pub mod passwords;
+pub(crate) mod revocation;

@@ -63,9 +63,12 @@ pub enum PasswordError {
     Unfit,
 }
 
-/// Checks passwords.
+/// Checks passwords. Clones share their queues and cache.
+#[derive(Clone, Debug)]
+pub struct Passwords(Arc<Shared>);
+
 #[derive(Debug)]
-pub struct Passwords {
+struct Shared {
     key: hmac::Key,
     names: RandomState,
     lanes: [Lane; LANES],
@@ -95,7 +98,7 @@ impl Default for Passwords {
     fn default() -> Self {
         let random = ring::rand::SystemRandom::new();
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &random);
-        Self {
+        Self(Arc::new(Shared {
             key: key.expect("the system has random numbers"),
             names: RandomState::new(),
             lanes: std::array::from_fn(|_| Lane::default()),
@@ -106,7 +109,7 @@ impl Default for Passwords {
                 right: Mutex::default(),
                 wrong: Mutex::default(),
             }),
-        }
+        }))
     }
 }
 
@@ -123,23 +126,23 @@ impl Passwords {
         hash: Option<&str>,
     ) -> Result<bool, PasswordError> {
         let sum = self.sum(name, password, hash);
-        if let Some(known) = self.bench.recall(&sum) {
+        if let Some(known) = self.0.bench.recall(&sum) {
             return Ok(known);
         }
         let lane = match hash {
             Some(_) => {
-                let lane = self.names.hash_one(name) % LANES as u64;
-                &self.lanes[usize::try_from(lane).expect("there are few lanes")]
+                let lane = self.0.names.hash_one(name) % LANES as u64;
+                &self.0.lanes[usize::try_from(lane).expect("there are few lanes")]
             }
-            None => &self.nobody,
+            None => &self.0.nobody,
         };
         let head = lane.wait().await?;
         // Many connections of one client come at once: the first one has answered for all.
-        if let Some(known) = self.bench.recall(&sum) {
+        if let Some(known) = self.0.bench.recall(&sum) {
             return Ok(known);
         }
         let (password, hash) = (password.to_vec(), hash.unwrap_or(NOBODY).to_owned());
-        let bench = Arc::clone(&self.bench);
+        let bench = Arc::clone(&self.0.bench);
         let check = tokio::spawn(async move {
             let began = Instant::now();
             let is_right = bench.work(move || verify(&password, &hash)).await;
@@ -165,8 +168,8 @@ impl Passwords {
         if is_hash(&password)? {
             return Ok(password);
         }
-        let head = self.new.wait().await?;
-        let bench = Arc::clone(&self.bench);
+        let head = self.0.new.wait().await?;
+        let bench = Arc::clone(&self.0.bench);
         let hash = tokio::spawn(async move {
             let hash = bench.work(move || hash(password.as_bytes())).await;
             drop(head);
@@ -176,7 +179,7 @@ impl Passwords {
     }
 
     fn sum(&self, name: &str, password: &[u8], hash: Option<&str>) -> Sum {
-        let mut context = hmac::Context::with_key(&self.key);
+        let mut context = hmac::Context::with_key(&self.0.key);
         for part in [name.as_bytes(), password, hash.unwrap_or(NOBODY).as_bytes()] {
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
@@ -338,7 +341,7 @@ mod tests {
         let asked = passwords.is_right("root", b"rq", Some(FROM_ETCD));
         let hung_up = tokio::time::timeout(Duration::from_millis(1), asked).await;
         assert!(hung_up.is_err(), "a check takes longer");
-        let head = passwords.lanes.iter().map(|lane| &lane.head);
+        let head = passwords.0.lanes.iter().map(|lane| &lane.head);
         let busy = head.filter(|head| head.available_permits() == 0);
         assert_eq!(busy.count(), 1, "the next one at this name waits");
         let again = passwords.is_right("root", b"rq", Some(FROM_ETCD)).await;

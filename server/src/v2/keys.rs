@@ -13,6 +13,7 @@ use super::error::{Code, Error};
 use super::params::{self, Params};
 use super::{event_stream, headers, json, listing, watch};
 use crate::auth::authorize::{self, Denied};
+use crate::auth::revocation::WatchAccess;
 use crate::config::LocalReads;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
@@ -75,7 +76,9 @@ where
         admitted => admitted?,
     };
     let answered = if params.wait {
-        watch::serve(app, path, &params, &head.headers).await
+        let access = WatchAccess::new(&app.node, &app.passwords, head, access, permit.at());
+        let started = watch::serve(app, path, &params, &head.headers).await;
+        started.map(|reply| watch::revocable(reply, access, &head.headers))
     } else {
         get(app, path, &params, progress).await
     };

@@ -15,6 +15,8 @@ use super::error::{Code, Error};
 use super::heartbeat::Heartbeat;
 use super::params::Params;
 use super::{event_stream, headers, json};
+use crate::auth::authorize::Denied;
+use crate::auth::revocation::WatchAccess;
 use crate::calendar::Calendar;
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
 use crate::http::reply::{self, Reply};
@@ -106,6 +108,21 @@ pub async fn serve(
         return Ok(reply.map(|_| Body::Empty));
     }
     Ok(reply)
+}
+
+/// Makes a watch end with error 110 when its client loses `access`.
+pub(super) fn revocable(reply: Reply, access: WatchAccess, headers: &HeaderMap) -> Reply {
+    let refusal: fn() -> Bytes = if event_stream::is_wanted(headers) {
+        || event_stream::comment(&Denied::Credentials.into())
+    } else {
+        || Error::from(Denied::Credentials).document().into()
+    };
+    reply.map(|body| {
+        let Body::Watch(events) = body else {
+            return body;
+        };
+        Body::Watch(access.guard(events, refusal))
+    })
 }
 
 /// Begins a watch as server-sent events. What speaks against it is said in the stream: after any

@@ -294,3 +294,85 @@ async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
     }
     assert!(refused > 0 && done > 0, "{refused} refused, {done} done");
 }
+
+/// Lets alice read `/hers`, which has no value yet.
+async fn start_with_reader() -> (Served, Client) {
+    let server = Served::start(&[]).await;
+    let mut root = server.client().await;
+    people(&mut root).await;
+    let grant = r#"{"role":"writer","grant":{"kv":{"read":["/hers"]}}}"#;
+    as_root(&mut root, "PUT", "/v2/auth/roles/writer", grant).await;
+    (server, root)
+}
+
+async fn rest_of_watch(watcher: &mut Client) -> String {
+    let mut rest = String::new();
+    while let Some(piece) = watcher.piece().await {
+        assert!(!piece.contains("secret"), "{piece}");
+        rest += &piece;
+    }
+    rest
+}
+
+#[tokio::test]
+async fn a_watch_ends_when_its_user_loses_access() {
+    let revoke = r#"{"role":"writer","revoke":{"kv":{"read":["/hers"]}}}"#;
+    for (method, target, document) in [
+        ("DELETE", "users/alice", ""),
+        ("DELETE", "roles/writer", ""),
+        ("PUT", "roles/writer", revoke),
+        (
+            "PUT",
+            "users/alice",
+            r#"{"user":"alice","revoke":["writer"]}"#,
+        ),
+        ("PUT", "users/alice", r#"{"user":"alice","password":"new"}"#),
+    ] {
+        let (server, mut root) = start_with_reader().await;
+        turn(&mut root, "PUT").await;
+        let mut watchers = Vec::new();
+        for (stream, accept) in [(false, "*/*"), (true, "*/*"), (false, "text/event-stream")] {
+            let mut watcher = server.client().await;
+            let watch = format!("/v2/keys/hers?wait=true&stream={stream}");
+            assert_eq!(
+                watcher
+                    .open_with(&watch, &[ALICE, ("Accept", accept)])
+                    .await
+                    .status,
+                200
+            );
+            watchers.push(watcher);
+        }
+        let changed = as_root(&mut root, method, &format!("/v2/auth/{target}"), document).await;
+        assert_eq!(changed.status, 200, "{changed:?}");
+        as_root(&mut root, "PUT", "/v2/keys/hers?value=secret", "").await;
+        for watcher in &mut watchers {
+            let rest = rest_of_watch(watcher).await;
+            assert!(
+                rest.contains(r#""errorCode":110"#),
+                "{method} {target}: {rest}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn enabling_auth_ends_only_the_watches_that_it_forbids() {
+    let (server, mut root) = start_with_reader().await;
+    let watch = "/v2/keys/hers?wait=true&stream=true";
+    let (mut guest, mut alice) = (server.client().await, server.client().await);
+    guest.open(watch).await;
+    alice.open_with(watch, &[ALICE]).await;
+    turn(&mut root, "PUT").await;
+    assert!(
+        rest_of_watch(&mut guest)
+            .await
+            .contains(r#""errorCode":110"#)
+    );
+    for name in ["first", "second"] {
+        let role = format!(r#"{{"role":"{name}"}}"#);
+        as_root(&mut root, "PUT", &format!("/v2/auth/roles/{name}"), &role).await;
+        as_root(&mut root, "PUT", &format!("/v2/keys/hers?value={name}"), "").await;
+        assert!(alice.piece().await.expect("an event").contains(name));
+    }
+}
