@@ -131,6 +131,7 @@ impl Server {
                 "data directory already initialized; ignoring --initial-* and --discovery* flags"
             );
         } else if !is_proxy {
+            options.check_data_dir()?;
             options.cluster.check_founders()?;
             if options.extended().force_new_cluster {
                 warn!("ignoring --force-new-cluster: the data directory is not initialized");

@@ -26,10 +26,14 @@ impl Origins {
     /// # Errors
     /// Anything else, in a few words.
     pub fn parse(text: &str) -> Result<Self, String> {
-        if text == "*" {
+        let items = text
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty());
+        if items.clone().any(|item| item == "*") {
             return Ok(Self::Any);
         }
-        let origins: Option<_> = text.split(',').map(origin).collect();
+        let origins: Option<_> = items.map(origin).collect();
         origins
             .map(Self::Listed)
             .ok_or_else(|| "expected * or origins like http://example.com:8080".to_owned())

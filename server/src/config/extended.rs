@@ -7,6 +7,7 @@ use quorate_core::membership::ClusterFormat;
 use quorate_runtime::PeerTlsOptions;
 use rustls::SupportedProtocolVersion;
 
+use super::data_dir::{self, Bypassed};
 use super::flags::Flags;
 use super::{UsageError, tls, values};
 
@@ -22,6 +23,7 @@ pub struct Extended {
     pub peer_tls: PeerTlsOptions,
     /// The TLS versions that TCP listeners accept.
     pub tls_versions: Vec<&'static SupportedProtocolVersion>,
+    pub(super) bypassed: Vec<Bypassed>,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
 }
@@ -33,6 +35,7 @@ impl Extended {
             cluster_format: flags.one_of("cluster-format", [ClusterFormat::V1, ClusterFormat::V2]),
             peer_tls: tls::peer_options(flags)?,
             tls_versions: tls::versions(flags)?,
+            bypassed: data_dir::bypassed(flags),
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
         })
     }

@@ -1,122 +1,167 @@
 //! `--config-file`: flags as keys, in YAML or TOML, with the two sections that etcd has for TLS.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs;
 use std::path::Path;
 
-use serde_norway::Value;
-
+use super::document::{self, Node};
 use super::flags::{Layer, Setting};
 use super::table::{self, Flag};
 use super::{UsageError, hints};
 
-/// A section of etcd's, whose keys are flags without this beginning.
+/// One of etcd's TLS sections.
 struct Section {
     name: &'static str,
-    prefix: &'static str,
+    /// A key stands for the first flag that it names with one of these prefixes.
+    prefixes: &'static [&'static str],
 }
 
 const SECTIONS: [Section; 2] = [
     Section {
         name: "client-transport-security",
-        prefix: "",
+        prefixes: &["", "client-", "client-cert-"],
     },
     Section {
         name: "peer-transport-security",
-        prefix: "peer-",
+        prefixes: &["peer-", "peer-cert-"],
     },
 ];
 
-/// The flags that a file gives. A name that ends in `.toml` means TOML, any other YAML.
+/// Reads the settings in a file: TOML if its name ends in `.toml`, otherwise YAML.
 ///
 /// # Errors
-/// The file cannot be read, or has something that would be dropped.
-pub(super) fn read(path: &Path) -> Result<Vec<Setting>, UsageError> {
-    let file = File(path);
-    let text = fs::read_to_string(path).map_err(|error| file.wrong(error))?;
-    let mut given = Vec::new();
-    for (key, value) in file.keys(file.tree(&text)?, "expected lines like `name: value`")? {
+/// The file cannot be read or parsed, or asks for something that quorate does not know.
+pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Vec<Setting>, UsageError> {
+    let mut file = File { path, warnings };
+    let root = file.parse()?;
+    let mut settings = Vec::new();
+    for (key, value) in file.keys(&root, "expected lines like `name: value`")? {
         let Some(section) = SECTIONS.iter().find(|section| section.name == key) else {
-            given.extend(file.flag(&key, None, &value)?);
+            settings.extend(file.setting(&key, None, value)?);
             continue;
         };
         let expected = format!("{key}: expected keys like cert-file below it");
         for (key, value) in file.keys(value, &expected)? {
-            given.extend(file.flag(&key, Some(section), &value)?);
+            settings.extend(file.setting(&key, Some(section), value)?);
         }
     }
-    Ok(given)
+    Ok(settings)
 }
 
-/// Where things are, to say so.
-#[derive(Clone, Copy)]
-struct File<'a>(&'a Path);
+struct File<'a> {
+    path: &'a Path,
+    warnings: &'a mut Vec<String>,
+}
 
 impl File<'_> {
-    fn wrong(self, what: impl Display) -> UsageError {
-        UsageError::new(format!("{}: {what}", self.0.display()))
+    fn error(&self, text: impl Display) -> UsageError {
+        UsageError::new(format!("{}: {text}", self.path.display()))
     }
 
-    /// Both formats as the same tree.
-    fn tree(self, text: &str) -> Result<Value, UsageError> {
+    fn warn(&mut self, text: impl Display) {
+        let warning = self.error(text).to_string();
+        self.warnings.push(warning);
+    }
+
+    fn parse(&self) -> Result<Node, UsageError> {
+        let bytes = fs::read(self.path).map_err(|error| self.error(error))?;
+        let text = document::decode(&bytes).map_err(|error| self.error(error))?;
         let mut lines = text.lines().map(str::trim);
         let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
         if let Some(line) = first.filter(|line| is_variable(line)) {
-            return Err(self.wrong(format_args!(
+            return Err(self.error(format_args!(
                 "{line:?} is an environment variable; pass the file to systemd as \
                  EnvironmentFile=, or rewrite it as `name: value`"
             )));
         }
-        if self.0.extension().is_none_or(|format| format != "toml") {
-            return serde_norway::from_str(text).map_err(|error| self.wrong(error));
-        }
-        toml::from_str(text).map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start));
-            let line = before.unwrap_or_default().matches('\n').count() + 1;
-            self.wrong(format_args!("line {line}: {}", error.message()))
-        })
+        let extension = self.path.extension().unwrap_or_default();
+        let parsed = if extension.eq_ignore_ascii_case("toml") {
+            document::parse_toml(&text)
+        } else {
+            document::parse_yaml(&text)
+        };
+        parsed.map_err(|error| self.error(error))
     }
 
-    /// What stands below a key, or in the whole file.
-    fn keys(self, tree: Value, expected: &str) -> Result<BTreeMap<String, Value>, UsageError> {
-        if tree.is_null() {
-            return Ok(BTreeMap::new());
+    /// The entries of a mapping. As in etcd, case is ignored and the last of equal keys counts.
+    fn keys<'n>(
+        &mut self,
+        node: &'n Node,
+        expected: &str,
+    ) -> Result<BTreeMap<String, &'n Node>, UsageError> {
+        let mut keys = BTreeMap::new();
+        for (key, value) in node.entries().ok_or_else(|| self.error(expected))? {
+            let earlier = keys.insert(key.to_ascii_lowercase(), value);
+            if earlier.is_some_and(|earlier| earlier != value) {
+                self.warn(format_args!("{key} is set more than once; using the last"));
+            }
         }
-        // A list has no keys, and a number is none.
-        let keys = serde_norway::from_value::<BTreeMap<String, Value>>(tree);
-        keys.map_err(|_| self.wrong(expected))
+        Ok(keys)
     }
 
-    /// The flag that a key means; nothing where it has no value.
-    fn flag(
-        self,
+    /// The setting that a key stands for, unless it asks for nothing.
+    fn setting(
+        &mut self,
         key: &str,
         section: Option<&Section>,
-        value: &Value,
+        value: &Node,
     ) -> Result<Option<Setting>, UsageError> {
-        let (place, prefix) = match section {
-            Some(section) => (format!("{key} in {}", section.name), section.prefix),
-            None => (key.to_owned(), ""),
+        let (place, prefixes) = match section {
+            Some(section) => (format!("{key} in {}", section.name), section.prefixes),
+            None => (key.to_owned(), &[""][..]),
         };
-        let name = format!("{prefix}{key}");
-        let Some(flag) = table::find(&name).filter(|flag| can_be_in_a_file(flag)) else {
-            let near = hints::near(&name).filter(|flag| can_be_in_a_file(flag));
-            let near = near.and_then(|flag| flag.name.strip_prefix(prefix));
-            let meant = near.map_or_else(String::new, |key| format!(": did you mean {key}?"));
-            return Err(self.wrong(format_args!("unknown key {place}{meant}")));
+        let text = value.text();
+        let is_off = text
+            .as_deref()
+            .is_some_and(|text| text.is_empty() || boolean(text) == Some(false));
+        // Old sample files have `peer-client-cert-auth` inside the peer section. etcd ignores it,
+        // so it must never switch off what `client-cert-auth` switches on.
+        let short = key
+            .strip_prefix(prefixes[0])
+            .filter(|_| !is_off)
+            .unwrap_or(key);
+        let flag = prefixes
+            .iter()
+            .find_map(|prefix| table::find(&format!("{prefix}{short}")));
+        let Some(flag) = flag.filter(|flag| can_be_in_a_file(flag)) else {
+            let near = hints::near(&format!("{}{short}", prefixes[0]));
+            let near = near.filter(|flag| can_be_in_a_file(flag));
+            let near = near.and_then(|flag| flag.name.strip_prefix(prefixes[0]));
+            let hint = near.map_or_else(String::new, |key| format!(": did you mean {key}?"));
+            if !is_off {
+                return Err(self.error(format_args!("unknown key {place}{hint}")));
+            }
+            self.warn(format_args!("ignoring unknown key {place}{hint}"));
+            return Ok(None);
         };
-        let Some(value) = scalar(value) else {
-            let what = format_args!("{place}: expected a value, not a mapping");
-            return Err(self.wrong(what));
+        let Some(text) = text else {
+            return Err(self.error(format_args!("{place}: expected a value, not a mapping")));
         };
-        Ok((!value.is_empty()).then(|| Setting {
+        Ok((!text.is_empty()).then(|| Setting {
             flag,
-            value: OsString::from(value),
+            value: normalize(flag, text).into(),
             layer: Layer::File,
-            origin: format!("{} has {place}", self.0.display()),
+            origin: format!("{} has {place}", self.path.display()),
         }))
+    }
+}
+
+/// Rewrites YAML 1.1 booleans and numbers, but only for flags of that type: `name: no` is a name.
+fn normalize(flag: &Flag, text: String) -> String {
+    match (flag.takes, boolean(&text)) {
+        ("", Some(on)) => on.to_string(),
+        ("MS" | "BYTES" | "COUNT", _) => text.trim_end_matches(".0").replace('_', ""),
+        (_, Some(false)) if flag.name == "proxy" => "off".to_owned(),
+        _ => text,
+    }
+}
+
+fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "y" | "on" => Some(true),
+        "false" | "no" | "n" | "off" => Some(false),
+        _ => None,
     }
 }
 
@@ -129,19 +174,4 @@ fn is_variable(line: &str) -> bool {
     let line = line.strip_prefix("export ").unwrap_or(line);
     let name = line.split_once('=').map_or("", |(name, _)| name);
     name.starts_with("ETCD_") || name.starts_with("QUORATE_")
-}
-
-/// A value as the command line has it. A list has commas there.
-fn scalar(value: &Value) -> Option<String> {
-    match value {
-        Value::Null => Some(String::new()),
-        Value::Bool(value) => Some(value.to_string()),
-        Value::Number(value) => Some(value.to_string()),
-        Value::String(value) => Some(value.clone()),
-        Value::Sequence(all) => {
-            let all: Option<Vec<_>> = all.iter().map(scalar).collect();
-            all.map(|all| all.join(","))
-        }
-        Value::Mapping(_) | Value::Tagged(_) => None,
-    }
 }

@@ -28,44 +28,103 @@ pub(super) enum Layer {
     Line,
 }
 
-/// What scripts fill in only where it is wanted: left empty it asks for nothing.
-const OPTIONAL: [&str; 3] = ["discovery", "discovery-srv", "discovery-srv-name"];
+/// Flags for which an empty value also cancels the value of a lower layer.
+const CLEARABLE: [&str; 3] = ["discovery", "discovery-srv", "discovery-srv-name"];
 
 /// All flags: what was given, and the defaults of the rest.
 ///
 /// The methods that read one panic if the table has no such flag: then no command line works.
 #[derive(Debug, Default)]
-pub(super) struct Flags(BTreeMap<&'static str, Setting>);
+pub(super) struct Flags {
+    current: BTreeMap<&'static str, Setting>,
+    /// Settings that lost to a higher layer.
+    overridden: Vec<Setting>,
+    /// Flags that were skipped because their value is empty.
+    empty: BTreeSet<&'static str>,
+}
 
 impl Flags {
-    /// Adds one value. Of one layer the last counts.
+    /// Adds one value. Within a layer the last one counts, and an empty one counts as not given.
     ///
     /// # Errors
-    /// The same layer has it under an older name, too.
-    pub(super) fn add(&mut self, given: Setting) -> Result<(), UsageError> {
-        let name = given.flag.current_name();
-        if let Some(other) = self.0.get(name) {
-            if other.layer > given.layer {
-                return Ok(());
-            }
-            if other.layer == given.layer && other.flag.name != given.flag.name {
-                let (one, other) = (other.flag.name, given.flag.name);
+    /// The same layer also sets the flag under an alias.
+    pub(super) fn add(&mut self, setting: Setting) -> Result<(), UsageError> {
+        let (flag, name) = (setting.flag, setting.flag.current_name());
+        let clears = CLEARABLE.contains(&name) || flag.state == State::Refused;
+        if setting.value.is_empty() && !flag.is_switch() && !clears {
+            self.empty.insert(name);
+            return Ok(());
+        }
+        let layer = setting.layer;
+        if self
+            .current
+            .get(name)
+            .is_some_and(|other| other.layer > layer)
+        {
+            self.overridden.push(setting);
+            return Ok(());
+        }
+        match self.current.insert(name, setting) {
+            Some(other) if other.layer < layer => self.overridden.push(other),
+            Some(other) if other.flag.name != flag.name => {
                 return Err(UsageError::new(format!(
-                    "--{one} and --{other} are aliases; use only --{name}"
+                    "--{} and --{} are aliases; use only --{name}",
+                    other.flag.name, flag.name
                 )));
             }
+            Some(_) | None => {}
         }
-        self.0.insert(name, given);
         Ok(())
     }
 
-    /// Checks each value by itself, once all are there. Returns what had no effect.
+    /// The settings of a flag that lost to a higher layer.
+    pub(super) fn overridden(&self, name: &'static str) -> impl Iterator<Item = &Setting> {
+        self.overridden
+            .iter()
+            .filter(move |setting| setting.flag.current_name() == name)
+    }
+
+    /// The setting of a flag in one layer, whether or not it is in effect.
+    pub(super) fn in_layer(&self, name: &'static str, layer: Layer) -> Option<&Setting> {
+        self.overridden(name)
+            .chain(self.current.get(name))
+            .find(|setting| setting.layer == layer)
+    }
+
+    /// Warns of empty flags, and of overrides of the file, which etcd would not apply.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (name, used) in &self.current {
+            let Some(lost) = self.in_layer(name, Layer::File) else {
+                continue;
+            };
+            if lost.value == used.value || used.flag.state == State::Ignored {
+                continue;
+            }
+            let variable = used.flag.name.to_ascii_uppercase().replace('-', "_");
+            let source = match used.layer {
+                Layer::Etcd => format!("ETCD_{variable}"),
+                Layer::Quorate => format!("QUORATE_{variable}"),
+                Layer::Line | Layer::File => format!("--{}", used.flag.name),
+            };
+            warnings.push(format!(
+"{source}={:?} overrides the configuration file ({}: {:?}); etcd would use the file's value",
+used.value, lost.origin, lost.value));
+        }
+        if !self.empty.is_empty() {
+            let names: Vec<_> = self.empty.iter().copied().collect();
+            warnings.push(format!("ignoring empty flags: --{}", names.join(" --")));
+        }
+        warnings
+    }
+
+    /// Validates each value on its own, once all are added. Returns the names of ignored flags.
     ///
     /// # Errors
-    /// The first that cannot be served.
+    /// The first invalid or unsupported value.
     pub(super) fn settle(&mut self) -> Result<Vec<&'static str>, UsageError> {
-        self.0
-            .retain(|name, given| !(given.value.is_empty() && OPTIONAL.contains(name)));
+        self.current
+            .retain(|name, given| !(given.value.is_empty() && CLEARABLE.contains(name)));
         // As in etcd 2, who has a certificate speaks TLS.
         let scheme = |certificate| {
             if self.is_given(certificate) {
@@ -76,7 +135,7 @@ impl Flags {
         };
         let (clients, peers) = (scheme("cert-file"), scheme("peer-cert-file"));
         let mut without_effect = Vec::new();
-        for (name, given) in &mut self.0 {
+        for (name, given) in &mut self.current {
             match given.flag.state {
                 State::Ignored => without_effect.push(given.flag.name),
                 State::Refused => refuse(given)?,
@@ -98,18 +157,23 @@ impl Flags {
 
     /// Whether somebody gave the flag.
     pub(super) fn is_given(&self, name: &str) -> bool {
-        self.0.contains_key(name)
+        self.current.contains_key(name)
     }
 
     /// A flag as it was given, or its default.
     pub(super) fn text(&self, name: &str) -> &str {
-        let given = self.0.get(name).and_then(|given| given.value.to_str());
+        let given = self
+            .current
+            .get(name)
+            .and_then(|given| given.value.to_str());
         given.unwrap_or(row(name).default)
     }
 
     /// A flag that is nothing by default.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
-        self.0.get(name).map(|given| PathBuf::from(&given.value))
+        self.current
+            .get(name)
+            .map(|given| PathBuf::from(&given.value))
     }
 
     /// Whether a switch is on.
@@ -177,7 +241,10 @@ impl Flags {
 
     /// Where flags were given that are not on the command line.
     pub(super) fn origins(&self) -> Origins {
-        let elsewhere = self.0.iter().filter(|(_, given)| !given.origin.is_empty());
+        let elsewhere = self
+            .current
+            .iter()
+            .filter(|(_, given)| !given.origin.is_empty());
         Origins(
             elsewhere
                 .map(|(&name, given)| (name, given.origin.clone()))

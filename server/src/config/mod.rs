@@ -7,6 +7,8 @@
 mod access;
 mod cluster;
 mod command_line;
+mod data_dir;
+mod document;
 mod environment;
 mod extended;
 mod file;
@@ -101,13 +103,14 @@ fn collect(
     for given in given {
         flags.add(given)?;
     }
+    let mut warnings = Vec::new();
     if let Some(path) = flags.path("config-file") {
-        for given in file::read(&path)? {
+        for given in file::read(&path, &mut warnings)? {
             flags.add(given)?;
         }
     }
+    warnings.extend(flags.warnings());
     let without_effect = flags.settle()?;
-    let mut warnings = Vec::new();
     if !without_effect.is_empty() {
         let without_effect = without_effect.join(" --");
         warnings.push(format!(

@@ -8,6 +8,7 @@ use quorate_core::store::Settings;
 use super::UsageError;
 use super::access::{Hosts, Origins};
 use super::cluster::Cluster;
+use super::data_dir;
 use super::extended::Extended;
 use super::flags::Flags;
 use super::proxy::ProxyOptions;
@@ -135,6 +136,11 @@ impl Options {
         }
     }
 
+    /// Refuses a new data directory if the configuration also points to one that holds data.
+    pub(crate) fn check_data_dir(&self) -> Result<(), UsageError> {
+        data_dir::check(&self.data_dir, &self.extended().bypassed)
+    }
+
     pub(super) fn check(flags: &Flags, mut warnings: Vec<String>) -> Result<Self, UsageError> {
         let cluster = Cluster::check(flags, &mut warnings)?;
         let (heartbeat_interval, election_timeout) = timing(flags)?;
@@ -165,7 +171,12 @@ impl Options {
         }
         let levels = ["debug", "info", "warn", "error", "error", "error"];
         let log_level = flags.one_of("log-level", levels);
-        let formats = [LogFormat::Auto, LogFormat::Human, LogFormat::Json];
+        let formats = [
+            LogFormat::Auto,
+            LogFormat::Human,
+            LogFormat::Human,
+            LogFormat::Json,
+        ];
         let segments = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         let (any, some) = (0..=u64::MAX, 1..=u64::MAX);
         Ok(Self {
@@ -173,7 +184,7 @@ impl Options {
                 .path("data-dir")
                 .unwrap_or_else(|| format!("{}.quorate", cluster.name).into()),
             cluster,
-            proxy: ProxyOptions::check(flags)?,
+            proxy: ProxyOptions::check(flags, &mut warnings)?,
             listen,
             listen_metrics,
             cors: flags.read("cors", Origins::parse)?,
@@ -182,11 +193,7 @@ impl Options {
             client_tls,
             heartbeat_interval,
             election_timeout,
-            value_bytes_max: flags.number(
-                "max-request-bytes",
-                values::bytes,
-                1..=BODY_BYTES_MAX as u64,
-            )?,
+            value_bytes_max: value_limit(flags, &mut warnings)?,
             history_age: flags.read_given("history-age", values::duration)?,
             history_bytes: flags.read_given("history-bytes", values::bytes)?,
             history_events: flags.read_given("history-events", values::count)?,
@@ -234,4 +241,16 @@ fn timing(flags: &Flags) -> Result<(Duration, Duration), UsageError> {
         )));
     }
     Ok((heartbeat, election))
+}
+
+/// `--max-request-bytes`. etcd accepts any value, so one that is out of range only warns.
+fn value_limit(flags: &Flags, warnings: &mut Vec<String>) -> Result<usize, UsageError> {
+    let wanted = flags.read("max-request-bytes", values::bytes)?;
+    if let Ok(limit @ 1..=BODY_BYTES_MAX) = usize::try_from(wanted) {
+        return Ok(limit);
+    }
+    warnings.push(format!(
+        "--max-request-bytes={wanted} is out of range; using the maximum, {BODY_BYTES_MAX}"
+    ));
+    Ok(BODY_BYTES_MAX)
 }

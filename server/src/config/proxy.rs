@@ -46,13 +46,12 @@ pub struct Trust {
 }
 
 impl ProxyOptions {
-    pub(super) fn check(flags: &Flags) -> Result<Self, UsageError> {
+    pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
         let refresh_interval = flags.read("proxy-refresh-interval", values::millis)?;
         if refresh_interval < REFRESH_MIN {
-            return Err(UsageError::new(format!(
-                "--proxy-refresh-interval must be at least {}",
-                REFRESH_MIN.as_millis()
-            )));
+            warnings.push(format!(
+                "--proxy-refresh-interval is too short; using {REFRESH_MIN:?}"
+            ));
         }
         let timeout = |flag| {
             let timeout = flags.read(flag, values::millis)?;
@@ -65,7 +64,7 @@ impl ProxyOptions {
             is_wanted: is_wanted(flags),
             is_read_only: flags.text("proxy") == "readonly",
             names_members: flags.is_given("initial-cluster"),
-            refresh_interval,
+            refresh_interval: refresh_interval.max(REFRESH_MIN),
             failure_wait: flags.read("proxy-failure-wait", values::millis)?,
             dial_timeout: timeout("proxy-dial-timeout")?,
             write_timeout: timeout("proxy-write-timeout")?,

@@ -240,8 +240,6 @@ const SECURITY: &[Flag] = &[
         "Comma-separated origins allowed by CORS."),
     flag(Supported, "host-whitelist", "HOSTS", "*",
         "Comma-separated Host header values accepted without TLS."),
-    flag(Refused, "auth-token", "KIND", "simple",
-        "tokens require the v3 API, which is not supported"),
 ];
 
 #[rustfmt::skip]
@@ -268,8 +266,8 @@ const STORAGE: &[Flag] = &[
 #[rustfmt::skip]
 const LOGGING: &[Flag] = &[
     flag(Supported, "log-level", "debug|info|warn|error|panic|fatal", "info", "Log level."),
-    flag(Own, "log-format", "auto|human|json", "auto",
-        "Log format; auto is human on a terminal and json otherwise."),
+    flag(Own, "log-format", "auto|human|console|json", "auto",
+        "Log format; auto is human (or console) on a terminal and json otherwise."),
     flag(Supported, "debug", "", "false", "Same as --log-level debug."),
     flag(Supported, "metrics", "basic|extensive", "basic",
         "Level of metrics detail; extensive adds the durations of request phases."),
@@ -285,6 +283,8 @@ const LOGGING: &[Flag] = &[
     ignored("enable-log-rotation", ""),
     ignored("log-rotation-config-json", "JSON"),
     ignored("bcrypt-cost", "COUNT"),
+    // Tokens belong to the v3 API; v2 authenticates every request.
+    ignored("auth-token", "KIND"),
     ignored("auth-token-ttl", "SECONDS"),
 ];
 
@@ -361,6 +361,14 @@ const OTHERS: &[Flag] = &[
     ignored("raft-read-timeout", "TIME"),
     ignored("raft-write-timeout", "TIME"),
     ignored("v2-deprecation", "PHASE"),
+    ignored("backend-bbolt-freelist-type", "KIND"),
+    ignored("compaction-batch-limit", "COUNT"),
+    ignored("corrupt-check-time", "TIME"),
+    ignored("feature-gates", "GATES"),
+    ignored("snapshot-catchup-entries", "COUNT"),
+    ignored("warning-apply-duration", "TIME"),
+    ignored("warning-unary-request-duration", "TIME"),
+    ignored("watch-progress-notify-interval", "TIME"),
 ];
 
 #[rustfmt::skip]

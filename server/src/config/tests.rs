@@ -145,7 +145,7 @@ fn what_asks_for_nothing_is_taken() {
 
 #[test]
 fn what_cannot_be_served_is_refused_in_one_line() {
-    check_refused(&["--name="], "--name needs a value");
+    check_refused(&["--client-cert-auth="], "--client-cert-auth needs a value");
     check_refused(
         &["--history-events=x"],
         "--history-events=x: expected a number",
@@ -158,10 +158,7 @@ fn what_cannot_be_served_is_refused_in_one_line() {
         &["--proxy=yes"],
         "--proxy=yes: expected one of off, readonly, on",
     );
-    check_refused(
-        &["--proxy=on", "--proxy-refresh-interval=0"],
-        "--proxy-refresh-interval must be at least 100",
-    );
+
     check_refused(
         &["--discovery-srv", "http://example.com"],
         "--discovery-srv: \"http://example.com\" is not a domain name such as example.com",
@@ -186,8 +183,6 @@ fn values_out_of_range_are_refused() {
         ),
         ("--worker-threads=999999999999", "must be at most 1024"),
         ("--max-connections=0", "must be at least 1"),
-        ("--max-request-bytes=0", "must be at least 1"),
-        ("--max-request-bytes=10485761", "must be at most 10485760"),
         ("--history-events=-1", "expected a number"),
     ] {
         let error = asked(&[flag], &[]).expect_err(flag).to_string();
@@ -458,4 +453,36 @@ fn the_table_holds_together() {
             "--{name} may keep somebody out, so it is served or refused"
         );
     }
+}
+
+#[test]
+fn harmless_values_only_warn() {
+    for flag in [
+        "--max-request-bytes=33554432",
+        "--max-request-bytes=0",
+        "--auth-token=jwt,pub-key=a",
+        "--proxy-refresh-interval=0",
+    ] {
+        let warnings = options(&[flag], &[]).warnings;
+        let (name, _) = flag.split_once('=').expect("a value");
+        assert!(warnings.concat().contains(name), "{flag}: {warnings:?}");
+    }
+    assert_eq!(
+        options(&["--max-request-bytes=1GiB"], &[]).value_bytes_max,
+        10 << 20
+    );
+    assert_eq!(options(&["--cors=http://a,*,"], &[]).cors, Origins::Any);
+}
+
+#[test]
+fn an_empty_flag_counts_as_not_given() {
+    let defaults = format!("{:?}", options(&[], &[]));
+    for flag in table::all().filter(|flag| !flag.is_switch()) {
+        let mut given = options(&[&format!("--{}=", flag.name)], &[]);
+        given.warnings.clear();
+        assert_eq!(format!("{given:?}"), defaults, "--{}", flag.name);
+    }
+    let given = options(&["--name", ""], &[("ETCD_NAME", "a")]);
+    assert_eq!(given.cluster.name, "a");
+    assert_eq!(given.warnings, ["ignoring empty flags: --name"]);
 }

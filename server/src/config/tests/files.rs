@@ -9,7 +9,7 @@ use super::*;
 struct File(PathBuf);
 
 impl File {
-    fn new(name: &str, text: &str) -> Self {
+    fn new(name: &str, text: impl AsRef<[u8]>) -> Self {
         let name = format!("quorate-args-{}-{name}", std::process::id());
         let path = std::env::temp_dir().join(name);
         std::fs::write(&path, text).expect("a file for tests");
@@ -173,10 +173,95 @@ fn a_file_that_cannot_be_read_is_named() {
             .starts_with("/nowhere/etcd.yml: No such file"),
         "{error}"
     );
-    let twice = File::new("twice.yml", "name: a\nname: b\n");
-    let error = asked(&[&twice.flag()], &[]).expect_err("a key twice");
-    assert!(error.to_string().contains("duplicate entry"), "{error}");
+    let twice = File::new("twice.yml", "name: a\n---\nname: b\n");
+    let error = asked(&[&twice.flag()], &[]).expect_err("two documents");
+    assert!(error.to_string().contains("`---`"), "{error}");
     let tab = File::new("tab.yml", "name: a\n\tcors: x\n");
     let error = asked(&[&tab.flag()], &[]).expect_err("a tab");
     assert!(error.to_string().contains("line 2"), "{error}");
+}
+
+#[test]
+fn spellings_that_etcd_reads_give_the_same_options() {
+    let plain = "name: no\ndebug: yes\nelection-timeout: 2000\n";
+    let marked = format!("\u{feff}{plain}");
+    let utf16 = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect();
+    let cases: [(&str, Vec<u8>); 10] = [
+        ("bom.yml", marked.clone().into()),
+        ("le.yml", utf16(u16::to_le_bytes)),
+        ("be.yml", utf16(u16::to_be_bytes)),
+        ("crlf.yml", plain.replace('\n', "\r\n").into()),
+        ("markers.yml", format!("---\n{plain}---\n").into()),
+        ("repeated.yml", format!("name: a\n{plain}{plain}").into()),
+        ("off.yml", format!("{plain}proxy: off\nauto-tls: NO").into()),
+        (
+            "case.yml",
+            "Name: no\nDEBUG: On\nelection-timeout: 2_000".into(),
+        ),
+        (
+            "merge.yml",
+            "name: no\n<<: {name: a, debug: y, election-timeout: 2e3}".into(),
+        ),
+        (
+            "upper.TOML",
+            "\u{feff}name = 'no'\ndebug = true\nelection-timeout = 2000".into(),
+        ),
+    ];
+    for (name, bytes) in cases {
+        let given = options(&[&File::new(name, bytes).flag()], &[]);
+        assert_eq!(
+            (&*given.cluster.name, given.log_level),
+            ("no", "debug"),
+            "{name}"
+        );
+        assert_eq!(given.election_timeout.as_millis(), 2000, "{name}");
+        assert_eq!(
+            given.warnings.len(),
+            usize::from(name == "repeated.yml"),
+            "{name}"
+        );
+    }
+    assert!(
+        options(&[&File::new("empty.yml", "# nothing\n").flag()], &[])
+            .warnings
+            .is_empty()
+    );
+}
+
+#[test]
+fn keys_of_other_sample_files_are_accepted_and_never_weaken_tls() {
+    let text = "
+listen-peer-urls: https://127.0.0.1:1
+tls-max-version: TLS1.3
+some-future-list: []
+client-transport-security:
+  allowed-hostname:
+peer-transport-security:
+  cert-file: c
+  key-file: k
+  client-cert-auth: true
+  peer-client-cert-auth: false
+  allowed-cn: [member]
+";
+    let given = options(&[&File::new("samples.yml", text).flag()], &[]);
+    let expected = PeerTls::Files {
+        cert: "c".into(),
+        key: "k".into(),
+        trusted_ca: None,
+        client_cert_auth: true,
+        allowed_cn: Some("member".to_owned()),
+    };
+    assert_eq!(given.cluster.tls, expected);
+    assert!(given.warnings.concat().contains("some-future-list"));
+}
+
+#[test]
+fn overriding_the_file_warns_with_both_values() {
+    let file = File::new("override.yml", "name: same\ndata-dir: large-disk\n");
+    let variables = [("ETCD_NAME", "same"), ("ETCD_DATA_DIR", "packaged")];
+    let warnings = options(&[&file.flag()], &variables).warnings;
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    for part in ["ETCD_DATA_DIR", "packaged", "large-disk"] {
+        assert!(warnings[0].contains(part), "{warnings:?}");
+    }
 }

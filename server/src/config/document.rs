@@ -1,0 +1,118 @@
+//! Parses a YAML or TOML configuration file into one tree, as leniently as etcd reads YAML.
+
+use std::fmt;
+
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_norway::Value;
+
+type Entries = Vec<(String, Node)>;
+
+/// A value in the file. Unlike [`Value`], a mapping may repeat a key.
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Node {
+    List(Vec<Self>),
+    Mapping(#[serde(deserialize_with = "entries")] Entries),
+    Scalar(Value),
+}
+
+impl Node {
+    /// The value as the command line would have it, with commas between the items of a list.
+    /// `None` if it contains keys.
+    pub(super) fn text(&self) -> Option<String> {
+        match self {
+            Self::Scalar(Value::Null) => Some(String::new()),
+            Self::Scalar(Value::Bool(value)) => Some(value.to_string()),
+            Self::Scalar(Value::Number(value)) => Some(value.to_string()),
+            // A block scalar ends in a line feed.
+            Self::Scalar(Value::String(value)) => Some(value.trim_end_matches('\n').to_owned()),
+            Self::Scalar(Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_)) => None,
+            Self::Mapping(entries) => entries.is_empty().then(String::new),
+            Self::List(items) => {
+                let items: Option<Vec<_>> = items.iter().map(Self::text).collect();
+                items.map(|items| items.join(","))
+            }
+        }
+    }
+
+    /// The entries of a mapping, with YAML's `<<` merges resolved. An empty value has none.
+    pub(super) fn entries(&self) -> Option<Vec<(&str, &Self)>> {
+        let Self::Mapping(entries) = self else {
+            return self.text()?.is_empty().then(Vec::new);
+        };
+        let entries = entries.iter().map(|(key, value)| (key.as_str(), value));
+        let (merges, mut own): (Vec<_>, Vec<_>) = entries.partition(|&(key, _)| key == "<<");
+        for (_, merged) in merges {
+            let sources = match merged {
+                Self::List(sources) => sources.as_slice(),
+                Self::Mapping(_) | Self::Scalar(_) => std::slice::from_ref(merged),
+            };
+            for source in sources {
+                let mut inherited = source.entries()?;
+                inherited.retain(|(key, _)| own.iter().all(|(known, _)| known != key));
+                own.extend(inherited);
+            }
+        }
+        Some(own)
+    }
+}
+
+fn entries<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Error> {
+    struct InOrder;
+
+    impl<'de> Visitor<'de> for InOrder {
+        type Value = Entries;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a mapping")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            std::iter::from_fn(|| map.next_entry().transpose()).collect()
+        }
+    }
+
+    deserializer.deserialize_map(InOrder)
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, and drops the mark.
+pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let units: Vec<_> = pairs.iter().copied().map(unit).collect();
+        String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    };
+    text.filter(|text| !text.contains('\0'))
+        .ok_or("unsupported text encoding; save the file as UTF-8")
+}
+
+/// Parses YAML. Empty documents, such as a trailing `---` leaves, are skipped.
+pub(super) fn parse_yaml(text: &str) -> Result<Node, String> {
+    const EMPTY: Node = Node::Scalar(Value::Null);
+    let mut found = None;
+    for document in serde_norway::Deserializer::from_str(text) {
+        let node = Node::deserialize(document).map_err(|error| error.to_string())?;
+        if node != EMPTY && found.replace(node).is_some() {
+            return Err(
+                "settings follow a `---` line, where etcd would ignore them; remove that line or \
+                 those settings"
+                    .to_owned(),
+            );
+        }
+    }
+    Ok(found.unwrap_or(EMPTY))
+}
+
+pub(super) fn parse_toml(text: &str) -> Result<Node, String> {
+    toml::from_str(text).map_err(|error| {
+        let before = error.span().and_then(|span| text.get(..span.start));
+        let line = before.unwrap_or_default().matches('\n').count() + 1;
+        format!("line {line}: {}", error.message())
+    })
+}
