@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +70,7 @@ enum Behind {
 struct Serving {
     addresses: Vec<SocketAddr>,
     metrics_addresses: Vec<SocketAddr>,
+    sockets: Vec<PathBuf>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
     /// Looks after certificates. Ends when dropped.
@@ -228,6 +230,9 @@ impl Server {
         for address in self.addresses() {
             info!(%address, "serving clients");
         }
+        for socket in &self.serving.sockets {
+            info!(socket = %socket.display(), "serving clients");
+        }
         for address in self.metrics_addresses() {
             info!(%address, "serving metrics");
         }
@@ -282,9 +287,11 @@ impl Serving {
                 peers.serve(&for_peers, &peer_tls, OTHERS_MAX, stopped, GRACE)
             );
         });
+        let sockets = options.listen.iter().filter_map(|url| url.socket_path());
         Ok(Self {
             addresses,
             metrics_addresses,
+            sockets: sockets.map(PathBuf::from).collect(),
             stop,
             task,
             refreshing,

@@ -13,7 +13,7 @@ use super::extended::Extended;
 use super::flags::Flags;
 use super::proxy::ProxyOptions;
 use super::tls::ClientTls;
-use super::urls::{Listen, listens, member_urls, unreachable};
+use super::urls::{Listen, client_urls, listens, unreachable};
 use super::values;
 
 /// The largest body read, in bytes. An event may have two values of that size, and peers and
@@ -144,18 +144,22 @@ impl Options {
     pub(super) fn check(flags: &Flags, mut warnings: Vec<String>) -> Result<Self, UsageError> {
         let cluster = Cluster::check(flags, &mut warnings)?;
         let (heartbeat_interval, election_timeout) = timing(flags)?;
-        let listen = member_urls("listen-client-urls", flags.text("listen-client-urls"))?;
+        let listen = client_urls("listen-client-urls", flags.text("listen-client-urls"))?;
         let listen = listens("listen-client-urls", listen)?;
         let listen_metrics = if flags.is_given("listen-metrics-urls") {
-            let urls = member_urls("listen-metrics-urls", flags.text("listen-metrics-urls"))?;
+            let urls = client_urls("listen-metrics-urls", flags.text("listen-metrics-urls"))?;
             listens("listen-metrics-urls", urls)?
         } else {
             Vec::new()
         };
         let advertise_client_urls = if flags.is_given("advertise-client-urls") {
-            member_urls("advertise-client-urls", flags.text("advertise-client-urls"))?
+            client_urls("advertise-client-urls", flags.text("advertise-client-urls"))?
         } else {
-            listen.iter().map(|listen| listen.url.clone()).collect()
+            // Remote clients cannot use a socket file, so advertise one only as a last resort.
+            let is_tcp = |listen: &Listen| listen.socket_path().is_none();
+            let has_tcp = listen.iter().any(is_tcp);
+            let usable = listen.iter().filter(|listen| is_tcp(listen) == has_tcp);
+            usable.map(|listen| listen.url.clone()).collect()
         };
         warnings.extend(unreachable(&listen, &advertise_client_urls));
         let client_tls = ClientTls::check(

@@ -247,7 +247,6 @@ fn urls_to_listen_on_are_addresses() {
             "http://127.0.0.1:x",
             "a URL must have the form http://host:port",
         ),
-        ("unix://x", "unix sockets are not supported"),
         ("http://127.0.0.1:1/x", "a URL must not contain a path"),
     ] {
         let expected = format!("--listen-client-urls: {url}: {why}");
@@ -485,4 +484,18 @@ fn an_empty_flag_counts_as_not_given() {
     let given = options(&["--name", ""], &[("ETCD_NAME", "a")]);
     assert_eq!(given.cluster.name, "a");
     assert_eq!(given.warnings, ["ignoring empty flags: --name"]);
+}
+
+#[test]
+fn unix_sockets_are_for_local_clients_only() {
+    let given = options(
+        &["--listen-client-urls=unix://store:0,http://127.0.0.1:1"],
+        &[],
+    );
+    assert_eq!(given.listen[0].socket_path(), Some("store:0".as_ref()));
+    assert_eq!(given.advertise_client_urls, ["http://127.0.0.1:1"]);
+    check_refused(
+        &["--listen-peer-urls=unix://a:0"],
+        "--listen-peer-urls: unix://a:0: peers use UDP, so not unix sockets",
+    );
 }

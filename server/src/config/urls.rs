@@ -1,6 +1,7 @@
 //! Parses and validates listen and advertise URLs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 
 use super::UsageError;
 
@@ -18,6 +19,12 @@ impl Listen {
     #[must_use]
     pub fn is_https(&self) -> bool {
         is_https(&self.url)
+    }
+
+    /// The socket file of a `unix://` or `unixs://` URL, which has no `addresses`.
+    #[must_use]
+    pub fn socket_path(&self) -> Option<&Path> {
+        socket_path(&self.url)
     }
 
     pub(super) fn is_loopback(&self) -> bool {
@@ -39,6 +46,21 @@ pub(super) fn member_urls(flag: &str, urls: &str) -> Result<Vec<String>, UsageEr
         parse(flag, url)?;
     }
     Ok(urls)
+}
+
+/// Like [`member_urls`], but Unix sockets are allowed too.
+pub(super) fn client_urls(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
+    let urls = split(flag, urls)?;
+    for url in urls.iter().filter(|url| socket_path(url).is_none()) {
+        parse(flag, url)?;
+    }
+    Ok(urls)
+}
+
+/// Everything after the scheme is the path, so etcd's `unix://name:0` is the file `name:0`.
+fn socket_path(url: &str) -> Option<&Path> {
+    let (scheme, path) = url.split_once("://")?;
+    matches!(scheme, "unix" | "unixs").then(|| Path::new(path))
 }
 
 /// The URL of a token of a discovery service.
@@ -63,7 +85,7 @@ pub(super) fn clean(url: &str) -> String {
 
 /// Whether a URL that was checked says that TLS is spoken.
 pub(super) fn is_https(url: &str) -> bool {
-    url.starts_with("https://")
+    url.starts_with("https://") || url.starts_with("unixs://")
 }
 
 /// The host of a URL that was checked, without the brackets of IPv6.
@@ -165,7 +187,7 @@ fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     }
     let rest = match url.split_once("://") {
         Some(("http" | "https", rest)) => rest,
-        Some(("unix" | "unixs", _)) => return Err(wrong("unix sockets are not supported")),
+        Some(("unix" | "unixs", _)) => return Err(wrong("peers use UDP, so not unix sockets")),
         Some(_) => return Err(wrong(&format!("a URL must begin with {SCHEMES}"))),
         None => {
             let why = format!("a URL must begin with {SCHEMES}: did you mean http://{url}?");
@@ -196,6 +218,9 @@ fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
 }
 
 fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageError> {
+    if socket_path(url).is_some() {
+        return Ok(Vec::new());
+    }
     let Url { host, port, .. } = parse(flag, url)?;
     let hosts = if host == "localhost" {
         vec![

@@ -17,7 +17,6 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 use tracing::debug;
@@ -27,6 +26,7 @@ use super::body::{Aborted, Body};
 use super::lenient::LenientStream;
 use super::reply::{self, Reply};
 use super::streaming::AbortHook;
+use crate::net::socket::Stream;
 use crate::tls::{CommonName, DeferredTls};
 
 /// How long a connection may stay without a whole request head: the first one, the next one, or
@@ -79,14 +79,10 @@ pub(super) struct Service<H> {
 }
 
 pub(super) async fn connection(
-    stream: TcpStream,
+    stream: Stream,
     service: Service<impl Handler>,
     slot: OwnedSemaphorePermit,
 ) {
-    // Nagle's algorithm would hold events of a stream back.
-    if let Err(error) = stream.set_nodelay(true) {
-        debug!(%error, "cannot set TCP_NODELAY");
-    }
     let Service {
         handler,
         http,
@@ -116,7 +112,7 @@ pub(super) async fn connection(
 }
 
 async fn secured(
-    stream: TcpStream,
+    stream: Stream,
     tls: &DeferredTls,
     session: Session<impl Handler>,
     stop: watch::Receiver<bool>,
@@ -165,7 +161,7 @@ enum Protocol {
 }
 
 /// Looks at the first bytes without taking them. Costs an idle connection no buffer.
-async fn opening(stream: &TcpStream) -> io::Result<Protocol> {
+async fn opening(stream: &Stream) -> io::Result<Protocol> {
     let mut first = [0; PREFACE.len()];
     loop {
         let seen = stream.peek(&mut first).await?;

@@ -1,18 +1,19 @@
 //! Binds listen URLs and accepts connections up to a limit.
 
-use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use quorate_runtime::LogThrottle;
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::connection::{Handler, Service, connection};
 use crate::config::Listen;
+use crate::net::socket::Acceptor;
 use crate::net::tcp;
 use crate::tls::DeferredTls;
 
@@ -26,10 +27,25 @@ pub struct Listeners(Vec<Listener>);
 /// An address that is listened on, and what may be spoken there.
 #[derive(Debug)]
 struct Listener {
-    address: SocketAddr,
-    listener: TcpListener,
+    address: Address,
+    listener: Acceptor,
     http: bool,
     https: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Address {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(address) => address.fmt(f),
+            Self::Unix(path) => path.display().fmt(f),
+        }
+    }
 }
 
 impl Listeners {
@@ -42,12 +58,24 @@ impl Listeners {
     /// # Panics
     /// Outside a tokio runtime.
     pub fn bind(urls: &[Listen]) -> Result<Self, BindError> {
+        Self::bind_among(urls, urls)
+    }
+
+    /// Binds `urls`, leaving room for the other URLs in `all`.
+    fn bind_among(urls: &[Listen], all: &[Listen]) -> Result<Self, BindError> {
         let mut listeners = Vec::new();
         for url in urls {
             let mut first = None;
             let mut is_open = false;
-            for &address in &url.addresses {
-                match open(&mut listeners, address) {
+            let socket = url.socket_path().map(|path| Address::Unix(path.into()));
+            for address in url
+                .addresses
+                .iter()
+                .copied()
+                .map(Address::Tcp)
+                .chain(socket)
+            {
+                match open(&mut listeners, &address, all) {
                     Ok(bound) => {
                         bound.http |= !url.is_https();
                         bound.https |= url.is_https();
@@ -76,7 +104,7 @@ impl Listeners {
     pub fn bind_spare(urls: &[Listen]) -> Self {
         let mut listeners = Vec::new();
         for url in urls {
-            match Self::bind(std::slice::from_ref(url)) {
+            match Self::bind_among(std::slice::from_ref(url), urls) {
                 Ok(bound) => listeners.extend(bound.0),
                 Err(BindError { address, error }) => info!(
                     listen_peer = %address,
@@ -89,13 +117,22 @@ impl Listeners {
         Self(listeners)
     }
 
-    /// The addresses listened on.
+    /// The TCP addresses listened on.
     ///
     /// # Errors
     /// The system does not tell.
     pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        let listeners = self.0.iter();
-        listeners.map(|bound| bound.listener.local_addr()).collect()
+        let mut addresses = Vec::new();
+        for bound in &self.0 {
+            if let (Address::Tcp(configured), Acceptor::Tcp(listener)) =
+                (&bound.address, &bound.listener)
+            {
+                let mut address = *configured;
+                address.set_port(listener.local_addr()?.port());
+                addresses.push(address);
+            }
+        }
+        Ok(addresses)
     }
 
     /// Serves until `stop` turns true, then lets every connection finish what it has begun.
@@ -140,7 +177,7 @@ impl Listeners {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot serve clients on {address}: {}", explain(.error))]
 pub struct BindError {
-    address: SocketAddr,
+    address: Address,
     error: io::Error,
 }
 
@@ -163,25 +200,36 @@ fn is_absent(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(no_family)
 }
 
-/// The door at this address, which is opened if it is not yet.
-fn open(listeners: &mut Vec<Listener>, address: SocketAddr) -> io::Result<&mut Listener> {
-    let known = listeners.iter().position(|bound| bound.address == address);
-    let slot = match known {
-        Some(slot) => slot,
-        None => {
-            listeners.push(Listener {
-                address,
-                listener: tcp::listen(address)?,
-                http: false,
-                https: false,
-            });
-            listeners.len() - 1
-        }
+/// The listener for `address`, which is bound unless it already is.
+fn open<'a>(
+    listeners: &'a mut Vec<Listener>,
+    address: &Address,
+    all: &[Listen],
+) -> io::Result<&'a mut Listener> {
+    if let Some(known) = listeners.iter().position(|bound| bound.address == *address) {
+        return Ok(&mut listeners[known]);
+    }
+    let shares_port_with_other_family = |own: &SocketAddr| {
+        let mut others = all.iter().flat_map(|url| &url.addresses);
+        others.any(|other| other.port() == own.port() && other.is_ipv4() != own.is_ipv4())
     };
-    Ok(&mut listeners[slot])
+    let listener = match address {
+        Address::Tcp(own) if shares_port_with_other_family(own) => {
+            Acceptor::Tcp(tcp::listen_one_family(*own)?)
+        }
+        Address::Tcp(own) => Acceptor::Tcp(tcp::listen(*own)?),
+        Address::Unix(path) => Acceptor::unix(path)?,
+    };
+    listeners.push(Listener {
+        address: address.clone(),
+        listener,
+        http: false,
+        https: false,
+    });
+    Ok(listeners.last_mut().expect("just added"))
 }
 
-async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots: Arc<Semaphore>) {
+async fn accept(listener: Acceptor, mut service: Service<impl Handler>, slots: Arc<Semaphore>) {
     let throttle = LogThrottle::default();
     loop {
         if slots.available_permits() == 0 && throttle.allow("full") {
@@ -193,7 +241,7 @@ async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots
         let accepted = async {
             let slot = Arc::clone(&slots).acquire_owned().await;
             let slot = slot.expect("the semaphore is never closed");
-            listener.accept().await.map(|(stream, _)| (stream, slot))
+            listener.accept().await.map(|stream| (stream, slot))
         };
         let accepted = tokio::select! {
             accepted = accepted => accepted,
@@ -213,7 +261,7 @@ async fn accept(listener: TcpListener, mut service: Service<impl Handler>, slots
         }
     }
     // Those the system has taken in already may have sent all of a request.
-    while let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await
+    while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
         && let Ok(slot) = Arc::clone(&slots).try_acquire_owned()
     {
         tokio::spawn(connection(stream, service.clone(), slot));

@@ -1,4 +1,5 @@
 //! Sockets and DNS.
 
 pub mod dns;
+pub(crate) mod socket;
 pub(crate) mod tcp;

@@ -1,7 +1,7 @@
 //! TCP listeners and outgoing connections, with keepalive.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -53,19 +53,41 @@ pub(crate) async fn connect(
     }
 }
 
-/// Listens at `address`, also where connections of a server that just ended are not gone yet.
+/// Listens at `address`. As in Go, `0.0.0.0` and `::` both mean every address of both families, or
+/// of IPv4 alone if IPv6 is unavailable.
 ///
 /// # Errors
-/// What the system says.
+/// The address cannot be bound.
 ///
 /// # Panics
 /// Outside a tokio runtime.
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    if !address.ip().is_unspecified() {
+        return bind(address, false);
+    }
+    let port = address.port();
+    bind((Ipv6Addr::UNSPECIFIED, port).into(), false).or_else(|error| {
+        if address.is_ipv6() && error.kind() == io::ErrorKind::AddrInUse {
+            return Err(error);
+        }
+        bind((Ipv4Addr::UNSPECIFIED, port).into(), false)
+    })
+}
+
+/// Like [`listen`], but a wildcard covers only its own family.
+pub(crate) fn listen_one_family(address: SocketAddr) -> io::Result<TcpListener> {
+    bind(address, true)
+}
+
+fn bind(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
-        TcpSocket::new_v6()?
+        let socket = TcpSocket::new_v6()?;
+        sockopt::set_ipv6_v6only(&socket, is_v6_only)?;
+        socket
     };
+    // Connections of the previous process may still be in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     // Connections inherit it.
     keep_alive(&socket)?;

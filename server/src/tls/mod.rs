@@ -8,7 +8,7 @@ mod refusal;
 mod self_signed;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,6 @@ use quorate_runtime::tls::{Reloader, common_name};
 use rustls::server::Acceptor;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::SetOnce;
 use tokio::task::spawn_blocking;
@@ -28,6 +27,7 @@ use tokio_rustls::server::TlsStream;
 use tracing::{debug, warn};
 
 use crate::config::ClientTls;
+use crate::net::socket::Stream;
 pub(crate) use files::Audience;
 use files::Files;
 use refusal::Refusal;
@@ -67,7 +67,7 @@ pub use DeferredTls as LaterTls;
 /// A client after the handshake.
 #[derive(Debug)]
 pub(crate) struct Secured {
-    pub(crate) stream: TlsStream<TcpStream>,
+    pub(crate) stream: TlsStream<Stream>,
     pub(crate) is_http_2: bool,
     pub(crate) name: Option<CommonName>,
 }
@@ -137,28 +137,25 @@ impl Tls {
 
     /// The handshake with a client that has sent the first byte of one. Who fails is told why, and
     /// so is the log.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> Option<Secured> {
-        let ends = (stream.local_addr(), stream.peer_addr());
-        let (Ok(here), Ok(client)) = ends else {
-            // It is gone already.
-            return None;
-        };
+    pub(crate) async fn accept(&self, stream: Stream) -> Option<Secured> {
+        // This fails if the client has already disconnected.
+        let [here, client] = stream.ips().ok()?;
         match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, here)).await {
             Ok(Ok(secured)) => return Some(secured),
-            Ok(Err(refusal)) => self.tell(client.ip(), &refusal),
-            Err(_) => self.tell(client.ip(), &Refusal::slow(HANDSHAKE_TIMEOUT)),
+            Ok(Err(refusal)) => self.tell(client, &refusal),
+            Err(_) => self.tell(client, &Refusal::slow(HANDSHAKE_TIMEOUT)),
         }
         None
     }
 
-    async fn handshake(&self, stream: TcpStream, here: SocketAddr) -> Result<Secured, Refusal> {
+    async fn handshake(&self, stream: Stream, here: IpAddr) -> Result<Secured, Refusal> {
         let audience = self.files.source().audience;
         let broken = |error: io::Error| Refusal::new(&error, audience, None);
         let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
         let begun = begun.map_err(broken)?;
         // An address is never named, so it is the one that was connected to.
         let asked = begun.client_hello().server_name().map(str::to_owned);
-        let asked = asked.unwrap_or_else(|| here.ip().to_string());
+        let asked = asked.unwrap_or_else(|| here.to_string());
         let serving = self.files.current();
         let finishing = begun.into_stream(Arc::clone(&serving.config));
         let stream = match finishing.into_fallible().await {
@@ -200,7 +197,7 @@ impl Tls {
 
 /// Closes a connection so that its client hears why. It may have sent a request already, and a
 /// connection that is closed before all is read is reset.
-async fn part(mut stream: TcpStream) {
+async fn part(mut stream: Stream) {
     let reading = async {
         let _ = stream.shutdown().await;
         let mut rest = [0; 1024];
@@ -215,7 +212,7 @@ mod tests {
     use rustls::pki_types::pem::PemObject as _;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, RootCertStore};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::TlsConnector;
 
     use super::*;
@@ -263,7 +260,7 @@ mod tests {
         let host = ServerName::try_from("localhost").expect("a name");
         let connecting = TlsConnector::from(Arc::new(config)).connect(host, client);
         let tls = tls.expect("good files");
-        let (connected, secured) = tokio::join!(connecting, tls.accept(server));
+        let (connected, secured) = tokio::join!(connecting, tls.accept(Stream::Tcp(server)));
         connected.expect("TLS");
         secured.expect("TLS").name
     }
