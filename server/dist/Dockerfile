@@ -17,7 +17,7 @@ COPY --from=tools /bin/wget /usr/local/bin/wget
 
 USER nonroot
 VOLUME /data
-EXPOSE 2379/tcp 2380/udp
+EXPOSE 2379/tcp 2380/tcp 2380/udp
 # ETCD_* has the lowest precedence, so `-e ETCD_…`, `-e QUORATE_…` and flags all override these.
 ENV ETCD_DATA_DIR=/data \
     ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \

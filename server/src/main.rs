@@ -10,7 +10,7 @@ use quorate::config::{self, Invocation, Options};
 use quorate::gateway::{self, Gateway, GatewayError};
 use quorate::server::{self, ServeError, Server};
 use quorate::telemetry::logging;
-use sd_notify::NotifyState;
+use quorate::telemetry::systemd::notify;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
 
@@ -60,10 +60,10 @@ fn run(mut options: Options) -> Result<(), ServeError> {
             started = Server::start(&options, log_level) => started?,
             () = &mut stop => return Ok(()),
         };
-        notify(&[NotifyState::Ready, NotifyState::Status("serving clients")]);
+        notify("READY=1\nSTATUS=serving clients\n");
         let stop = async {
             stop.await;
-            notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
+            notify("STOPPING=1\nSTATUS=stopping\n");
         };
         server.run(stop).await
     });
@@ -84,7 +84,7 @@ fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
             started = Gateway::start(options) => started?,
             () = &mut stop => return Ok(()),
         };
-        notify(&[NotifyState::Ready]);
+        notify("READY=1\n");
         tokio::select! {
             () = gateway.run(connections) => {}
             () = stop => {}
@@ -108,11 +108,4 @@ fn stop_signal() -> io::Result<impl Future<Output = ()>> {
             _ = terminate.recv() => {}
         }
     })
-}
-
-/// Tells systemd, where it wants to know.
-fn notify(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
-        warn!(%error, "cannot notify systemd");
-    }
 }

@@ -145,7 +145,7 @@ impl Server {
             |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
         let given = client_tls.filter(|tls| tls.pair.is_some());
         let given = given.map(load).transpose()?;
-        let (router, tls) = (Router::new(), DeferredTls::default());
+        let (router, tls) = (Router::starting(options), DeferredTls::default());
         let mut serving = Serving::begin(options, &router, &tls)?;
         if let Some(given) = given {
             serving.secure(&tls, given);

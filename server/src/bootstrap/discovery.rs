@@ -10,6 +10,7 @@ use http::{Method, StatusCode};
 use serde_json::Value;
 use tokio::time::sleep;
 use tracing::{info, warn};
+use url::Url;
 
 use crate::config::parse_members;
 use crate::http::client::{Answer, ApiClient};
@@ -25,6 +26,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// The longest such pause.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Redirects followed per request, as in etcd's client.
+const REDIRECTS_MAX: usize = 10;
 
 /// etcd's codes of errors.
 const KEY_NOT_FOUND: u64 = 100;
@@ -119,8 +123,10 @@ pub enum DiscoveryError {
 
 impl Discovery {
     pub(super) fn new(url: &str) -> Result<Self, DiscoveryError> {
+        // An http service may redirect to https, but must also work on a system without CAs.
         let caller =
-            ApiClient::new(url.starts_with("https:"), None).map_err(DiscoveryError::Tls)?;
+            ApiClient::new(true, None).or_else(|_| ApiClient::new(url.starts_with("https:"), None));
+        let caller = caller.map_err(DiscoveryError::Tls)?;
         let url = url.trim_end_matches('/').to_owned();
         Ok(Self { caller, url })
     }
@@ -273,7 +279,7 @@ impl Discovery {
             self.url,
             index + 1
         );
-        let asked = self.caller.ask(Method::GET, &wait, "", WATCH_TIMEOUT);
+        let asked = self.follow(Method::GET, &wait, "", WATCH_TIMEOUT);
         if !matches!(asked.await, Ok(answer) if answer.status == StatusCode::OK) {
             sleep(PAUSE).await;
         }
@@ -284,7 +290,7 @@ impl Discovery {
         let url = format!("{}{path}", self.url);
         let mut pause = PAUSE;
         loop {
-            let asked = self.caller.ask(method.clone(), &url, form, TIMEOUT);
+            let asked = self.follow(method.clone(), &url, form, TIMEOUT);
             let reason = match asked.await {
                 Ok(answer) if !answer.status.is_server_error() => return Ok(answer),
                 Ok(answer) => answer.status.to_string(),
@@ -294,6 +300,32 @@ impl Discovery {
             sleep(pause).await;
             pause = PAUSE_MAX.min(2 * pause);
         }
+    }
+
+    /// Sends a request and follows redirects. Like etcd's client, it repeats the method and body
+    /// whatever the status.
+    async fn follow(
+        &self,
+        method: Method,
+        url: &str,
+        form: &str,
+        timeout: Duration,
+    ) -> Result<Answer, String> {
+        let mut url = url.to_owned();
+        for _ in 0..=REDIRECTS_MAX {
+            let answer = self.caller.ask(method.clone(), &url, form, timeout).await?;
+            let Some(location) = &answer.location else {
+                return Ok(answer);
+            };
+            let next = Url::parse(&url).and_then(|url| url.join(location));
+            let next =
+                next.map_err(|error| format!("invalid redirect to {location:?}: {error}"))?;
+            if url.starts_with("https:") && next.scheme() != "https" {
+                return Err(format!("refusing a redirect from https to {next}"));
+            }
+            url = next.into();
+        }
+        Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
     /// The node that an answer is about.

@@ -265,7 +265,7 @@ fn way(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
             or_exit: flags.one_of("discovery-fallback", [true, false]),
         }),
         Some(&"discovery-srv") => {
-            let domain = flags.text("discovery-srv").trim_matches('.');
+            let domain = flags.text("discovery-srv").trim_start_matches('.');
             if domain.is_empty() || domain.contains(['/', ':', ' ', ',']) {
                 return Err(UsageError::new(format!(
                     "--discovery-srv: {domain:?} is not a domain name such as example.com"

@@ -148,7 +148,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
     let domain = flags
         .discovery_srv
         .as_deref()
-        .map(|domain| domain.trim_matches('.'));
+        .map(|domain| domain.trim_start_matches('.'));
     let source = match domain.filter(|domain| !domain.is_empty()) {
         Some(domain) => Source::Dns {
             domain: domain.to_owned(),

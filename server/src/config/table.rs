@@ -170,9 +170,11 @@ const CLUSTERING: &[Flag] = &[
     flag(Supported, "initial-cluster-token", "TOKEN", "etcd-cluster",
         "Token that distinguishes clusters with the same initial members."),
     flag(Supported, "discovery", "URL", "",
-        "Discovery service token URL for bootstrapping the cluster."),
+        "Discovery service token URL for bootstrapping the cluster. Up to 10 redirects are \
+         followed, but not from https to http."),
     flag(Supported, "discovery-srv", "DOMAIN", "",
-        "Domain whose DNS SRV records list the initial members."),
+        "Domain whose DNS SRV records list the initial members; search domains apply unless it \
+         ends in a dot."),
     flag(Supported, "discovery-srv-name", "NAME", "",
         "Suffix of the SRV service name, for domains with several clusters."),
     ignored("discovery-proxy", "URL"),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{io, vec};
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderMap, SERVER};
+use http::header::{CONTENT_TYPE, HeaderMap, LOCATION, SERVER};
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
@@ -66,6 +66,8 @@ pub(crate) struct ApiClient(HttpClient);
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
+    /// The target of a redirect, possibly relative.
+    pub(crate) location: Option<String>,
     /// `X-Etcd-Index`; 0 where there is none.
     pub(crate) index: u64,
     /// Whether the server is a quorate.
@@ -122,8 +124,15 @@ impl ApiClient {
             let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
             let body = body.map_err(|error| causes(&*error))?.to_bytes();
             let index = head.headers.get("X-Etcd-Index");
+            let location = head
+                .headers
+                .get(LOCATION)
+                .filter(|_| head.status.is_redirection());
             Ok(Answer {
                 status: head.status,
+                location: location
+                    .and_then(|url| url.to_str().ok())
+                    .map(str::to_owned),
                 is_quorate: is_quorate(&head.headers),
                 members_version: head
                     .headers

@@ -7,7 +7,7 @@ use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfi
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError as Answered, NetError};
 use hickory_resolver::proto::op::ResponseCode;
-use hickory_resolver::proto::rr::RData;
+use hickory_resolver::proto::rr::{Name, RData};
 use hickory_resolver::{ResolverBuilder, TokioResolver};
 use tokio::time::timeout;
 
@@ -90,13 +90,17 @@ impl Dns {
     /// # Errors
     /// The system has no sockets.
     pub fn of(address: SocketAddr) -> Result<Self, String> {
+        Self::with_search(address, Vec::new())
+    }
+
+    fn with_search(address: SocketAddr, search: Vec<Name>) -> Result<Self, String> {
         let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()];
         let connections = connections.map(|mut connection| {
             connection.port = address.port();
             connection
         });
         let server = NameServerConfig::new(address.ip(), true, connections.to_vec());
-        let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
+        let config = ResolverConfig::from_parts(None, search, vec![server]);
         let provider = TokioRuntimeProvider::default();
         let builder = TokioResolver::builder_with_config(config, provider);
         Self::build(builder).map_err(|error| error.to_string())
@@ -113,14 +117,14 @@ impl Dns {
     /// # Errors
     /// See [`DnsError`].
     pub async fn targets(&self, service: &str, domain: &str) -> Result<Targets, DnsError> {
-        let domain = domain.trim_matches('.');
+        let domain = domain.trim_start_matches('.');
         let name = format!("_{service}._tcp.{domain}");
         let unknown = |what: String| DnsError::Unknown {
             name: name.clone(),
             what,
         };
-        // With its final dot, or it would be looked for in all domains of this host first.
-        let asked = timeout(TIMEOUT, self.0.srv_lookup(format!("{name}.")));
+        // Without a final dot, the search domains of resolv.conf apply.
+        let asked = timeout(TIMEOUT, self.0.srv_lookup(name.as_str()));
         let found = match asked.await {
             Err(_) => return Err(unknown(format!("timed out after {TIMEOUT:?}"))),
             // A server that answers for no such name refuses it.
@@ -162,5 +166,47 @@ impl Dns {
             all,
             valid_until: found.valid_until().max(Instant::now() + VALID_MIN),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UdpSocket;
+
+    use super::*;
+
+    /// A name server with one SRV record, `m:2380` for `_s._tcp.etcd.svc.example`.
+    async fn serve(socket: UdpSocket) {
+        const NAME: &[u8] = b"\x02_s\x04_tcp\x04etcd\x03svc\x07example\0";
+        const RECORD: &[u8] = b"\xc0\x0c\0\x21\0\x01\0\0\0\x01\0\x09\0\0\0\0\x09\x4c\x01m\0";
+        let mut query = [0; 512];
+        while let Ok((_, client)) = socket.recv_from(&mut query).await {
+            let name = query[12..]
+                .split_inclusive(|&byte| byte == 0)
+                .next()
+                .expect("a name");
+            let is_known = name.eq_ignore_ascii_case(NAME);
+            let (code, record) = if is_known { (0, RECORD) } else { (3, &[][..]) };
+            let header = [0x81, 0x80 | code, 0, 1, 0, u8::from(is_known), 0, 0, 0, 0];
+            let response = [&query[..2], &header, &query[12..16 + name.len()], record].concat();
+            socket.send_to(&response, client).await.expect("loopback");
+        }
+    }
+
+    #[tokio::test]
+    async fn search_domains_apply_unless_the_domain_ends_in_a_dot() {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
+        let search = ["other.example.", "svc.example."].map(|name| name.parse().expect("a name"));
+        let dns = Dns::with_search(socket.local_addr().expect("bound"), search.to_vec())
+            .expect("a resolver");
+        tokio::spawn(serve(socket));
+        for domain in ["etcd", "etcd.svc.example", "etcd.svc.example."] {
+            let found = dns.targets("s", domain).await.expect(domain);
+            assert_eq!(found.all[0].place(), "m:2380");
+        }
+        assert!(matches!(
+            dns.targets("s", "etcd.").await,
+            Err(DnsError::None(_))
+        ));
     }
 }

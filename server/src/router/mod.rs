@@ -1,6 +1,7 @@
 //! Dispatches requests to the member or proxy, and queues them while the server is starting.
 
 mod routes;
+mod starting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +10,11 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode, header};
 use tokio::sync::SetOnce;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use crate::admin::health;
 use crate::admin::metrics;
+use crate::config::Options;
 use crate::http::Handler;
 use crate::http::body_reader::pass_over;
 use crate::http::reply::{self, Failure, Reply};
@@ -20,6 +22,7 @@ use crate::proxy::Proxy;
 use crate::state::App;
 use crate::tls::CommonName;
 use crate::v2::members;
+use starting::Starting;
 
 /// How long a request may wait for the member to serve. Other founders may take days.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,6 +33,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Router {
     backend: Arc<SetOnce<Backend>>,
     audience: Audience,
+    starting: Option<Arc<Starting>>,
 }
 
 /// Who answers.
@@ -53,12 +57,21 @@ enum Audience {
 }
 
 impl Router {
-    /// Closed as yet.
+    /// Creates a router that queues requests until [`Router::open`] is called.
     #[must_use]
     pub fn new() -> Self {
         Self {
             backend: Arc::new(SetOnce::new()),
             audience: Audience::Clients,
+            starting: None,
+        }
+    }
+
+    /// Like [`Router::new`], but also serves `/version` and `/metrics` before it is opened.
+    pub(crate) fn starting(options: &Options) -> Self {
+        Self {
+            starting: Some(Arc::new(Starting::new(options))),
+            ..Self::new()
         }
     }
 
@@ -76,8 +89,10 @@ impl Router {
     }
 
     fn of(&self, audience: Audience) -> Self {
-        let backend = Arc::clone(&self.backend);
-        Self { backend, audience }
+        Self {
+            audience,
+            ..self.clone()
+        }
     }
 
     /// Answers are there from now on.
@@ -103,6 +118,24 @@ impl Router {
         reply
     }
 
+    /// Waits until the router is opened, or returns the response to send instead.
+    async fn wait_for_backend(&self, head: &Parts) -> Result<&Backend, Box<Reply>> {
+        if let Some(reply) = health::early(head) {
+            return Err(reply.into());
+        }
+        let opened = self.backend.wait();
+        let Some(starting) = self.starting.as_ref().filter(|_| Starting::serves(head)) else {
+            return timeout(STARTUP_TIMEOUT, opened)
+                .await
+                .map_err(|_| not_yet().into());
+        };
+        if let Ok(backend) = timeout_at(starting.responds_from, opened).await {
+            return Ok(backend);
+        }
+        let is_client = self.audience == Audience::Clients;
+        Err(reply::signed(starting.respond(head, is_client).await).into())
+    }
+
     async fn answer<B>(&self, request: Request<B>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -114,15 +147,20 @@ impl Router {
         if !self.audience.may_ask(&head) {
             return reply::not_found();
         }
+        if let Audience::Peers(Some(required)) = &self.audience
+            && head
+                .extensions
+                .get::<CommonName>()
+                .is_none_or(|name| *name.0 != **required)
+        {
+            return reply::signed(reply::empty(StatusCode::FORBIDDEN));
+        }
         let backend = match self.backend.get() {
             Some(backend) => backend,
-            None => match health::early(&head) {
-                Some(reply) => return reply,
-                // Who has lost patience cannot be told from who waits.
-                None => match timeout(STARTUP_TIMEOUT, self.backend.wait()).await {
-                    Ok(backend) => backend,
-                    Err(_) => return not_yet(),
-                },
+            // Boxed, so that the future of an ordinary request stays small.
+            None => match Box::pin(self.wait_for_backend(&head)).await {
+                Ok(backend) => backend,
+                Err(reply) => return *reply,
             },
         };
         match (backend, &self.audience) {
@@ -130,15 +168,8 @@ impl Router {
                 "/metrics" => metrics::serve(app).await,
                 _ => app.probe(&head).await,
             },
-            (Backend::Member(app), Audience::Peers(common_name)) => {
-                let shown = head.extensions.get::<CommonName>();
-                let is_peer = |name: &String| shown.is_some_and(|shown| *shown.0 == **name);
-                let reply = if common_name.as_ref().is_none_or(is_peer) {
-                    members::for_peers(app, &head).await
-                } else {
-                    reply::empty(StatusCode::FORBIDDEN)
-                };
-                reply::signed(reply)
+            (Backend::Member(app), Audience::Peers(_)) => {
+                reply::signed(members::for_peers(app, &head).await)
             }
             _ => backend.respond(Request::from_parts(head, body)).await,
         }

@@ -4,6 +4,7 @@ pub(crate) mod certificates;
 pub mod counters;
 pub mod logging;
 pub mod process;
+pub mod systemd;
 pub mod timing;
 
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use quorate_runtime::Node;
 
 use counters::Counters;
@@ -24,15 +26,19 @@ pub fn register(
     data_dir: PathBuf,
 ) -> (Counters, Arc<ProcessMetrics>) {
     node.metrics().register(|registry| {
-        let build = Family::<[(&str, &str); 1], Gauge>::default();
-        build
-            .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
-            .set(1);
-        registry.register("quorate_build_info", "Version of the running binary", build);
+        register_build_info(registry);
         let counts = Counters::registered(registry, extensive);
         (
             counts,
             Arc::new(ProcessMetrics::registered(registry, data_dir)),
         )
     })
+}
+
+pub(crate) fn register_build_info(registry: &mut Registry) {
+    let build = Family::<[(&str, &str); 1], Gauge>::default();
+    build
+        .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
+        .set(1);
+    registry.register("quorate_build_info", "Version of the running binary", build);
 }

@@ -15,6 +15,7 @@ mod cluster;
 mod crash;
 mod ctl;
 mod dist;
+mod drop_in;
 mod event_streams;
 mod exposition;
 mod gateway;

@@ -1,0 +1,73 @@
+//! Serves `/version` and `/metrics` while a member starts or waits for the other initial members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::request::Parts;
+use http::{HeaderValue, StatusCode};
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use quorate_runtime::{CONTENT_TYPE, encode_metrics};
+use tokio::time::Instant;
+
+use crate::config::Options;
+use crate::http::access::AccessPolicy;
+use crate::http::reply::{self, Reply};
+use crate::telemetry::process::ProcessMetrics;
+use crate::{telemetry, version};
+
+/// Requests still wait this long after launch. An ordinary start is over by then, and scripts that
+/// poll `/version` find the member ready.
+const ORDINARY_START: Duration = Duration::from_secs(1);
+
+/// The endpoints that need no member.
+#[derive(Debug)]
+pub(super) struct Starting {
+    pub(super) responds_from: Instant,
+    access: AccessPolicy,
+    registry: Registry,
+    process: Arc<ProcessMetrics>,
+}
+
+impl Starting {
+    pub(super) fn new(options: &Options) -> Self {
+        let mut registry = Registry::default();
+        telemetry::register_build_info(&mut registry);
+        let help = "Whether a leader is known: 1 or 0";
+        registry.register("etcd_server_has_leader", help, ConstGauge::new(0_i64));
+        let process = ProcessMetrics::registered(&mut registry, options.data_dir.clone());
+        Self {
+            responds_from: Instant::now() + ORDINARY_START,
+            access: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
+            registry,
+            process: Arc::new(process),
+        }
+    }
+
+    pub(super) fn serves(head: &Parts) -> bool {
+        matches!(head.uri.path(), "/version" | "/metrics")
+    }
+
+    /// `--host-whitelist` and `--cors` apply on client listeners only.
+    pub(super) async fn respond(&self, head: &Parts, is_client: bool) -> Reply {
+        if is_client && let Some(refusal) = self.access.refuse(head) {
+            return refusal;
+        }
+        let mut reply = if head.uri.path() == "/version" {
+            version::serve(&head.method)
+        } else {
+            let process = Arc::clone(&self.process);
+            // On failure the previous values are reported.
+            let _ = tokio::task::spawn_blocking(move || process.look()).await;
+            reply::full(
+                StatusCode::OK,
+                HeaderValue::from_static(CONTENT_TYPE),
+                encode_metrics(&self.registry),
+            )
+        };
+        if is_client {
+            self.access.allow(head, reply.headers_mut());
+        }
+        reply
+    }
+}

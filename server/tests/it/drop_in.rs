@@ -1,0 +1,239 @@
+//! Deployments that work with etcd: its data directories, listeners, discovery and supervision.
+
+use std::convert::Infallible;
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::net::UnixStream;
+use std::process::{Command, Stdio};
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+
+use crate::client::Client;
+use crate::cluster::Cluster;
+use crate::harness::{SMALL, Scratch, Served};
+use crate::process::{Process, check_refused};
+
+/// Runs a member in `directory` until it serves, or returns its output if it exits first.
+fn try_start(
+    directory: &Scratch,
+    flags: &[&str],
+    variables: &[(&str, &str)],
+) -> Result<(), String> {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(SMALL)
+        .args(flags)
+        .env_clear()
+        .envs(variables.iter().copied())
+        .current_dir(directory.join("."))
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the program runs");
+    let mut output = String::new();
+    let mut lines = BufReader::new(child.stderr.take().expect("a pipe"))
+        .lines()
+        .map_while(Result::ok);
+    let serves = lines.any(|line| {
+        output += &line;
+        line.contains("serving clients")
+    });
+    child.kill().expect("our child");
+    child.wait().expect("it exits");
+    serves.then_some(()).ok_or(output)
+}
+
+#[test]
+fn an_empty_store_is_not_served_in_place_of_etcds_data() {
+    let unit = [("ETCD_DATA_DIR", "new")];
+    for (file, variables, data) in [
+        ("data-dir: old", &unit[..], "old"),
+        ("name: a", &unit, "a.etcd"),
+        ("name: a", &[("ETCD_NAME", "b")], "a.etcd"),
+        ("", &[], "default.etcd"),
+        ("", &[("ETCD_NAME", "b")], "b.etcd"),
+        (
+            "",
+            &[("ETCD_DATA_DIR", "old"), ("QUORATE_DATA_DIR", "new")],
+            "old",
+        ),
+    ] {
+        let scratch = Scratch::new();
+        fs::create_dir_all(scratch.join(data).join("member/wal")).expect("created");
+        fs::write(scratch.join("c.yml"), file).expect("written");
+        let flag = if file.is_empty() {
+            ""
+        } else {
+            "--config-file=c.yml"
+        };
+        let error = try_start(&scratch, &[flag], variables).expect_err(data);
+        assert!(
+            error.contains(&format!("{data} holds etcd data")),
+            "{error}"
+        );
+        assert_eq!(
+            fs::read_dir(scratch.join(".")).expect("listed").count(),
+            2,
+            "nothing is created"
+        );
+    }
+}
+
+#[test]
+fn a_data_directory_that_exists_or_was_chosen_explicitly_is_used() {
+    let scratch = Scratch::new();
+    fs::create_dir_all(scratch.join("default.etcd/member")).expect("created");
+    fs::write(scratch.join("c.yml"), "data-dir: old").expect("written");
+    let (file, unit) = ("--config-file=c.yml", [("ETCD_DATA_DIR", "new")]);
+    assert_eq!(try_start(&scratch, &[file], &[]), Ok(()));
+    let error = try_start(&scratch, &[file], &unit).expect_err("the data is elsewhere");
+    assert!(error.contains("old holds quorate data"), "{error}");
+    assert_eq!(try_start(&scratch, &[file, "--data-dir=new"], &[]), Ok(()));
+    assert_eq!(try_start(&scratch, &[file], &unit), Ok(()));
+}
+
+#[tokio::test]
+async fn a_wildcard_address_covers_both_families() {
+    let flags = [
+        "--listen-client-urls=http://0.0.0.0:0",
+        "--listen-metrics-urls=http://0.0.0.0:0",
+    ];
+    let server = Served::start(&flags).await;
+    for ip in [
+        IpAddr::from(Ipv4Addr::LOCALHOST),
+        Ipv6Addr::LOCALHOST.into(),
+    ] {
+        // The machine may have no IPv6.
+        if ip.is_ipv6() && TcpListener::bind((ip, 0)).await.is_err() {
+            continue;
+        }
+        for listener in [server.address, server.metrics.expect("configured")] {
+            let mut client = Client::connect((ip, listener.port()).into()).await;
+            assert_eq!(client.ask("GET", "/livez", "").await.status, 200, "{ip}");
+        }
+    }
+}
+
+#[test]
+fn a_unix_socket_serves_clients_and_replaces_only_a_stale_socket() {
+    let scratch = Scratch::new();
+    let socket = scratch.join("store:0");
+    let flag = format!(
+        "--listen-client-urls=http://127.0.0.1:0,unix://{}",
+        socket.display()
+    );
+    for (signal, status) in [("-KILL", "201 Created"), ("-TERM", "200 OK")] {
+        let server = Process::start(&scratch.join("data"), &[&flag]);
+        check_refused(&scratch.join("other"), &[&flag], &["store:0", "in use"]);
+        let mut stream = UnixStream::connect(&socket).expect("a listener");
+        stream
+            .write_all(b"PUT /v2/keys/a?value=1 HTTP/1.0\r\n\r\n")
+            .expect("sent");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("a response");
+        assert!(response.contains(status), "{response}");
+        server.end(signal);
+        assert_eq!(socket.exists(), signal == "-KILL");
+    }
+    fs::write(&socket, "precious").expect("written");
+    check_refused(&scratch.join("data"), &[&flag], &["store:0"]);
+    assert_eq!(fs::read(&socket).expect("kept"), b"precious");
+}
+
+#[tokio::test]
+async fn discovery_follows_relative_and_absolute_redirects() {
+    let service = Served::start(&[]).await;
+    service
+        .ask("PUT", "/v2/keys/token/_config/size", "value=1")
+        .await;
+    let target = service.address;
+    let redirect = move |request: Request<Incoming>| {
+        let uri = request.uri().to_string();
+        let (status, location) = match uri.strip_prefix("/moved") {
+            Some(rest) => (307, format!("http://{target}/v2/keys{rest}")),
+            None => (301, format!("/moved{uri}")),
+        };
+        let response = Response::builder()
+            .status(status)
+            .header("Location", location);
+        std::future::ready(Ok::<_, Infallible>(
+            response.body(String::new()).expect("valid"),
+        ))
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let flag = format!(
+        "--discovery=http://{}/token",
+        listener.local_addr().expect("bound")
+    );
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(
+                http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(redirect)),
+            );
+        }
+    });
+    let member = Served::start(&[&flag, "--name=redirected"]).await;
+    assert_eq!(member.ask("PUT", "/v2/keys/a", "value=1").await.status, 201);
+    assert!(
+        service
+            .ask("GET", "/v2/keys/token", "")
+            .await
+            .body
+            .contains("redirected=")
+    );
+}
+
+#[tokio::test]
+async fn version_and_metrics_respond_while_initial_members_are_missing() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.run(0);
+    let mut client = cluster.client(0).await;
+    assert!(
+        client
+            .ask("GET", "/version", "")
+            .await
+            .body
+            .contains("etcdserver")
+    );
+    let metrics = client.ask("GET", "/metrics", "").await.body;
+    for line in [
+        "\netcd_server_has_leader 0\n",
+        "\nquorate_build_info{",
+        "\nprocess_max_fds ",
+    ] {
+        assert!(metrics.contains(line), "{metrics}");
+    }
+    assert_eq!(client.ask("GET", "/readyz", "").await.status, 503);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn readiness_is_reported_to_an_abstract_socket() {
+    use std::os::linux::net::SocketAddrExt as _;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+    let name = format!("@quorate-test-{}", std::process::id());
+    let address = SocketAddr::from_abstract_name(&name[1..]).expect("a short name");
+    let socket = UnixDatagram::bind_addr(&address).expect("an unused name");
+    assert_eq!(
+        try_start(&Scratch::new(), &[], &[("NOTIFY_SOCKET", &name)]),
+        Ok(())
+    );
+    socket.set_nonblocking(true).expect("a socket");
+    let mut message = [0; 64];
+    socket.recv(&mut message).expect("a notification");
+    assert!(message.starts_with(b"READY=1\n"));
+}
+
+#[test]
+fn the_image_exposes_the_peer_port_for_both_protocols() {
+    let mut lines = include_str!("../../dist/Dockerfile").lines();
+    let exposed = lines
+        .find(|line| line.starts_with("EXPOSE"))
+        .expect("exposed ports");
+    assert!(exposed.contains("2380/tcp") && exposed.contains("2380/udp"));
+}
