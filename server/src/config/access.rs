@@ -26,14 +26,10 @@ impl Origins {
     /// # Errors
     /// Anything else, in a few words.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let items = text
-            .split(',')
-            .map(str::trim)
-            .filter(|item| !item.is_empty());
-        if items.clone().any(|item| item == "*") {
+        if text == "*" {
             return Ok(Self::Any);
         }
-        let origins: Option<_> = items.map(origin).collect();
+        let origins: Option<_> = text.split(',').map(origin).collect();
         origins
             .map(Self::Listed)
             .ok_or_else(|| "expected * or origins like http://example.com:8080".to_owned())

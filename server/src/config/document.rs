@@ -116,3 +116,19 @@ pub(super) fn parse_toml(text: &str) -> Result<Node, String> {
         format!("line {line}: {}", error.message())
     })
 }
+
+/// A likely cause of a syntax error that is hard to see in an editor, to append to the error.
+pub(super) fn hint(text: &str) -> Option<String> {
+    text.lines().zip(1_usize..).find_map(|(line, number)| {
+        let cause = if line.starts_with("```") {
+            "is a Markdown fence; remove it"
+        } else if line.contains('\u{a0}') {
+            "has a non-breaking space; use a plain one"
+        } else if line.starts_with('\t') {
+            "is indented with a tab; use spaces"
+        } else {
+            return None;
+        };
+        Some(format!(" (line {number} {cause})"))
+    })
+}

@@ -81,7 +81,7 @@ impl File<'_> {
         } else {
             document::parse_yaml(&text)
         };
-        parsed.map_err(|error| self.error(error))
+        parsed.map_err(|error| self.error(error + &document::hint(&text).unwrap_or_default()))
     }
 
     /// The entries of a mapping. As in etcd, case is ignored and the last of equal keys counts.

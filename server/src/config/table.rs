@@ -108,9 +108,6 @@ const fn old(name: &'static str, takes: &'static str, state: State) -> Flag {
     flag(state, name, takes, "", "")
 }
 
-/// Why most flags that are refused are.
-const NOT_YET: &str = "not supported";
-
 /// The groups of help.
 pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),

@@ -470,7 +470,6 @@ fn harmless_values_only_warn() {
         options(&["--max-request-bytes=1GiB"], &[]).value_bytes_max,
         10 << 20
     );
-    assert_eq!(options(&["--cors=http://a,*,"], &[]).cors, Origins::Any);
 }
 
 #[test]

@@ -80,7 +80,7 @@ async fn a_token_that_is_none_ends_the_member_at_once() {
     service
         .ask("PUT", "/v2/keys/made/1", "value=nonsense")
         .await;
-    refused(&base, &["\"nonsense\", not NAME=URL"]);
+    refused(&base, &["\"nonsense\"; expected NAME=URL"]);
     let page = format!("http://{}/version", service.address);
     refused(&page, &[&page, "not a discovery token"]);
     refused("http://127.0.0.1:2379", &["not a token URL"]);
@@ -165,7 +165,7 @@ fn only_one_flag_says_who_founds_a_cluster() {
     let said = command.output().expect("the program runs").stderr;
     let said = String::from_utf8(said).expect("UTF-8");
     assert!(
-        said.contains("--discovery and --discovery-srv both say"),
+        said.contains("--discovery and --discovery-srv are mutually exclusive"),
         "{said}"
     );
 }

@@ -265,3 +265,18 @@ fn overriding_the_file_warns_with_both_values() {
         assert!(warnings[0].contains(part), "{warnings:?}");
     }
 }
+
+#[test]
+fn paste_artifacts_are_named_with_their_line() {
+    for (text, hint) in [
+        ("```yaml\nname: a\n```", "line 1 is a Markdown fence"),
+        (
+            "name:\u{a0}a\ndebug: true",
+            "line 1 has a non-breaking space",
+        ),
+        ("name: a\n\tdebug: true", "line 2 is indented with a tab"),
+    ] {
+        let error = asked(&[&File::new("pasted.yml", text).flag()], &[]).expect_err(text);
+        assert!(error.to_string().contains(hint), "{error}");
+    }
+}
