@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use quorate_runtime::tls::{PemFile, Source, Verifier};
+use rustls::SupportedProtocolVersion;
 
 use crate::config::Trust;
 use crate::http::client::{Hosts, HttpClient, carrier};
@@ -13,6 +14,7 @@ use crate::net::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 #[derive(Debug)]
 pub(crate) struct Connector {
     pub(crate) trust: Trust,
+    pub(crate) tls_versions: Vec<&'static SupportedProtocolVersion>,
     /// Limit for establishing a connection.
     pub(crate) dial_timeout: Option<Duration>,
     /// Limit for sent data to be acknowledged.
@@ -65,6 +67,6 @@ impl Source for Connector {
         // Small requests must not wait for large ones (Nagle).
         http.set_nodelay(true);
         let verifier = verifier.transpose()?.unwrap_or_default();
-        carrier(http, verifier, pair.transpose()?)
+        carrier(http, verifier, pair.transpose()?, &self.tls_versions)
     }
 }

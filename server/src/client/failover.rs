@@ -84,6 +84,7 @@ impl Failover {
     pub fn new(trust: Trust, timeout: Duration) -> Result<Self, String> {
         let connector = Reloader::load(Connector {
             trust,
+            tls_versions: rustls::ALL_VERSIONS.to_vec(),
             dial_timeout: Some(timeout),
             write_timeout: None,
         })?;

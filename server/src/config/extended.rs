@@ -21,7 +21,7 @@ pub struct Extended {
     pub cluster_format: ClusterFormat,
     /// Further restrictions and certificates for peer TLS.
     pub peer_tls: PeerTlsOptions,
-    /// The TLS versions that TCP listeners accept.
+    /// The TLS versions for TCP listeners and for a proxy's connections.
     pub tls_versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) bypassed: Vec<Bypassed>,
     /// The quota for live data in bytes, unless it is disabled.

@@ -19,8 +19,8 @@ use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quorate_runtime::DnsCache;
 use quorate_runtime::tls::{PemFile, Verifier, provider};
-use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
+use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -92,7 +92,7 @@ impl ApiClient {
         };
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        Ok(Self(carrier(http, verifier, None)?))
+        Ok(Self(carrier(http, verifier, None, ALL_VERSIONS)?))
     }
 
     /// Asks by this way.
@@ -157,9 +157,10 @@ pub(crate) fn carrier(
     mut http: HttpConnector<Hosts>,
     verifier: Verifier,
     pair: Option<Arc<SingleCertAndKey>>,
+    versions: &[&'static SupportedProtocolVersion],
 ) -> Result<HttpClient, String> {
     let tls = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(versions)
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));

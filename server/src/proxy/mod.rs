@@ -102,6 +102,7 @@ impl Proxy {
         let connector = |trust: &Trust| {
             Reloader::load(Connector {
                 trust: trust.clone(),
+                tls_versions: options.extended().tls_versions.clone(),
                 dial_timeout: flags.dial_timeout,
                 write_timeout: flags.write_timeout,
             })
