@@ -9,6 +9,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
+use quorate::client::parse_duration;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::process::Command;
@@ -19,7 +20,7 @@ use crate::client::Client;
 use crate::error::{Error, Result, exit};
 use crate::event::Node;
 use crate::job::Job;
-use crate::options::{Options, parse_timeout};
+use crate::options::Options;
 use crate::output::{self, outln, printable};
 use crate::signals::{self, Signals};
 use ticket::{Queue, Ticket};
@@ -51,8 +52,8 @@ struct Holder {
     /// Seconds until the next contender takes over from a holder that has died
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..))]
     ttl: u32,
-    /// Give up after waiting this long [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    /// Give up after waiting this long; 0 tries once [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// Let the command read from the terminal; its own children are then not stopped
     #[arg(long)]
@@ -156,10 +157,14 @@ impl Holder {
         let mut limit = pin!(sleep(self.wait.unwrap_or(Duration::MAX)));
         loop {
             let ticket = queue.join(value, self.ttl()).await?;
+            let give_up = async {
+                limit.as_mut().await;
+                ticket.blocked().await;
+            };
             let acquired = tokio::select! {
                 acquired = ticket.acquire() => acquired,
                 signal = signals.recv() => Err(Error::silent(signals::exit_code(signal.as_raw()))),
-                () = &mut limit => {
+                () = give_up => {
                     let message = format!("timed out waiting for {}", queue.directory);
                     Err(Error::new(message).with_exit(exit::LOCK_BUSY))
                 }

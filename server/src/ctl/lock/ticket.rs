@@ -19,6 +19,9 @@ use crate::watcher::Watcher;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long taking a free lock may last beyond `--wait`.
+const ACQUIRE_GRACE: Duration = Duration::from_secs(5);
+
 /// The length of an in-order key's name.
 const IN_ORDER_DIGITS: usize = 20;
 
@@ -114,6 +117,16 @@ impl Ticket<'_> {
         match result {
             Err(error) if error.code() == Some(KEY_NOT_FOUND) => Ok(false),
             result => result.map(|()| true),
+        }
+    }
+
+    /// Returns once another contender is seen to be ahead, or else after [`ACQUIRE_GRACE`].
+    pub(super) async fn blocked(&self) {
+        let deadline = Instant::now() + ACQUIRE_GRACE;
+        if let Ok(Ok((nodes, _))) = timeout_at(deadline, self.queue.contenders()).await
+            && nodes.iter().all(|node| node.key >= self.node.key)
+        {
+            sleep_until(deadline).await;
         }
     }
 

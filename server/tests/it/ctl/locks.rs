@@ -71,6 +71,8 @@ async fn deleting_the_key_stops_the_command() {
     let key = holder.line().await;
     ctl.fails("lock --wait 100ms job -- true", 7, "timed out")
         .await;
+    ctl.fails("lock --wait 0 job -- true", 7, "timed out").await;
+    ctl.ok("lock --wait 0 free -- true").await;
     ctl.ok(&format!("rm {key}")).await;
     assert_eq!(holder.exits(6).await.stdout, "stopping\n");
 }
