@@ -107,6 +107,20 @@ enum Command {
 }
 
 impl Command {
+    const fn is_from_etcdctl(&self) -> bool {
+        matches!(
+            self,
+            Self::Keys(_)
+                | Self::Watch(_)
+                | Self::ExecWatch(_)
+                | Self::ClusterHealth(_)
+                | Self::Member(_)
+                | Self::User(_)
+                | Self::Role(_)
+                | Self::Auth(_)
+        )
+    }
+
     async fn run(self, options: &Options) -> Result<()> {
         match self {
             Self::Keys(command) => command.run(options).await,
@@ -164,7 +178,8 @@ fn run(cli: Cli) -> Result<()> {
     let Some(command) = cli.command else {
         return Ok(Cli::command().print_help()?);
     };
-    let options = cli.options.with_environment();
+    let mut options = cli.options.with_environment();
+    options.echoes_prompts = command.is_from_etcdctl();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         // Listings are parsed recursively.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use http::{HeaderValue, Uri};
 use quorate::client::{parse_bool, parse_duration};
@@ -65,13 +66,13 @@ pub(crate) struct Options {
     #[arg(long, global = true)]
     pub(crate) json: bool,
     /// CA bundle for verifying servers [default: the system's]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
     pub(crate) ca_file: Option<PathBuf>,
     /// Client certificate
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
     pub(crate) cert_file: Option<PathBuf>,
     /// Private key of the client certificate
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
     pub(crate) key_file: Option<PathBuf>,
     /// Credentials; prompts for the password if it is left out
     #[arg(long, short, global = true, value_name = "USER[:PASSWORD]")]
@@ -85,6 +86,9 @@ pub(crate) struct Options {
     /// Print requests as curl commands on stderr
     #[arg(long, global = true)]
     pub(crate) debug: bool,
+    /// Whether to print the prompt for a piped password on stdout, as etcdctl's commands do.
+    #[arg(skip)]
+    pub(crate) echoes_prompts: bool,
 }
 
 impl Options {
@@ -94,7 +98,10 @@ impl Options {
             flag.filter(|value| !value.is_empty())
                 .or_else(|| variable(name))
         };
-        let path = |flag: Option<PathBuf>, name| flag.or_else(|| variable(name).map(PathBuf::from));
+        let path = |flag: Option<PathBuf>, name| {
+            flag.filter(|path| !path.as_os_str().is_empty())
+                .or_else(|| variable(name).map(PathBuf::from))
+        };
         let insecure = variable("INSECURE_DISCOVERY");
         Self {
             endpoints: text(self.endpoints, "ENDPOINTS")
@@ -144,7 +151,10 @@ impl Options {
             return self.discover(domain).await;
         }
         let list = self.endpoints.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
-        list.split(',').map(endpoint_url).collect()
+        list.trim_matches(',')
+            .split(',')
+            .map(endpoint_url)
+            .collect()
     }
 
     async fn discover(&self, domain: &str) -> Result<Vec<String>> {
@@ -196,7 +206,7 @@ impl Options {
             Some((user, password)) => (user, password.to_owned()),
             None if io::stdin().is_terminal() => (given, rpassword::prompt_password(prompt)?),
             None => {
-                if !self.json {
+                if self.echoes_prompts && !self.json {
                     outln!("{prompt}");
                 }
                 (
@@ -207,6 +217,11 @@ impl Options {
         };
         Ok((user.to_owned(), password))
     }
+}
+
+/// Scripts pass `--ca-file "$CA"` with an empty variable to mean no file.
+fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
+    OsStringValueParser::new().map(PathBuf::from)
 }
 
 fn variable(name: &str) -> Option<String> {

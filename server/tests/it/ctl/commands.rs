@@ -1,4 +1,4 @@
-//! `tree`, `exec-watch`, `dev` and `completion`.
+//! Global options, `tree`, `exec-watch`, `dev` and `completion`.
 
 use std::path::Path;
 
@@ -8,6 +8,16 @@ use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running};
 use crate::cluster::Cluster;
+
+#[tokio::test]
+async fn options_can_come_from_scripts() {
+    let cluster = Cluster::start(1, &[]).await;
+    let mut ctl = Ctl::new(&cluster.addresses());
+    ctl.0.push(',');
+    ctl.ok("--ca-file= --cert-file= --key-file= set /a 1").await;
+    assert_eq!(ctl.ok("-u root get /a").await, "Password: \n1\n");
+    assert_eq!(ctl.ok("-u root export").await, ctl.ok("export").await);
+}
 
 #[tokio::test]
 async fn tree_draws_directories_of_any_depth() {
