@@ -25,12 +25,14 @@ pub struct Entry {
     pub ttl: Option<u64>,
 }
 
-/// An export has `nodes`, and a listing has `action` and `node`.
+/// An export has `nodes`, and a listing has `action` and `node`. etcdctl adds `prevNode`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a \"nodes\" list")]
 struct Document {
     #[serde(rename = "action")]
     _action: Option<String>,
+    #[serde(rename = "prevNode")]
+    _previous: Option<IgnoredAny>,
     node: Option<Node>,
     nodes: Option<Vec<Node>>,
 }

@@ -127,6 +127,12 @@ impl Import {
         let (copied, indexes) = source.read(target.clock, grace).await?;
         for path in self.prefix.iter().chain(&self.remote.hidden) {
             if !path.is_root() && !copied.contains_key(path) {
+                if self.prune && self.prefix.as_ref() == Some(path) {
+                    return Err(Error::new(format!(
+                        "the source has no keys at {path}, so --prune would delete all of it. \
+                         Nothing was changed"
+                    )));
+                }
                 errln!("Warning: {path} does not exist in the source");
             }
         }

@@ -68,6 +68,12 @@ impl Restore {
             .data_dir
             .unwrap_or_else(|| format!("{}.quorate", self.name).into());
 
+        if self.file.exists() && !self.file.is_file() {
+            return Err(Error::new(format!(
+                "{} is not a regular file; a restore reads the backup twice",
+                self.file.display()
+            )));
+        }
         let summary = Summary::of_file(&self.file)?;
         let mut reader = summary::open(&self.file)?;
         let header = reader.header();

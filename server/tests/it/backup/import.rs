@@ -83,6 +83,10 @@ fn existing_keys_change_only_on_request() {
     let values = || ["/a/dir", "/a/parent/_x", "/a/extra", "/b"].map(|key| value(&server, key));
     assert_eq!(values(), ["new", "new", "1", "1"]);
 
+    let listing = ctl.json(&on(&server, "ls --recursive"));
+    let listed = tree::parse(listing.to_string().as_bytes()).expect("etcdctl's JSON");
+    assert_eq!(listed.len(), 6);
+
     // A guest has to make do with listings.
     ctl.run(&on(&server, "user add root:secret"));
     ctl.run(&on(&server, "auth enable"));
@@ -141,6 +145,8 @@ fn follow_copies_changes_until_it_is_interrupted() {
     put(&target, &["/own?value=1"]);
     let line = format!("import --from={} --hidden=/a/_h --follow", source.address);
     ctl.fails(&on(&source, &line), "the same cluster");
+    let prune = format!("import --from={} --prefix=/own --prune", source.address);
+    ctl.fails(&on(&target, &prune), "no keys at /own");
     let mut command = ctl.command(&on(&target, &line));
     let mut import = command
         .stdout(Stdio::null())
