@@ -82,13 +82,16 @@ pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, pe
     let mut fruitless = 0;
     let mut reached = None;
     while fruitless < FRUITLESS_MAX {
-        match attempt(&source, streams, &mut reached).await {
+        let ended = attempt(&source, streams, &mut reached).await;
+        match ended {
             Ended::Delivered => {
                 info!(peer, %last, took = ?begun.elapsed(), "snapshot delivered");
                 return true;
             }
             Ended::Refused(reason) => {
                 info!(peer, %last, ?reason, "peer refused the snapshot");
+                // An open view keeps the tables from being compacted.
+                drop(source);
                 // Whoever asks again at once hears the same.
                 sleep(pause_after(reason)).await;
                 return false;

@@ -139,6 +139,8 @@ impl Checkpointer {
             return;
         }
         self.is_compacted = true;
+        // Otherwise the rows that an earlier view could see would be kept.
+        self.reopen();
         match self.tables().and_then(|tables| tables.compact()) {
             Ok(()) => info!("compacted the tables to free disk space"),
             Err(error) => warn!(what = error.what, "cannot compact the tables"),
@@ -150,9 +152,13 @@ impl Checkpointer {
     fn checkpoint(&mut self, changes: Changes) {
         let input = match self.write(&changes) {
             Ok(()) => {
-                self.has_room();
                 self.summary = Summary::from(&changes);
                 self.is_compacted = false;
+                if self.is_short {
+                    // Compact while the reserve is still released.
+                    self.reclaim();
+                }
+                self.has_room();
                 Input::Checkpointed {
                     applied: changes.applied,
                 }
