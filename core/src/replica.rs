@@ -214,9 +214,7 @@ impl Replica {
         self.reserve_first_indexes(now);
         match input {
             // Timers are left to `poll`, which looks at the clock itself.
-            Input::Deadline => self
-                .store
-                .work_off_backlog(|store| self.watches.applied(store)),
+            Input::Deadline => self.work_off_backlog(),
             Input::Receive { from, message } => self.on_message(now, from, message),
             Input::Propose { request, command } => self.on_propose(now, request, command),
             Input::Read { request, query } => self.on_read(now, request, query),

@@ -49,6 +49,12 @@ impl Replica {
         &self.policy
     }
 
+    /// Records one step of a large removal, as every [`Input::Deadline`](crate::Input) does.
+    pub fn work_off_backlog(&mut self) {
+        self.store
+            .work_off_backlog(|store| self.watches.applied(store));
+    }
+
     /// The children that [`Policy::lazy_listings`] left out of the reply to `request`.
     pub fn take_listing(&mut self, request: RequestId) -> Option<Listing> {
         self.listings.remove(&request)

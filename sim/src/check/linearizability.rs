@@ -429,6 +429,14 @@ fn encoded(command: &Command) -> Vec<u8> {
 
 fn commands_were_asked_for(checks: &mut Checks, commit: &Commit) -> Verdict {
     let payload = &commit.entry(&checks.ledger).payload;
+    // No client requests the two commands with which a new cluster uses up its first indexes.
+    if let Some(change) = checks.model.changes().get(commit.changes)
+        && &*change.path == b"/_quorate_bootstrap"
+    {
+        return ensure(change.index == 1 || change.removes(), "L5", &[], || {
+            format!("{change:?} shifts the indexes of a cluster that is not new")
+        });
+    }
     let done = checks.model.is_done(commit.index);
     checks.witness.commits(payload, done)?;
     if checks.model.is_late(commit.index) {

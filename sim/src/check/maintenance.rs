@@ -226,7 +226,9 @@ fn nothing_is_put_off(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if checks.drifts {
         return Ok(());
     }
-    let blocks = rest.snapshots > 0 || rest.replica.raft().is_installing();
+    let blocks = rest.snapshots > 0
+        || rest.replica.raft().is_installing()
+        || rest.replica.store().has_backlog();
     let (upkeep, steady) = (&mut checks.seats[rest.seat].upkeep, checks.suspended);
     upkeep.rests(rest.seat, rest.now, steady, blocks, &checks.config)
 }

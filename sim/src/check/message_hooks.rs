@@ -10,7 +10,7 @@ use super::election::{self, Election, Untouched};
 use super::linearizability::Asked;
 use super::rule::{Sent, enforce};
 use super::traffic::{self, Quiet, Traffic};
-use super::{Checks, Verdict, integrity, queues, watch};
+use super::{Checks, Verdict, integrity, queues, quota, watch};
 use crate::env::clock::Time;
 
 impl Checks {
@@ -199,6 +199,9 @@ impl Checks {
             return Ok(());
         }
         self.names.replies(seat, request);
+        if let Some(must_refuse) = self.seats[seat].over_quota.remove(&request) {
+            quota::responds(seat, must_refuse, result)?;
+        }
         let welcome = self.seats[seat].welcome.remove(&request);
         match result {
             Ok(Response { header, body }) => {
@@ -297,7 +300,7 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        let (counter, watches) = (replica.store().revision(), replica.watches());
+        let (counter, watches) = (replica.store().recorded_revision(), replica.watches());
         let is_live = |watch| watches.is_live(watch);
         let goes_on = watches.has_work() || reads;
         let model = &self.model;

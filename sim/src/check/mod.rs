@@ -37,6 +37,7 @@ mod message_hooks;
 pub mod model;
 mod observe;
 pub mod queues;
+pub(crate) mod quota;
 pub mod read_rounds;
 mod rule;
 pub mod space;
@@ -59,6 +60,7 @@ use quorate_core::{
     Revision, Term,
 };
 
+pub(crate) use observe::without_backlog;
 #[cfg(test)]
 pub(crate) use violation::id_of;
 pub use violation::{Verdict, Violation, ensure};
@@ -188,6 +190,8 @@ struct Seat {
     passed_on: Option<usize>,
     /// Writes without an answer that it had no reason to refuse.
     welcome: BTreeSet<RequestId>,
+    /// Whether the quota must refuse each pending write, where that is certain.
+    over_quota: BTreeMap<RequestId, bool>,
     /// In which term it was asked to stop, and when.
     stops_in: Option<Term>,
     stops_at: Time,
@@ -383,11 +387,16 @@ impl Checks {
                 state.saved = true;
             }
             Input::HistoryRead { .. } => {
-                state.oldest = replica.store().oldest();
+                state.oldest = replica.store().oldest_available();
             }
             Input::CheckpointFailed { .. } => state.upkeep.fails(now),
             Input::DiskFull(full) => state.full = *full,
             Input::Propose { request, command } => {
+                if self.on
+                    && let Some(is_over) = quota::must_refuse(command, replica, &self.model)
+                {
+                    state.over_quota.insert(*request, is_over);
+                }
                 let waits = replica.queues();
                 state.passed_on = Some(waits.forwarded_bytes);
                 let weight = command.weight() + ENTRY_BYTES;

@@ -1,5 +1,7 @@
 //! Detects what changed in a node's step and runs the matching [rules](super::rule).
 
+use std::borrow::Cow;
+
 use quorate_core::raft::Payload;
 use quorate_core::{Index, Replica};
 
@@ -132,10 +134,11 @@ impl Checks {
             (false, false) => Origin::Log,
         };
         (state.installed, state.loaded) = (false, false);
+        let replica = without_backlog(step.replica);
         let apply = Apply {
             now: step.now,
             seat: step.seat,
-            replica: step.replica,
+            replica: &replica,
             origin,
             since: std::mem::replace(&mut state.applied, index),
             index,
@@ -149,4 +152,13 @@ impl Checks {
         }
         Ok(())
     }
+}
+
+/// The replica as it will be once its history has caught up with the entries that it has applied.
+pub(crate) fn without_backlog(replica: &Replica) -> Cow<'_, Replica> {
+    let mut replica = Cow::Borrowed(replica);
+    while replica.store().has_backlog() {
+        replica.to_mut().work_off_backlog();
+    }
+    replica
 }

@@ -155,6 +155,7 @@ impl World {
         }
         if changed {
             self.absorb(seat, Input::DiskFull(writing.full));
+            self.reclaim_space(seat);
         }
         if writing.full {
             self.fates.count(Fault::D12);
@@ -257,6 +258,7 @@ impl World {
         node.disk.borrow_mut().complete(job);
         node.tables.put(&changes);
         self.sweep_slices(seat);
+        self.reclaim_space(seat);
         let applied = changes.applied;
         self.input(seat, Input::Checkpointed { applied })
     }

@@ -110,7 +110,9 @@ impl World {
         self.checks.log_found(seat, wal.disk_bytes());
         let local = node.clock.read(self.now);
         let options = self.launch(seat, &opening);
-        let replica = Replica::with_cluster(self.options.config.clone(), *opening, options, local);
+        let mut replica =
+            Replica::with_cluster(self.options.config.clone(), *opening, options, local);
+        replica.set_policy(self.policy(seat));
         self.marking.started(seat, &replica);
         self.nodes[seat].life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
         self.roster.machines[seat].has_led = false;

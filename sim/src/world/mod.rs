@@ -14,6 +14,7 @@ mod inject;
 mod lifecycle;
 pub mod node;
 mod operator;
+mod policy;
 mod power_cuts;
 pub mod queue;
 mod requests;

@@ -9,7 +9,7 @@ use quorate_core::{Input, NodeId, RequestError, RequestId};
 
 use super::World;
 use crate::check::linearizability::{Asked, is_refusal};
-use crate::check::{Checks, Verdict, Violation};
+use crate::check::{Checks, Verdict, Violation, quota};
 use crate::env::clock::{Time, nanos};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
@@ -241,8 +241,11 @@ impl World {
             Asked::Write(command) => Some(self.checks.witness.hands_in(command)),
             Asked::Read(_) => None,
         };
-        let letter = letter.clone();
-        process.requests.insert(request, Caller { letter, handed });
+        let caller = Caller {
+            letter: letter.clone(),
+            handed,
+        };
+        process.requests.insert(request, caller);
         if is_needless || !is_awaited && attempt.is_multiple_of(2) {
             // Its connection is closed already, which some nodes learn soon.
             let cancel = Event::Cancel {
@@ -255,6 +258,7 @@ impl World {
         match asked {
             Asked::Write(command) => {
                 let command = (**command).clone();
+                self.set_quota(letter);
                 self.input(seat, Input::Propose { request, command })?;
                 self.got_to_do(seat)
             }
@@ -269,8 +273,9 @@ impl World {
         &mut self,
         seat: usize,
         request: RequestId,
-        result: Result<Response, RequestError>,
+        mut result: Result<Response, RequestError>,
     ) -> Verdict {
+        self.complete_listing(seat, request, &mut result);
         let process = self.nodes[seat].process_mut().expect("it just replied");
         let Some(Caller { letter, handed }) = process.requests.remove(&request) else {
             let what = format!("n{seat} responds to {request}, which is not pending: {result:?}");
@@ -282,6 +287,10 @@ impl World {
         let open = is_busy.then(|| questions.count());
         let now = self.now;
         self.checks.replies(now, seat, request, &result, open)?;
+        if quota::is_exceeded(&result) {
+            // From here on it counts like any write that was refused before reaching the log.
+            result = Err(RequestError::Busy);
+        }
         self.trace
             .event(self.now, trace::ANSWERS, seat as u64, digest(&result));
         self.see_reply(operation, attempt);

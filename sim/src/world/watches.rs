@@ -77,6 +77,7 @@ impl World {
     ) -> Verdict {
         self.see_event(seat, watch, event);
         self.checks.notified(watch, event)?;
+        self.refund_credit(seat, watch, event);
         let Some((client, stream)) = self.watcher(seat, watch) else {
             return Ok(());
         };

@@ -6,6 +6,7 @@ use quorate_core::Term;
 use quorate_core::raft::Raft;
 
 use crate::check::liveness;
+use crate::check::without_backlog;
 use crate::rng::Draw;
 use crate::world::World;
 
@@ -56,7 +57,8 @@ impl World {
         let shown = |&seat: &usize| {
             let replica = &self.nodes[seat].process()?.replica;
             let raft = replica.raft();
-            let store = replica.store();
+            let settled = without_backlog(replica);
+            let store = settled.store();
             Some((store.applied(), store.hash(), raft.last()))
         };
         let shown: Vec<_> = core.iter().map(shown).collect();
