@@ -240,7 +240,10 @@ impl Pool {
         disk.sync_dir()?;
         if let Err(error) = self.store(disk) {
             self.ready.pop_back();
-            self.retire_file(disk, name)?;
+            // After any other error, the list on disk may already name the segment.
+            if error == WalError::Full {
+                self.retire_file(disk, name)?;
+            }
             return Err(error);
         }
         Ok(())

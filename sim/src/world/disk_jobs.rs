@@ -110,7 +110,7 @@ impl World {
         };
         self.fates.note(Fault::D11, Place::Node(seat), job);
         ensure(is_reported && later == 0, "D11", &[seat], || {
-            format!("n{seat} continues after a failed sync, with {later} more disk operations")
+            format!("n{seat} hides a failed sync or uses the disk after it")
         })?;
         Ok(true)
     }

@@ -228,7 +228,9 @@ impl Disk {
     /// Disarms the error. If it occurred, returns how many operations followed it.
     pub(crate) fn disarm_sync_error(&mut self) -> Option<usize> {
         self.syncs_left = None;
-        self.failed_at.take().map(|at| self.job.len() - at)
+        self.failed_at
+            .take()
+            .map(|at| self.job.len().saturating_sub(at))
     }
 
     fn sync(&mut self, operation: Operation) -> Result<(), FileError> {
