@@ -8,12 +8,14 @@
 //! | [`raft()`] | inputs to replicas, in any order | one leader a term; nothing said too early |
 //! | [`store()`] | commands, checkpoints | the hash is that of all rows, also loaded back |
 //! | [`v2()`] | query, form, path | nothing panics; decoding undoes encoding |
+//! | [`backup()`], [`etcd()`], [`export()`] | files to import | what is accepted round-trips |
 //!
 //! A body never fails but by panicking. What its bytes mean may change with it: a corpus is worth
 //! what it covers, and is made anew where that fades (`cargo fuzz run <target>`).
 #![forbid(unsafe_code)]
 
 mod codec;
+mod import;
 mod numbers;
 mod raft;
 mod store;
@@ -21,6 +23,7 @@ mod v2;
 mod wal;
 
 pub use codec::codec;
+pub use import::{backup, etcd, export};
 pub use raft::raft;
 pub use store::store;
 pub use v2::v2;
@@ -29,7 +32,7 @@ pub use wal::wal;
 /// A target: its name, which is that of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All targets.
+/// All targets but the file parsers, which need a valid file to start from.
 pub const TARGETS: [Target; 5] = [
     ("codec", codec),
     ("wal", wal),
