@@ -199,6 +199,11 @@ def make_directory(stack, scratch, seed, requests):
     members.sort(key=lambda it: it.call("GET", "/v2/stats/leader")[0] != 200)
     # The commit index of this write is not on disk when etcd is killed.
     served["/last"] = members[0].key("PUT", "/last", "acknowledged")
+    if seed % 8 == 6:
+        # Without a quorum, this write reaches the leader's log and is never committed.
+        for member in members[1:]:
+            member.stop(signal.SIGKILL)
+        assert members[0].call("PUT", "/v2/keys/uncommitted")[0] >= 500
     for member in members:
         member.stop(signal.SIGKILL if seed & 1 else signal.SIGTERM)
     return members[0], served

@@ -118,7 +118,7 @@ impl Source {
         Ok((nodes, indexes))
     }
 
-    /// Adds the missing parents of `path`. Returns false, changing nothing, if one of them is a key.
+    /// Adds the missing parents of `path`. Returns false instead if one of them is a key.
     pub(super) fn add_parents(&self, nodes: &mut Tree, path: &Path) -> bool {
         if path
             .ancestors()

@@ -232,7 +232,7 @@ fn bad_files_flags_and_targets_are_refused_with_nothing_changed() {
         assert_eq!(ctl.path("empty").read_dir().expect("kept").count(), 0);
     }
     fs::write(ctl.path("backup"), good).expect("written");
-    ctl.run("snapshot restore backup --data-dir=empty --initial-cluster=default=https://a:1,b=https://b:1");
+    ctl.run("snapshot restore backup --data-dir=empty --initial-cluster=default=https://a:1");
     let before = files(&ctl.path(""));
     for (flags, reason) in [
         ("--data-dir=empty", "not empty"),
