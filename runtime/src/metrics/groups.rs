@@ -120,7 +120,8 @@ impl RaftMetrics {
             ("quorate_term", "Current Raft term", &all.term),
             (
                 "quorate_state_hash",
-                "Low 53 bits of the state hash; equal on all members at the same applied index",
+                "Low 53 bits of the state hash; equal on all members at the same applied index, \
+                 but 0 while a large removal is being recorded",
                 &all.state_hash,
             ),
             (
