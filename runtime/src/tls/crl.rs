@@ -42,8 +42,10 @@ impl Crl {
         self.issuer == cert.issuer().as_raw()
     }
 
+    /// A self-signed certificate has no CA to revoke it, so any list can.
     pub(super) fn revokes(&self, cert: &X509Certificate<'_>) -> bool {
-        self.covers(cert) && self.serials.contains(&cert.serial)
+        (self.covers(cert) || cert.subject() == cert.issuer())
+            && self.serials.contains(&cert.serial)
     }
 
     pub(super) fn is_signed_by(&self, key: &SubjectPublicKeyInfoDer<'_>) -> bool {

@@ -2,8 +2,10 @@
 //!
 //! A certificate is trusted if webpki finds a valid chain from it to a CA in the trusted file, or
 //! if it is pinned, that is, itself in that file. Either way it must be within its validity period,
-//! allowed for its role and not revoked, and must carry the required names.
+//! allowed for its role and not revoked, and must carry the required names. The same goes for the
+//! validity and revocation of the CA, which webpki does not check.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -20,7 +22,7 @@ use x509_parser::x509::X509Version;
 
 use super::crl::Crl;
 use super::crypto::ALGORITHMS;
-use super::error::from_webpki;
+use super::error::{from_webpki, reject};
 use super::names::{NameRule, verify_host};
 use super::pem::PemFile;
 use super::x509::{Leaf, parse, sequence};
@@ -30,6 +32,8 @@ use super::x509::{Leaf, parse, sequence};
 pub struct Verifier {
     pinned: Vec<CertificateDer<'static>>,
     anchors: Vec<TrustAnchor<'static>>,
+    /// The certificate of each anchor, in the same order.
+    anchor_certs: Vec<CertificateDer<'static>>,
     /// Sent to clients, which choose their certificate by them.
     issuers: Vec<DistinguishedName>,
     crls: Vec<Crl>,
@@ -58,6 +62,7 @@ impl Verifier {
             };
             let issuer = if may_issue(&cert) {
                 verifier.anchors.push(anchor.to_owned());
+                verifier.anchor_certs.push(der.clone());
                 cert.subject()
             } else {
                 cert.issuer()
@@ -119,7 +124,15 @@ impl Verifier {
                 Role::Client => KeyUsage::client_auth(),
                 Role::Server => KeyUsage::server_auth(),
             };
-            let check = |path: &VerifiedPath<'_>| self.check_revocation(path);
+            // webpki's errors cannot say that the CA is at fault.
+            let ca_error: Cell<Option<Error>> = Cell::new(None);
+            let check = |path: &VerifiedPath<'_>| -> Result<(), webpki::Error> {
+                self.check_revocation(path)?;
+                self.check_anchor(path.anchor(), now).map_err(|error| {
+                    ca_error.set(Some(error));
+                    webpki::Error::UnknownIssuer
+                })
+            };
             end_entity
                 .verify_for_usage(
                     &algorithms,
@@ -130,9 +143,35 @@ impl Verifier {
                     None,
                     Some(&check),
                 )
-                .map_err(from_webpki)?;
+                .map_err(|error| ca_error.take().unwrap_or_else(|| from_webpki(error)))?;
         }
         self.rules.iter().try_for_each(|rule| rule.check(cert))
+    }
+
+    /// Checks that a trusted CA is valid and not revoked. A CA that was renewed with the same key
+    /// may have several certificates in the file, and one good one is enough.
+    fn check_anchor(&self, anchor: &TrustAnchor<'_>, now: UnixTime) -> Result<(), Error> {
+        let mut error = Error::from(CertificateError::UnknownIssuer);
+        for (known, der) in self.anchors.iter().zip(&self.anchor_certs) {
+            if known != anchor {
+                continue;
+            }
+            let ca = parse(der)?;
+            let (from, to) = (ca.validity().not_before, ca.validity().not_after);
+            // A root may share its serial number with a certificate that it has revoked.
+            let is_root = ca.subject() == ca.issuer();
+            let cause = if now < unix_time(from) {
+                format!("is not valid before {from}")
+            } else if now > unix_time(to) {
+                format!("expired on {to}")
+            } else if !is_root && self.crls.iter().any(|crl| crl.revokes(&ca)) {
+                "is revoked".to_owned()
+            } else {
+                return Ok(());
+            };
+            error = reject(format!("the trusted CA {} {cause}", ca.subject()));
+        }
+        Err(error)
     }
 
     fn check_pinned(

@@ -19,6 +19,7 @@ use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quorate_runtime::DnsCache;
 use quorate_runtime::tls::{PemFile, Verifier, provider};
+use rustls::client::Resumption;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 use serde::{Deserialize, Serialize};
@@ -164,10 +165,12 @@ pub(crate) fn carrier(
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    let tls = match pair {
+    let mut tls = match pair {
         Some(pair) => tls.with_client_cert_resolver(pair),
         None => tls.with_no_client_auth(),
     };
+    // A resumed session would skip the check for an expired certificate.
+    tls.resumption = Resumption::disabled();
     http.enforce_http(false);
     let https = HttpsConnectorBuilder::new()
         .with_tls_config(tls)

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_runtime::tls::{PemFile, Verifier, explain, provider, verify_host};
-use rustls::pki_types::{ServerName, UnixTime};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
@@ -99,6 +100,8 @@ fn valid_certificates_are_accepted_and_refusals_name_their_cause() {
         ("v1-revoked", "ca", crl, "revoked"),
         ("revoked", "ca", crl, "revoked"),
         ("v1-by-intermediate", "ca", crl, "revoked"),
+        ("v1-by-intermediate", "intermediate", None, "accepted"),
+        ("v1-by-intermediate", "intermediate", crl, "revoked"),
         ("revoked", "ca", Some("ca-same-name.crl"), "replace the CRL"),
         ("by-v1", "ca", None, "must be version 3"),
         ("by-leaf", "ca", None, "not a CA"),
@@ -125,6 +128,61 @@ fn valid_certificates_are_accepted_and_refusals_name_their_cause() {
             explain(&result).contains(expected),
             "{cert}, trusting {trusted}: {result}"
         );
+    }
+}
+
+/// Verifies `cert` against the PEM text `trusted` and ca.crl.
+fn verdict(cert: &CertificateDer<'_>, trusted: &str) -> String {
+    let scratch = Scratch::new();
+    let bundle = scratch.join("trusted.pem");
+    std::fs::write(&bundle, trusted).expect("a writable directory");
+    let verifier = Verifier::new(&PemFile::read(&bundle).expect("a file")).expect("a CA");
+    let verifier = verifier.with_crls(Some(&file("ca.crl"))).expect("a CRL");
+    match verifier.verify_client_cert(cert, &[], UnixTime::now()) {
+        Ok(_) => "accepted".to_owned(),
+        Err(error) => explain(&error.to_string()).to_owned(),
+    }
+}
+
+#[test]
+fn a_ca_is_trusted_only_within_its_validity_period() {
+    let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(DnType::CommonName, "root");
+    let [expired, current, future] =
+        [(2001, 2002), (2002, 3000), (3000, 3001)].map(|(from, to)| {
+            ca.not_before = date_time_ymd(from, 1, 1);
+            ca.not_after = date_time_ymd(to, 1, 1);
+            ca.self_signed(&ca_key).expect("a CA").pem()
+        });
+    let leaf = CertificateParams::new(["localhost".to_owned()]).expect("a name");
+    let leaf = leaf
+        .signed_by(&key, &Issuer::new(ca, ca_key))
+        .expect("a certificate");
+    for (trusted, expected) in [
+        (format!("{expired}{current}{future}"), "accepted"),
+        (expired, "CN=root expired"),
+        (future, "CN=root is not valid before"),
+    ] {
+        let result = verdict(leaf.der(), &trusted);
+        assert!(result.contains(expected), "{expected}: {result}");
+    }
+}
+
+#[test]
+fn any_list_can_revoke_a_pinned_self_signed_certificate() {
+    let chain = file("revoked").certificates().expect("a chain");
+    let (_, revoked) = x509_parser::parse_x509_certificate(&chain[0]).expect("a certificate");
+    let key = KeyPair::generate().expect("a key");
+    for (serial, expected) in [
+        (vec![1_u8], "accepted"),
+        (revoked.raw_serial().to_vec(), "the certificate is revoked"),
+    ] {
+        let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a name");
+        params.serial_number = Some(serial.into());
+        let cert = params.self_signed(&key).expect("a certificate");
+        assert_eq!(verdict(cert.der(), &cert.pem()), expected);
     }
 }
 
