@@ -49,22 +49,31 @@ pub(crate) trait EventSource: Debug + Send + Sync {
 
 /// The open-ended body of a watch.
 #[derive(Debug)]
-pub struct EventBody(Box<dyn EventSource>);
+pub struct EventBody {
+    source: Box<dyn EventSource>,
+    /// Cached after each poll, because the public accessor is `const`.
+    is_over: bool,
+}
 
 impl EventBody {
     pub(crate) fn boxed(source: impl EventSource + 'static) -> Box<Self> {
-        Box::new(Self(Box::new(source)))
+        Box::new(Self {
+            is_over: source.is_over(),
+            source: Box::new(source),
+        })
     }
 
     /// Polls for the next chunk.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Aborted>>> {
-        self.0.poll(context)
+        let chunk = self.source.poll(context);
+        self.is_over = self.source.is_over();
+        chunk
     }
 
     /// Whether the last chunk has been returned.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.0.is_over()
+    pub const fn is_over(&self) -> bool {
+        self.is_over
     }
 }
 
