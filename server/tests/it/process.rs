@@ -151,8 +151,9 @@ fn an_interrupt_ends_it_well_too() {
 }
 
 /// A terminal that was stopped, or a collector of logs that hangs.
+#[cfg(target_os = "linux")]
 #[tokio::test]
-async fn nobody_who_reads_the_log_is_waited_for() {
+async fn a_stalled_log_reader_blocks_nothing() {
     let scratch = Scratch::new();
     let flags = ["--log-slow-requests=1ns"];
     let mut server = Process::start(&scratch.join("data"), &flags);
