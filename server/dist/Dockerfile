@@ -12,6 +12,7 @@ FROM busybox:1.37-musl AS tools
 # Provides libc and CA certificates, but no shell.
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /quorate/target/release/quorate /usr/local/bin/quorate
+COPY --from=build /quorate/target/release/quoratectl /usr/local/bin/quoratectl
 COPY --from=build --chown=nonroot:nonroot /data /data
 COPY --from=tools /bin/wget /usr/local/bin/wget
 
