@@ -32,6 +32,7 @@ fn the_last_seeds_are_swept_once() {
 fn a_plan_is_written_run_and_drawn() {
     check("plan whole:1 -o drawn.json", 0, "");
     check("run --plan drawn.json", 0, "run whole:1");
+    check("run whole:1", 0, "\nno violation found\n");
     check("show --plan drawn.json --to 1", 0, "drawn.html");
     check("shrink --plan drawn.json", 0, "nothing to shrink");
 }

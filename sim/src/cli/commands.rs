@@ -273,10 +273,14 @@ fn run_one(
     if let Err(violation) = &same {
         writeln!(out, "{violation}")?;
     }
+    let passed = report.failure.is_none() && same.is_ok();
+    if passed {
+        writeln!(out, "no violation found")?;
+    }
     if hash {
         writeln!(out, "{:032x}", report.hash)?;
     }
-    Ok(report.failure.is_none() && same.is_ok())
+    Ok(passed)
 }
 
 /// Writes the page of a run, whether it fails or not.
