@@ -1,5 +1,4 @@
-//! A follower that was away while a million keys were written gets a snapshot, and writes go on:
-//! what that costs the clients of its leader, and both in memory.
+//! Measures write latency and memory while a follower receives a snapshot of a million keys.
 //!
 //! `cargo bench -p quorate-benches --bench catchup [-- --keys N --rate N]`. Exits non-zero where a
 //! write is refused, or the 99th percentile more than doubles.

@@ -1,4 +1,4 @@
-//! What an append costs on its way: 64 entries of 256 bytes to bytes, and back.
+//! Measures encoding and decoding an append of 64 entries of 256 bytes.
 
 use std::hint::black_box;
 

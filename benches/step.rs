@@ -1,5 +1,4 @@
-//! What a put costs the deciding part: proposed, on disk, answered. Disks and messages take no
-//! time.
+//! Measures a put in core, from proposal to response, without disk or network latency.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use quorate_benches::fixture::{Cluster, key, put};

@@ -1,5 +1,4 @@
-//! What applying costs: puts at 10 thousand and at a million keys, listings, whole directories that
-//! go at once, and expiry.
+//! Measures puts at 10,000 and a million keys, listings, recursive deletes and expiry.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! What watches cost the one who applies: many on one key, many more that wait for other keys, and
-//! one that reads old history meanwhile.
+//! Measures the cost of watches during apply: many on one key, many idle, and one replaying
+//! history.
 
 use std::time::{Duration, Instant};
 

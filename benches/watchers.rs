@@ -1,5 +1,5 @@
-//! Many streams on one key, beside a real etcd where there is one: events a second that reach all
-//! of them, how late, and what a client costs that stops reading.
+//! Measures event throughput, delay and the cost of stalled clients with many watches on one key.
+//! Compares with etcd if it is installed.
 //!
 //! `cargo bench -p quorate-benches --bench watchers [-- --rounds N --watchers N --idle N
 //! --events N --stall SECONDS --stalled N]`. Fails where an event is missing, doubled or out of

@@ -1,4 +1,4 @@
-//! Three members that a load is spread over: of this project, or of the etcd of this machine.
+//! Starts a three-member quorate or etcd cluster for a load test.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Loads on this project and on another in turn: what each showed, and the ratio between the two.
+//! Runs a load alternately against two servers and reports their results and ratios.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

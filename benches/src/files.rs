@@ -1,4 +1,4 @@
-//! Directories under core's log: one in memory, one on a real disk.
+//! In-memory and on-disk directories for the WAL benchmarks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

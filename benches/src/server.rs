@@ -1,4 +1,4 @@
-//! The servers a load is put on: processes of their own, ended when dropped.
+//! Server processes for load tests, stopped on drop.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};

@@ -1,12 +1,11 @@
-//! What members tell each other, to bytes and back: versioned, checksummed, bounded.
+//! Encodes and decodes peer messages as versioned, checksummed frames of bounded size.
 //!
 //! ```text
 //! version: u8 | tag: u8 | length of the body: u32 | crc32c of all but itself: u32 | body: postcard
 //! ```
 //!
-//! Numbers are little-endian. postcard does not describe itself: the numbers of enum variants are
-//! the format, so variants are only ever appended, and golden bytes in the tests hold them still.
-//! The length is checked before anything is allocated for it.
+//! Integers are little-endian. postcard encodes enum variants by position, so variants are only
+//! ever appended; golden tests pin the bytes. The length is checked before allocating.
 
 use alloc::vec::Vec;
 use core::{fmt, iter};

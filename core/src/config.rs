@@ -1,5 +1,5 @@
-//! The limits and timeouts of one member. What must be equal on all replicas is not here but in
-//! [`Settings`](crate::store::Settings), in the log.
+//! The limits and timeouts of one member. Values that must be equal on all replicas are in
+//! [`Settings`](crate::store::Settings), which is replicated through the log.
 
 use serde::{Deserialize, Serialize};
 

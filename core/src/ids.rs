@@ -1,4 +1,4 @@
-//! The numbers that name things. Each is its own type, so that a term never stands in for an index.
+//! Distinct types for IDs, terms and indexes, so that they cannot be mixed up.
 
 use core::fmt;
 

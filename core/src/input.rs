@@ -1,4 +1,4 @@
-//! Everything that can happen to a replica.
+//! The events that a driver feeds to a replica.
 
 use alloc::boxed::Box;
 

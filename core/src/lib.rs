@@ -1,37 +1,36 @@
-//! The part of quorate that decides: Raft, the store, watches, and the formats of log and messages.
+//! The sans-IO core of quorate: Raft, the store, watches, and the log and message formats.
 //!
-//! There is no clock here, no socket, no thread, no file and no random source; time and seeds are
-//! arguments, and everything else goes in as an [`Input`] and comes out as an [`Output`]. So the
-//! simulator runs the very code that serves in production.
+//! This crate uses no clock, socket, thread, file or random source. Time and seeds are arguments;
+//! everything else enters as an [`Input`] and leaves as an [`Output`]. The simulator therefore runs
+//! the same code as production.
 //!
 //! # Map
 //!
-//! | where | what |
+//! | Item | Purpose |
 //! |---|---|
-//! | [`Replica`] | a whole member, behind `step`, `poll` and `deadline` |
-//! | [`raft`] | consensus on the log: elections, replication, reads, what is durable |
-//! | [`membership`] | members, their identities, and the cluster format |
-//! | [`store`] | what the log does: keys, leases, history, watches, answers to retries |
-//! | [`wal`] | the log on disk, over a small trait of files; what recovery makes of damage |
-//! | [`codec`] | messages, writes and snapshots as bytes |
-//! | [`snapshot`] | the order of a snapshot's pieces, and where to go on after a break |
-//! | [`BirthRecord`] | who founded the cluster |
+//! | [`Replica`] | One member, driven by `step`, `poll` and `deadline` |
+//! | [`raft`] | Elections, replication, linearizable reads and durability tracking |
+//! | [`membership`] | Members, their identities, and the cluster format |
+//! | [`store`] | The state machine: keys, leases, history, watches and cached responses |
+//! | [`wal`] | The write-ahead log and its recovery, over a small file system trait |
+//! | [`codec`] | Encoding of messages, writes and snapshots |
+//! | [`snapshot`] | The resumable snapshot transfer protocol |
+//! | [`BirthRecord`] | The bootstrap record, which lists the initial members |
 //!
 //! # Invariants
 //!
 //! * Equal inputs at equal times give equal outputs, on every machine.
 //! * `step` emits nothing, `poll` computes on demand, and they may interleave in any order.
-//! * What has to be on disk before it is said is held back until [`Input::Persisted`].
-//! * All state of the product is a function of the log: expiry, floors and request ids included.
-//! * No message of a peer and no byte of a disk can make it panic; its own invariants are asserted.
+//! * Outputs that depend on a disk write are held until [`Input::Persisted`].
+//! * Replicated state, including expiry, history floors and request IDs, is a function of the log.
+//! * Peer messages and disk contents cannot cause a panic. Internal invariants are asserted.
 //!
 //! Comments name faults and properties by ID (D11, R3); docs/simulation.md lists them.
 //!
 //! # The driver
 //!
-//! Every driver, the real one and the simulated one, is this loop, with a clock beside it: once
-//! [`Replica::deadline`] has come it steps [`Input::Deadline`]. A member that is alone needs none
-//! to begin with:
+//! The runtime and the simulator both run the loop below, and also step [`Input::Deadline`] when
+//! [`Replica::deadline`] is reached. A one-member cluster commits its first write without a timer:
 //!
 //! ```
 //! use quorate_core::store::{Command, Content, Operation, Path, Put, Store, When};

@@ -1,4 +1,4 @@
-//! Everything a replica can ask for.
+//! The actions that a replica requests from its driver, and the errors it reports.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! A whole member: Raft, store and watches behind `step`, `poll` and `deadline`.
+//! Combines Raft, the store and watches behind `step`, `poll` and `deadline`.
 
 mod checkpoint;
 mod cluster;

@@ -1,4 +1,4 @@
-//! A small seeded generator: the only randomness core has, and all of it from outside.
+//! A small pseudorandom generator, seeded by the driver. Core has no other randomness.
 
 /// `SplitMix64`: one word of state, every seed a good one, the same everywhere.
 ///

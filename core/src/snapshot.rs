@@ -1,15 +1,13 @@
-//! A snapshot on its way from one member to another: what it consists of, in which order, and where
-//! to go on after a break.
+//! The resumable snapshot transfer protocol.
 //!
 //! ```text
 //! sender    Header                    Slice … Slice  Rows … Rows  End
 //! receiver          From(cursor)                                       Received
 //! ```
 //!
-//! First the header, and the receiver says from where on it wants the rest: from the beginning, or
-//! from where the last stream broke off, if this is the same snapshot. Then the files of closed
-//! slices, oldest first, in pieces; then the rows of the tables, in order of their keys. Each frame
-//! has a checksum; the whole is proved by the set hash when the receiver loads it.
+//! The receiver answers the header with a cursor: the start, or the point where an earlier transfer
+//! of the same snapshot stopped. Closed history slices follow in chunks, oldest first, then table
+//! rows in key order. Each frame has a checksum, and the receiver verifies the set hash on loading.
 
 use alloc::vec::Vec;
 
@@ -178,7 +176,7 @@ impl Assembly {
     /// How the header contradicts itself.
     pub fn new(header: SnapshotHeader, mut have: Vec<u32>) -> Result<Self, &'static str> {
         if header.slices.len() > SnapshotHeader::SLICES_MAX {
-            return Err("more slices than a history has");
+            return Err("too many history slices");
         }
         if header
             .slices

@@ -1,4 +1,4 @@
-//! The two clocks of core, neither of which it can read: both are arguments or state.
+//! Types for local monotonic time and replicated cluster time. Core never reads a clock.
 
 use core::fmt;
 use core::ops::{Add, Sub};

@@ -1,4 +1,4 @@
-//! Messages as bytes.
+//! Fuzzes the encoding and decoding of peer messages.
 
 use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::codec::{

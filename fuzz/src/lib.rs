@@ -1,5 +1,5 @@
-//! Bodies of the fuzz targets, as plain functions: libFuzzer calls them with what it invents, and
-//! `cargo test` with what it once found.
+//! Fuzz targets as plain functions. libFuzzer calls them with generated input, and `cargo test`
+//! with the saved corpora.
 //!
 //! | target | input | must hold |
 //! |---|---|---|
@@ -10,8 +10,8 @@
 //! | [`v2()`] | query, form, path | nothing panics; decoding undoes encoding |
 //! | [`backup()`], [`etcd()`], [`export()`] | files to import | what is accepted round-trips |
 //!
-//! A body never fails but by panicking. What its bytes mean may change with it: a corpus is worth
-//! what it covers, and is made anew where that fades (`cargo fuzz run <target>`).
+//! A target reports failure by panicking. Changing a target can change the meaning of its corpus;
+//! regenerate it with `cargo fuzz run <target>` if coverage drops.
 #![forbid(unsafe_code)]
 
 mod codec;

@@ -1,5 +1,5 @@
-//! Arbitrary numbers and commands brought to where something happens: most of 64 random bits are
-//! beyond every limit, and would only show that limits hold.
+//! Maps arbitrary numbers and commands into useful ranges. Most random 64-bit values would only
+//! exercise the limit checks.
 
 use std::time::Duration;
 

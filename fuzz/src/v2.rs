@@ -1,4 +1,4 @@
-//! Query, form and path of the v2 API.
+//! Fuzzes the parsing of v2 query strings, forms and paths.
 
 use http::Method;
 use quorate::v2::error::Error;

@@ -1,5 +1,4 @@
-//! The machine that leads one member to its birth. Like [`Raft`](crate::raft::Raft) it has no disk
-//! and no network of its own.
+//! The bootstrap state machine of one member. Like [`Raft`](crate::raft::Raft), it does no I/O.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
@@ -423,7 +422,7 @@ impl fmt::Display for BirthError {
         match self {
             Self::NotFounded { member } => write!(
                 f,
-                "the cluster was founded without the disk that {member} has now: \
+                "{member} was initialized with a different data directory: \
                  use `member remove`, then `member add`",
             ),
             Self::NotListed { member } => write!(f, "{member} is not in --initial-cluster"),

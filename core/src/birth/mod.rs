@@ -1,5 +1,5 @@
-//! The birth of a static cluster: every listed disk must confirm the same record
-//! before any of them campaigns, votes or serves.
+//! Static cluster bootstrap: every initial member must confirm the same record before any of them
+//! campaigns, votes or serves clients.
 //!
 //! A majority would not be enough: two majorities of different records may share a name whose disk
 //! was wiped in between, and each would serve its own cluster.

@@ -1,4 +1,4 @@
-//! What a cluster is founded on, and the names that follow from it.
+//! The bootstrap record: the initial members, and the cluster and member IDs derived from them.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Cluster time on one member: an anchor in the log, and what has certainly passed since.
+//! Estimates cluster time from the last log entry and a lower bound on the time elapsed since.
 
 use crate::time::{ClusterTime, Instant, certain, until_certain};
 

@@ -1,8 +1,7 @@
-//! What is on disk, what is on its way there, and what waits for it.
+//! Tracks which writes are durable, and holds back the messages that depend on the others.
 //!
-//! Nothing that needs the disk leaves before the disk. A write is named by its `WriteSeq`, never by
-//! what it holds: truncating clamps the write in flight, so its late completion cannot vouch for
-//! entries that were overwritten meanwhile.
+//! A write is identified by its `WriteSeq`, not by its contents. Truncation clamps the write in
+//! flight, so its late completion cannot mark overwritten entries as durable.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;

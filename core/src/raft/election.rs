@@ -1,4 +1,4 @@
-//! Who leads: pre-vote, vote, check-quorum (Raft §5.2, §5.4.1; thesis §4.2.3, §6.2, §9.6).
+//! Leader election: pre-vote, vote, check-quorum (Raft §5.2, §5.4.1; thesis §4.2.3, §6.2, §9.6).
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

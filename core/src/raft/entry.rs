@@ -1,4 +1,4 @@
-//! What the log is made of.
+//! Log entries and their payloads.
 
 use alloc::sync::Arc;
 

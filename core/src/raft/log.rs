@@ -1,4 +1,4 @@
-//! The log in memory: what is not yet applied everywhere it must be.
+//! The retained part of the Raft log, held in memory.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;

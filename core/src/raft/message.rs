@@ -1,4 +1,4 @@
-//! What members say to each other: one variant per RPC and per answer.
+//! Peer messages: one variant for each request and response.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,9 +1,8 @@
-//! Raft, as in the paper (Ongaro, Ousterhout 2014: «Raft §») and Ongaro's thesis («thesis §»).
+//! Raft. Comments cite Ongaro and Ousterhout 2014 as "Raft §" and Ongaro's thesis as "thesis §".
 //!
-//! [`Raft`] is a machine without clock, disk or network: it absorbs what happens and computes what
-//! to do when it is asked. `election` decides who leads, `replication` what is in the log and what
-//! is committed, `read` when a question may be answered; `durability` holds back what needs the
-//! disk.
+//! [`Raft`] is a state machine without I/O: it takes inputs and computes outputs when polled.
+//! `election` elects the leader, `replication` appends and commits entries, `read` confirms
+//! linearizable reads, and `durability` delays messages until their writes are synced.
 
 mod clock;
 mod durability;

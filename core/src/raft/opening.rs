@@ -1,4 +1,4 @@
-//! How a member begins.
+//! Initializes Raft from recovered state.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;

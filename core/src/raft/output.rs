@@ -1,4 +1,4 @@
-//! What Raft asks for.
+//! The actions that Raft requests from the replica.
 
 use alloc::vec::Vec;
 use core::fmt;

@@ -1,4 +1,4 @@
-//! What a leader knows of one peer, and what to send it next.
+//! The leader's replication progress for one peer, which determines what to send next.
 
 use crate::ids::Index;
 use crate::raft::health::Health;

@@ -1,4 +1,4 @@
-//! What a quorum is (Raft §5.3, §6): pure functions of a configuration and of what each voter did.
+//! Quorum calculations for simple and joint configurations (Raft §5.3, §6).
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

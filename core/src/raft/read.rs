@@ -1,5 +1,5 @@
-//! ReadIndex (thesis §6.4): a leader that still leads after a question came may answer it from what
-//! was committed then.
+//! ReadIndex (thesis §6.4): a read is served at the commit index from when it arrived, once the
+//! leader has confirmed its leadership.
 
 use alloc::vec::Vec;
 use core::mem;

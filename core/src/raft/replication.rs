@@ -1,4 +1,4 @@
-//! What is in the log, and what of it is committed (Raft §5.3, §5.4.2).
+//! Log replication and commitment (Raft §5.3, §5.4.2).
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! How much of the log stays in memory.
+//! Decides how much of the log to keep in memory.
 
 use crate::ids::Index;
 use crate::raft::Raft;

@@ -1,4 +1,4 @@
-//! What a member is, with the data that only such a member has: a change of role drops it.
+//! Raft roles and their state, which is dropped when the role changes.
 
 use alloc::collections::BTreeMap;
 

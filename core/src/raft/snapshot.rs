@@ -1,4 +1,4 @@
-//! State that travels whole, to a member that lags behind the log (Raft §7).
+//! Raft's handling of snapshots for followers that lag behind the retained log (Raft §7).
 
 use alloc::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What a replica shows of itself.
+//! A point-in-time report of a member's Raft state.
 
 use alloc::collections::BTreeMap;
 use core::fmt;

@@ -1,4 +1,4 @@
-//! The table of deadlines: a timer has a name, so a trace can say which one fired.
+//! Timer deadlines. Timers are named so that a trace can show which one fired.
 
 use crate::time::Instant;
 

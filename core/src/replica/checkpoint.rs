@@ -1,4 +1,4 @@
-//! When a checkpoint is due, and the one in flight.
+//! Schedules checkpoints and tracks the one in flight.
 
 use crate::config::Config;
 use crate::ids::LogId;

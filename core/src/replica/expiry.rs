@@ -1,4 +1,4 @@
-//! When the leader asks the log to remove what is due, and to tell the time for what is not yet.
+//! Schedules the leader's entries that expire keys and advance cluster time.
 
 use alloc::collections::BTreeMap;
 

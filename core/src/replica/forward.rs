@@ -1,8 +1,7 @@
-//! Writes that another member has to put into the log: this one does not lead.
+//! Forwards writes from a follower to the leader.
 //!
-//! A write that is passed on carries a request id, so it may be passed on again whenever its fate
-//! is in doubt: to the next leader, or to the same one after a while. It is answered when this
-//! member applies the first entry with that id, whoever put it into the log.
+//! A forwarded write carries a request ID, so it is safe to resend after a leader change or a
+//! timeout. This member responds when it applies the first entry with that ID.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;

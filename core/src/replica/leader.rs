@@ -1,4 +1,4 @@
-//! Writes and questions on their way to whoever leads: another member, or this one.
+//! Routes writes and linearizable reads to the leader, which may be this member.
 
 use alloc::sync::Arc;
 

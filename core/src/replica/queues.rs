@@ -1,4 +1,4 @@
-//! What waits in a member.
+//! Reports the sizes of a replica's queues.
 
 use super::Replica;
 use crate::ids::LogId;

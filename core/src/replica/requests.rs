@@ -1,4 +1,4 @@
-//! Requests that wait for the log: each gets exactly one answer.
+//! Pending requests that wait for a log entry. Each gets exactly one response.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -1,4 +1,4 @@
-//! Questions that a leader must vouch for: ReadIndex rounds, seen by who asks (thesis §6.4).
+//! Batches linearizable reads into ReadIndex rounds on the requesting member (thesis §6.4).
 
 use alloc::collections::BTreeMap;
 use core::mem;

@@ -1,4 +1,4 @@
-//! A member that stops: what it has begun is finished first, for a while.
+//! Graceful shutdown: finishes the requests in progress, up to a deadline.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! A snapshot that was received takes the place of the store (Raft §7).
+//! Replaces the store with a received snapshot (Raft §7).
 
 use alloc::boxed::Box;
 

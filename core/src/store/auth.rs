@@ -1,10 +1,9 @@
-//! Users and roles, and what they may do to keys.
+//! Users, roles and key permissions.
 //!
-//! Whoever serves clients looks here first, and puts into the log at which state it looked
-//! ([`Command::admitted`](super::Command::admitted)): what the log says is done under the
-//! permissions of its very place in the log, however far behind the member was that took it in.
-//! Changes of users and roles are what is there afterwards, not how it was asked for: the rules of
-//! an API were applied to the state that is named.
+//! The server authorizes a request against its local state, and records that state's version in
+//! [`Command::admitted`](super::Command::admitted). A command is refused if the version has changed
+//! when it is applied, so a lagging member cannot use outdated permissions. Changes to users and
+//! roles have the same guard, and are logged as their resulting state.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

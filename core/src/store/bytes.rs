@@ -1,4 +1,4 @@
-//! Key and value bytes: shared, immutable, exactly as long as what they hold.
+//! Shared, immutable byte strings for keys and values, without spare capacity.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

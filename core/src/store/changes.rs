@@ -1,5 +1,4 @@
-//! What a checkpoint must write: the rows that changed since the last one, and the
-//! slices of history that were closed.
+//! The contents of a checkpoint: rows changed and history slices closed since the previous one.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

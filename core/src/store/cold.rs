@@ -1,8 +1,7 @@
-//! Slices of history that were read back from disk for watches that lag.
+//! A bounded cache of history slices read from disk for lagging watches.
 //!
-//! Each is asked for once, whoever needs it, and a bounded number is held or asked for at a time.
-//! One that a watch is reading stays until that watch has moved on, so that watches at different
-//! places cannot throw out each other's slices; the others wait their turn.
+//! Watches share one read per slice. A slice stays cached while a watch reads it, so watches at
+//! different positions cannot evict each other's slices. Other watches wait for a free slot.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,7 +1,6 @@
-//! What the log can ask of the store.
+//! The commands that log entries apply to the store.
 //!
-//! The options are explicit here; which combination of HTTP parameters means which operation, with
-//! all of etcd's quirks, is the v2 layer's business.
+//! Options are explicit here. The server's v2 layer maps HTTP parameters to them by etcd's rules.
 
 use alloc::string::String;
 use alloc::vec::Vec;

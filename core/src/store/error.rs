@@ -1,4 +1,4 @@
-//! Why the store says no: deterministic answers, the same on all replicas.
+//! Reasons for refusing a command or query. They are deterministic, so all replicas agree.
 
 use core::fmt;
 

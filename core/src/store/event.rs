@@ -1,5 +1,4 @@
-//! What changed: one row of history, one event of a watch, one answer to a write. They are the same
-//! thing, and shared.
+//! Change events, shared between history, watches and write responses.
 
 use alloc::sync::Arc;
 use core::fmt;

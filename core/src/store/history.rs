@@ -1,11 +1,10 @@
-//! Table `hist`: one change log in slices, with a floor.
+//! Table `hist`: the event history, divided into slices. Its *floor* is the oldest retained index.
 //!
-//! A slice is closed, between two entries of the log, once its canonical encoding reaches
-//! [`Settings::slice_bytes`], or an eighth of what is kept. By age and bytes the floor moves by
-//! whole slices, by count event by event; rows leave with their slice. All of it is part of
-//! applying an entry, and so equal on all replicas at one applied index. Whether the events of a
-//! closed slice are in memory is not: they may be dropped once the slice is on disk, and are read
-//! back for watches that need them.
+//! A slice is closed between two log entries, once its encoding reaches [`Settings::slice_bytes`]
+//! or an eighth of the retention limit. The age and size limits advance the floor by whole slices,
+//! and the count limit by single events; rows are deleted with their slice. This happens while
+//! applying entries, so replicas agree at each index. Caching is local: a closed slice may be
+//! dropped from memory once it is on disk, and is read back for watches that need it.
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -254,7 +253,7 @@ impl History {
     pub(super) fn check(&self, revision: Revision) -> Result<(), &'static str> {
         let above = |row: &Event| row.id.revision > revision;
         if self.open.events.iter().any(|row| above(row)) {
-            return Err("an event is above the counter");
+            return Err("event index exceeds the store's index");
         }
         let mut next = self.closed.front().map(|slice| slice.info.id.revision);
         for Closed { info, .. } in &self.closed {
@@ -263,7 +262,7 @@ impl History {
             }
             let indexes = info.last.revision..=revision;
             if !indexes.contains(&info.last_index) || info.rows == 0 || info.bytes > BYTES_MAX {
-                return Err("a slice contradicts itself");
+                return Err("inconsistent history slice metadata");
             }
             next = Some(info.last_index.next());
         }
@@ -288,14 +287,14 @@ impl History {
             rows = &rows[command.len()..];
         }
         if next.is_some_and(|next| next != revision.next()) {
-            return Err("history does not end at the counter");
+            return Err("history does not end at the store's index");
         }
         if self.oldest > revision.next() {
-            return Err("the floor is above the counter");
+            return Err("history starts after the store's index");
         }
         let lowest = self.first_row().map_or(revision.next(), |id| id.revision);
         if self.oldest < lowest {
-            return Err("history does not reach down to its floor");
+            return Err("the oldest retained events are missing");
         }
         Ok(())
     }

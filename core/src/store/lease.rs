@@ -1,7 +1,7 @@
-//! Table `lease`: what limits the life of a node, in cluster time.
+//! Table `lease`: expiry deadlines in cluster time.
 //!
-//! A v2 TTL is a lease of its own for one node, from a reserved range of ids. Nothing here reads a
-//! clock: a lease whose deadline has passed stays until an entry of the log ends it.
+//! A v2 TTL is a private lease for one node, with an ID from a reserved range. This module reads no
+//! clock: an overdue lease remains until a log entry expires it.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -1,5 +1,4 @@
-//! The ledger of rows: every change of a table goes through here once, and with it into the set
-//! hash and into the set of changes that the next checkpoint must write.
+//! Records each row change in the set hash and in the changes for the next checkpoint.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

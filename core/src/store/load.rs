@@ -1,5 +1,4 @@
-//! From saved rows back to a store. What was saved is trusted only as far as it proves itself: the
-//! set hash must be that of the state, and the tables must agree with each other.
+//! Rebuilds a store from saved rows, verifying the set hash and that the tables are consistent.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -27,7 +26,7 @@ use crate::raft::Configuration;
 const COUNTER_MAX: u64 = 1 << 62;
 
 /// What is wrong with a row where another is there, or should be.
-const TWICE: &str = "twice, or not what its key says";
+const TWICE: &str = "duplicate row, or row does not match its key";
 
 /// Why saved rows are no store. Whoever reads the tables must stop: nothing here heals.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -273,7 +272,7 @@ impl Store {
             };
             let created = node.changed().created();
             if id < LeaseId::PRIVATE || !self.leases.restore(id, row, created) {
-                return Err(inconsistent(id, "a lease twice, or out of its range"));
+                return Err(inconsistent(id, "duplicate or out-of-range lease ID"));
             }
             attached += 1;
         }

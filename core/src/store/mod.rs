@@ -8,7 +8,7 @@
 //! | `req` | request |
 //! | `meta` | here, auth |
 //!
-//! What they hold is row's vocabulary; ledger, changes and load take it to disk and back.
+//! `row` defines the tables' rows; `ledger`, `changes` and `load` save and restore them.
 //!
 //! Every entry of the log goes through [`Store::apply`], [`Store::expire`],
 //! [`Store::reconfigure`], [`Store::grant_anew`] or [`Store::skip`], in order. What they do is a

@@ -1,4 +1,4 @@
-//! Clean v2 paths: the keys that v2 can name.
+//! Normalized v2 key paths.
 
 use alloc::vec::Vec;
 use core::borrow::Borrow;

@@ -1,4 +1,4 @@
-//! What can be asked without changing anything, and the answers.
+//! Read-only queries and their results.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

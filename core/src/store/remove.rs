@@ -1,7 +1,7 @@
-//! Removing keys and directories, because a client asks or because their time is over.
+//! Deletes and expires keys and directories.
 //!
-//! What goes away with a directory makes no v2 event, but a record each: with them a watch knows
-//! whether its own node went away, and the v3 API will show them.
+//! Each node below a removed directory gets a history record but no v2 event. A watch uses these
+//! records to tell whether its own node was removed.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;

@@ -1,5 +1,4 @@
-//! Table `req`: the first answer to each request that carries an id, so that a retry changes
-//! nothing.
+//! Table `req`: caches the first response for each request ID, which makes retries idempotent.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -1,4 +1,4 @@
-//! Rows: what the tables hold, as one vocabulary for the set hash, for checkpoints and for loading.
+//! Table rows, in the form used by the set hash, checkpoints and loading.
 //!
 //! A row is named by a [`RowKey`], whose encoding is a table's prefix byte and a key in big-endian
 //! order, so that encoded keys sort as the tables do. The prefixes are in every data directory and

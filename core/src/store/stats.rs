@@ -1,5 +1,5 @@
-//! What the statistics endpoint counts: of this member, since its start, not
-//! replicated. A refused write counts as failed.
+//! Operation counts since this member started. They are not replicated. A refused write counts as
+//! failed.
 
 use super::command::{Operation, Scope, When};
 

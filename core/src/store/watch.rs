@@ -1,4 +1,4 @@
-//! What a watch wants, and what it is told.
+//! Watch filters and notifications.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,10 +1,9 @@
-//! All watches of a member as cursors.
+//! A member's open watches, kept as cursors into history.
 //!
-//! A watch is a filter, the next v2 index it has to look at, and credit. Events leave only against
-//! credit; a slow reader costs a cursor. Those that have seen everything and have credit are
-//! indexed by path, so that an event costs the watches it concerns and no others; the rest scan
-//! history in bounded chunks, taking turns, so that none delays another. There is one filter for
-//! both.
+//! A watch has a filter, its next v2 index, and flow-control credit. Each event sent consumes
+//! credit, so a slow reader costs only a cursor. Up-to-date watches with credit are indexed by
+//! path, so an event touches only the watches that it matches. The others take turns scanning
+//! history in bounded chunks. Both paths use the same filter.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Writing keys and directories: every operation that leaves a node behind.
+//! Creates and updates keys and directories.
 
 use alloc::format;
 use alloc::sync::Arc;

@@ -1,4 +1,4 @@
-//! The directory of a log, and whether it can still be trusted.
+//! Wraps the WAL's directory and remembers whether an I/O operation has failed.
 
 use alloc::string::String;
 

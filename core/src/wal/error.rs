@@ -1,4 +1,4 @@
-//! Why there is no log to write to, or no file to trust.
+//! Errors from writing the WAL and verifying files.
 
 use alloc::string::String;
 use core::fmt;

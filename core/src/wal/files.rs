@@ -1,4 +1,4 @@
-//! The few things the log wants of a file system.
+//! The file system interface that the WAL needs.
 
 use alloc::string::String;
 use alloc::vec::Vec;

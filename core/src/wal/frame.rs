@@ -1,4 +1,4 @@
-//! Frames: bytes under a checksum that knows where they belong.
+//! Frames whose checksum covers both their contents and their location.
 //!
 //! ```text
 //! magic: [u8; 4] | length of the body: u32 | owner, low half: u32 | crc32c: u32

@@ -1,4 +1,4 @@
-//! The list of segments: without it one that is gone would never be missed.
+//! The segment list, which lets recovery detect a missing segment.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! A directory in memory, with a disk's bad habits. For tests, fuzzing and simulations.
+//! An in-memory directory with fault injection, for tests, fuzzing and simulation.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -1,26 +1,25 @@
-//! The log on disk, and the other files that are ours.
+//! The write-ahead log (WAL) and quorate's other checksummed files.
 //!
-//! A small synchronous machine over [`Files`], so that the simulator runs it by the sector.
+//! All I/O is synchronous and goes through [`Files`], so the simulator can inject sector faults.
 //!
-//! | file | holds |
+//! | File | Contents |
 //! |---|---|
-//! | `wal.0000000007` | a segment: an opening record, one record for each sync, a closing record |
-//! | `wal.segments` | which segments are the log, in order, and how things stood at its beginning |
-//! | `wal.seals` | how far the log had come when it last rested |
-//! | `slice.<revision>.<sub>` | a slice of history, see [`slice`](mod@slice) |
-//! | others | small ones of the member, replaced whole, see [`small`] |
+//! | `wal.0000000007` | A segment: an opening record, one record per sync, a closing record |
+//! | `wal.segments` | The ordered segment list, and the state at the start of the log |
+//! | `wal.seals` | The end of the log when it was last idle |
+//! | `slice.<revision>.<sub>` | A history slice; see [`slice`](mod@slice) |
+//! | Others | Metadata, replaced atomically; see [`small`] |
 //!
-//! - Everything is in frames: a length, a checksum over the content **and its place** (file or
-//!   generation of the segment, and offset). Segments are used again without being cleared; what
-//!   they said before never counts.
-//! - What is made durable by one sync is one record. So a record that is not whole, with nothing
-//!   whole after it, was never acknowledged; with a later one it was, and is damage.
-//! - Every record repeats term, vote, write number, the last entry and a chain hash over all
-//!   batches before it, so that any survivor tells how far the log had come.
-//! - A segment is in the list before it is written to, and it is closed before the next one is: a
-//!   segment that is gone or cut is missed.
-//! - Reading changes nothing. [`Recovered::beside`] says what counts of what was read beside the
-//!   tables, and [`Wal::resume_with`] accepts it.
+//! - Each frame's checksum covers its contents **and location** (file or segment generation, and
+//!   offset). Segments are recycled without clearing, because their old frames no longer verify.
+//! - One sync writes one record. An invalid record is therefore an unacknowledged torn write if no
+//!   valid record follows it, and corruption otherwise.
+//! - Every record repeats the term, vote, write number, last entry ID and a chain hash of earlier
+//!   batches, so any surviving record shows how far the log reached.
+//! - A segment is listed before it is written, and closed before the next is written, so recovery
+//!   detects missing and truncated segments.
+//! - Recovery is read-only. [`Recovered::beside`] reconciles its result with the tables, and
+//!   [`Wal::resume_with`] reopens the log for writing.
 
 mod disk;
 mod error;

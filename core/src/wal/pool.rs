@@ -1,4 +1,4 @@
-//! The segments of a log: those it is in, those that stand ready, those to be used again.
+//! Manages active, preallocated and recyclable segments.
 
 use alloc::collections::VecDeque;
 use alloc::string::String;

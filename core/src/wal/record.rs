@@ -1,4 +1,4 @@
-//! Records: what the frames of the log say.
+//! The format of WAL records.
 //!
 //! ```text
 //! kind: u8 | voted: u8 | version: u16 | entries: u32
@@ -6,8 +6,7 @@
 //! | the entries, postcard
 //! ```
 //!
-//! Every record repeats the whole state of the log after it but for the entries: any one of them
-//! that is left tells term, vote and how far the log had come.
+//! Every record repeats the term, vote and last entry ID, so any surviving record provides them.
 
 use alloc::vec::Vec;
 

@@ -1,9 +1,9 @@
-//! From files to the log they hold: read-only, and believing nothing.
+//! Reads and verifies the WAL without modifying it.
 //!
-//! Records are taken in order as long as each is whole and chains to the one before it. Where that
-//! ends, everything after is searched: a whole record of a later write proves that what is missing
-//! was durable once, so it is *damage*; without one it is the torn tail of a write that nobody was
-//! told of. Where the disk does not say what is there, the log cannot be trusted.
+//! Records are accepted in order while each is intact and chains to its predecessor. The remainder
+//! is then scanned. An intact record of a later write proves that the missing data was once
+//! durable, which means corruption; otherwise it is the torn tail of an unacknowledged write. If
+//! read errors prevent this distinction, the log cannot be trusted.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -184,7 +184,7 @@ fn read_segments<F: Files>(
             }
         }
     }
-    let what = "the log goes on in a segment that is not listed";
+    let what = "the log continues in an unlisted segment";
     Err(WalError::damaged(LIST, 0, what))
 }
 
@@ -414,7 +414,7 @@ impl Log {
             return Err(WalError::damaged(
                 LIST,
                 0,
-                "a cut that does not fit the log",
+                "truncation does not match the log",
             ));
         }
         self.position = then;

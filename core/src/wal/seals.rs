@@ -1,7 +1,6 @@
-//! The file of seals: how far the log had come when it last rested.
+//! The seal file, which records the end of the log when it was last idle.
 //!
-//! It makes a loss at the very end of the log visible, where the log itself cannot tell it from a
-//! write that never ended.
+//! Without it, losing the last record would be indistinguishable from an unfinished write.
 
 use alloc::vec;
 

@@ -1,4 +1,4 @@
-//! Segments: their names, what the list says of them, and what can be read of them.
+//! Names, describes and reads WAL segments.
 
 use alloc::format;
 use alloc::string::String;

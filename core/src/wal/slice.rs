@@ -1,4 +1,4 @@
-//! Slices of history: immutable files of records that mean nothing here.
+//! History slice files: immutable sequences of opaque records.
 //!
 //! One frame that names the slice, one for each record, and one with a hash over all of them. The
 //! store fills them; they are written before the checkpoint that lists them.

@@ -1,7 +1,7 @@
-//! Small files, replaced whole: `version`, the identity, the birth record, the list of segments.
+//! Small files that are replaced atomically: version, identity, bootstrap record and segment list.
 //!
-//! One frame, owned by the file's name: a flipped byte anywhere in it shows, a cut, an appended
-//! byte, and a file that was given another's name.
+//! Each is one frame whose checksum also covers the file name. This detects altered, truncated,
+//! extended and renamed files.
 
 use alloc::format;
 use alloc::string::String;
@@ -78,7 +78,7 @@ pub(super) fn read<F: Files>(files: &F, name: &str, bytes_max: usize) -> Result<
         return Err(WalError::damaged(
             name,
             bytes_max as u64,
-            "it is longer than such a file can be",
+            "it exceeds the maximum file size",
         ));
     }
     let mut bytes = vec![0; length];

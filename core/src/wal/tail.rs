@@ -1,4 +1,4 @@
-//! How the log goes on from the tables of the last checkpoint.
+//! Reconciles the recovered log with the last checkpoint.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -33,7 +33,7 @@ pub enum Misfit {
         /// The last that was.
         held: Index,
     },
-    /// One of the two is a copy of another time: what is between them is missing.
+    /// One of the two is from another copy: what is between them is missing.
     Apart {
         /// The last entry in the tables.
         applied: LogId,
@@ -51,8 +51,8 @@ impl fmt::Display for Misfit {
             }
             Self::Apart { applied } => write!(
                 f,
-                "the log here does not go on from the checkpoint in the tables ({applied}): one \
-                 of the two is a copy of another time"
+                "the log does not continue from the checkpoint in the tables ({applied}): one \
+                 of the two comes from a different copy of the data directory"
             ),
         }
     }

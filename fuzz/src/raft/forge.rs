@@ -1,4 +1,4 @@
-//! Messages that nobody sent: well-formed, and meant to do harm.
+//! Forges well-formed but hostile peer messages.
 
 use quorate_core::raft::{AppendOutcome, Entry, Message, MessageBody, Payload, Raft};
 use quorate_core::{Index, LogId, NodeId, Term};

@@ -1,4 +1,4 @@
-//! A replica with the driver's side of it: a disk, tables, and a ledger of what is owed to whom.
+//! A replica with a minimal driver: its disk, tables and outstanding requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

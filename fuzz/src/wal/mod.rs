@@ -1,4 +1,4 @@
-//! The log on a disk that dies, fills up and rots.
+//! Fuzzes the WAL with crashes, full disks and corruption.
 
 mod ruin;
 mod state;

@@ -1,4 +1,4 @@
-//! A log that something happened to while nobody looked.
+//! Corrupts a closed WAL and checks its recovery.
 
 use arbitrary::Arbitrary;
 use quorate_core::wal::{Files as _, MemoryFiles, Wal, WalError};

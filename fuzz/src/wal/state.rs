@@ -1,4 +1,4 @@
-//! What a log must say: the obvious way.
+//! A simple reference model of the WAL's contents.
 
 use arbitrary::Arbitrary;
 use quorate_core::raft::{Entry, Payload};

@@ -182,7 +182,7 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
         let log = cluster.log(place);
         let told = log
             .lines()
-            .filter(|line| line.contains("founded without") && line.contains(&name));
+            .filter(|line| line.contains("different data directory") && line.contains(&name));
         assert_eq!(told.count(), 1, "{log}");
     }
 }
