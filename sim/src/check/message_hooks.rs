@@ -301,7 +301,9 @@ impl Checks {
             return Ok(());
         }
         let (counter, watches) = (replica.store().recorded_revision(), replica.watches());
-        let is_live = |watch| watches.is_live(watch);
+        // A step of a deferred removal queues events that only the next turn delivers.
+        let may_be_queued = reads && watches.has_work() && replica.policy().removal_step.is_some();
+        let is_live = |watch| watches.is_live(watch) && !may_be_queued;
         let goes_on = watches.has_work() || reads;
         let model = &self.model;
         self.streams.meet(seat, counter, is_live, goes_on, model)
