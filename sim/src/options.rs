@@ -17,7 +17,7 @@ use crate::workload::Mix;
 /// The machines that can join a cluster in the `churn` profile.
 const SPARES: usize = 6;
 
-/// Which faults and loads a run prefers. Variants are only ever appended: seeds depend on them.
+/// Which faults and loads a run prefers. For membership changes, see [`Run::churn`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
     /// A random half of everything is off, the rest has a strength of its own.
@@ -54,12 +54,10 @@ pub enum Profile {
     SyncError,
     /// More damage than there are whole copies: a cluster may stop for good, and must not lie.
     Beyond,
-    /// Members are added, promoted, removed and replaced under other faults.
-    Churn,
 }
 
 impl Profile {
-    /// The profiles with fixed members. [`all`](Self::all) includes the others.
+    /// Every variant.
     pub const ALL: [Self; 16] = [
         Self::Swarm,
         Self::Figure8,
@@ -79,11 +77,6 @@ impl Profile {
         Self::Beyond,
     ];
 
-    /// Every profile.
-    pub fn all() -> impl Iterator<Item = Self> {
-        Self::ALL.into_iter().chain([Self::Churn])
-    }
-
     const fn name(self) -> &'static str {
         match self {
             Self::Swarm => "swarm",
@@ -102,7 +95,6 @@ impl Profile {
             Self::Rot => "rot",
             Self::SyncError => "sync-error",
             Self::Beyond => "beyond",
-            Self::Churn => "churn",
         }
     }
 }
@@ -117,11 +109,11 @@ impl FromStr for Profile {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::all().find(|profile| profile.name() == text);
+        let found = Self::ALL.into_iter().find(|profile| profile.name() == text);
         found.ok_or_else(|| {
-            let names: Vec<_> = Self::all().map(Self::name).collect();
+            let names = Self::ALL.map(Self::name);
             format!(
-                "unknown profile `{text}`; expected one of {}",
+                "unknown profile `{text}`; expected one of {}, churn",
                 names.join(", ")
             )
         })
@@ -138,9 +130,43 @@ pub struct Run {
     pub seed: u64,
 }
 
+impl Run {
+    /// `churn` runs are the `swarm` seeds with this prefix, since [`Profile`] cannot gain variants.
+    const CHURN_PREFIX: u64 = 0xc4 << 56;
+    const CHURN_SEED_MASK: u64 = (1 << 56) - 1;
+
+    /// The run `churn:<seed>`, which adds, promotes, removes and replaces members under other
+    /// faults. Only the low 56 bits of `seed` count.
+    #[must_use]
+    pub const fn churn(seed: u64) -> Self {
+        Self {
+            profile: Profile::Swarm,
+            seed: Self::CHURN_PREFIX | (seed & Self::CHURN_SEED_MASK),
+        }
+    }
+
+    fn is_churn(self) -> bool {
+        self == Self::churn(self.seed)
+    }
+
+    /// The seed as it appears in the run's name.
+    pub(crate) fn number(self) -> u64 {
+        if self.is_churn() {
+            self.seed & Self::CHURN_SEED_MASK
+        } else {
+            self.seed
+        }
+    }
+}
+
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.profile, self.seed)
+        let profile = if self.is_churn() {
+            "churn"
+        } else {
+            self.profile.name()
+        };
+        write!(f, "{profile}:{}", self.number())
     }
 }
 
@@ -167,6 +193,9 @@ impl FromStr for Run {
         let seed = seed
             .parse()
             .map_err(|_| format!("invalid seed `{seed}`; expected an unsigned integer"))?;
+        if profile == "churn" {
+            return Ok(Self::churn(seed));
+        }
         let profile = profile.parse()?;
         Ok(Self { profile, seed })
     }
@@ -214,9 +243,14 @@ impl Options {
     /// The knobs of `run`.
     #[must_use]
     pub fn new(run: Run) -> Self {
-        let seed = Seed::new(run.seed);
+        let seed = Seed::new(run.number());
+        let stream = if run.is_churn() {
+            Profile::ALL.len()
+        } else {
+            run.profile as usize
+        };
         // Each concern has a stream of its own, so that a new knob leaves the others alone.
-        let draw = |concern| seed.draw(Purpose::Options, run.profile as u64, concern);
+        let draw = |concern| seed.draw(Purpose::Options, stream as u64, concern);
         let config = config(run.profile, &mut draw(1));
         let unit = longest_election(&config);
         let mut size = draw(2);
@@ -277,7 +311,7 @@ impl Options {
 
     /// Whether the members change during the run.
     pub(crate) fn has_churn(&self) -> bool {
-        self.run.profile == Profile::Churn
+        self.run.is_churn()
     }
 
     /// The longest election timeout, E.
@@ -292,9 +326,29 @@ impl Options {
         self.run.profile == Profile::Beyond
     }
 
-    /// What a directed profile does to the swarm's knobs.
+    /// Enables membership changes.
+    fn add_churn(&mut self, draw: &mut Draw) {
+        self.members = *draw.pick(&[1, 2, 3, 3, 3, 4, 5]);
+        // Changes need a responsive quorum, so other faults are rarer than in the swarm.
+        for kind in kinds().filter(|_| draw.percent(40)) {
+            self.dials.set(kind.fault, 0);
+        }
+        for kind in MEMBERSHIP {
+            let is_on = matches!(kind.fault, Fault::M1 | Fault::M6) || draw.percent(60);
+            self.dials
+                .set(kind.fault, u64::from(is_on) * draw.between(30, 100));
+        }
+        self.dials.set(Fault::D6, *draw.pick(&[0, 100, 100]));
+        let operations = draw.between(150, 400);
+        self.think =
+            Duration::from_nanos(nanos(self.unit()) * 50 * self.clients as u64 / operations);
+        self.operations = operations;
+    }
+
+    /// Adjusts the swarm's settings for a directed profile.
     fn direct(&mut self, draw: &mut Draw) {
         match self.run.profile {
+            Profile::Swarm if self.has_churn() => self.add_churn(draw),
             Profile::Swarm | Profile::WatchChurn => {}
             // What was waiting for a slow disk fills several segments at once.
             Profile::Tiny => self.segment_bytes = *draw.pick(&[512, 1_024]),
@@ -421,24 +475,6 @@ impl Options {
                     (Fault::P4, draw.between(1, 60)),
                     (Fault::N2, draw.between(1, 50)),
                 ]);
-            }
-            Profile::Churn => {
-                self.members = *draw.pick(&[1, 2, 3, 3, 3, 4, 5]);
-                // Changes need a responsive quorum, so other faults are rarer than in the swarm.
-                for kind in kinds().filter(|_| draw.percent(40)) {
-                    self.dials.set(kind.fault, 0);
-                }
-                for kind in MEMBERSHIP {
-                    let is_on = matches!(kind.fault, Fault::M1 | Fault::M6) || draw.percent(60);
-                    self.dials
-                        .set(kind.fault, u64::from(is_on) * draw.between(30, 100));
-                }
-                self.dials.set(Fault::D6, *draw.pick(&[0, 100, 100]));
-                let operations = draw.between(150, 400);
-                self.think = Duration::from_nanos(
-                    nanos(self.unit()) * 50 * self.clients as u64 / operations,
-                );
-                self.operations = operations;
             }
             Profile::Whole => {
                 self.clients = self.clients.min(8);
@@ -598,7 +634,7 @@ mod tests {
 
     #[test]
     fn names_of_runs_are_read_back() {
-        for profile in Profile::all() {
+        for profile in Profile::ALL {
             let run = Run { profile, seed: 7 };
             assert_eq!(run.to_string().parse(), Ok(run));
         }

@@ -73,7 +73,9 @@ fn three_hundred_seeds_of_the_swarm_hold_and_run_alike_twice() {
 
 #[test]
 fn every_profile_holds() {
-    let directed = Profile::all().filter(|&profile| profile != Profile::Swarm);
+    let directed = Profile::ALL
+        .into_iter()
+        .filter(|&profile| profile != Profile::Swarm);
     let runs: Vec<Run> = directed
         .flat_map(|profile| (0..3).map(move |seed| Run { profile, seed }))
         .collect();
@@ -101,8 +103,9 @@ fn beyond_the_fault_atlas_a_cluster_stops_rather_than_lies() {
 
 #[test]
 fn churn_passes_and_replays_from_its_plan_with_checks_off() {
-    let profile = Profile::Churn;
-    let runs: Vec<Run> = (0..30).map(|seed| Run { profile, seed }).collect();
+    let runs: Vec<Run> = (0..30).map(Run::churn).collect();
+    assert_eq!(runs[7].to_string(), "churn:7");
+    assert_eq!("churn:7".parse(), Ok(runs[7]));
     each(&runs, |name| {
         let (report, plan) = planned(Options::new(name), Instrumentation::default());
         held(&report, |look| run(name, look))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, value_parser};
 use quorate_sim::env::clock::Time;
-use quorate_sim::options::{Profile, Run};
+use quorate_sim::options::Run;
 use quorate_sim::search::exhaustive::Operations;
 use quorate_sim::trace::coverage::Mark;
 
@@ -100,7 +100,7 @@ pub(crate) enum Command {
         fail_fast: bool,
         /// Use only this profile [default: 70% swarm, 10% churn, the other profiles in turn].
         #[arg(long)]
-        profile: Option<Profile>,
+        profile: Option<String>,
     },
     /// Explore every event order of a three-member cluster within the given bounds.
     Exhaust {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::check::determinism;
 
-use quorate_sim::options::{Options, Profile, Run};
+use quorate_sim::options::{Options, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::report::diagram;
 use quorate_sim::run::{
@@ -165,7 +165,7 @@ impl Subject {
     /// The page of its picture.
     fn page(&self) -> PathBuf {
         match self {
-            Self::Seed(run) => PathBuf::from(format!("{}-{}.html", run.profile, run.seed)),
+            Self::Seed(run) => PathBuf::from(format!("{run}.html").replace(':', "-")),
             Self::Plan(path, _) => path.with_extension("html"),
         }
     }
@@ -333,11 +333,18 @@ fn speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
 
 fn run_many(
     out: &mut impl Write,
-    profile: Option<Profile>,
+    profile: Option<String>,
     from: u64,
     seeds: u64,
     fail_fast: bool,
 ) -> io::Result<bool> {
+    let (profile, from) = match profile {
+        Some(name) => {
+            let first: Run = format!("{name}:{from}").parse().map_err(io::Error::other)?;
+            (Some(first.profile), first.seed)
+        }
+        None => (None, from),
+    };
     if from.checked_add(seeds).is_none() {
         let what = format!("--from {from} plus --seeds {seeds} overflows 64 bits");
         return Err(io::Error::other(what));

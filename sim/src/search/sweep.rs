@@ -84,9 +84,9 @@ impl Totals {
     }
 }
 
-/// Runs the seeds `from..from + seeds` of `profile` on all processors; of all profiles in turn,
-/// as [`usual`] picks them, where none is named. `failed` is told of each failure, with
-/// lines; the first one ends it, where `fail_fast` says so. `told` hears of each seed that is done.
+/// Runs the seeds `from..from + seeds` of `profile` on all processors. Without a profile, one seed
+/// in ten is a `churn` run and [`usual`] picks the others. Calls `failed` for each failure and
+/// `told` after each seed. With `fail_fast`, stops at the first failure.
 pub fn sweep(
     profile: Option<Profile>,
     from: u64,
@@ -108,9 +108,16 @@ pub fn sweep(
                         return;
                     };
                     let seed = from + taken;
-                    let profile = profile.unwrap_or_else(|| usual(seed));
+                    let name = match profile {
+                        None if seed % 10 == 3 => Run::churn(seed),
+                        None => Run {
+                            profile: usual(seed),
+                            seed,
+                        },
+                        Some(profile) => Run { profile, seed },
+                    };
                     let begun = Instant::now();
-                    let report = run(Run { profile, seed }, Instrumentation::default());
+                    let report = run(name, Instrumentation::default());
                     let real = begun.elapsed();
                     if let Some(failure) = &report.failure {
                         if fail_fast {
@@ -157,7 +164,6 @@ pub fn usual(seed: u64) -> Profile {
     let directed = &Profile::ALL[1..];
     match (seed % 5, usize::try_from(seed / 5)) {
         (4, Ok(turn)) => directed[turn % directed.len()],
-        _ if seed % 10 == 3 => Profile::Churn,
         (_, _) => Profile::Swarm,
     }
 }

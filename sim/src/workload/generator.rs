@@ -122,8 +122,7 @@ impl Mix {
             | Profile::Whole
             | Profile::Rot
             | Profile::SyncError
-            | Profile::Beyond
-            | Profile::Churn => {}
+            | Profile::Beyond => {}
         }
         Self {
             weights,

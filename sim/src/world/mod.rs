@@ -144,7 +144,7 @@ impl World {
     /// The world of a run, about to begin.
     #[must_use]
     pub fn new(options: Options, course: FaultSource<'_>, checks: bool, log: Log) -> Self {
-        let seed = Seed::new(options.run.seed);
+        let seed = Seed::new(options.run.number());
         let members = options.members;
         let birth = birth(members);
         let limits = WalLimits {
