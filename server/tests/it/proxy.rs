@@ -260,8 +260,11 @@ async fn many_watches_of_a_key_cost_the_cluster_one() {
         assert!(event.contains("\"value\":\"one\""), "{event}");
         assert_eq!(poll.piece().await, None);
     }
-    // They come again from where they were, in any order.
-    for poll in &mut polls {
+    // Returning clients are served from the proxy's buffer, which it keeps while the key is active.
+    for (count, poll) in polls.iter_mut().enumerate() {
+        if count % 20 == 0 {
+            write(&cluster, "more").await;
+        }
         let next = poll
             .ask("GET", "/v2/keys/k?wait=true&waitIndex=4", "")
             .await;
