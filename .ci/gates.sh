@@ -83,6 +83,7 @@ gate_conformance() {
     start_cluster 1
     run_cases cases
     run_cases cases-auth
+    run_cases cases-members
     python3 server/tests/metrics.py "$url"
     # These cases record etcd bugs that quorate fixes, so all must fail.
     result=$(run_cases cases-quirks/quirks.json | tail -n 1 || true)
@@ -97,7 +98,40 @@ gate_conformance() {
     [[ $result == *"FAIL stats/leader: "*"not current leader"*" passed, 1 failed" ]] ||
         fail "$result"
     echo "at a follower, where stats/leader must fail: ${result##*$'\n'}"
+    run_cases cases-members3
     stop_cluster
+}
+
+gate_process_faults() {
+    local faults=(target/debug/examples/process-faults --server "$quorate") status=0
+    "${faults[@]}" --seconds 60
+    "${faults[@]}" --seconds 60 --stale-reads >"$scratch/stale" 2>&1 || status=$?
+    ((status == 1)) || fail "stale reads were not detected: $(cat "$scratch/stale")"
+}
+
+gate_networks() {
+    need tc iproute2
+    need nft nftables
+    need curl curl
+    server/tests/network/run "$quorate"
+}
+
+gate_small_disks() {
+    need ip iproute2
+    timeout 600 server/tests/small_disk.py "$quorate" 64 1
+    timeout 600 server/tests/small_disk.py "$quorate" 64 3
+    cargo test --locked --test it -- --ignored ctl::doctor
+}
+
+gate_etcdctl() {
+    need etcd etcd-server
+    need etcdctl etcd-client
+    server/tests/etcdctl/run "$quorate"
+}
+
+gate_etcd_import() {
+    need etcd etcd-server
+    server/tests/import/compare.py "$(dirname "$quorate")" --seeds 1
 }
 
 gate_published_clients() {
@@ -126,6 +160,16 @@ gate_browser() {
     timeout 600 server/tests/eventsource/run "$quorate"
 }
 
+# Not run by default: builds the released server and runs it in clusters with today's.
+gate_upgrade() {
+    if [ -z "${QUORATE_OLD_BINARY:-}" ]; then
+        git archive --prefix old/ "$release" | tar -x -C "$scratch"
+        cargo build --locked --manifest-path "$scratch/old/Cargo.toml" -p quorate
+        export QUORATE_OLD_BINARY=$scratch/old/target/debug/quorate
+    fi
+    cargo test --locked --test it -- --ignored upgrade::
+}
+
 # Not run by default: installs from packages and from git, and tries both copies.
 gate_install() {
     local install=(cargo install --debug --target-dir "$PWD/target") crate quorate
@@ -141,7 +185,7 @@ gate_install() {
     for quorate in "$scratch"/from-{package,git}/bin/quorate; do
         start_cluster 1
         curl -fsS -X PUT "$url/v2/keys/installed" -d value=yes
-        curl -fsS "$url/v2/keys/installed" | grep '"value":"yes"'
+        "${quorate}ctl" --endpoints "$url" get /installed | grep -x yes
         stop_cluster
     done
 }
