@@ -214,7 +214,10 @@ impl Replica {
         self.reserve_first_indexes(now);
         match input {
             // Timers are left to `poll`, which looks at the clock itself.
-            Input::Deadline => self.work_off_backlog(),
+            Input::Deadline => {
+                self.raft.resume_delivery();
+                self.work_off_backlog();
+            }
             Input::Receive { from, message } => self.on_message(now, from, message),
             Input::Propose { request, command } => self.on_propose(now, request, command),
             Input::Read { request, query } => self.on_read(now, request, query),
@@ -272,7 +275,7 @@ impl Replica {
                 }
             }
             if self.send_change(now)
-                || self.coordinate(now)
+                || !self.raft.is_delivery_paused() && self.coordinate(now)
                 || self.query_removal(now)
                 || self.pass_on(now)
                 || self.ask_leader(now)
@@ -305,6 +308,7 @@ impl Replica {
             self.leader_to_ask().and(self.rounds.deadline()),
             self.leader_to_ask().and(self.member_requests.deadline()),
             self.removal_query_deadline(),
+            self.raft.is_delivery_paused().then_some(Instant::default()),
             self.drain_until,
         ];
         timers.into_iter().flatten().min()
@@ -442,6 +446,12 @@ impl Replica {
             RaftOutput::Fault { peer, fault } => return Some(Output::Fault { peer, fault }),
             RaftOutput::Commit(entries) => {
                 for entry in entries.iter() {
+                    if let Payload::Expire { limit, until } = entry.payload
+                        && !self.store.prepare_expiry(until.min(entry.stamp), limit)
+                    {
+                        self.raft.pause_delivery();
+                        break;
+                    }
                     self.apply(now, entry);
                 }
             }

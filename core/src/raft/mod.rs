@@ -82,6 +82,8 @@ pub struct Raft {
     committed: Index,
     /// Given out as [`RaftOutput::Commit`] through here.
     delivered: Index,
+    /// Committed entries are withheld, because the caller is not ready to apply the next one.
+    delivery_paused: bool,
     applied: LogId,
     /// After damage: the highest index the log had held, until it is on disk through there again.
     held: Option<Index>,
@@ -389,8 +391,25 @@ impl Raft {
         deadlines.min()
     }
 
+    /// Takes back the entries that were delivered but not applied, until delivery is resumed.
+    pub(crate) const fn pause_delivery(&mut self) {
+        self.delivered = self.applied.index;
+        self.delivery_paused = true;
+    }
+
+    pub(crate) const fn resume_delivery(&mut self) {
+        self.delivery_paused = false;
+    }
+
+    pub(crate) const fn is_delivery_paused(&self) -> bool {
+        self.delivery_paused
+    }
+
     /// What is committed through `through` and was not given out yet.
     fn poll_commit(&mut self, through: Index) -> Option<RaftOutput> {
+        if self.delivery_paused {
+            return None;
+        }
         let entries = self.log.slice(self.delivered, through, self.batch_limits());
         self.delivered = entries.last()?.id.index;
         Some(RaftOutput::Commit(entries))

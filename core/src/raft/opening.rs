@@ -109,6 +109,7 @@ impl Raft {
             log,
             committed: opening.applied.index,
             delivered: opening.applied.index,
+            delivery_paused: false,
             applied: opening.applied,
             held: opening.held.filter(|&held| held > persisted),
             trimming: Trimming::default(),

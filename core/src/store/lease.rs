@@ -74,7 +74,8 @@ type Due = (ClusterTime, ChangeId, Path, LeaseId);
 ///
 /// Invariant: `due` holds the lease of each live node once, in expiry order: by deadline, creation
 /// of the node, and path. A lease below a removed directory is an orphan until the backlog reaches
-/// it: its row stays unchanged, and it may or may not be in `due`.
+/// it: its row stays unchanged, and it may or may not be in `due`. The same holds below a
+/// directory that the next entry expires.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
     rows: LeaseTable,
@@ -145,6 +146,38 @@ impl Leases {
 
     pub(super) const fn table(&self) -> &LeaseTable {
         &self.rows
+    }
+
+    /// Dequeues up to `budget` leases that expiring `limit` nodes at `now` would skip, including
+    /// those below a directory that expires first. Returns their number.
+    pub(super) fn prune_orphans(
+        &mut self,
+        keyspace: &Keyspace,
+        now: ClusterTime,
+        mut limit: u32,
+        budget: usize,
+    ) -> usize {
+        let mut expiring = BTreeSet::new();
+        let mut orphans = Vec::new();
+        for due @ (deadline, _, path, id) in &self.due {
+            if *deadline > now || limit == 0 || orphans.len() == budget {
+                break;
+            }
+            let expires_with_parent =
+                !expiring.is_empty() && path.ancestors().any(|above| expiring.contains(&above));
+            if expires_with_parent || !keyspace.has_lease(path, *id) {
+                orphans.push(due.clone());
+                continue;
+            }
+            limit -= 1;
+            if keyspace.directories().contains_key(&**path) {
+                expiring.insert(path.clone());
+            }
+        }
+        for orphan in &orphans {
+            self.due.remove(orphan);
+        }
+        orphans.len()
     }
 
     /// Dequeues the first live node that is due by `now`. The caller must remove it.

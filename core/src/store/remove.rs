@@ -18,6 +18,9 @@ use super::write::compare_with;
 use crate::ids::Revision;
 use crate::time::ClusterTime;
 
+/// Orphaned leases dequeued in one step before an expiry.
+const ORPHANS_PER_STEP: usize = 1024;
+
 /// A node that was taken out of the keyspace, and whose event is still to be made.
 pub(super) struct Removed {
     path: Path,
@@ -54,6 +57,16 @@ impl Store {
             .into_iter()
             .next()
             .expect("one removal makes one event"))
+    }
+
+    /// Dequeues some of the orphaned leases that an expiry would have to skip, and returns whether
+    /// none is left. That expiry must be the next entry applied; its result is unaffected.
+    pub(crate) fn prepare_expiry(&mut self, until: ClusterTime, limit: u32) -> bool {
+        self.backlog.step.is_none()
+            || self
+                .leases
+                .prune_orphans(&self.keyspace, until, limit, ORPHANS_PER_STEP)
+                < ORPHANS_PER_STEP
     }
 
     /// Removes up to `limit` nodes that are due. A directory takes what is in it along, due or not,

@@ -122,6 +122,46 @@ fn writes_are_answered_while_a_large_removal_is_being_recorded() {
 }
 
 #[test]
+fn expiry_skips_orphaned_leases_in_steps_with_the_same_result() {
+    for expires in [false, true] {
+        let [stepped, at_once] = [NonZeroUsize::new(10), None].map(|step| {
+            let mut solo = Solo::new(Config::default());
+            solo.enable(|policy| policy.removal_step = step);
+            let children = (0..2500).map(|n| format!("/big/{n}"));
+            let first = ["/big".to_owned()].into_iter();
+            for key in first.chain(children).chain(["/big0".to_owned()]) {
+                solo.write(mkdir(&key, Some(SECOND))).unwrap();
+            }
+            if !expires {
+                solo.one_round(propose(1, None, delete("/big")));
+            }
+            solo.now = solo.now + 2 * SECOND;
+            let queued = |solo: &Solo| {
+                solo.replica
+                    .store()
+                    .due_from(quorate_core::ClusterTime::ZERO)
+                    .count()
+            };
+            for _ in 0..2 {
+                let before = queued(&solo);
+                solo.one_round(Input::Deadline);
+                let skipped = before - queued(&solo);
+                assert!(
+                    step.is_none() || (1000..1100).contains(&skipped),
+                    "{skipped} in one step"
+                );
+            }
+            // Succeeds only if it is applied after the expiry.
+            solo.write(mkdir("/big0", None)).unwrap();
+            assert_eq!(queued(&solo), 0);
+            let store = solo.replica.store();
+            (store.applied(), store.revision(), store.hash())
+        });
+        assert_eq!(stepped, at_once);
+    }
+}
+
+#[test]
 fn a_listing_is_unaffected_by_later_writes() {
     let mut solo = Solo::new(Config::default());
     solo.enable(|policy| policy.lazy_listings = true);
