@@ -156,7 +156,7 @@ pub enum RequestError {
     },
     /// Not done: a limit of `Config` is reached, or the leader is handing over. Try again later.
     Busy,
-    /// Not done: the leader's disk is full. It heals by itself once the operator makes room.
+    /// Not done: this member or a quorum has no disk space. Ends when space is freed.
     DiskFull,
     /// Not known whether it was or will be done: it was on its way when patience ran out. Only a
     /// request with an id of its own can be repeated safely.

@@ -281,6 +281,7 @@ impl Replica {
                 || self.ask_leader(now)
                 || self.answer_next(now)
                 || self.maybe_install(now)
+                || self.refuse_stalled_reads()
             {
                 continue;
             }

@@ -31,7 +31,7 @@ impl Raft {
     }
 
     /// Whether this member refuses its clients' new data instead of forwarding it. A full follower
-    /// stops receiving entries, so it would never learn the result.
+    /// may stop receiving entries, and would then never learn the result.
     pub(crate) fn refuses_new_data(&self) -> bool {
         self.is_quorum_full() || self.disk_full && !self.is_leader()
     }

@@ -20,6 +20,7 @@ mod quorum;
 mod read;
 mod reconfigure;
 mod replication;
+mod reserve;
 mod retention;
 mod role;
 mod snapshot;
@@ -47,6 +48,7 @@ use durability::Durability;
 use log::{BatchLimits, Log};
 use membership::Configurations;
 use read::Asker;
+use reserve::Allowance;
 use retention::Trimming;
 use role::RoleState;
 use timers::{Timer, Timers};
@@ -91,6 +93,7 @@ pub struct Raft {
     /// When the leader of the time was last heard from; or, once leadership was lost, a quorum.
     heard: Option<Instant>,
     disk_full: bool,
+    allowance: Allowance,
     /// It shall not lead any more.
     stopping: bool,
     /// It takes in nothing more, not even as a follower.
@@ -312,6 +315,9 @@ impl Raft {
             // Whole again: everything this member ever acknowledged is back.
             self.held = None;
         }
+        if !self.disk_full {
+            self.allowance.refill();
+        }
         match &self.role {
             RoleState::Candidate(_) if self.durability.holds(self.hard_state) => {
                 self.on_own_vote_persisted(now);
@@ -445,6 +451,11 @@ impl Raft {
     }
 
     fn write(&mut self, now: Instant, entries: Entries) -> Write {
+        if self.disk_full {
+            for entry in entries.iter() {
+                self.allowance.spend(entry);
+            }
+        }
         self.timers.clear(Timer::Seal);
         self.seal_due = false;
         self.durability.begin(now, self.hard_state, entries)
@@ -454,7 +465,7 @@ impl Raft {
     /// nothing, and for what the cluster itself adds. The entry that begins a leader's term is such
     /// a one, and until a quorum has that, nobody could even answer reads: so what older terms left
     /// before it is taken too, if that is little. So is what a leader took in before it knew, or
-    /// all that it adds would wait behind that.
+    /// all that it adds would wait behind that. Other new data needs the [`Allowance`].
     fn through_on_full_disk(&self, persisted: Index) -> Index {
         let last = self.log.last();
         let older = LogId {
@@ -470,8 +481,9 @@ impl Raft {
         if let RoleState::Follower(Some(following)) = &self.role {
             through = through.max(following.drain.min(following.matched));
         }
+        let mut allowance = self.allowance;
         while let Some(entry) = self.log.get(through.next())
-            && !entry.payload.is_refused_when_full()
+            && allowance.spend(entry)
         {
             through = entry.id.index;
         }

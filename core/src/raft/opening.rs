@@ -12,6 +12,7 @@ use crate::raft::clock::Anchor;
 use crate::raft::durability::Durability;
 use crate::raft::log::Log;
 use crate::raft::membership::Configurations;
+use crate::raft::reserve::Allowance;
 use crate::raft::retention::Trimming;
 use crate::raft::role::RoleState;
 use crate::raft::timers::Timers;
@@ -115,6 +116,7 @@ impl Raft {
             trimming: Trimming::default(),
             heard: None,
             disk_full: false,
+            allowance: Allowance::default(),
             stopping: false,
             closed: false,
             seal_due: false,

@@ -42,6 +42,7 @@ impl Raft {
             // It takes in nothing new: under load the log would never come to rest.
             return;
         }
+        self.track_lag(now, committed);
         let reconciled = match self.reconcile(now, previous, entries) {
             Ok(reconciled) => reconciled,
             Err(what) => return self.fault(from, PeerFault::Malformed { what }),

@@ -46,6 +46,8 @@ pub(super) struct Following {
     pub(super) quorum_full_until: Option<Instant>,
     /// The leader wants the log written through here even if the disk is full.
     pub(super) drain: Index,
+    /// On a full disk: the commit index at which this member lags, and since when.
+    pub(super) lag: Option<(Index, Instant)>,
 }
 
 /// An answer that is due.
@@ -117,6 +119,7 @@ impl Following {
             answer: None,
             heartbeat_reply_due: false,
             quorum_full_until: None,
+            lag: None,
             drain: Index::ZERO,
         }
     }

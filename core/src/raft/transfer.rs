@@ -28,8 +28,8 @@ impl Raft {
     }
 
     /// Whether there is no room for more log. A leader hands over and takes nothing from clients; a
-    /// follower writes nothing of theirs, but for a little that stands before the beginning of a
-    /// term, and so acknowledges no more. Both go on as soon as there is room.
+    /// follower writes a limited amount of their data and then stops acknowledging. Both resume as
+    /// soon as there is space.
     pub fn disk_full(&mut self, now: Instant, is_full: bool) {
         let was_full = core::mem::replace(&mut self.disk_full, is_full);
         if is_full != was_full {

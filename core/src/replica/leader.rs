@@ -7,7 +7,7 @@ use super::forward::Fate;
 use crate::ids::{Index, NodeId, RequestId, Term};
 use crate::output::{Output, RequestError};
 use crate::raft::{MessageBody, Payload};
-use crate::store::{Body, ClientRequest, Command, Refusal, StoreError};
+use crate::store::{Body, ClientRequest, Command, Operation, Refusal, StoreError};
 use crate::time::Instant;
 
 impl Replica {
@@ -17,6 +17,10 @@ impl Replica {
         }
         if self.writes() >= self.config.proposals_max {
             return self.reply(request, Err(RequestError::Busy));
+        }
+        if matches!(command.operation, Operation::Delete(_)) && self.raft.is_stalled_by_full_disk()
+        {
+            return self.reply(request, Err(RequestError::DiskFull));
         }
         if let Err(error) = self.reserve_quota(now, request, &command) {
             return self.reply(request, Err(error));
@@ -103,6 +107,18 @@ impl Replica {
             self.tell(leader.1, self.raft.read_index_question(nonce));
         } else if self.raft.read_index(RequestId(nonce)).is_err() {
             self.rounds.refused(now + self.config.heartbeat_interval);
+        }
+        true
+    }
+
+    /// Refuses the reads that wait for entries which a full disk keeps from arriving. Returns
+    /// whether there were any.
+    pub(super) fn refuse_stalled_reads(&mut self) -> bool {
+        if self.requests.questions() == 0 || !self.raft.is_stalled_by_full_disk() {
+            return false;
+        }
+        for request in self.requests.drop_questions() {
+            self.reply(request, Err(RequestError::DiskFull));
         }
         true
     }

@@ -75,6 +75,9 @@ impl Replica {
         {
             return self.refuse_change(now, request, MembershipError::Removed(id));
         }
+        if self.raft.is_stalled_by_full_disk() {
+            return self.reply(request, Err(RequestError::DiskFull));
+        }
         let open = Open {
             token: self.member_requests.tokens.next_u64(),
             since: self.membership().version(),

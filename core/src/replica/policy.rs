@@ -33,6 +33,9 @@ pub struct Policy {
     pub lazy_listings: bool,
     /// As the leader of a new cluster, use up v2 indexes 1 and 2 before any client write.
     pub reserve_first_indexes: bool,
+    /// A follower whose disk becomes full writes this many more bytes of new data, to reach the
+    /// deletes behind them. The driver must have reserved the space.
+    pub full_disk_allowance: usize,
 }
 
 impl Replica {
@@ -40,6 +43,8 @@ impl Replica {
     pub fn set_policy(&mut self, policy: Policy) {
         self.store.defer_removals(policy.removal_step);
         self.watches.credit_bytes = policy.watch_credit_bytes;
+        self.raft
+            .set_full_disk_allowance(policy.full_disk_allowance);
         self.policy = policy;
     }
 

@@ -1,8 +1,8 @@
 //! Replicas on slow links and full disks.
 
 use quorate_core::membership::MembershipChange;
-use quorate_core::store::{Command, Content, Delete, Operation, Path, Scope};
-use quorate_core::{Duration, Input, RequestError, codec};
+use quorate_core::store::{Command, Consistency, Content, Delete, Operation, Path, Query, Scope};
+use quorate_core::{Duration, Input, NodeId, Policy, RequestError, RequestId, codec};
 
 use crate::peers::set;
 use crate::replica_set::{ReplicaSet, add};
@@ -104,5 +104,60 @@ fn one_full_member_of_three_refuses_only_its_own_clients() {
             assert_eq!(refused, Err(RequestError::DiskFull));
             cluster.run(Duration::from_millis(200));
         }
+    }
+}
+
+fn delete_large() -> Command {
+    let operation = Operation::Delete(Delete {
+        path: Path::root().child(b"large"),
+        scope: Scope::Key,
+    });
+    Command {
+        client: None,
+        admitted: None,
+        operation,
+    }
+}
+
+fn read(cluster: &mut ReplicaSet, at: NodeId, number: u64) -> Result<(), RequestError> {
+    let request = RequestId(u64::MAX - number);
+    let query = Query {
+        path: Path::root(),
+        recursive: false,
+        consistency: Consistency::Linearizable,
+    };
+    cluster.step(at, Input::Read { request, query });
+    cluster.reply(request)
+}
+
+#[test]
+fn a_full_follower_keeps_up_within_its_allowance_and_then_refuses_at_once() {
+    let mut cluster = ReplicaSet::new(3);
+    let [leader, full, _] = cluster.roles();
+    let mut policy = Policy::default();
+    policy.full_disk_allowance = LARGE * 3 / 2;
+    cluster.replica(full).set_policy(policy);
+    cluster.write(leader, set("/key", None)).unwrap();
+    // Recovery renews the allowance.
+    for reads in [0, 2] {
+        cluster.step(full, Input::DiskFull(true));
+        cluster.write(leader, large_write()).unwrap();
+        assert_eq!(cluster.write(full, delete_large()), Ok(()));
+        assert_eq!(read(&mut cluster, full, reads), Ok(()));
+
+        let persisted = cluster.replica(full).status().persisted;
+        cluster.write(leader, large_write()).unwrap();
+        cluster.write(leader, set("/key", None)).unwrap();
+        cluster.run(Duration::from_millis(200));
+        let (start, refused) = (cluster.now, Err(RequestError::DiskFull));
+        assert_eq!(cluster.write(full, delete_large()), refused);
+        assert_eq!(read(&mut cluster, full, reads + 1), refused);
+        let change = cluster.begin_change(full, add(9, true));
+        assert_eq!(cluster.reply(change), refused);
+        assert_eq!(cluster.now, start, "refusals are immediate");
+        assert_eq!(cluster.replica(full).status().persisted, persisted);
+
+        cluster.step(full, Input::DiskFull(false));
+        assert_eq!(cluster.write(full, delete_large()), Ok(()));
     }
 }

@@ -480,6 +480,31 @@ fn a_stopping_member_does_not_wait_for_room() {
     assert!(world.replica.is_finished());
 }
 
+#[test]
+fn a_full_follower_whose_write_does_not_fit_refuses_waiting_reads() {
+    use quorate_core::store::{Consistency, Query};
+
+    let mut world = World::open(3, |_| {});
+    world.disk = false;
+    world.receive(1, 1, append(LogId::ZERO, vec![entry(1, 1)], 1));
+    world.poll();
+    world.step(Input::DiskFull(true));
+    let at_least = quorate_core::Revision(5);
+    let query = Query {
+        path: Path::root(),
+        recursive: false,
+        consistency: Consistency::Local { at_least },
+    };
+    let request = RequestId(1);
+    world.step(Input::Read { request, query });
+    for waiting in [1, 1, 0] {
+        world.receive(1, 1, append(id(1, 1), vec![], 9));
+        world.poll();
+        assert_eq!(world.replica.queues().reads, waiting);
+        world.now = world.now + Config::default().election_timeout / 2;
+    }
+}
+
 /// No honest peer answers what has not left yet; a majority of others must not make a leader of one
 /// whose own term may be forgotten.
 #[test]

@@ -17,13 +17,19 @@ const REMOVAL_STEP: Option<NonZeroUsize> = NonZeroUsize::new(1024);
 
 pub(super) const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) fn policy(options: &ExtendedOptions) -> Policy {
+/// A full follower accepts new data up to this fraction of its reserve. The data is stored in the
+/// WAL, the tables and history, and votes, deletes and compaction need the remaining space.
+const RESERVE_DIVISOR: u64 = 8;
+
+pub(crate) fn policy(options: &ExtendedOptions, reserve_bytes: u64) -> Policy {
     let mut policy = Policy::default();
     policy.quota_bytes = options.quota_bytes;
     policy.reserve_first_indexes = options.reserve_first_indexes;
     policy.removal_step = REMOVAL_STEP;
     policy.watch_credit_bytes = CREDIT_BYTES;
     policy.lazy_listings = true;
+    policy.full_disk_allowance =
+        usize::try_from(reserve_bytes / RESERVE_DIVISOR).unwrap_or(usize::MAX);
     policy
 }
 

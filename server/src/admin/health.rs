@@ -76,7 +76,7 @@ pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
     });
     let diagnostics = tokio::time::timeout(HEALTHY, app.node.diagnostics()).await;
     let full = if view.is_full {
-        Some("full; writes are refused, reads still work")
+        Some("full; writes are refused")
     } else if matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full) {
         Some("too many other members' disks are full; writes are refused, reads still work")
     } else {

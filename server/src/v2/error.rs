@@ -213,8 +213,7 @@ impl From<RequestError> for Error {
             RequestError::Busy => Self::new(Code::Busy, "quorate: too busy"),
             RequestError::DiskFull => Self::new(
                 Code::Busy,
-                "quorate: the disk is full: writes are refused until space is freed; reads still \
-                 work",
+                "quorate: the disk is full: free some space or try another member",
             ),
             RequestError::NotLeader { .. } | RequestError::Dropped => {
                 Self::new(Code::RaftInternal, "etcdserver: request timed out")

@@ -1,0 +1,69 @@
+//! Limits how much new data a follower writes to a full disk, and detects when it has stalled.
+//!
+//! The deletes that would free the disk come after other writes in the log, so the follower spends
+//! a part of its reserved space on those writes.
+
+use crate::ids::Index;
+use crate::raft::role::RoleState;
+use crate::raft::{Entry, Raft};
+use crate::time::Instant;
+
+/// The bytes of new data that may go to a full disk.
+///
+/// It starts empty and is refilled by a write that completes while the disk has space, so restarts
+/// on a full disk cannot use up the space that votes need.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Allowance {
+    limit: usize,
+    left: usize,
+}
+
+impl Allowance {
+    pub(super) const fn refill(&mut self) {
+        self.left = self.limit;
+    }
+
+    /// Charges for an entry, and returns whether the allowance covered it.
+    pub(super) fn spend(&mut self, entry: &Entry) -> bool {
+        if !entry.payload.is_refused_when_full() {
+            return true;
+        }
+        let left = self.left.checked_sub(entry.weight());
+        self.left = left.unwrap_or(0);
+        left.is_some()
+    }
+}
+
+impl Raft {
+    pub(crate) const fn set_full_disk_allowance(&mut self, bytes: usize) {
+        self.allowance.limit = bytes;
+    }
+
+    /// Records since when a full follower has lagged behind the leader without any progress.
+    pub(super) fn track_lag(&mut self, now: Instant, leader_committed: Index) {
+        if let RoleState::Follower(Some(following)) = &mut self.role {
+            let lags = self.disk_full && leader_committed > self.committed;
+            let unchanged = following.lag.filter(|&(at, _)| at == self.committed);
+            following.lag = lags.then(|| unchanged.unwrap_or((self.committed, now)));
+        }
+    }
+
+    /// Whether a full disk keeps this follower from receiving the entries that the others commit.
+    pub(crate) fn is_stalled_by_full_disk(&self) -> bool {
+        let (RoleState::Follower(Some(following)), true) = (&self.role, self.disk_full) else {
+            return false;
+        };
+        let persisted = self.durability.persisted();
+        // The leader sends the next batch only after this one has been written.
+        let is_over_allowance = !self.durability.is_writing()
+            && !self.is_installing()
+            && persisted < self.committed
+            && self.committed == self.log.last().index
+            && self.through_on_full_disk(persisted) == persisted;
+        // A write or a snapshot that does not fit shows only as a lack of progress.
+        is_over_allowance
+            || following.lag.is_some_and(|(at, since)| {
+                at == self.committed && following.heard >= since + self.config.election_timeout
+            })
+    }
+}
