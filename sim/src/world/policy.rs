@@ -32,6 +32,7 @@ impl World {
         if let Some(mut draw) = self.policy_draw(seat, 1) {
             policy.removal_step = NonZeroUsize::new(*draw.pick(&[1, 1, 3, 1024]));
             policy.watch_credit_bytes = NonZeroUsize::new(*draw.pick(&[8, 100, 16 << 10]));
+            policy.full_disk_allowance = *draw.pick(&[0, 200, 1_000]);
             policy.lazy_listings = true;
             policy.reserve_first_indexes = true;
         }
