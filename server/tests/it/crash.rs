@@ -50,7 +50,7 @@ fn acknowledged_writes_survive_sigkill() {
 
     let end = Instant::now() + length;
     let mut kills = 0;
-    while Instant::now() < end {
+    while Instant::now() < end || kills < 3 {
         std::thread::park_timeout(pause); // the load runs on; this is its length, not a wait
         server.end("-KILL");
         server = Process::start(&data, &[]);
