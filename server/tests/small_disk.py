@@ -149,11 +149,17 @@ def deletes_work_when_another_program_fills_the_disk(cluster):
 
 
 def deleting_live_data_frees_the_disk(cluster):
+    def compacted():
+        # A member that is not short of space frees deleted rows at its next regular checkpoint.
+        for _ in range(cluster.mib // 32):
+            request(cluster.members[0], "PUT", "/v2/keys/key", VALUE)
+        return max(map(table_bytes, cluster.volumes)) < cluster.mib << 18
+
     for _ in range(2):
         written = cluster.fill_until_refused("some")
         print(f"full after {written} values")
         cluster.must("DELETE", "some?recursive=true")
-        eventually("compaction", lambda: max(map(table_bytes, cluster.volumes)) < cluster.mib << 18)
+        eventually("compaction", compacted)
         cluster.recovers()
     cluster.kill()
     cluster.start()
