@@ -137,7 +137,10 @@ impl World {
 
     fn look_at_age(&mut self, seat: usize) -> Verdict {
         // A leader's staleness depends on its quorum, so it may jump when the voters change.
-        if self.roster.machines[seat].has_led {
+        // `has_led` is set only at the next poll, which may come after this check.
+        let process = self.nodes[seat].process();
+        let leads = process.is_some_and(|process| process.replica.raft().is_leader());
+        if self.roster.machines[seat].has_led || leads && self.options.has_churn() {
             return Ok(());
         }
         let local = self.nodes[seat].clock.read(self.now);
