@@ -17,7 +17,8 @@ const FLAGS: [&str; 6] = [
     "--heartbeat-interval=50",
     "--election-timeout=400",
     "--checkpoint-bytes=64KiB",
-    "--log-retention-bytes=32KiB",
+    // Must cover the writes made during a snapshot transfer, or the receiver never catches up.
+    "--log-retention-bytes=256KiB",
     "--wal-segment-bytes=1MiB",
     "--disk-reserve-bytes=0",
 ];
