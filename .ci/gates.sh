@@ -173,6 +173,9 @@ gate_upgrade() {
 # Not run by default: installs from packages and from git, and tries both copies.
 gate_install() {
     local install=(cargo install --debug --target-dir "$PWD/target") crate quorate
+    # Reuse the dependencies that the tests built, and skip optimization.
+    install+=(--config 'profile.dev.debug="line-tables-only"')
+    install+=(--config profile.dev.package.quorate-core.opt-level=0)
     cargo package --no-verify -p quorate-core -p quorate-runtime -p quorate
     for crate in quorate-core quorate-runtime quorate; do
         mkdir "$scratch/$crate"
