@@ -66,7 +66,7 @@ gate_determinism() {
 }
 
 gate_sweep() {
-    local seeds=${QUORATE_SEEDS:-1000} base=${QUORATE_SEED_BASE:-$SRANDOM}
+    local seeds=${QUORATE_SEEDS:-2000} base=${QUORATE_SEED_BASE:-$SRANDOM}
     echo "$seeds seeds from $base"
     cargo run --profile ci --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
 }
