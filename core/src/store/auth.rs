@@ -5,6 +5,10 @@
 //! when it is applied, so a lagging member cannot use outdated permissions. Changes to users and
 //! roles have the same guard, and are logged as their resulting state.
 
+mod permissions;
+mod ranges;
+mod v3_state;
+
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -12,21 +16,33 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+pub use permissions::{NodeKinds, Permissions};
+pub use ranges::Grant;
+
+use super::bytes::Value;
 use super::ledger::Ledger;
 use super::row::{Row, RowKey};
 use crate::ids::Index;
+use permissions::Coverage;
+use v3_state::V3State;
 
-/// One difference of users and roles. Variants are only ever appended: their numbers are in every
-/// log.
+/// A change to users or roles. Variants are only ever appended: their numbers are in every log.
+/// Those after `Role` need cluster format 3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum AuthEdit {
-    /// Whether users and roles count.
+    /// Turns authentication on or off. Turning it off discards the token secret.
     Enabled(bool),
-    /// A user as it is from now on, or that there is none of this name.
+    /// Replaces or deletes a user.
     User(String, Option<User>),
-    /// A role as it is from now on, or that there is none of this name.
+    /// Replaces the v2 patterns of a role, or deletes the role with its v3 grants.
     Role(String, Option<Role>),
+    /// Replaces the v3 grants of a role.
+    Grants(String, Vec<Grant>),
+    /// Sets [`Auth::admits_guests`].
+    GuestAccess(bool),
+    /// Sets [`Auth::token_secret`].
+    TokenSecret(Value),
 }
 
 impl AuthEdit {
@@ -37,7 +53,12 @@ impl AuthEdit {
             names.map(|name| name.len() + 1).sum::<usize>()
         };
         match self {
-            Self::Enabled(_) => 0,
+            Self::Enabled(_) | Self::GuestAccess(_) => 0,
+            Self::TokenSecret(secret) => secret.len(),
+            Self::Grants(name, grants) => {
+                let weight = |grant: &Grant| grant.key.len() + grant.range_end.len() + 4;
+                name.len() + grants.iter().map(weight).sum::<usize>()
+            }
             Self::User(name, user) => {
                 let user = user.as_ref();
                 name.len() + user.map_or(0, |user| user.password.len() + names(&user.roles))
@@ -50,11 +71,11 @@ impl AuthEdit {
     }
 }
 
-/// Somebody with a password.
+/// A user of both APIs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct User {
-    /// The hash of the password, in the notation that names its algorithm.
+    /// The password hash, including its algorithm. Empty for a user without a password.
     pub password: String,
     /// Names of roles, which need not exist. `None` where nobody ever spoke of them: v2 tells that
     /// from an empty list.
@@ -104,6 +125,9 @@ pub struct Auth {
     head: AuthHead,
     users: BTreeMap<String, Arc<User>>,
     roles: BTreeMap<String, Arc<Role>>,
+    v3: V3State,
+    /// Derived from the roles and their grants.
+    coverage: BTreeMap<String, Arc<Coverage>>,
 }
 
 /// What there is once.
@@ -141,7 +165,7 @@ impl Auth {
         &self.users
     }
 
-    /// Roles by name, but for [`Auth::ROOT`].
+    /// Roles by name. [`Auth::ROOT`] is listed only if it was added through v3.
     #[must_use]
     pub const fn roles(&self) -> &BTreeMap<String, Arc<Role>> {
         &self.roles
@@ -157,8 +181,8 @@ impl Auth {
         })
     }
 
-    /// Whether `who` may do this: a user by name, or a guest. Guests are not asked whether all
-    /// below a key is meant.
+    /// Whether the v2 patterns allow an access by a user or a guest. As in etcd, `recursive` is
+    /// ignored for guests. [`Auth::allowed_kinds`] also considers v3 grants.
     #[must_use]
     pub fn allows(&self, who: Option<&str>, access: Access<'_>) -> bool {
         if !self.head.enabled {
@@ -170,7 +194,7 @@ impl Auth {
                 ..access
             };
             let guest = self.roles.get(Self::GUEST);
-            return guest.is_some_and(|role| role.allows(access));
+            return self.admits_guests() && guest.is_some_and(|role| role.allows(access));
         };
         let user = self.users.get(name);
         let roles = user.iter().flat_map(|user| user.roles.iter().flatten());
@@ -178,12 +202,13 @@ impl Auth {
         self.is_root(name) || roles.any(|role| role.allows(access))
     }
 
-    /// Makes a change that the entry at `at` asks for.
+    /// Applies the edits of the log entry at `at`.
     pub(super) fn change(self: &mut Arc<Self>, ledger: &mut Ledger, edits: &[AuthEdit], at: Index) {
         let auth = Arc::make_mut(self);
         let old = auth.head;
         auth.head.changed = at;
         for edit in edits {
+            auth.v3.apply(ledger, edit);
             match edit {
                 AuthEdit::Enabled(enabled) => auth.head.enabled = *enabled,
                 AuthEdit::User(name, user) => {
@@ -197,21 +222,41 @@ impl Auth {
                     let old = replace(&mut auth.roles, name, new.clone());
                     let key = RowKey::Role(name.clone());
                     record(ledger, key, old.map(Row::Role), new.map(Row::Role));
+                    auth.index_role(name);
                 }
+                AuthEdit::Grants(name, _) => auth.index_role(name),
+                AuthEdit::GuestAccess(_) | AuthEdit::TokenSecret(_) => {}
             }
         }
         let old = (old != AuthHead::default()).then_some(Row::Auth(old));
         record(ledger, RowKey::Auth, old, Some(Row::Auth(auth.head)));
     }
 
-    /// Puts a saved row back; false where there is one already.
+    fn index_role(&mut self, name: &str) {
+        let role = self.roles.get(name);
+        let coverage = role.map(|role| Arc::new(Coverage::new(role, self.grants(name))));
+        replace(&mut self.coverage, name, coverage);
+    }
+
+    /// Loads a saved row. Returns false if it is malformed or repeated.
     pub(super) fn restore(&mut self, key: RowKey, row: Row) -> bool {
         match (key, row) {
             (RowKey::Auth, Row::Auth(head)) => {
                 core::mem::replace(&mut self.head, head) == AuthHead::default()
             }
             (RowKey::User(name), Row::User(user)) => self.users.insert(name, user).is_none(),
-            (RowKey::Role(name), Row::Role(role)) => self.roles.insert(name, role).is_none(),
+            (RowKey::Role(name), Row::Role(role)) => {
+                let is_new = self.roles.insert(name.clone(), role).is_none();
+                self.index_role(&name);
+                is_new
+            }
+            (RowKey::Key(name), Row::Key(row)) => {
+                let edit = self.v3.restore(name, &row);
+                if let Some(AuthEdit::Grants(role, _)) = edit.as_deref() {
+                    self.index_role(role);
+                }
+                edit.is_some()
+            }
             _ => false,
         }
     }
@@ -224,7 +269,7 @@ impl Auth {
         let users = users.map(|(name, row)| (RowKey::User(name.clone()), Row::User(row.clone())));
         let roles = self.roles.iter();
         let roles = roles.map(|(name, row)| (RowKey::Role(name.clone()), Row::Role(row.clone())));
-        head.into_iter().chain(users).chain(roles)
+        self.v3.rows().chain(head).chain(users).chain(roles)
     }
 }
 

@@ -55,7 +55,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-pub use auth::{Access, Auth, AuthEdit, AuthHead, Role, User};
+pub use auth::{Access, Auth, AuthEdit, AuthHead, Grant, NodeKinds, Permissions, Role, User};
 pub use bytes::Value;
 pub use changes::{Changes, ClosedSlice};
 pub use command::{

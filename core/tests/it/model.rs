@@ -335,6 +335,7 @@ impl Model {
                 AuthEdit::User(name, None) => drop(self.auth.users.remove(&name)),
                 AuthEdit::Role(name, Some(role)) => drop(self.auth.roles.insert(name, role)),
                 AuthEdit::Role(name, None) => drop(self.auth.roles.remove(&name)),
+                AuthEdit::Grants(..) | AuthEdit::GuestAccess(_) | AuthEdit::TokenSecret(_) => {}
             }
         }
     }

@@ -82,6 +82,7 @@ impl Model {
                 AuthEdit::User(name, None) => drop(users.users.remove(&name)),
                 AuthEdit::Role(name, Some(role)) => drop(users.roles.insert(name, role)),
                 AuthEdit::Role(name, None) => drop(users.roles.remove(&name)),
+                AuthEdit::Grants(..) | AuthEdit::GuestAccess(_) | AuthEdit::TokenSecret(_) => {}
             }
         }
         self.users.push(users);

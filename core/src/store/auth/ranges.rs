@@ -1,0 +1,176 @@
+//! v3 grants, and sets of key ranges for checking them.
+
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::store::Value;
+
+/// A permission on a range of keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+#[non_exhaustive]
+pub struct Grant {
+    /// The first key.
+    pub key: Value,
+    /// The exclusive end. Empty means only `key`, and `\0` means no upper bound.
+    pub range_end: Value,
+    /// Whether the keys may be read.
+    pub read: bool,
+    /// Whether the keys may be written.
+    pub write: bool,
+}
+
+impl Grant {
+    /// Creates a grant.
+    #[must_use]
+    pub fn new(key: &[u8], range_end: &[u8], read: bool, write: bool) -> Self {
+        Self {
+            key: Value::new(key),
+            range_end: Value::new(range_end),
+            read,
+            write,
+        }
+    }
+
+    /// Whether it names exactly this range.
+    #[must_use]
+    pub fn has_range(&self, key: &[u8], range_end: &[u8]) -> bool {
+        *self.key == *key && *self.range_end == *range_end
+    }
+
+    /// Whether the range contains no key.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !End::of(&self.key, &self.range_end).is_after(&self.key)
+    }
+
+    /// The range of a v2 pattern, which never extends beyond the keys that start with `/`.
+    pub(super) fn from_pattern(pattern: &str, read: bool, write: bool) -> Option<Self> {
+        let pattern = if pattern == "*" { "/*" } else { pattern };
+        if !pattern.starts_with('/') {
+            return None;
+        }
+        let Some(prefix) = pattern.strip_suffix('*') else {
+            return Some(Self::new(pattern.as_bytes(), b"", read, write));
+        };
+        let mut end = Vec::from(prefix);
+        // UTF-8 has no byte 0xff.
+        *end.last_mut()? += 1;
+        Some(Self::new(prefix.as_bytes(), &end, read, write))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Before(Vec<u8>),
+    Unbounded,
+}
+
+impl End {
+    fn of(key: &[u8], range_end: &[u8]) -> Self {
+        match range_end {
+            [] => Self::Before([key, &[0]].concat()),
+            [0] => Self::Unbounded,
+            end => Self::Before(end.into()),
+        }
+    }
+
+    fn is_after(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Before(end) => **end > *key,
+            Self::Unbounded => true,
+        }
+    }
+}
+
+/// Sorted ranges that do not overlap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct RangeSet(Vec<(Value, End)>);
+
+impl RangeSet {
+    pub(super) fn new<'a>(grants: impl Iterator<Item = &'a Grant>) -> Self {
+        let mut ranges: Vec<_> = grants
+            .map(|grant| (grant.key.clone(), End::of(&grant.key, &grant.range_end)))
+            .collect();
+        ranges.sort();
+        ranges.dedup_by(|(start, end), (_, kept_end)| {
+            let overlaps = kept_end.is_after(start);
+            if overlaps && end > kept_end {
+                core::mem::swap(end, kept_end);
+            }
+            overlaps
+        });
+        Self(ranges)
+    }
+
+    /// The end of the range that contains `key`.
+    fn end_of(&self, key: &[u8]) -> Option<&End> {
+        let after = self.0.partition_point(|(start, _)| **start <= *key);
+        let (_, end) = self.0[..after].last()?;
+        end.is_after(key).then_some(end)
+    }
+}
+
+/// Whether the union of `sets` contains a range. An inverted range needs its first key.
+pub(super) fn covers<'a>(
+    sets: impl Iterator<Item = &'a RangeSet> + Clone,
+    key: &'a [u8],
+    range_end: &[u8],
+) -> bool {
+    let mut next = key;
+    loop {
+        match sets.clone().filter_map(|set| set.end_of(next)).max() {
+            None => return false,
+            Some(End::Before(end)) if range_end == [0] || **end < *range_end => next = end,
+            Some(_) => return true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn coverage_agrees_with_checking_each_key() {
+        let keys: [&[u8]; 8] = [b"a", b"a\0", b"b", b"c", b"a\0\0", b"b\0", b"c\0", b"d"];
+        let ends = || keys[..4].iter().copied().chain([&b""[..], b"\0"]);
+        let ranges: Vec<_> = keys[..4]
+            .iter()
+            .flat_map(|key| ends().map(|end| Grant::new(key, end, true, true)))
+            .collect();
+        let contains = |range: &Grant, key: &[u8]| match &*range.range_end {
+            [] => *range.key == *key,
+            end => *range.key <= *key && (end == [0] || key < end),
+        };
+        let count = ranges.len();
+        for n in 0..count.pow(3) {
+            let [a, b, c] = [n, n / count, n / count / count].map(|n| &ranges[n % count]);
+            let sets = [[a, b], [c, c]].map(|role| RangeSet::new(role.into_iter()));
+            for wanted in ranges.iter().filter(|range| !range.is_empty()) {
+                let mut needed = keys.iter().filter(|key| contains(wanted, key));
+                assert_eq!(
+                    covers(sets.iter(), &wanted.key, &wanted.range_end),
+                    needed.all(|key| [a, b, c].iter().any(|grant| contains(grant, key))),
+                    "{wanted:?} in {a:?}, {b:?}, {c:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn patterns_stay_below_the_slash() {
+        let range = |key: &[u8], end: &[u8]| Some(Grant::new(key, end, true, false));
+        for (pattern, expected) in [
+            ("*", range(b"/", b"0")),
+            ("/a/*", range(b"/a/", b"/a0")),
+            ("/a*b", range(b"/a*b", b"")),
+            ("a*", None),
+            ("a", None),
+            ("", None),
+        ] {
+            assert_eq!(Grant::from_pattern(pattern, true, false), expected);
+        }
+    }
+}
