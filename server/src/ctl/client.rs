@@ -1,10 +1,11 @@
 //! The connection to a cluster: endpoint synchronization, and retries within a time limit.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use quorate::client::{Backoff, Failover, Outgoing, ResumingWatch, SendError, etcd_index};
@@ -61,6 +62,8 @@ pub(crate) struct Client {
     seeds: Arc<[String]>,
     /// Off until a member has responded, so that a wrong endpoint fails at once.
     retries: bool,
+    /// Whether a member runs with `--enable-v2=false`.
+    is_v2_disabled: Arc<AtomicBool>,
 }
 
 impl Client {
@@ -98,17 +101,17 @@ impl Client {
             headers: HeaderMap::from_iter(authorization.map(|value| (AUTHORIZATION, value))),
             seeds: seeds.into(),
             retries: false,
+            is_v2_disabled: Arc::default(),
         })
     }
 
     /// Detects whether the servers are quorate or etcd, and refreshes the endpoints.
     pub(crate) async fn sync(&self) -> Result<()> {
-        let path = if self.options.no_sync {
-            "/version"
+        let response = if self.options.no_sync {
+            self.send(Request::get("/version")).await?
         } else {
-            "/v2/members"
+            self.request_members().await?
         };
-        let response = self.send(Request::get(path)).await?;
         if response.status.is_success() {
             self.failover.detect_server(&response.headers);
         }
@@ -138,8 +141,28 @@ impl Client {
     }
 
     pub(crate) async fn members(&self) -> Result<Vec<Member>> {
-        let response = self.send(Request::get("/v2/members")).await?;
+        let response = self.request_members().await?;
         Ok(response.json::<MemberList>()?.members)
+    }
+
+    /// Requests the member list, and finds out which route serves it.
+    async fn request_members(&self) -> Result<Response> {
+        let response = self.send(self.members_request(Method::GET, "")).await?;
+        if response.status != StatusCode::NOT_FOUND {
+            return Ok(response);
+        }
+        self.is_v2_disabled.fetch_not(Ordering::Relaxed);
+        self.send(self.members_request(Method::GET, "")).await
+    }
+
+    /// A request for the members API. Call [`Client::members`] first.
+    pub(crate) fn members_request(&self, method: Method, rest: &str) -> Request {
+        let api = if self.is_v2_disabled.load(Ordering::Relaxed) {
+            "admin"
+        } else {
+            "v2"
+        };
+        Request::new(method, format!("/{api}/members{rest}"))
     }
 
     /// Sends a request of the keys API.

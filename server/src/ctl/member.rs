@@ -100,7 +100,9 @@ impl Command {
                 let usage = "Provide an ID and a list of comma separated peerURL \
                              (0xabcd http://example.com,http://example1.com)";
                 let (id, urls) = required(id.zip(urls), usage)?;
-                let request = Request::new(Method::PUT, format!("/v2/members/{id}"));
+                let request = cluster
+                    .client
+                    .members_request(Method::PUT, &format!("/{id}"));
                 let request = request.json(&json!({ "peerURLs": peer_urls(&urls)? }));
                 cluster.client.send(request).await?.success()?;
                 let text = format!("Updated member with ID {id} in cluster");
@@ -109,7 +111,9 @@ impl Command {
             }
             Self::Promote { member } => {
                 let id = &cluster.find(&member)?.id;
-                let request = Request::new(Method::POST, format!("/v2/members/{id}/promote"));
+                let request = cluster
+                    .client
+                    .members_request(Method::POST, &format!("/{id}/promote"));
                 cluster.client.send(request).await?.success()?;
                 options.print(
                     &format!("Promoted member {id} to voter"),
@@ -163,7 +167,7 @@ impl<'a> Cluster<'a> {
 
     async fn leader(&self) -> Result<Member> {
         self.client
-            .send(Request::get("/v2/members/leader"))
+            .send(self.client.members_request(Method::GET, "/leader"))
             .await?
             .json()
     }
@@ -200,7 +204,7 @@ impl<'a> Cluster<'a> {
 
     async fn add(&self, name: &str, urls: &[String], is_learner: bool) -> Result<()> {
         let body = json!({ "peerURLs": urls, "isLearner": is_learner });
-        let request = Request::new(Method::POST, "/v2/members").json(&body);
+        let request = self.client.members_request(Method::POST, "").json(&body);
         let added = Member {
             name: name.to_owned(),
             ..self.client.send(request).await?.json()?
@@ -229,7 +233,9 @@ impl<'a> Cluster<'a> {
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
-        let request = Request::new(Method::DELETE, format!("/v2/members/{id}"));
+        let request = self
+            .client
+            .members_request(Method::DELETE, &format!("/{id}"));
         self.client
             .send(request)
             .await
@@ -313,7 +319,10 @@ impl MoveLeader {
         let cluster = Cluster::connect(options).await?;
         let to = cluster.find(&self.member)?;
         let from = cluster.leader().await?;
-        let request = Request::new(Method::PUT, "/v2/members/leader").json(&json!({ "id": to.id }));
+        let request = cluster
+            .client
+            .members_request(Method::PUT, "/leader")
+            .json(&json!({ "id": to.id }));
         let response = if options.no_sync {
             cluster.client.send(request).await
         } else {

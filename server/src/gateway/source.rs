@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use http::Method;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
@@ -203,8 +202,10 @@ impl Members {
         for scheme in ["http", "https"] {
             let client = ApiClient::new(scheme == "https", options.trusted_ca.as_deref()).ok()?;
             for endpoint in &order {
-                let url = format!("{scheme}://{}/v2/members", endpoint.place());
-                let Ok(response) = client.ask(Method::GET, &url, "", MEMBERS_TIMEOUT).await else {
+                let url = format!("{scheme}://{}", endpoint.place());
+                let Ok(response) =
+                    member_watch::get_members(&client, &url, "", MEMBERS_TIMEOUT).await
+                else {
                     continue;
                 };
                 let members = Self {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use http::Method;
+use http::{Method, StatusCode};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::client::{ApiClient, MemberUrls};
+use super::client::{Answer, ApiClient, MemberUrls};
 
 /// Longer than the 30 s after which a member reports that nothing changed.
 const POLL_TIMEOUT: Duration = Duration::from_secs(35);
@@ -25,11 +25,11 @@ pub(crate) async fn next_change(
     let mut polls = JoinSet::new();
     if let Some(version) = version {
         for url in urls {
-            let url = format!(
-                "{}/v2/members/changes?after={version}",
-                url.trim_end_matches('/')
-            );
-            polls.spawn(poll(client.clone(), url));
+            polls.spawn(poll(
+                client.clone(),
+                url.clone(),
+                format!("/changes?after={version}"),
+            ));
         }
     }
     match polls.join_next().await {
@@ -38,9 +38,25 @@ pub(crate) async fn next_change(
     }
 }
 
-async fn poll(client: ApiClient, url: String) -> (MemberUrls, String) {
+/// Requests `/v2/members` followed by `rest`, or its alias on a member with `--enable-v2=false`.
+pub(crate) async fn get_members(
+    client: &ApiClient,
+    url: &str,
+    rest: &str,
+    timeout: Duration,
+) -> Result<Answer, String> {
+    let [v2, alias] =
+        ["v2", "admin"].map(|api| format!("{}/{api}/members{rest}", url.trim_end_matches('/')));
+    let response = client.ask(Method::GET, &v2, "", timeout).await?;
+    if response.status != StatusCode::NOT_FOUND {
+        return Ok(response);
+    }
+    client.ask(Method::GET, &alias, "", timeout).await
+}
+
+async fn poll(client: ApiClient, url: String, rest: String) -> (MemberUrls, String) {
     loop {
-        if let Ok(response) = client.ask(Method::GET, &url, "", POLL_TIMEOUT).await
+        if let Ok(response) = get_members(&client, &url, &rest, POLL_TIMEOUT).await
             && let Some(version) = response.body["version"].as_str()
         {
             let urls = MemberUrls::read(&response.body);

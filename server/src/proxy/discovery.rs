@@ -229,7 +229,7 @@ async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<Answer, Vec<St
 /// # Errors
 /// It does not say, in one line.
 async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
-    for path in ["/members", "/v2/members"] {
+    for path in ["/members", "/v2/members", "/admin/members"] {
         let url = format!("{}{path}", url.trim_end_matches('/'));
         match caller.ask(Method::GET, &url, "", TIMEOUT).await {
             Ok(answer) => {
