@@ -111,7 +111,7 @@ impl App {
         self.authorizer().confirm(head, access, permit).await
     }
 
-    const fn authorizer(&self) -> Authorizer<'_> {
+    pub(crate) const fn authorizer(&self) -> Authorizer<'_> {
         Authorizer {
             node: &self.node,
             passwords: &self.passwords,

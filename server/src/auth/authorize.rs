@@ -4,27 +4,22 @@
 //! authorized against those in force at its log position, whichever member receives it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use http::header::{self, HeaderMap};
 use http::request::Parts;
-use quorate_core::store::{Access, Auth, Refusal};
+use quorate_core::store::{Access, Auth, NodeKinds, Refusal};
 use quorate_core::{Index, RequestError};
 use quorate_runtime::Node;
-use tokio::time::timeout;
 
+use super::caller::{Caller, certificate_name, try_catch_up};
 use super::passwords::{PasswordError, Passwords};
 use crate::http::reply::Failure;
-use crate::tls::CommonName;
 
 /// What etcd says to everybody it does not let in.
 pub(crate) const DENIED: &str = "Insufficient credentials";
-
-/// How long a refusal waits for news of users and roles.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a request does not go on. The client acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,9 +34,18 @@ pub enum Denied {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Permit {
     auth: Arc<Auth>,
+    /// What may be at the path of a keys request.
+    pub(crate) kinds: NodeKinds,
 }
 
 impl Permit {
+    const fn unrestricted(auth: Arc<Auth>) -> Self {
+        Self {
+            auth,
+            kinds: NodeKinds::ALL,
+        }
+    }
+
     /// The users and roles that allow it.
     #[must_use]
     pub fn auth(&self) -> &Auth {
@@ -62,22 +66,37 @@ pub(crate) struct Authorizer<'a> {
 }
 
 impl Authorizer<'_> {
-    /// Whether a request may do this to a key.
-    ///
-    /// # Errors
-    /// See [`Denied`].
+    /// Authorizes an access to a path, whether it is a key or a directory.
     pub(crate) async fn admit(&self, head: &Parts, access: Access<'_>) -> Result<Permit, Denied> {
-        let may = |auth: &Auth, who: Option<&str>| auth.allows(who, access);
-        self.admit_if(head, may).await
+        self.admit_kinds(head, access, |kinds| kinds == NodeKinds::ALL)
+            .await
     }
 
-    /// Whether a request may manage the cluster.
-    ///
-    /// # Errors
-    /// See [`Denied`].
+    /// Authorizes an access if the allowed kinds of node suffice. The caller must enforce them.
+    pub(crate) async fn admit_kinds(
+        &self,
+        head: &Parts,
+        access: Access<'_>,
+        suffice: impl Fn(NodeKinds) -> bool,
+    ) -> Result<Permit, Denied> {
+        self.admit_if(head, |auth, user| {
+            Some(auth.allowed_kinds(user, access)).filter(|&kinds| suffice(kinds))
+        })
+        .await
+    }
+
+    /// Authorizes a request that needs the root role. It may also carry a v3 token.
     pub(crate) async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
-        let may = |auth: &Auth, who: Option<&str>| who.is_some_and(|name| auth.is_root(name));
-        self.admit_if(head, may).await
+        if Credentials::read(&head.headers).is_err() {
+            let admission = Caller::new(head).authorize_root(self.node).await;
+            return Ok(Permit::unrestricted(
+                admission.map_err(|_| Denied::Credentials)?.auth,
+            ));
+        }
+        self.admit_if(head, |auth, user| {
+            auth.is_root(user?).then_some(NodeKinds::ALL)
+        })
+        .await
     }
 
     /// Authorizes a completed read again if users or roles changed after `permit` was granted.
@@ -91,7 +110,8 @@ impl Authorizer<'_> {
         permit: Permit,
     ) -> Result<(), Denied> {
         if !Arc::ptr_eq(&permit.auth, &self.node.auth()) {
-            self.admit(head, access).await?;
+            self.admit_kinds(head, access, |kinds| kinds.includes(permit.kinds))
+                .await?;
         }
         Ok(())
     }
@@ -99,15 +119,15 @@ impl Authorizer<'_> {
     async fn admit_if(
         &self,
         head: &Parts,
-        may: impl Fn(&Auth, Option<&str>) -> bool,
+        may: impl Fn(&Auth, Option<&str>) -> Option<NodeKinds>,
     ) -> Result<Permit, Denied> {
         let auth = self.node.auth();
         let decided = self.decide(head, Arc::clone(&auth), &may).await;
         if decided.is_ok() || decided == Err(Denied::Busy) {
             return decided;
         }
-        // Whoever was let in a moment ago elsewhere is not sent away by a member that lags.
-        let _ = timeout(CATCH_UP_TIMEOUT, self.node.catch_up()).await;
+        // This member may lag behind a change that allows the request.
+        try_catch_up(self.node).await;
         let newer = self.node.auth();
         if Arc::ptr_eq(&auth, &newer) {
             return decided;
@@ -119,18 +139,15 @@ impl Authorizer<'_> {
         &self,
         head: &Parts,
         auth: Arc<Auth>,
-        may: &impl Fn(&Auth, Option<&str>) -> bool,
+        may: &impl Fn(&Auth, Option<&str>) -> Option<NodeKinds>,
     ) -> Result<Permit, Denied> {
         if !auth.is_enabled() {
-            return Ok(Permit { auth });
+            return Ok(Permit::unrestricted(auth));
         }
         let claim = Claim::of(head);
         let user = claim.verify(&auth, self.passwords).await?;
-        if may(&auth, user) {
-            Ok(Permit { auth })
-        } else {
-            Err(Denied::Credentials)
-        }
+        let kinds = may(&auth, user).ok_or(Denied::Credentials)?;
+        Ok(Permit { auth, kinds })
     }
 }
 
@@ -144,7 +161,7 @@ impl Claim {
     pub(super) fn of(head: &Parts) -> Self {
         Self {
             credentials: Credentials::read(&head.headers),
-            certified: certified(head),
+            certified: certificate_name(head),
         }
     }
 
@@ -164,7 +181,8 @@ impl Claim {
         let user = auth.users().get(name);
         let hash = user.map(|user| &*user.password);
         match passwords.is_right(name, password, hash).await {
-            Ok(true) if user.is_some() => Ok(Some(name)),
+            // v3 can create a user with an empty password.
+            Ok(true) if user.is_some() && !password.is_empty() => Ok(Some(name)),
             Ok(_) => Err(Denied::Credentials),
             Err(PasswordError::Busy | PasswordError::Unfit) => Err(Denied::Busy),
         }
@@ -175,15 +193,10 @@ impl Claim {
 #[must_use]
 pub fn claimed(head: &Parts) -> Option<String> {
     let credentials = Credentials::read(&head.headers).ok()?;
-    credentials.map_or_else(|| certified(head), |credentials| Some(credentials.name))
-}
-
-/// The name in the client's certificate, which speaks for whoever says nothing else, but not for
-/// the clients of the proxy that has it.
-fn certified(head: &Parts) -> Option<String> {
-    let named = head.extensions.get::<CommonName>();
-    let named = named.filter(|_| !head.headers.contains_key(header::VIA));
-    named.map(|CommonName(name)| name.to_string())
+    credentials.map_or_else(
+        || certificate_name(head),
+        |credentials| Some(credentials.name),
+    )
 }
 
 /// Whether a command was refused only because users or roles have changed since it was let in. This

@@ -1,5 +1,14 @@
 //! Authentication and authorization, independent of any API.
 
 pub mod authorize;
+pub(crate) mod caller;
+pub(crate) mod guests;
 pub mod passwords;
 pub(crate) mod revocation;
+pub(crate) mod token;
+
+/// The most roles of a user, and the most patterns or grants of a role.
+pub(crate) const LIST_MAX: usize = 4096;
+
+/// The most bytes in such a list, so that a change to it fits in one message.
+pub(crate) const LIST_BYTES_MAX: usize = 1 << 20;

@@ -297,7 +297,7 @@ fn verify(password: &[u8], hash: &str) -> bool {
 }
 
 /// Whether a text is a hash as bcrypt or Argon2 write them.
-fn is_hash(text: &str) -> Result<bool, PasswordError> {
+pub(crate) fn is_hash(text: &str) -> Result<bool, PasswordError> {
     let is_fit = if let Ok(parts) = text.parse::<HashParts>() {
         BCRYPT_COSTS.contains(&parts.get_cost())
     } else if text.starts_with("$argon2")

@@ -10,11 +10,11 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::request::Parts;
 use quorate_core::Index;
-use quorate_core::store::Access;
+use quorate_core::store::{Access, NodeKinds};
 use quorate_runtime::Node;
 use tokio::sync::watch;
 
-use super::authorize::{Claim, Denied};
+use super::authorize::{Claim, Denied, Permit};
 use super::passwords::Passwords;
 use crate::http::body::{Aborted, EventBody, EventSource};
 
@@ -25,6 +25,7 @@ pub(crate) struct WatchAccess {
     claim: Claim,
     key: Box<[u8]>,
     recursive: bool,
+    kinds: NodeKinds,
     /// The version of the users and roles that last allowed the watch.
     allowed_at: Index,
 }
@@ -38,7 +39,7 @@ impl WatchAccess {
         passwords: &Passwords,
         head: &Parts,
         access: Access<'_>,
-        allowed_at: Index,
+        permit: &Permit,
     ) -> Self {
         Self {
             node: node.clone(),
@@ -46,7 +47,8 @@ impl WatchAccess {
             claim: Claim::of(head),
             key: access.key.into(),
             recursive: access.recursive,
-            allowed_at,
+            kinds: permit.kinds,
+            allowed_at: permit.at(),
         }
     }
 
@@ -83,7 +85,7 @@ impl WatchAccess {
                 write: false,
                 recursive: self.recursive,
             };
-            if !auth.allows(user, access) {
+            if !auth.allowed_kinds(user, access).includes(self.kinds) {
                 return Err(Denied::Credentials);
             }
         }

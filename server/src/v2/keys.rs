@@ -5,7 +5,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use quorate_core::store::{
     Access, Action, Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete,
-    Event, Operation, Path, Put, Query, Response, Scope, Value, When,
+    Event, NodeKinds, Operation, Path, Put, Query, Response, Scope, Value, When,
 };
 use ring::digest;
 
@@ -69,18 +69,21 @@ where
     if !is_read {
         return write(app, head, access, &path, &params, progress).await;
     }
-    let permit = match app.admit(head, access).await {
+    let watches_subtree = params.wait && params.recursive;
+    let suffice = |kinds: NodeKinds| kinds.directory || kinds.key && !watches_subtree;
+    let permit = match app.authorizer().admit_kinds(head, access, suffice).await {
         Err(Denied::Busy) if params.wait && event_stream::is_wanted(&head.headers) => {
             return Ok(watch::put_off(&Denied::Busy.into()));
         }
         admitted => admitted?,
     };
     let answered = if params.wait {
-        let access = WatchAccess::new(&app.node, &app.passwords, head, access, permit.at());
-        let started = watch::serve(app, path, &params, &head.headers).await;
+        let access = WatchAccess::new(&app.node, &app.passwords, head, access, &permit);
+        let started =
+            watch::serve_restricted(app, path, &params, &head.headers, permit.kinds).await;
         started.map(|reply| watch::revocable(reply, access, &head.headers))
     } else {
-        get(app, path, &params, progress).await
+        get(app, path, &params, permit.kinds, progress).await
     };
     app.confirm(head, access, permit).await?;
     answered
@@ -253,6 +256,7 @@ async fn get(
     app: &App,
     path: Path,
     params: &Params,
+    kinds: NodeKinds,
     progress: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     let local = params.quorum == Some(false) && app.local_reads == LocalReads::Asked;
@@ -276,6 +280,9 @@ async fn get(
     let Body::Found(top) = body else {
         unreachable!("a read returns a node")
     };
+    if !kinds.allows(top.node.is_directory()) {
+        return Err(Denied::Credentials.into());
+    }
     let mut reply = listing::respond(app, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
     // Of a member that has heard of no leader yet, nobody knows.

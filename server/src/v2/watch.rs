@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
-use quorate_core::store::{Event, Filter, Header, Path};
+use quorate_core::store::{Event, Filter, Header, NodeKinds, Path};
 use quorate_core::{EndReason, RequestError, Revision};
 use quorate_runtime::{Notice, WatchEnd, WatchError, WatchItem, Watcher};
 
@@ -82,6 +82,18 @@ pub async fn serve(
     params: &Params,
     asked: &HeaderMap,
 ) -> Result<Reply, Error> {
+    serve_restricted(app, path, params, asked, NodeKinds::ALL).await
+}
+
+/// Like [`serve`], for a client that may read only these kinds of node at `path`.
+pub(super) async fn serve_restricted(
+    app: &App,
+    path: Path,
+    params: &Params,
+    asked: &HeaderMap,
+    kinds: NodeKinds,
+) -> Result<Reply, Error> {
+    let denied_key = (!kinds.key).then(|| path.clone());
     let filter = Filter {
         path,
         recursive: params.recursive,
@@ -90,7 +102,7 @@ pub async fn serve(
     if form == Form::Events {
         // A browser comes back to the URL it began with, and says in a header how far it is.
         let since = event_stream::resumed(asked)?.or(params.wait_index);
-        return Ok(serve_events(app, filter, since, params.heartbeat).await);
+        return Ok(serve_events(app, filter, since, params.heartbeat, denied_key).await);
     }
     let since = params.wait_index;
     let standing = if params.stream {
@@ -99,7 +111,7 @@ pub async fn serve(
         app.node.watch_once(filter, since).await
     };
     let (header, watcher) = standing.map_err(refusal)?;
-    let stream = WatchStream::new(app, watcher, form, params.heartbeat);
+    let stream = WatchStream::new(app, watcher, form, params.heartbeat, denied_key);
     let reply = begun(app, &header, reply::JSON, stream);
     if asked
         .get(headers::EVENTS)
@@ -112,17 +124,22 @@ pub async fn serve(
 
 /// Makes a watch end with error 110 when its client loses `access`.
 pub(super) fn revocable(reply: Reply, access: WatchAccess, headers: &HeaderMap) -> Reply {
-    let refusal: fn() -> Bytes = if event_stream::is_wanted(headers) {
-        || event_stream::comment(&Denied::Credentials.into())
-    } else {
-        || Error::from(Denied::Credentials).document().into()
-    };
+    let refusal = denial(event_stream::is_wanted(headers));
     reply.map(|body| {
         let Body::Watch(events) = body else {
             return body;
         };
         Body::Watch(access.guard(events, refusal))
     })
+}
+
+/// Selects the encoder for the last chunk of a watch that ends with error 110.
+fn denial(is_event_stream: bool) -> fn() -> Bytes {
+    if is_event_stream {
+        || event_stream::comment(&Denied::Credentials.into())
+    } else {
+        || Error::from(Denied::Credentials).document().into()
+    }
 }
 
 /// Begins a watch as server-sent events. What speaks against it is said in the stream: after any
@@ -132,10 +149,11 @@ async fn serve_events(
     filter: Filter,
     since: Option<Revision>,
     heartbeat: Option<Duration>,
+    denied_key: Option<Path>,
 ) -> Reply {
     let mut reply = match begin_events(app, filter, since).await {
         Ok((header, watcher, first)) => {
-            let mut stream = WatchStream::new(app, watcher, Form::Events, heartbeat);
+            let mut stream = WatchStream::new(app, watcher, Form::Events, heartbeat, denied_key);
             stream.opening = Some(event_stream::opening(&first));
             begun(app, &header, event_stream::TYPE, stream)
         }
@@ -200,18 +218,32 @@ struct WatchStream {
     calendar: Arc<Calendar>,
     form: Form,
     heartbeat: Option<Heartbeat>,
+    /// The watched path, if the client may see it as a directory but not as a key.
+    denied_key: Option<Path>,
 }
 
 impl WatchStream {
     /// `heartbeat` is the longest silence that its client wants.
-    fn new(app: &App, watcher: Watcher, form: Form, heartbeat: Option<Duration>) -> Self {
+    fn new(
+        app: &App,
+        watcher: Watcher,
+        form: Form,
+        heartbeat: Option<Duration>,
+        denied_key: Option<Path>,
+    ) -> Self {
         Self {
             opening: None,
             watching: Some((watcher, app.counts.watcher())),
             calendar: Arc::clone(&app.calendar),
             form,
             heartbeat: form.heartbeat(heartbeat),
+            denied_key,
         }
+    }
+
+    fn is_denied(&self, event: &Event) -> bool {
+        let mut states = event.previous.iter().chain([&event.node]);
+        self.denied_key.as_ref() == Some(&event.path) && states.any(|node| node.value.is_some())
     }
 
     /// An event, written once for all who watch it, in whichever form.
@@ -264,6 +296,10 @@ impl EventSource for WatchStream {
             heartbeat.sent();
         }
         Poll::Ready(Some(match item {
+            Some(WatchItem::Event(notice)) if self.is_denied(&notice.event) => {
+                self.watching = None;
+                Ok(denial(self.form == Form::Events)())
+            }
             Some(WatchItem::Event(notice)) => {
                 if self.form == Form::Poll {
                     self.watching = None;

@@ -60,10 +60,14 @@ impl NodeKinds {
         directory: true,
     };
 
-    /// Whether at least one kind is allowed.
+    /// Whether a node of this kind is allowed.
     #[must_use]
-    pub const fn any(self) -> bool {
-        self.key || self.directory
+    pub const fn allows(self, is_directory: bool) -> bool {
+        if is_directory {
+            self.directory
+        } else {
+            self.key
+        }
     }
 
     /// Whether every kind in `other` is allowed.

@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{headers, json};
-use crate::auth::authorize;
 use crate::auth::passwords::PasswordError;
+use crate::auth::{LIST_BYTES_MAX, LIST_MAX, authorize};
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -91,8 +91,8 @@ fn enabled(app: &App) -> Reply {
     reply::json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n"))
 }
 
-/// Makes users count, or not any more. Without a role of their own guests may do everything, as
-/// before.
+/// Turns authentication on or off. As in etcd, a missing guest role is created with access to all
+/// keys, unless that would defeat existing v3 grants.
 fn switch(auth: &Auth, wanted: bool) -> Result<Change, Failure> {
     let conflict = |text| Err(Failure::new(StatusCode::CONFLICT, text));
     match (auth.is_enabled(), wanted) {
@@ -104,11 +104,14 @@ fn switch(auth: &Auth, wanted: bool) -> Result<Change, Failure> {
         (_, _) => {}
     }
     let mut edits = vec![AuthEdit::Enabled(wanted)];
+    if wanted && !auth.admits_guests() {
+        edits.push(AuthEdit::GuestAccess(true));
+    }
     if wanted && !auth.roles().contains_key(Auth::GUEST) {
-        let everything = || Some(vec!["/*".to_owned()]);
+        let patterns = Vec::from_iter((!auth.has_grants()).then(|| "/*".to_owned()));
         let role = Role {
-            read: everything(),
-            write: everything(),
+            read: Some(patterns.clone()),
+            write: Some(patterns),
         };
         edits.push(AuthEdit::Role(Auth::GUEST.to_owned(), Some(role)));
     }
@@ -234,12 +237,6 @@ fn names(out: &mut Vec<u8>, names: Option<&[String]>) {
     }
     out.push(b']');
 }
-
-/// Names in one list: roles of a user, patterns of a role.
-const LIST_MAX: usize = 4096;
-
-/// Bytes of one list. With them a change has room in every message.
-const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// Refuses a name that no table takes.
 fn check_name(name: &str) -> Result<(), Failure> {

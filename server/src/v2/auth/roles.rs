@@ -68,6 +68,7 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
     shown.retain(|name| !name.starts_with('_'));
     shown.push(Auth::ROOT);
     shown.sort_unstable();
+    shown.dedup();
     let mut out = b"{\"roles\":[".to_vec();
     for (place, name) in shown.into_iter().enumerate() {
         if place > 0 {
@@ -160,7 +161,7 @@ pub(super) fn missing(name: &str) -> Failure {
 /// Writes a role that exists.
 pub(super) fn write(out: &mut Vec<u8>, auth: &Auth, name: &str) {
     let everything = || Some(vec!["/*".to_owned()]);
-    match auth.roles().get(name) {
+    match auth.roles().get(name).filter(|_| name != Auth::ROOT) {
         Some(role) => write_role(out, name, role),
         None => {
             let role = Role {

@@ -1,0 +1,155 @@
+//! Identifies the caller of a v3 request by token or certificate, and checks its permissions.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header;
+use http::request::Parts;
+use quorate_core::Index;
+use quorate_core::store::{Auth, Permissions};
+use quorate_runtime::Node;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::token::Token;
+use crate::tls::CommonName;
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The credentials of one call or stream.
+#[derive(Clone)]
+pub(crate) struct Caller(Result<Credential, AuthError>);
+
+#[derive(Clone)]
+enum Credential {
+    Token(Token),
+    Certificate(String),
+}
+
+/// Why a v3 call is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AuthError {
+    #[error("etcdserver: user name is empty")]
+    Anonymous,
+    #[error("etcdserver: invalid auth token")]
+    InvalidToken,
+    #[error("etcdserver: permission denied")]
+    PermissionDenied,
+}
+
+/// The result of a successful check against one version of the users and roles.
+#[derive(Clone, Debug)]
+pub(crate) struct Admission {
+    pub(crate) auth: Arc<Auth>,
+    user: Option<String>,
+}
+
+impl Caller {
+    /// Reads the credentials. A token's expiry is checked only here, so a stream outlives it.
+    pub(crate) fn new(head: &Parts) -> Self {
+        let token = ["token", "authorization"]
+            .into_iter()
+            .find_map(|name| head.headers.get(name).filter(|value| !value.is_empty()));
+        Self(match token {
+            Some(token) => Token::parse(token.to_str().unwrap_or_default())
+                .map(Credential::Token)
+                .ok_or(AuthError::InvalidToken),
+            None => certificate_name(head)
+                .map(Credential::Certificate)
+                .ok_or(AuthError::Anonymous),
+        })
+    }
+
+    /// Admits any authenticated user.
+    pub(crate) async fn authenticate(&self, node: &Node) -> Result<Admission, AuthError> {
+        self.authorize(node, |_| true).await
+    }
+
+    /// Admits users with the root role.
+    pub(crate) async fn authorize_root(&self, node: &Node) -> Result<Admission, AuthError> {
+        self.authorize(node, |user| user.is_root()).await
+    }
+
+    /// Like [`Caller::check`], but catches up before it refuses, in case this member lags.
+    pub(crate) async fn authorize(
+        &self,
+        node: &Node,
+        is_allowed: impl Fn(Permissions<'_>) -> bool,
+    ) -> Result<Admission, AuthError> {
+        if let Ok(admission) = self.check(node, &is_allowed) {
+            return Ok(admission);
+        }
+        // Boxed to keep the future of an admitted call small.
+        Box::pin(try_catch_up(node)).await;
+        self.check(node, is_allowed)
+    }
+
+    /// Checks against the users and roles that this member has applied. Root is always admitted.
+    pub(crate) fn check(
+        &self,
+        node: &Node,
+        is_allowed: impl FnOnce(Permissions<'_>) -> bool,
+    ) -> Result<Admission, AuthError> {
+        let auth = node.auth();
+        if !auth.is_enabled() {
+            return Ok(Admission { auth, user: None });
+        }
+        let name = match self.0.as_ref().map_err(|&error| error)? {
+            Credential::Token(token) => token.verify(&auth).ok_or(AuthError::InvalidToken)?,
+            Credential::Certificate(name) if auth.users().contains_key(name) => name,
+            Credential::Certificate(_) => return Err(AuthError::PermissionDenied),
+        };
+        let permissions = auth.permissions(Some(name));
+        let user = (!permissions.is_root()).then(|| name.to_owned());
+        if user.is_some() && !is_allowed(permissions) {
+            return Err(AuthError::PermissionDenied);
+        }
+        Ok(Admission { auth, user })
+    }
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Caller").finish_non_exhaustive()
+    }
+}
+
+impl Admission {
+    /// The value for `Command::admitted`.
+    pub(crate) fn at(&self) -> Index {
+        self.auth.changed()
+    }
+
+    /// The user, or `None` if the caller is unrestricted.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Whether users and roles are unchanged since the check.
+    pub(crate) fn is_current(&self, node: &Node) -> bool {
+        self.at() == node.auth().changed()
+    }
+}
+
+impl From<AuthError> for Status {
+    fn from(error: AuthError) -> Self {
+        let code = match error {
+            AuthError::Anonymous => Code::InvalidArgument,
+            AuthError::InvalidToken => Code::Unauthenticated,
+            AuthError::PermissionDenied => Code::PermissionDenied,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+/// Brings this member up to date, unless it cannot reach a quorum promptly.
+pub(crate) async fn try_catch_up(node: &Node) {
+    let _ = timeout(CATCH_UP_TIMEOUT, node.catch_up()).await;
+}
+
+/// The common name of the client's certificate. A proxy's certificate never identifies its clients.
+pub(super) fn certificate_name(head: &Parts) -> Option<String> {
+    let CommonName(name) = head.extensions.get()?;
+    (!head.headers.contains_key(header::VIA)).then(|| name.to_string())
+}
