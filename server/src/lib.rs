@@ -1,4 +1,4 @@
-//! The quorate server: the etcd v2 API over HTTP in front of one member. This crate translates
+//! The quorate server: the etcd v2 and v3 APIs in front of one member. This crate translates
 //! requests and responses. Retries, forwarding to the leader and all other decisions belong to
 //! `quorate-core`, where the simulator tests them.
 //!
@@ -9,10 +9,11 @@
 //! | [`server`], [`router`] | Startup and shutdown; the route table |
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
 //! | `client` | Retries and watch resumption, for the proxy and quoratectl (`ctl/`) |
-//! | [`v2`], [`admin`], [`version`] | API front ends |
+//! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
 //! | `backup` | Backup files, JSON exports and etcd's data directory |
+//! | `proto` | Generated protobuf messages |
 //! | [`telemetry`], [`config`], [`net`] | Logs and metrics; flags; sockets and DNS |
 //!
 //! Invariants:
@@ -38,6 +39,8 @@ pub mod config;
 pub mod gateway;
 pub mod http;
 pub mod net;
+#[doc(hidden)]
+pub mod proto;
 pub mod proxy;
 mod random;
 pub mod router;
@@ -46,6 +49,8 @@ pub mod state;
 pub mod telemetry;
 pub mod tls;
 pub mod v2;
+#[doc(hidden)]
+pub mod v3;
 pub mod version;
 
 #[doc(hidden)]

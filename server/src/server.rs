@@ -181,9 +181,7 @@ impl Server {
                 return Ok(Self { serving, behind: Behind::Removed });
             }
         }
-        router.open(Backend::Member(Box::new(App::new(
-            node, &options, log_level,
-        ))));
+        router.open_member(App::new(node, &options, log_level), &options);
         let behind = Behind::Member(running);
         Ok(Self { serving, behind })
     }
@@ -269,7 +267,7 @@ impl Server {
 impl Serving {
     /// Takes the addresses, and whoever comes there.
     fn begin(options: &Options, router: &Router, tls: &DeferredTls) -> Result<Self, ServeError> {
-        let clients = Listeners::bind(&options.listen)?;
+        let clients = Listeners::bind(&options.listen)?.with_http2(options.extended().http2);
         let metrics = Listeners::bind(&options.listen_metrics)?;
         let (stop, stopped) = watch::channel(false);
         let (addresses, metrics_addresses) = (clients.addresses()?, metrics.addresses()?);

@@ -44,6 +44,12 @@ impl Node {
         changes
     }
 
+    /// The leader that this member knows, and each later change of it.
+    #[must_use]
+    pub fn leader_changes(&self) -> watch::Receiver<Option<NodeId>> {
+        self.shared.leader.subscribe()
+    }
+
     /// Whether this member was removed from its cluster. It then stops by itself, without an error.
     #[must_use]
     pub fn is_removed(&self) -> bool {

@@ -97,7 +97,7 @@ impl Cluster {
             listen: listens("listen-peer-urls", listen_urls.clone())?,
             listen_urls,
             origins: flags.origins(),
-            extended: Extended::check(flags)?,
+            extended: Extended::check(flags, warnings)?,
         })
     }
 

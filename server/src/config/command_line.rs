@@ -91,7 +91,7 @@ fn stray(arg: &str, before: Option<&Setting>) -> UsageError {
         );
     }
     if name == "grpc-proxy" {
-        return UsageError::new("\"grpc-proxy\" requires the v3 API, which is not supported");
+        return UsageError::new("\"grpc-proxy\" is not supported; use quorate gateway");
     }
     if let Some(Setting { flag, value, .. }) = before {
         if flag.is_switch() && values::boolean(arg).is_ok() {

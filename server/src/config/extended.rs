@@ -9,6 +9,7 @@ use rustls::SupportedProtocolVersion;
 
 use super::data_dir::{self, Bypassed};
 use super::flags::Flags;
+use super::v3::{Http2Options, V3Options};
 use super::{UsageError, tls, values};
 
 /// Further validated settings; see [`Options::extended`](super::Options::extended).
@@ -26,10 +27,19 @@ pub struct Extended {
     pub(super) bypassed: Vec<Bypassed>,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
+    /// Whether the v2 API is served.
+    pub enable_v2: bool,
+    /// Whether the web console is served.
+    pub enable_ui: bool,
+    /// Whether `https` client URLs also serve HTTP/3.
+    pub http3: bool,
+    pub(crate) http2: Http2Options,
+    /// Settings of the v3 API.
+    pub v3: V3Options,
 }
 
 impl Extended {
-    pub(super) fn check(flags: &Flags) -> Result<Self, UsageError> {
+    pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
         Ok(Self {
             force_new_cluster: flags.is_on("force-new-cluster"),
             cluster_format: flags.one_of("cluster-format", [ClusterFormat::V1, ClusterFormat::V2]),
@@ -37,6 +47,11 @@ impl Extended {
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
+            enable_v2: flags.is_on("enable-v2"),
+            enable_ui: flags.is_on("enable-ui"),
+            http3: flags.is_on("http3"),
+            http2: Http2Options::check(flags)?,
+            v3: V3Options::check(flags, warnings)?,
         })
     }
 }

@@ -203,6 +203,19 @@ used.value, lost.origin, lost.value));
         read(value).map_err(|why| UsageError::new(format!("--{name}={value}: {why}")))
     }
 
+    /// Like [`Self::read`], but zero selects the default.
+    pub(super) fn read_nonzero<T: Default + PartialEq>(
+        &self,
+        name: &str,
+        read: fn(&str) -> Result<T, String>,
+    ) -> Result<T, UsageError> {
+        let value = self.read(name, read)?;
+        if value == T::default() {
+            return Self::default().read(name, read);
+        }
+        Ok(value)
+    }
+
     /// A flag in the words of `read`, if it is given.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ const COLUMNS: usize = 100;
 const INDENT: usize = 41;
 
 const INTRODUCTION: &str = "\
-quorate: a strongly consistent key-value store that speaks the etcd v2 API
+quorate: a strongly consistent key-value store that speaks the etcd v2 and v3 APIs
 
 Usage: quorate [--flag value | --flag=value]...
        quorate gateway [start] --endpoints HOST:PORT,... (see quorate gateway --help)
@@ -73,7 +73,7 @@ fn describe(flag: &Flag) -> String {
     let words = words.map_or_else(String::new, |words| format!(": {words}"));
     match flag.default {
         "" => format!("{text}{words}"),
-        _ if flag.is_switch() => format!("{text}{words}"),
+        _ if flag.is_switch() && flag.default == "false" => format!("{text}{words}"),
         default => format!("{text}{words} [{default}]"),
     }
 }

@@ -21,6 +21,7 @@ mod proxy;
 mod table;
 mod tls;
 mod urls;
+mod v3;
 pub(crate) mod values;
 
 use std::ffi::OsString;
@@ -35,6 +36,8 @@ pub use options::{BODY_BYTES_MAX, LocalReads, LogFormat, Options};
 pub use proxy::{ProxyOptions, Trust};
 pub use tls::ClientTls;
 pub use urls::Listen;
+pub(crate) use v3::Http2Options;
+pub use v3::{Retention, V3Options};
 
 use flags::{Flags, Setting};
 

@@ -112,6 +112,7 @@ const fn old(name: &'static str, takes: &'static str, state: State) -> Flag {
 pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
+    ("APIs", APIS),
     ("Security", SECURITY),
     ("Storage", STORAGE),
     ("Logging and monitoring", LOGGING),
@@ -133,7 +134,7 @@ const MEMBER: &[Flag] = &[
     flag(Supported, "election-timeout", "MS", "1000",
         "Milliseconds without a leader before an election."),
     flag(Supported, "max-request-bytes", "BYTES", "1572864",
-        "Maximum size of a value, up to 10 MiB."),
+        "Maximum size of a v2 value or a v3 request, up to 10 MiB."),
     flag(Own, "local-reads", "asked|never", "asked",
         "Whether reads with quorum=false may be served from local, possibly stale state."),
     flag(Own, "max-connections", "COUNT", "16384",
@@ -147,11 +148,6 @@ const MEMBER: &[Flag] = &[
     ignored("max-wals", "COUNT"),
     ignored("backend-batch-interval", "TIME"),
     ignored("backend-batch-limit", "COUNT"),
-    ignored("max-txn-ops", "COUNT"),
-    ignored("max-concurrent-streams", "COUNT"),
-    ignored("grpc-keepalive-min-time", "TIME"),
-    ignored("grpc-keepalive-interval", "TIME"),
-    ignored("grpc-keepalive-timeout", "TIME"),
 ];
 
 #[rustfmt::skip]
@@ -182,11 +178,33 @@ const CLUSTERING: &[Flag] = &[
          new cluster. Remove the flag afterwards."),
     flag(Own, "cluster-format", "1|2", "2",
         "Highest cluster format to activate; 1 keeps a rollback to the previous release possible."),
-    flag(Refused, "enable-v2", "", "true", "the v2 API cannot be disabled"),
     ignored("strict-reconfig-check", ""),
     ignored("pre-vote", ""),
-    ignored("auto-compaction-mode", "MODE"),
-    ignored("auto-compaction-retention", "TIME"),
+];
+
+#[rustfmt::skip]
+const APIS: &[Flag] = &[
+    flag(Supported, "enable-v2", "", "true", "Serve the v2 API."),
+    flag(Supported, "enable-grpc-gateway", "", "true", "Serve the v3 API as JSON below /v3/."),
+    flag(Own, "enable-ui", "", "true", "Serve the web console at /ui/."),
+    flag(Own, "http3", "", "false", "Also serve HTTP/3 on the UDP port of each https client URL."),
+    flag(Supported, "max-txn-ops", "COUNT", "128",
+        "Maximum number of operations in a v3 transaction."),
+    flag(Supported, "auto-compaction-mode", "periodic|revision", "periodic",
+        "Whether --auto-compaction-retention is a time or a number of revisions."),
+    flag(Supported, "auto-compaction-retention", "AMOUNT", "0",
+        "v3 history that automatic compaction keeps: a duration, or a number of hours or \
+         revisions; 0 disables it."),
+    flag(Supported, "watch-progress-notify-interval", "TIME", "10m",
+        "Time between progress notifications on idle v3 watches that ask for them."),
+    flag(Supported, "max-concurrent-streams", "COUNT", "65536",
+        "Maximum number of concurrent requests on one HTTP/2 connection."),
+    flag(Supported, "grpc-keepalive-interval", "TIME", "75s",
+        "Silence after which the server pings an HTTP/2 client; 0 disables pings."),
+    flag(Supported, "grpc-keepalive-timeout", "TIME", "20s",
+        "Time to wait for the response to a ping before closing the connection."),
+    // etcd disconnects clients that ping more often. Here they may ping at any rate.
+    ignored("grpc-keepalive-min-time", "TIME"),
 ];
 
 #[rustfmt::skip]
@@ -235,6 +253,9 @@ const SECURITY: &[Flag] = &[
         "Lowest TLS version for listeners and proxies."),
     flag(Supported, "tls-max-version", "TLS1.2|TLS1.3", "TLS1.3",
         "Highest TLS version for listeners and proxies; QUIC between peers always uses 1.3."),
+    flag(Supported, "auth-token", "KIND", "simple",
+        "simple or jwt, which both give signed v3 tokens; the option ttl=TIME sets the lifetime."),
+    flag(Supported, "auth-token-ttl", "SECONDS", "300", "Lifetime of a v3 token."),
     flag(Supported, "cors", "ORIGINS", "*",
         "Comma-separated origins allowed by CORS."),
     flag(Supported, "host-whitelist", "HOSTS", "*",
@@ -282,9 +303,6 @@ const LOGGING: &[Flag] = &[
     ignored("enable-log-rotation", ""),
     ignored("log-rotation-config-json", "JSON"),
     ignored("bcrypt-cost", "COUNT"),
-    // Tokens belong to the v3 API; v2 authenticates every request.
-    ignored("auth-token", "KIND"),
-    ignored("auth-token-ttl", "SECONDS"),
 ];
 
 #[rustfmt::skip]
@@ -327,7 +345,6 @@ const EXPERIMENTS: &[Flag] = &[
     ignored("experimental-txn-mode-write-with-shared-buffer", ""),
     ignored("experimental-warning-apply-duration", "TIME"),
     ignored("experimental-warning-unary-request-duration", "TIME"),
-    ignored("experimental-watch-progress-notify-interval", "TIME"),
 ];
 
 #[rustfmt::skip]
@@ -338,6 +355,8 @@ const OTHERS: &[Flag] = &[
     old("peer-bind-addr", "HOST:PORT", Address("listen-peer-urls")),
     old("peer-heartbeat-interval", "MS", Renamed("heartbeat-interval")),
     old("peer-election-timeout", "MS", Renamed("election-timeout")),
+    old("experimental-watch-progress-notify-interval", "TIME",
+        Renamed("watch-progress-notify-interval")),
     flag(Refused, "peers", "ADDRESSES", "", "use --initial-cluster, with each member as NAME=URL"),
     flag(Refused, "peers-file", "FILE", "", "use --initial-cluster, with each member as NAME=URL"),
     flag(Refused, "listen-client-http-urls", "URLS", "", "use --listen-client-urls"),
@@ -352,7 +371,6 @@ const OTHERS: &[Flag] = &[
     ignored("snapshot", ""),
     ignored("v", ""),
     ignored("vv", ""),
-    ignored("enable-grpc-gateway", ""),
     ignored("unsafe-no-fsync", ""),
     ignored("self-signed-cert-validity", "YEARS"),
     ignored("socket-reuse-address", ""),
@@ -367,7 +385,6 @@ const OTHERS: &[Flag] = &[
     ignored("snapshot-catchup-entries", "COUNT"),
     ignored("warning-apply-duration", "TIME"),
     ignored("warning-unary-request-duration", "TIME"),
-    ignored("watch-progress-notify-interval", "TIME"),
 ];
 
 #[rustfmt::skip]

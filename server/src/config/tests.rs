@@ -112,7 +112,7 @@ fn what_has_no_effect_is_taken_with_one_warning() {
             "--name=x",
         ],
         &[
-            ("ETCD_AUTO_COMPACTION_RETENTION", "1"),
+            ("ETCD_BACKEND_BATCH_LIMIT", "1"),
             ("ETCD_UNKNOWN_THING", "1"),
             ("HOME", "/"),
         ],
@@ -121,7 +121,7 @@ fn what_has_no_effect_is_taken_with_one_warning() {
     assert_eq!(
         given.warnings,
         [
-            "ignoring flags that have no effect in quorate: --auto-compaction-retention \
+            "ignoring flags that have no effect in quorate: --backend-batch-limit \
              --max-wals --snapshot-count",
             "ignoring unknown environment variables: ETCD_UNKNOWN_THING",
         ]
@@ -164,8 +164,9 @@ fn what_cannot_be_served_is_refused_in_one_line() {
         "--discovery-srv: \"http://example.com\" is not a domain name such as example.com",
     );
     check_refused(
-        &["--enable-v2=false"],
-        "--enable-v2=false is refused: the v2 API cannot be disabled; only true is accepted",
+        &["--force=true"],
+        "--force=true is refused: to start from scratch, empty the data directory; only false is \
+         accepted",
     );
 }
 
@@ -415,7 +416,7 @@ fn help_has_every_flag_and_fits() {
     }
     let words: BTreeSet<_> = help.split_whitespace().collect();
     for flag in table::all().filter(|flag| flag.current_name() == flag.name) {
-        let name = flag.written();
+        let name = format!("--{}", flag.name);
         assert!(words.contains(name.as_str()), "{name}");
     }
     assert!(help.contains("\n* --history-age TIME"), "{help}");

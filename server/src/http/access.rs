@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use quorate_runtime::LogThrottle;
@@ -70,6 +71,32 @@ impl AccessPolicy {
             );
         }
         Some(reply::misdirected(&host))
+    }
+
+    /// Refuses a request from a foreign page that `--cors` does not list. Browsers send a plain
+    /// POST without a preflight request, so hiding the response would not prevent a write.
+    pub(crate) fn refuse_origin(&self, head: &Parts) -> Option<Reply> {
+        let Origins::Listed(origins) = &self.origins else {
+            return None;
+        };
+        let page = head
+            .headers
+            .get(header::ORIGIN)?
+            .to_str()
+            .unwrap_or_default();
+        let own = head.uri.authority().map(|authority| authority.as_str());
+        let own = own.or_else(|| head.headers.get(header::HOST)?.to_str().ok());
+        let is_own = page
+            .split_once("://")
+            .is_some_and(|(_, host)| Some(host) == own);
+        if is_own || origin(page).is_some_and(|page| origins.contains(&page)) {
+            return None;
+        }
+        Some(reply::full(
+            StatusCode::FORBIDDEN,
+            reply::TEXT,
+            "The request's origin is not listed in --cors.\n",
+        ))
     }
 
     /// Tells the browser whether the page may read the answer.

@@ -160,6 +160,24 @@ pub(crate) fn carrier(
     pair: Option<Arc<SingleCertAndKey>>,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<HttpClient, String> {
+    let tls = tls_config(verifier, pair, versions)?;
+    http.enforce_http(false);
+    let https = HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_or_http()
+        .enable_http1()
+        .wrap_connector(http);
+    Ok(Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .build(https))
+}
+
+/// The TLS settings of a client that checks servers with `verifier` and presents `pair`.
+pub(crate) fn tls_config(
+    verifier: Verifier,
+    pair: Option<Arc<SingleCertAndKey>>,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Result<ClientConfig, String> {
     let tls = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(versions)
         .map_err(|error| error.to_string())?
@@ -171,15 +189,7 @@ pub(crate) fn carrier(
     };
     // A resumed session would skip the check for an expired certificate.
     tls.resumption = Resumption::disabled();
-    http.enforce_http(false);
-    let https = HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(http);
-    Ok(Client::builder(TokioExecutor::new())
-        .pool_timer(TokioTimer::new())
-        .build(https))
+    Ok(tls)
 }
 
 /// Whether an answer with these headers is that of a quorate.

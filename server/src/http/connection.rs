@@ -17,15 +17,17 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
 use super::access::OverTls;
 use super::body::{Aborted, Body};
+use super::handle::Connection;
 use super::lenient::LenientStream;
 use super::reply::{self, Reply};
 use super::streaming::AbortHook;
+use crate::config::Http2Options;
 use crate::net::socket::Stream;
 use crate::tls::{CommonName, DeferredTls};
 
@@ -40,8 +42,14 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// The longest headers of HTTP/2, in its own count.
 const HEADER_LIST_BYTES: u32 = 64 << 10;
 
-/// Requests and watches in flight on one connection of HTTP/2.
-const STREAMS_MAX: u32 = 1024;
+/// Streams that a client may cancel before the server has accepted them. gRPC clients cancel many
+/// calls at once when their deadlines pass.
+const EARLY_RESETS_MAX: usize = 1024;
+
+/// Receive windows. h2 closes a connection whose unread small frames, counted as 256 bytes each,
+/// exceed half its window. At this ratio, flow control stops a burst of keepalives before that.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 
 /// What HTTP/2 holds of one answer that its client does not take.
 const SEND_BYTES: usize = 64 << 10;
@@ -62,10 +70,20 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
 /// Responds to the requests that listeners receive.
 pub trait Handler: Clone + Send + Sync + 'static {
     /// Responds to one request.
-    fn handle<B>(&self, request: Request<B>) -> impl Future<Output = Reply> + Send
-    where
-        B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static;
+    fn handle(
+        &self,
+        request: Request<impl RequestBody>,
+        connection: &Connection,
+    ) -> impl Future<Output = Reply> + Send;
+
+    /// Whether an HTTP/1 request to `path` is canceled when its client closes the sending side.
+    fn cancels_on_eof(&self, path: &str) -> bool;
 }
+
+/// A request body that a streaming response can keep reading.
+pub trait RequestBody: http_body::Body<Data = Bytes, Error: Send> + Unpin + Send + 'static {}
+
+impl<B: http_body::Body<Data = Bytes, Error: Send> + Unpin + Send + 'static> RequestBody for B {}
 
 /// What the connections of one listener share.
 #[derive(Clone)]
@@ -75,6 +93,7 @@ pub(super) struct Service<H> {
     pub(super) http: bool,
     /// Present if TLS is allowed.
     pub(super) tls: Option<DeferredTls>,
+    pub(super) http2: Http2Options,
     pub(super) stop: watch::Receiver<bool>,
 }
 
@@ -87,6 +106,7 @@ pub(super) async fn connection(
         handler,
         http,
         tls,
+        http2,
         stop,
     } = service;
     let begun = until_shutdown(stop.clone(), timeout(HEAD_TIMEOUT, opening(&stream))).await;
@@ -95,6 +115,8 @@ pub(super) async fn connection(
     };
     let session = Session {
         handler,
+        connection: Connection::default(),
+        http2,
         speaks_tls: false,
         name: None,
         needs_tls: !http,
@@ -185,10 +207,10 @@ async fn opening(stream: &Stream) -> io::Result<Protocol> {
 }
 
 /// Where the requests of one connection are answered.
-#[derive(Clone)]
 struct Session<H> {
     handler: Arc<H>,
-    /// Whether the client does.
+    connection: Connection,
+    http2: Http2Options,
     speaks_tls: bool,
     /// Whom the client's certificate names.
     name: Option<CommonName>,
@@ -197,10 +219,7 @@ struct Session<H> {
 }
 
 impl<H: Handler> Session<H> {
-    async fn respond<B>(&self, mut request: Request<B>) -> Reply
-    where
-        B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static,
-    {
+    async fn respond(&self, mut request: Request<impl RequestBody>) -> Reply {
         if self.needs_tls {
             return reply::bad_request(": this port requires TLS; use https://");
         }
@@ -210,7 +229,7 @@ impl<H: Handler> Session<H> {
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
         }
-        self.handler.handle(request).await
+        self.handler.handle(request, &self.connection).await
     }
 }
 
@@ -224,21 +243,23 @@ where
 {
     let socket = LenientStream::new(stream);
     let turn = socket.turn();
-    let aborted = Arc::new(Notify::new());
-    let close = Arc::clone(&aborted);
+    let handle = session.connection.clone();
+    let session = Arc::new(session);
     let service = service_fn(move |request: Request<Incoming>| {
-        let session = session.clone();
-        let close = Arc::clone(&close);
-        let answering = turn.answer();
+        let session = Arc::clone(&session);
+        let turn = turn.clone();
+        let cancels_on_eof = session.handler.cancels_on_eof(request.uri().path());
+        let answering = (!cancels_on_eof).then(|| turn.answer());
         let request = request.map(|body| turn.hear(body));
         async move {
             let reply = session.respond(request).await;
+            let answering = answering.unwrap_or_else(|| turn.answer());
             // A client that said its last may still wait for all of its answer. Of one that watches
             // nothing else tells that it has gone.
             let is_long = http_body::Body::size_hint(reply.body()).exact().is_none();
             let hook = reply.extensions().get::<AbortHook>();
             if let Some(hook) = hook {
-                hook.register(close);
+                hook.register(Arc::clone(&session.connection.0.close));
             }
             let _open = if is_long && hook.is_none() {
                 answering.let_go();
@@ -261,7 +282,7 @@ where
         // What has come already is read before the connection is asked to end.
         biased;
         served = connection.as_mut() => return served,
-        () = aborted.notified() => return Ok(()),
+        () = handle.closed() => return Ok(()),
         _ = stop.wait_for(|&stop| stop) => connection.as_mut().graceful_shutdown(),
     }
     connection.await
@@ -277,8 +298,10 @@ where
 {
     let requests = Requests::default();
     let begun = requests.clone();
+    let (handle, options) = (session.connection.clone(), session.http2);
+    let session = Arc::new(session);
     let service = service_fn(move |request| {
-        let session = session.clone();
+        let session = Arc::clone(&session);
         let open = begun.begin();
         async move {
             let reply = session.respond(request).await;
@@ -287,8 +310,12 @@ where
     });
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
-        .keep_alive_interval(HEAD_TIMEOUT)
-        .max_concurrent_streams(STREAMS_MAX)
+        .keep_alive_interval(options.ping_interval)
+        .keep_alive_timeout(options.ping_timeout)
+        .max_concurrent_streams(options.streams_max)
+        .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES)
         .max_send_buf_size(SEND_BYTES)
         .serve_connection(TokioIo::new(stream), service);
@@ -296,7 +323,8 @@ where
     tokio::select! {
         served = connection.as_mut() => return served,
         _ = stop.wait_for(|&stop| stop) => {}
-        () = requests.idle() => {}
+        () = handle.closed() => return Ok(()),
+        () = requests.idle(&handle) => {}
     }
     connection.as_mut().graceful_shutdown();
     if requests.begun.load(Ordering::Relaxed) > 0 {
@@ -324,12 +352,12 @@ impl Requests {
     }
 
     /// Waits until there was none for about as long as a connection of HTTP/1 may be idle.
-    async fn idle(&self) {
+    async fn idle(&self, connection: &Connection) {
         let mut before = None;
         loop {
             let begun = self.begun.load(Ordering::Relaxed);
             let open = self.open.load(Ordering::Relaxed);
-            if open == 0 && before == Some(begun) {
+            if open == 0 && before == Some(begun) && !connection.stays_open() {
                 return;
             }
             before = (open == 0).then_some(begun);

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::connection::{Handler, Service, connection};
-use crate::config::Listen;
+use crate::config::{Http2Options, Listen};
 use crate::net::socket::Acceptor;
 use crate::net::tcp;
 use crate::tls::DeferredTls;
@@ -31,6 +31,7 @@ struct Listener {
     listener: Acceptor,
     http: bool,
     https: bool,
+    http2: Http2Options,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,6 +118,14 @@ impl Listeners {
         Self(listeners)
     }
 
+    /// Replaces the default HTTP/2 settings.
+    pub(crate) fn with_http2(mut self, options: Http2Options) -> Self {
+        for listener in &mut self.0 {
+            listener.http2 = options;
+        }
+        self
+    }
+
     /// The TCP addresses listened on.
     ///
     /// # Errors
@@ -153,6 +162,7 @@ impl Listeners {
             let service = Service {
                 handler: Arc::clone(handler),
                 http: bound.http,
+                http2: bound.http2,
                 tls: bound.https.then(|| DeferredTls::clone(tls)),
                 stop: stop.clone(),
             };
@@ -225,6 +235,7 @@ fn open<'a>(
         listener,
         http: false,
         https: false,
+        http2: Http2Options::default(),
     });
     Ok(listeners.last_mut().expect("just added"))
 }

@@ -3,8 +3,10 @@
 pub mod access;
 pub mod body;
 pub mod body_reader;
+pub(crate) mod budget;
 pub(crate) mod client;
 mod connection;
+mod handle;
 pub(crate) mod json;
 pub mod lenient;
 mod listener;
@@ -12,5 +14,6 @@ pub(crate) mod member_watch;
 pub mod reply;
 pub(crate) mod streaming;
 
-pub use connection::Handler;
+pub use connection::{Handler, RequestBody};
+pub use handle::Connection;
 pub use listener::{BindError, Listeners};

@@ -21,6 +21,7 @@ use crate::client::{Outgoing, SendError};
 use crate::http::body::{Aborted, Body};
 use crate::http::reply::{Failure, Reply};
 use crate::v2::headers;
+use crate::v3;
 
 /// Headers that apply to a single connection (RFC 9110 §7.6.1).
 const HOP_BY_HOP: [HeaderName; 8] = [
@@ -42,6 +43,8 @@ impl Proxy {
         // The body is already buffered.
         headers.remove(header::EXPECT);
         headers.remove(header::CONTENT_LENGTH);
+        // The proxy has applied its own `--cors`.
+        headers.remove(header::ORIGIN);
         // HTTP/2 carries the host in the URL. Members check it, and build URLs from it.
         if let Some(host) = head.uri.authority()
             && let Ok(host) = HeaderValue::from_str(host.as_str())
@@ -51,6 +54,13 @@ impl Proxy {
         let target = head.uri.path_and_query().cloned();
         let target = target.unwrap_or_else(|| PathAndQuery::from_static("/"));
         let mut request = Outgoing::new(head.method.clone(), target, headers, body);
+        if matches!(
+            v3::gateway_path(head.uri.path()),
+            Some("lock/lock" | "election/campaign" | "election/observe")
+        ) {
+            // These calls wait for other clients before they respond.
+            request.timeout = Some(self.read_timeout.unwrap_or(Duration::MAX));
+        }
         self.failover.assign_id(&mut request);
         request
     }

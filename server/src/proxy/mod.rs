@@ -23,6 +23,7 @@ use quorate_runtime::{CONTENT_TYPE, LogThrottle};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
+use tonic::Status;
 use tracing::{info, warn};
 
 use crate::client::{Connector, Failover, is_discovery};
@@ -34,8 +35,9 @@ use crate::http::client::ApiClient;
 use crate::http::reply::{self, Failure, Reply};
 use crate::random;
 use crate::v2::error::{Code, Error};
-use crate::v2::keys;
 use crate::v2::watch::{self, Form};
+use crate::v2::{self, keys};
+use crate::v3;
 use discovery::{Finder, Found};
 use metrics::Counts;
 use self_check::Own;
@@ -51,10 +53,25 @@ const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often certificates are looked at.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The v3 gateway paths that a read-only proxy forwards, although they use POST.
+const V3_READS: [&str; 9] = [
+    "kv/range",
+    "watch",
+    "lease/timetolive",
+    "lease/leases",
+    "kv/lease/timetolive",
+    "kv/lease/leases",
+    "cluster/member/list",
+    "maintenance/status",
+    "auth/authenticate",
+];
+
 /// A proxy at work.
 #[derive(Debug)]
 pub struct Proxy {
     is_read_only: bool,
+    enable_v2: bool,
+    enable_gateway: bool,
     read_timeout: Option<Duration>,
     gatekeeper: AccessPolicy,
     intake: BodyReader,
@@ -111,6 +128,8 @@ impl Proxy {
         let via = HeaderValue::try_from(format!("1.1 quorate-{id:016x}")).expect("digits");
         Ok(Self {
             is_read_only: flags.is_read_only,
+            enable_v2: options.extended().enable_v2,
+            enable_gateway: options.extended().v3.enable_gateway,
             read_timeout: flags.read_timeout,
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             intake: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
@@ -164,7 +183,22 @@ impl Proxy {
         if path == "/metrics" {
             return self.metrics().await;
         }
-        let changes = head.method != Method::GET || is_discovery(path);
+        if v3::is_grpc(head) {
+            let advice = "a proxy does not forward gRPC; connect to a member or to quorate gateway";
+            return v3::grpc_refusal(Status::unimplemented(advice));
+        }
+        let v3_path = v3::gateway_path(path);
+        let is_v2 = || v2::path::decode(path.as_bytes()).is_ok_and(|path| v2::path::is_v2(&path));
+        if !self.enable_v2 && is_v2() || !self.enable_gateway && v3_path.is_some() {
+            return reply::signed(reply::not_found());
+        }
+        if let Some(refusal) = v3_path.and_then(|_| self.gatekeeper.refuse_origin(head)) {
+            return reply::signed(refusal);
+        }
+        let changes = match v3_path {
+            Some(path) => !V3_READS.contains(&path),
+            None => head.method != Method::GET || is_discovery(path),
+        };
         if self.is_read_only && changes {
             return reply::signed(reply::empty(StatusCode::NOT_IMPLEMENTED));
         }

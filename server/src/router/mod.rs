@@ -15,13 +15,15 @@ use tokio::time::{timeout, timeout_at};
 use crate::admin::health;
 use crate::admin::metrics;
 use crate::config::Options;
-use crate::http::Handler;
 use crate::http::body_reader::pass_over;
 use crate::http::reply::{self, Failure, Reply};
+use crate::http::{Connection, Handler, RequestBody};
 use crate::proxy::Proxy;
 use crate::state::App;
 use crate::tls::CommonName;
 use crate::v2::members;
+use crate::v3;
+use routes::Enabled;
 use starting::Starting;
 
 /// How long a request may wait for the member to serve. Other founders may take days.
@@ -31,7 +33,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// waits.
 #[derive(Clone, Debug)]
 pub struct Router {
-    backend: Arc<SetOnce<Backend>>,
+    backend: Arc<SetOnce<Opened>>,
     audience: Audience,
     starting: Option<Arc<Starting>>,
 }
@@ -42,6 +44,17 @@ pub enum Backend {
     /// A member.
     Member(Box<App>),
     /// Other servers, through this one.
+    Proxy(Arc<Proxy>),
+}
+
+/// A [`Backend`] with the APIs that it serves.
+#[derive(Debug)]
+enum Opened {
+    Member {
+        app: Arc<App>,
+        enabled: Enabled,
+        v3: Option<Arc<v3::Api>>,
+    },
     Proxy(Arc<Proxy>),
 }
 
@@ -95,16 +108,39 @@ impl Router {
         }
     }
 
-    /// Answers are there from now on.
+    /// Starts serving requests. A member opened this way has no v3 API.
     ///
     /// # Panics
     /// The second time.
     pub fn open(&self, backend: Backend) {
+        self.set(match backend {
+            Backend::Member(app) => Opened::Member {
+                app: app.into(),
+                enabled: Enabled::ALL,
+                v3: None,
+            },
+            Backend::Proxy(proxy) => Opened::Proxy(proxy),
+        });
+    }
+
+    /// Starts serving a member with the APIs that `options` enables.
+    pub(crate) fn open_member(&self, app: App, options: &Options) {
+        let app = Arc::new(app);
+        let extended = options.extended();
+        let enabled = Enabled {
+            v2: extended.enable_v2,
+            ui: extended.enable_ui,
+        };
+        let v3 = Some(v3::start(Arc::clone(&app), options));
+        self.set(Opened::Member { app, enabled, v3 });
+    }
+
+    fn set(&self, backend: Opened) {
         let opened = self.backend.set(backend);
         assert!(opened.is_ok(), "the router is opened only once");
     }
 
-    /// Answers a request, whichever version of HTTP it came by.
+    /// Responds to any request except a v3 call, which needs [`Handler::handle`].
     pub async fn respond<B>(&self, request: Request<B>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -119,7 +155,7 @@ impl Router {
     }
 
     /// Waits until the router is opened, or returns the response to send instead.
-    async fn wait_for_backend(&self, head: &Parts) -> Result<&Backend, Box<Reply>> {
+    async fn wait_for_backend(&self, head: &Parts) -> Result<&Opened, Box<Reply>> {
         if let Some(reply) = health::early(head) {
             return Err(reply.into());
         }
@@ -164,11 +200,11 @@ impl Router {
             },
         };
         match (backend, &self.audience) {
-            (Backend::Member(app), Audience::Scrapers) => match head.uri.path() {
+            (Opened::Member { app, .. }, Audience::Scrapers) => match head.uri.path() {
                 "/metrics" => metrics::serve(app).await,
                 _ => app.probe(&head).await,
             },
-            (Backend::Member(app), Audience::Peers(_)) => {
+            (Opened::Member { app, .. }, Audience::Peers(_)) => {
                 reply::signed(members::for_peers(app, &head).await)
             }
             _ => backend.respond(Request::from_parts(head, body)).await,
@@ -197,13 +233,13 @@ fn not_yet() -> Reply {
     reply::signed(Failure::busy(text).reply())
 }
 
-impl Backend {
+impl Opened {
     async fn respond<B>(&self, request: Request<B>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         match self {
-            Self::Member(app) => app.respond(request).await,
+            Self::Member { app, enabled, .. } => app.respond_with(request, *enabled).await,
             Self::Proxy(proxy) => proxy.respond(request).await,
         }
     }
@@ -225,11 +261,26 @@ impl Audience {
 }
 
 impl Handler for Router {
-    fn handle<B>(&self, request: Request<B>) -> impl Future<Output = Reply> + Send
-    where
-        B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static,
-    {
-        self.respond(request)
+    async fn handle(&self, request: Request<impl RequestBody>, connection: &Connection) -> Reply {
+        let (head, body) = request.into_parts();
+        let is_v3 = v3::is_grpc(&head) || v3::gateway_path(head.uri.path()).is_some();
+        if is_v3 && self.audience == Audience::Clients && beyond(&head).is_none() {
+            if !self.backend.initialized()
+                && timeout(STARTUP_TIMEOUT, self.backend.wait()).await.is_err()
+            {
+                return v3::refuse_unavailable(&head);
+            }
+            if let Some(Opened::Member { v3: Some(api), .. }) = self.backend.get() {
+                // Boxed, so that the future of a v2 request stays small.
+                return Box::pin(v3::respond(api, head, body, connection)).await;
+            }
+        }
+        self.respond(Request::from_parts(head, body)).await
+    }
+
+    /// A client that disconnects while it waits for a v3 lock must leave the queue.
+    fn cancels_on_eof(&self, path: &str) -> bool {
+        v3::gateway_path(path).is_some()
     }
 }
 

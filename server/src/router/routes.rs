@@ -12,9 +12,27 @@ use crate::telemetry::timing::RequestTimer;
 use crate::v2::{auth, keys, members, path, stats, token};
 use crate::version;
 
+/// The routes that flags can turn off.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Enabled {
+    pub(super) v2: bool,
+    pub(super) ui: bool,
+}
+
+impl Enabled {
+    pub(super) const ALL: Self = Self { v2: true, ui: true };
+}
+
 impl App {
     /// Answers a request, whichever version of HTTP it came by.
     pub async fn respond<B>(&self, request: Request<B>) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        self.respond_with(request, Enabled::ALL).await
+    }
+
+    pub(super) async fn respond_with<B>(&self, request: Request<B>, enabled: Enabled) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -22,7 +40,7 @@ impl App {
         let reply = match self.gatekeeper.refuse(&head) {
             Some(refusal) => refusal,
             None => {
-                let mut reply = self.serve(&head, body).await;
+                let mut reply = self.serve(&head, body, enabled).await;
                 self.gatekeeper.allow(&head, reply.headers_mut());
                 reply
             }
@@ -31,12 +49,12 @@ impl App {
     }
 
     /// Answers, and counts what that took. A watch takes as long as its client likes.
-    async fn serve<B>(&self, head: &Parts, body: B) -> Reply
+    async fn serve<B>(&self, head: &Parts, body: B, enabled: Enabled) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         let mut progress = RequestTimer::begin();
-        let reply = self.route(head, body, &mut progress).await;
+        let reply = self.route(head, body, enabled, &mut progress).await;
         if !matches!(reply.body(), Body::Watch(_)) {
             let times = progress.end();
             self.counts.request(reply.status(), &times);
@@ -48,7 +66,13 @@ impl App {
         reply
     }
 
-    async fn route<B>(&self, head: &Parts, body: B, progress: &mut RequestTimer) -> Reply
+    async fn route<B>(
+        &self,
+        head: &Parts,
+        body: B,
+        enabled: Enabled,
+        progress: &mut RequestTimer,
+    ) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -64,10 +88,13 @@ impl App {
         if let Some(clean) = path::cleaned(&path) {
             return redirect(head, &clean);
         }
+        if !enabled.v2 && path::is_v2(&path) {
+            return reply::not_found();
+        }
         if let Some(key) = below(&path, b"/v2/keys") {
             return keys::serve(self, head, key, body, progress).await;
         }
-        if let Some(rest) = below(&path, b"/v2/members") {
+        if let Some(rest) = below(&path, b"/v2/members").or(below(&path, b"/admin/members")) {
             return members::serve(self, head, rest, body).await;
         }
         if let Some(rest) = below(&path, b"/v2/auth") {

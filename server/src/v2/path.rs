@@ -126,6 +126,11 @@ pub fn encode(path: &[u8], out: &mut Vec<u8>) {
     }
 }
 
+/// Whether a decoded path belongs to the routes that `--enable-v2=false` turns off.
+pub(crate) fn is_v2(path: &[u8]) -> bool {
+    path.starts_with(b"/v2/") || path == b"/new"
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,4 +35,5 @@ mod scenarios;
 mod storm;
 mod strangers;
 mod transcripts;
+mod v3;
 mod watches;

@@ -1,0 +1,131 @@
+//! Settings of the v3 API and of the HTTP/2 connections that carry it.
+
+use std::time::Duration;
+
+use super::flags::Flags;
+use super::{UsageError, values};
+
+/// Longer intervals are cut to this, so that adding one to a clock cannot overflow.
+const INTERVAL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// etcd's lower bound for `--watch-progress-notify-interval`.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Settings of the v3 API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct V3Options {
+    /// Whether the JSON gateway is served.
+    pub enable_gateway: bool,
+    /// The most comparisons or operations in one list of a transaction.
+    pub txn_ops_max: usize,
+    /// The time between progress notifications on an idle watch.
+    pub progress_interval: Duration,
+    /// What automatic compaction keeps, if it is enabled.
+    pub auto_compaction: Option<Retention>,
+    /// The lifetime of an authentication token.
+    pub token_ttl: Duration,
+}
+
+/// The revisions that automatic compaction keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Retention {
+    /// Those that were current within this time.
+    Period(Duration),
+    /// This many before the current one.
+    Revisions(u64),
+}
+
+/// Settings of HTTP/2 client connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Http2Options {
+    pub(crate) streams_max: u32,
+    /// The silence after which the server sends a ping, unless pings are disabled.
+    pub(crate) ping_interval: Option<Duration>,
+    pub(crate) ping_timeout: Duration,
+}
+
+impl V3Options {
+    pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
+        let progress_interval = flags.read_nonzero("watch-progress-notify-interval", interval)?;
+        let txn_ops_max = flags.read_nonzero("max-txn-ops", values::count)?;
+        let token_ttl = flags.read_nonzero("auth-token-ttl", values::duration)?;
+        let token_ttl = flags.read("auth-token", ttl_option)?.unwrap_or(token_ttl);
+        if flags.text("auth-token").contains("-key=") {
+            warnings.push(
+                "ignoring the keys in --auth-token: tokens are signed with a secret that the \
+                 cluster generates"
+                    .to_owned(),
+            );
+        }
+        let retention = flags.one_of("auto-compaction-mode", [period, revisions]);
+        Ok(Self {
+            enable_gateway: flags.is_on("enable-grpc-gateway"),
+            txn_ops_max: usize::try_from(txn_ops_max).unwrap_or(usize::MAX),
+            progress_interval: progress_interval.max(PROGRESS_INTERVAL_MIN),
+            auto_compaction: flags.read("auto-compaction-retention", retention)?,
+            token_ttl: token_ttl.min(INTERVAL_MAX),
+        })
+    }
+}
+
+impl Http2Options {
+    pub(super) fn check(flags: &Flags) -> Result<Self, UsageError> {
+        let streams_max = flags.read_nonzero("max-concurrent-streams", values::count)?;
+        let ping_interval = flags.read("grpc-keepalive-interval", interval)?;
+        let ping_timeout = flags.read("grpc-keepalive-timeout", interval)?;
+        let sends_pings = !ping_interval.is_zero() && !ping_timeout.is_zero();
+        Ok(Self {
+            streams_max: u32::try_from(streams_max).unwrap_or(u32::MAX),
+            ping_interval: sends_pings.then_some(ping_interval),
+            ping_timeout,
+        })
+    }
+}
+
+impl Default for Http2Options {
+    fn default() -> Self {
+        Self::check(&Flags::default()).expect("the defaults are valid")
+    }
+}
+
+/// A duration. etcd's configuration files give these flags as a number of nanoseconds.
+fn interval(text: &str) -> Result<Duration, String> {
+    let duration = match text.parse() {
+        Ok(nanos @ 1_000_000..) => Duration::from_nanos(nanos),
+        _ => values::duration(text)?,
+    };
+    Ok(duration.min(INTERVAL_MAX))
+}
+
+/// The `ttl=` option of `--auth-token`.
+fn ttl_option(text: &str) -> Result<Option<Duration>, String> {
+    let mut parts = text.split(',');
+    if !matches!(parts.next(), Some("simple" | "jwt")) {
+        return Err("expected simple or jwt".to_owned());
+    }
+    let ttl = parts.find_map(|option| option.strip_prefix("ttl="));
+    Ok(ttl
+        .map(values::duration)
+        .transpose()?
+        .filter(|ttl| !ttl.is_zero()))
+}
+
+/// A duration, or a number of hours.
+fn period(text: &str) -> Result<Option<Retention>, String> {
+    let period = match text.parse::<u64>() {
+        Ok(hours) => Duration::from_secs(hours.saturating_mul(3600)),
+        Err(_) => values::duration(text)?,
+    };
+    Ok((!period.is_zero()).then(|| Retention::Period(period.min(INTERVAL_MAX))))
+}
+
+/// A count. Like etcd, this also accepts a duration and counts its nanoseconds.
+fn revisions(text: &str) -> Result<Option<Retention>, String> {
+    let count = values::count(text).or_else(|error| match values::duration(text) {
+        Ok(duration) => Ok(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
+        Err(_) => Err(error),
+    })?;
+    Ok((count > 0).then_some(Retention::Revisions(count)))
+}

@@ -1,0 +1,36 @@
+//! Lets request handlers account for the memory of their connection, and control its lifetime.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use tokio::sync::Notify;
+
+/// A handle to the client connection that carries a request.
+#[derive(Clone, Debug, Default)]
+pub struct Connection(pub(super) Arc<State>);
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) close: Arc<Notify>,
+    /// The connection's part of the buffer budget.
+    pub(super) buffered_bytes: AtomicUsize,
+    /// Whether the buffer budget lists this connection.
+    pub(super) is_tracked: AtomicBool,
+    stays_open: AtomicBool,
+}
+
+impl Connection {
+    /// Exempts the connection from the idle timeout.
+    pub(crate) fn keep_open(&self) {
+        self.0.stays_open.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn stays_open(&self) -> bool {
+        self.0.stays_open.load(Ordering::Relaxed)
+    }
+
+    /// Completes when the connection must be dropped, together with its buffers.
+    pub(super) async fn closed(&self) {
+        self.0.close.notified().await;
+    }
+}

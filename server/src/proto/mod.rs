@@ -1,0 +1,22 @@
+//! The protobuf messages of the etcd v3 API, generated from the files in `server/proto`.
+//!
+//! To regenerate them, run `UPDATE_EXPECT=1 cargo test generated_messages_are_current`.
+//! This module is public only for quoratectl and the tests. It is not a stable API.
+
+#[rustfmt::skip]
+#[allow(missing_docs, unused_qualifications, clippy::all, clippy::use_self, reason = "generated")]
+mod generated {
+    pub(crate) mod authpb;
+    pub(crate) mod etcdserverpb;
+    pub(crate) mod grpc_health_v1;
+    pub(crate) mod mvccpb;
+    pub(crate) mod v3electionpb;
+    pub(crate) mod v3lockpb;
+}
+
+pub use generated::{
+    authpb::*, etcdserverpb::*, grpc_health_v1::*, mvccpb::*, v3electionpb::*, v3lockpb::*,
+};
+
+/// The encoded `FileDescriptorSet` of all services and messages.
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.binpb");

@@ -1,0 +1,115 @@
+//! State shared by all v3 calls on a member.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate_core::NodeId;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::error;
+use super::metrics::Metrics;
+use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
+use crate::http::body_reader::BodyReader;
+use crate::http::budget::BufferBudget;
+use crate::state::App;
+use crate::version::is_v3_active;
+
+/// How far etcd's transport limit lies above `--max-request-bytes`.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// The memory for unsent responses and partly received stream messages.
+const BUFFER_BYTES_MAX: usize = 256 << 20;
+
+/// How long a call waits for the cluster to activate v3.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The v3 API of one member.
+#[derive(Debug)]
+pub(crate) struct Api {
+    pub(super) app: Arc<App>,
+    pub(super) options: V3Options,
+    pub(super) election_timeout: Duration,
+    pub(super) cluster_id: u64,
+    pub(super) message_bytes_max: usize,
+    pub(super) bodies: BodyReader,
+    pub(super) budget: Arc<BufferBudget>,
+    pub(super) metrics: Metrics,
+    pub(super) leader: watch::Receiver<Option<NodeId>>,
+    pub(super) availability: watch::Sender<Availability>,
+    workers: Arc<Semaphore>,
+    /// Caches the activation, which is irreversible.
+    is_active: AtomicBool,
+}
+
+/// The state of the member that decides whether streams continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Availability {
+    Serving,
+    /// There has been no leader for three election timeouts.
+    Leaderless,
+    Stopping,
+}
+
+impl Api {
+    pub(super) fn new(app: Arc<App>, options: &Options, metrics: Metrics) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let message_bytes_max = options.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
+        Self {
+            options: options.extended().v3.clone(),
+            election_timeout: options.election_timeout,
+            cluster_id: app.node.cluster_id(),
+            message_bytes_max,
+            // JSON with base64 is larger than the message that it encodes.
+            bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
+            budget: BufferBudget::new(BUFFER_BYTES_MAX),
+            metrics,
+            leader: app.node.leader_changes(),
+            availability: watch::Sender::new(Availability::Serving),
+            workers: Arc::new(Semaphore::new((cores / 2).clamp(2, 4))),
+            is_active: AtomicBool::new(false),
+            app,
+        }
+    }
+
+    pub(super) fn has_leader(&self) -> bool {
+        self.leader.borrow().is_some()
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
+
+    /// Waits briefly for the cluster format that includes v3.
+    pub(super) async fn wait_until_active(&self) -> Result<(), Status> {
+        let node = &self.app.node;
+        let mut changes = node.member_changes();
+        while !is_v3_active(node) {
+            match timeout(ACTIVATION_TIMEOUT, changes.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return Err(error::stopped()),
+                Err(_) if !self.has_leader() => return Err(error::no_leader()),
+                Err(_) => return Err(error::etcd(Code::Unavailable, "not capable")),
+            }
+        }
+        self.is_active.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Runs work on a large message off the transport threads, once there is memory for it.
+    pub(super) async fn offload<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        let permit = Arc::clone(&self.workers).acquire_owned().await;
+        self.budget.available().await;
+        let worker = spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        });
+        worker.await.map_err(|_| error::stopped())?
+    }
+}

@@ -1,0 +1,138 @@
+//! The context of one call, and the encoding of its responses.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use http::request::Parts;
+use prost::Message;
+use prost_reflect::MethodDescriptor;
+use quorate_runtime::Node;
+use tonic::Status;
+
+use super::api::Api;
+use super::{grpc, json};
+use crate::auth::caller::Caller;
+use crate::http::Connection;
+use crate::http::budget::Charge;
+use crate::proto as pb;
+use crate::state::App;
+
+/// Larger messages are processed on a worker thread.
+pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// A stream of requests or responses. The first error ends it.
+pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
+
+/// One call of a v3 method.
+#[derive(Debug)]
+pub(super) struct Call {
+    pub(super) api: Arc<Api>,
+    /// The request's headers, which hold the metadata.
+    pub(super) head: Parts,
+    pub(super) caller: Caller,
+    pub(super) connection: Connection,
+    pub(super) format: Format,
+}
+
+/// The wire format of a call.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Format {
+    Grpc,
+    Json(&'static MethodDescriptor),
+}
+
+/// A response message in the wire format of its call.
+#[derive(Debug)]
+pub(super) struct Encoded {
+    pub(super) bytes: Vec<u8>,
+    /// Large messages are charged before their worker takes the next one.
+    charge: Option<Charge>,
+}
+
+impl Call {
+    pub(super) fn app(&self) -> &App {
+        &self.api.app
+    }
+
+    pub(super) fn node(&self) -> &Node {
+        &self.api.app.node
+    }
+
+    /// The `header` field of a response.
+    pub(super) fn header(&self, revision: i64, raft_term: u64) -> Option<pb::ResponseHeader> {
+        Some(pb::ResponseHeader {
+            cluster_id: self.api.cluster_id,
+            member_id: self.node().id().0,
+            revision,
+            raft_term,
+        })
+    }
+
+    /// Whether the client prefers an error to waiting for a leader.
+    pub(super) fn requires_leader(&self) -> bool {
+        self.head
+            .headers
+            .get("hasleader")
+            .is_some_and(|value| value == "true")
+    }
+
+    pub(super) fn charge(&self, bytes: usize) -> Charge {
+        self.api.budget.charge(&self.connection, bytes)
+    }
+
+    /// Encodes a response, on a worker thread if it is large.
+    pub(super) async fn encode(&self, message: impl Message + 'static) -> Result<Encoded, Status> {
+        let length = message.encoded_len();
+        let format = self.format;
+        if length <= INLINE_BYTES_MAX {
+            return format.encode(&message, length);
+        }
+        Box::pin(self.encode_with(Box::new(move || format.encode(&message, length)))).await
+    }
+
+    /// Builds and encodes a response on a worker thread.
+    pub(super) async fn encode_with(
+        &self,
+        encode: Box<dyn FnOnce() -> Result<Encoded, Status> + Send>,
+    ) -> Result<Encoded, Status> {
+        let (budget, connection) = (Arc::clone(&self.api.budget), self.connection.clone());
+        self.api
+            .offload(move || {
+                let mut encoded = encode()?;
+                encoded.charge = Some(budget.charge(&connection, encoded.bytes.len()));
+                Ok(encoded)
+            })
+            .await
+    }
+}
+
+impl Format {
+    /// Encodes a response whose `encoded_len` is `length`.
+    pub(super) fn encode(self, message: &impl Message, length: usize) -> Result<Encoded, Status> {
+        let mut bytes = grpc::begin_message(length)?;
+        message.encode_raw(&mut bytes);
+        if let Self::Json(method) = self {
+            bytes = json::encode_response(method, Bytes::from(bytes).slice(grpc::PREFIX_BYTES..))?;
+        }
+        Ok(Encoded {
+            bytes,
+            charge: None,
+        })
+    }
+}
+
+impl Encoded {
+    /// A buffer that counts against the budget until the connection has written it.
+    pub(super) fn into_charged(mut self, call: &Call) -> Bytes {
+        let bytes = self.bytes.capacity();
+        self.charge.get_or_insert_with(|| call.charge(bytes));
+        Bytes::from_owner(self)
+    }
+}
+
+impl AsRef<[u8]> for Encoded {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}

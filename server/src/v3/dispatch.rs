@@ -1,0 +1,207 @@
+//! Routes a gRPC or gateway request to its handler, and applies the checks common to all methods.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use http::request::Parts;
+use http::{HeaderMap, StatusCode};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status};
+
+use super::api::Api;
+use super::call::{Call, Encoded, Format, Messages};
+use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method};
+use super::metrics::{MethodMetrics, Metrics};
+use super::{error, grpc, json, requests, response, tasks};
+use crate::auth::caller::Caller;
+use crate::config::Options;
+use crate::http::body_reader::pass_over;
+use crate::http::reply::{self, Reply};
+use crate::http::{Connection, RequestBody};
+use crate::state::App;
+use crate::telemetry::timing::Times;
+
+/// Creates the v3 API of a member and starts its background work.
+pub(crate) fn start(app: Arc<App>, options: &Options) -> Arc<Api> {
+    let methods = METHODS.iter().map(Method::labels);
+    let metrics = app
+        .node
+        .metrics()
+        .register(|registry| Metrics::new(registry, methods));
+    let api = Arc::new(Api::new(app, options, metrics));
+    tokio::spawn(tasks::run(Arc::clone(&api)));
+    api
+}
+
+/// The response to a v3 request while the member has not started.
+pub(crate) fn refuse_unavailable(head: &Parts) -> Reply {
+    if grpc::is_grpc(head) {
+        grpc::refusal(error::no_leader())
+    } else {
+        reply::signed(json::refusal(&error::no_leader()))
+    }
+}
+
+/// Responds to a gRPC call or to a request below the gateway's prefix.
+pub(crate) async fn respond(
+    api: &Arc<Api>,
+    mut head: Parts,
+    mut body: impl RequestBody,
+    connection: &Connection,
+) -> Reply {
+    let new_call = |head: Parts, format| {
+        Arc::new(Call {
+            api: Arc::clone(api),
+            caller: Caller::new(&head),
+            head,
+            connection: connection.clone(),
+            format,
+        })
+    };
+    // `--cors` and `--host-whitelist` restrict web pages, which cannot send gRPC without TLS and a
+    // successful preflight request.
+    if grpc::is_grpc(&head) {
+        connection.keep_open();
+        let path = head.uri.path();
+        return match METHODS.iter().position(|method| method.path == path) {
+            Some(method) => serve(new_call(head, Format::Grpc), method, body).await,
+            None => grpc::refusal(Status::unimplemented(format!("unknown method {path:.200}"))),
+        };
+    }
+    let mut cors = HeaderMap::new();
+    api.app.gatekeeper.allow(&head, &mut cors);
+    let mut reply = match route_gateway(api, &head) {
+        Ok(method) => {
+            json::adopt_metadata(&mut head.headers);
+            serve(
+                new_call(head, Format::Json(&METHOD_DESCRIPTORS[method])),
+                method,
+                body,
+            )
+            .await
+        }
+        Err(reply) => {
+            pass_over(&mut body).await;
+            *reply
+        }
+    };
+    reply.headers_mut().extend(cors);
+    reply::signed(reply)
+}
+
+/// Finds the method of a gateway request, or the response to send instead.
+fn route_gateway(api: &Api, head: &Parts) -> Result<usize, Box<Reply>> {
+    let policy = &api.app.gatekeeper;
+    if let Some(refusal) = policy.refuse(head).or_else(|| policy.refuse_origin(head)) {
+        return Err(refusal.into());
+    }
+    let path = json::gateway_path(head.uri.path()).unwrap_or_default();
+    let method = METHODS
+        .iter()
+        .position(|method| method.gateway_paths.contains(&path));
+    match (method.filter(|_| api.options.enable_gateway), &head.method) {
+        (_, &http::Method::OPTIONS) => Err(reply::empty(StatusCode::OK).into()),
+        (Some(method), &http::Method::POST) => Ok(method),
+        (Some(_), _) => Err(reply::not_allowed("POST").into()),
+        (None, _) => Err(reply::not_found().into()),
+    }
+}
+
+enum Output {
+    Unary(Encoded),
+    Stream(Messages<Encoded>),
+}
+
+/// Runs a call under its deadline, and records its outcome.
+async fn serve(call: Arc<Call>, method: usize, body: impl RequestBody) -> Reply {
+    let mut metrics = call.api.metrics.begin(method);
+    let method = &METHODS[method];
+    let mut deadline = None;
+    let output = {
+        let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method));
+        match grpc::timeout(&call.head.headers) {
+            Ok(None) => invocation.await,
+            Ok(Some(timeout)) => {
+                let deadline = *deadline.insert(Instant::from_std(metrics.started + timeout));
+                timeout_at(deadline, invocation)
+                    .await
+                    .unwrap_or_else(|_| Err(error::deadline_exceeded()))
+            }
+            Err(status) => Err(status),
+        }
+    };
+    let (status, reply) = match output {
+        Ok(Output::Stream(messages)) => {
+            return Box::pin(response::streaming(call, messages, deadline, metrics)).await;
+        }
+        Ok(Output::Unary(message)) => {
+            metrics.code = Code::Ok;
+            metrics.method.sent(message.bytes.len());
+            (StatusCode::OK, response::unary(&call, message))
+        }
+        Err(status) => {
+            metrics.code = status.code();
+            (
+                json::http_status(&status),
+                response::failure(call.format, status),
+            )
+        }
+    };
+    // Locks and elections are meant to wait.
+    if method.path.starts_with("/etcdserverpb.") {
+        let times = Times {
+            whole: metrics.started.elapsed(),
+            parts: None,
+        };
+        call.app().slow.look(&call.head, status, &times);
+    }
+    reply
+}
+
+async fn invoke(
+    call: &Arc<Call>,
+    method: &Method,
+    mut body: impl RequestBody,
+    metrics: &Arc<MethodMetrics>,
+) -> Result<Output, Status> {
+    match method.handler {
+        Handler::Unary(handler) => {
+            let request = requests::read_one(call, &mut body).await?;
+            metrics.received(request.len());
+            check_available(call, method).await?;
+            handler(call, request).await.map(Output::Unary)
+        }
+        Handler::ServerStream(handler) => {
+            let request = requests::read_one(call, &mut body).await?;
+            metrics.received(request.len());
+            check_available(call, method).await?;
+            handler(Arc::clone(call), request).await.map(Output::Stream)
+        }
+        Handler::BidiStream(handler) => {
+            check_available(call, method).await?;
+            let metrics = Arc::clone(metrics);
+            let requests = requests::read_stream(call, body)
+                .inspect_ok(move |request| metrics.received(request.len()))
+                .boxed();
+            handler(Arc::clone(call), requests)
+                .await
+                .map(Output::Stream)
+        }
+    }
+}
+
+async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
+    let api = &call.api;
+    if call.requires_leader() && !api.has_leader() {
+        return Err(error::no_leader());
+    }
+    if api.is_active() {
+        return Ok(());
+    }
+    match method.labels() {
+        ["grpc.health.v1.Health", ..] => Ok(()),
+        // After a restart without a quorum, the activation may not have been applied again yet.
+        [_, "Status" | "MemberList", _] if !api.has_leader() => Ok(()),
+        _ => Box::pin(api.wait_until_active()).await,
+    }
+}

@@ -1,0 +1,60 @@
+//! etcd's gRPC errors. Clients match their exact text.
+
+use quorate_core::RequestError;
+use tonic::{Code, Status};
+
+/// An error with etcd's prefix.
+pub(super) fn etcd(code: Code, message: &str) -> Status {
+    Status::new(code, format!("etcdserver: {message}"))
+}
+
+pub(super) fn invalid(message: &str) -> Status {
+    etcd(Code::InvalidArgument, message)
+}
+
+pub(super) fn no_leader() -> Status {
+    etcd(Code::Unavailable, "no leader")
+}
+
+pub(super) fn stopped() -> Status {
+    etcd(Code::Unavailable, "server stopped")
+}
+
+pub(super) fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
+/// A message exceeds the transport's limit. `size` is unknown if it was not read to its end.
+pub(super) fn oversized(size: Option<usize>, limit: usize) -> Status {
+    let size = size.map(|size| format!("{size} vs. ")).unwrap_or_default();
+    Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({size}{limit})"
+    ))
+}
+
+fn no_space() -> Status {
+    etcd(Code::ResourceExhausted, "mvcc: database space exceeded")
+}
+
+/// Translates an error of the member.
+pub(super) fn from_request(error: RequestError) -> Status {
+    match error {
+        RequestError::NotLeader { .. } => no_leader(),
+        RequestError::Busy => etcd(Code::ResourceExhausted, "too many requests"),
+        RequestError::DiskFull => no_space(),
+        RequestError::Dropped => etcd(Code::Unavailable, "request timed out"),
+        RequestError::Stopping => stopped(),
+        RequestError::Store { error, .. } => etcd(Code::Unknown, &error.to_string()),
+    }
+}
+
+/// The name of a code as Go prints it.
+pub(super) fn code_name(code: Code) -> String {
+    if code == Code::Ok {
+        "OK".to_owned()
+    } else if code == Code::Cancelled {
+        "Canceled".to_owned()
+    } else {
+        format!("{code:?}")
+    }
+}

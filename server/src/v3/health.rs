@@ -1,0 +1,35 @@
+//! The standard gRPC health service. As in etcd, it reports liveness and needs no leader or login.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use tonic::Status;
+
+use super::call::{Call, Messages};
+use crate::proto::health_check_response::ServingStatus;
+use crate::proto::{HealthCheckRequest, HealthCheckResponse};
+
+pub(super) async fn check(
+    _: &Call,
+    request: HealthCheckRequest,
+) -> Result<HealthCheckResponse, Status> {
+    if !request.service.is_empty() {
+        return Err(Status::not_found("unknown service"));
+    }
+    Ok(HealthCheckResponse {
+        status: ServingStatus::Serving.into(),
+    })
+}
+
+pub(super) async fn watch(
+    call: Arc<Call>,
+    request: HealthCheckRequest,
+) -> Result<Messages<HealthCheckResponse>, Status> {
+    let unknown = HealthCheckResponse {
+        status: ServingStatus::ServiceUnknown.into(),
+    };
+    let response = check(&call, request).await.unwrap_or(unknown);
+    Ok(stream::iter([Ok(response)])
+        .chain(stream::pending())
+        .boxed())
+}

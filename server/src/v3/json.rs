@@ -1,0 +1,148 @@
+//! The wire format of the JSON gateway. Messages are transcoded from and to protobuf by reflection.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use http::{HeaderMap, HeaderName, StatusCode};
+use prost::Message as _;
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use serde_json::{Deserializer, Serializer, Value};
+use tonic::{Code, Status};
+
+use crate::http::reply::{self, Reply};
+
+/// The part of a path after the gateway's prefix, such as `kv/range`.
+pub(crate) fn gateway_path(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/")
+        .or_else(|| path.strip_prefix("/v3beta/"))
+}
+
+/// Copies the `Grpc-Metadata-*` headers that handlers use to their gRPC names.
+pub(super) fn adopt_metadata(headers: &mut HeaderMap) {
+    for (header, name) in [
+        ("grpc-metadata-authorization", "authorization"),
+        ("grpc-metadata-hasleader", "hasleader"),
+        ("grpc-metadata-token", "token"),
+    ] {
+        if let Some(value) = headers.get(header).cloned() {
+            headers.append(HeaderName::from_static(name), value);
+        }
+    }
+}
+
+/// Transcodes the body of a unary call. An empty body is an empty message.
+pub(super) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
+    if body.trim_ascii().is_empty() {
+        return Ok(Bytes::new());
+    }
+    transcode(method, serde_json::from_slice(body).map_err(malformed)?)
+}
+
+/// Removes the first message of a stream from `buffer`, if it is complete, and transcodes it.
+pub(super) fn take_request(
+    method: &MethodDescriptor,
+    buffer: &mut BytesMut,
+) -> Result<Option<Bytes>, Status> {
+    let mut values = Deserializer::from_slice(buffer).into_iter();
+    let (value, consumed) = (values.next().transpose(), values.byte_offset());
+    match value {
+        Err(error) if error.is_eof() => Ok(None),
+        Err(error) => Err(malformed(error)),
+        Ok(value) => {
+            buffer.advance(consumed);
+            value.map(|value| transcode(method, value)).transpose()
+        }
+    }
+}
+
+fn transcode(method: &MethodDescriptor, mut value: Value) -> Result<Bytes, Status> {
+    if value.is_null() {
+        return Ok(Bytes::new());
+    }
+    remove_ignored(&method.input(), &mut value);
+    let message = DynamicMessage::deserialize(method.input(), value).map_err(malformed)?;
+    Ok(message.encode_to_vec().into())
+}
+
+/// Removes nulls and unknown fields. The library's lenient mode would also drop a misspelled enum
+/// value, and so turn a comparison into `EQUAL`.
+fn remove_ignored(message: &MessageDescriptor, value: &mut Value) {
+    if let Value::Array(items) = value {
+        for item in items {
+            remove_ignored(message, item);
+        }
+    } else if let Value::Object(fields) = value {
+        fields.retain(|name, value| {
+            let field = message
+                .get_field_by_name(name)
+                .or_else(|| message.get_field_by_json_name(name));
+            let kind = field.map(|field| field.kind());
+            if let Some(Kind::Message(inner)) = &kind {
+                remove_ignored(inner, value);
+            }
+            kind.is_some() && !value.is_null()
+        });
+    }
+}
+
+fn malformed(error: serde_json::Error) -> Status {
+    Status::invalid_argument(format!("invalid JSON request: {error}"))
+}
+
+/// Transcodes a response message.
+pub(super) fn encode_response(
+    method: &MethodDescriptor,
+    protobuf: Bytes,
+) -> Result<Vec<u8>, Status> {
+    let (open, close) = if method.is_server_streaming() {
+        ("{\"result\":", "}\n")
+    } else {
+        ("", "")
+    };
+    let mut json = Vec::with_capacity(protobuf.len() * 3 / 2 + 256);
+    json.extend_from_slice(open.as_bytes());
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    DynamicMessage::decode(method.output(), protobuf)
+        .map_err(|error| Status::internal(error.to_string()))?
+        .serialize_with_options(&mut Serializer::new(&mut json), &options)
+        .map_err(|error| Status::internal(error.to_string()))?;
+    json.extend_from_slice(close.as_bytes());
+    Ok(json)
+}
+
+/// The response to a failed unary call.
+pub(super) fn refusal(status: &Status) -> Reply {
+    let (code, message) = (status.code() as i32, Value::from(status.message()));
+    reply::json(
+        http_status(status),
+        format!(r#"{{"error":{message},"code":{code},"message":{message}}}"#),
+    )
+}
+
+/// The last line of a failed stream.
+pub(super) fn stream_error(status: &Status) -> Bytes {
+    let http = http_status(status);
+    let error = serde_json::json!({"error": {
+        "grpc_code": status.code() as i32,
+        "http_code": http.as_u16(),
+        "message": status.message(),
+        "http_status": http.canonical_reason(),
+    }});
+    format!("{error}\n").into()
+}
+
+pub(super) fn http_status(status: &Status) -> StatusCode {
+    match status.code() {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::FailedPrecondition => StatusCode::PRECONDITION_FAILED,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}

@@ -1,0 +1,110 @@
+//! The method table: the gRPC path, gateway paths and handler of every v3 method.
+
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
+use prost::Message;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+use tonic::Status;
+
+use super::call::{Call, Encoded, Messages};
+use super::health;
+use crate::proto::DESCRIPTORS;
+
+/// One method of a service.
+pub(super) struct Method {
+    pub(super) path: &'static str,
+    /// Relative to `/v3/`.
+    pub(super) gateway_paths: &'static [&'static str],
+    pub(super) handler: Handler,
+}
+
+type Opening = BoxFuture<'static, Result<Messages<Encoded>, Status>>;
+
+/// A handler that takes protobuf and returns the call's wire format.
+#[derive(Clone, Copy)]
+pub(super) enum Handler {
+    Unary(fn(&Call, Bytes) -> BoxFuture<'_, Result<Encoded, Status>>),
+    ServerStream(fn(Arc<Call>, Bytes) -> Opening),
+    BidiStream(fn(Arc<Call>, Messages<Bytes>) -> Opening),
+}
+
+macro_rules! method {
+    ($path:literal, $gateway:expr, $kind:ident, |$call:ident, $input:ident| $body:expr) => {
+        Method {
+            path: $path,
+            gateway_paths: &$gateway,
+            handler: Handler::$kind(|$call, $input| Box::pin(async move { $body })),
+        }
+    };
+}
+
+macro_rules! unary {
+    ($path:literal, $gateway:expr, $handler:path) => {
+        method!($path, $gateway, Unary, |call, request| {
+            let response = $handler(call, decode(request)?).await?;
+            call.encode(response).await
+        })
+    };
+}
+
+macro_rules! server_stream {
+    ($path:literal, $gateway:expr, $handler:path) => {
+        method!($path, $gateway, ServerStream, |call, request| {
+            let responses = $handler(Arc::clone(&call), decode(request)?).await?;
+            Ok(encode_each(call, responses))
+        })
+    };
+}
+
+/// Searched in order, so the frequent methods come first.
+#[rustfmt::skip]
+pub(super) static METHODS: &[Method] = &[
+    unary!("/grpc.health.v1.Health/Check", [], health::check),
+    server_stream!("/grpc.health.v1.Health/Watch", [], health::watch),
+];
+
+/// The descriptors of [`METHODS`], in the same order. Only the gateway needs them.
+pub(super) static METHOD_DESCRIPTORS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(DESCRIPTORS).expect("generated descriptors are valid");
+    let find = |method: &Method| {
+        let [service, name, _] = method.labels();
+        pool.get_service_by_name(service)?
+            .methods()
+            .find(|method| method.name() == name)
+    };
+    METHODS
+        .iter()
+        .map(|method| find(method).expect("every method is in a .proto file"))
+        .collect()
+});
+
+impl Method {
+    /// The service, the method's name and its streaming type.
+    pub(super) fn labels(&self) -> [&'static str; 3] {
+        let (service, name) = self.path[1..].split_once('/').unwrap_or_default();
+        let kind = match self.handler {
+            Handler::Unary(_) => "unary",
+            Handler::ServerStream(_) => "server_stream",
+            Handler::BidiStream(_) => "bidi_stream",
+        };
+        [service, name, kind]
+    }
+}
+
+fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|error| Status::invalid_argument(format!("grpc: {error}")))
+}
+
+fn encode_each<M: Message + 'static>(call: Arc<Call>, messages: Messages<M>) -> Messages<Encoded> {
+    stream::unfold((call, messages), |(call, mut messages)| async move {
+        let encoded = match messages.next().await? {
+            Ok(message) => call.encode(message).await,
+            Err(status) => Err(status),
+        };
+        Some((encoded, (call, messages)))
+    })
+    .boxed()
+}

@@ -1,0 +1,154 @@
+//! Metrics of the v3 API under etcd's names. Gateway calls count as gRPC calls.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Metric, Registry};
+use tonic::Code;
+
+use super::error::code_name;
+
+type Labels = Vec<(&'static str, String)>;
+
+/// The metrics of all services.
+#[derive(Debug)]
+pub(super) struct Metrics {
+    /// In the order of the method table.
+    methods: Vec<Arc<MethodMetrics>>,
+}
+
+/// The series of one method, resolved once to keep label lookups off the request path.
+#[derive(Debug)]
+pub(super) struct MethodMetrics {
+    labels: Labels,
+    started: Counter,
+    succeeded: Counter,
+    handled: Family<Labels, Counter>,
+    received: Counter,
+    sent: Counter,
+    received_bytes: Counter,
+    sent_bytes: Counter,
+    durations: Family<Labels, Histogram>,
+    /// Created by the first call, so that unused methods do not fill `/metrics` with buckets.
+    duration: OnceLock<Histogram>,
+}
+
+/// A call in progress, which is counted as handled when this is dropped.
+#[derive(Debug)]
+pub(super) struct CallMetrics {
+    pub(super) method: Arc<MethodMetrics>,
+    pub(super) started: Instant,
+    pub(super) code: Code,
+}
+
+fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+fn with_code(labels: &Labels, code: Code) -> Labels {
+    [&[("grpc_code", code_name(code))], &labels[..]].concat()
+}
+
+impl Metrics {
+    /// `methods` yields the service, name and streaming type of each method.
+    pub(super) fn new(
+        registry: &mut Registry,
+        methods: impl Iterator<Item = [&'static str; 3]>,
+    ) -> Self {
+        let [started, handled, received, sent]: [Family<Labels, Counter>; 4] = [
+            ("grpc_server_started", "v3 calls started"),
+            ("grpc_server_handled", "v3 calls completed, by status code"),
+            ("grpc_server_msg_received", "v3 request messages"),
+            ("grpc_server_msg_sent", "v3 response messages"),
+        ]
+        .map(|(name, help)| register(registry, name, help));
+        let [received_bytes, sent_bytes]: [Counter; 2] = [
+            (
+                "etcd_network_client_grpc_received_bytes",
+                "Size of v3 requests",
+            ),
+            (
+                "etcd_network_client_grpc_sent_bytes",
+                "Size of v3 responses",
+            ),
+        ]
+        .map(|(name, help)| register(registry, name, help));
+        let durations: Family<Labels, Histogram> = Family::new_with_constructor(|| {
+            Histogram::new(exponential_buckets(0.000_125, 2.0, 17))
+        });
+        registry.register(
+            "grpc_server_handling_seconds",
+            "Duration of v3 calls",
+            durations.clone(),
+        );
+        let methods = methods.map(|[service, method, kind]| {
+            let labels = vec![
+                ("grpc_method", method.to_owned()),
+                ("grpc_service", service.to_owned()),
+                ("grpc_type", kind.to_owned()),
+            ];
+            Arc::new(MethodMetrics {
+                started: started.get_or_create_owned(&labels),
+                succeeded: handled.get_or_create_owned(&with_code(&labels, Code::Ok)),
+                handled: handled.clone(),
+                received: received.get_or_create_owned(&labels),
+                sent: sent.get_or_create_owned(&labels),
+                received_bytes: received_bytes.clone(),
+                sent_bytes: sent_bytes.clone(),
+                durations: durations.clone(),
+                duration: OnceLock::new(),
+                labels,
+            })
+        });
+        Self {
+            methods: methods.collect(),
+        }
+    }
+
+    /// Counts the start of a call to the method at this position of the table.
+    pub(super) fn begin(&self, method: usize) -> CallMetrics {
+        let method = Arc::clone(&self.methods[method]);
+        method.started.inc();
+        CallMetrics {
+            method,
+            started: Instant::now(),
+            code: Code::Cancelled,
+        }
+    }
+}
+
+impl MethodMetrics {
+    pub(super) fn received(&self, bytes: usize) {
+        self.received.inc();
+        self.received_bytes.inc_by(bytes as u64);
+    }
+
+    pub(super) fn sent(&self, bytes: usize) {
+        self.sent.inc();
+        self.sent_bytes.inc_by(bytes as u64);
+    }
+}
+
+impl Drop for CallMetrics {
+    fn drop(&mut self) {
+        let method = &self.method;
+        if self.code == Code::Ok {
+            method.succeeded.inc();
+        } else {
+            method
+                .handled
+                .get_or_create(&with_code(&method.labels, self.code))
+                .inc();
+        }
+        let create = || method.durations.get_or_create_owned(&method.labels);
+        method
+            .duration
+            .get_or_init(create)
+            .observe(self.started.elapsed().as_secs_f64());
+    }
+}

@@ -1,0 +1,24 @@
+//! The etcd v3 API, as gRPC and as JSON over the same handlers.
+//!
+//! `dispatch` finds a request's method in the table in `methods`. `grpc` and `json` are the two
+//! wire formats. Each service has a module of handlers, which authorize their own calls.
+//!
+//! This module is public only for the fuzz targets. It is not a stable API.
+
+mod api;
+mod call;
+mod dispatch;
+mod error;
+mod grpc;
+mod health;
+mod json;
+mod methods;
+mod metrics;
+mod requests;
+mod response;
+mod tasks;
+
+pub(crate) use api::Api;
+pub(crate) use dispatch::{refuse_unavailable, respond, start};
+pub(crate) use grpc::{is_grpc, refusal as grpc_refusal};
+pub(crate) use json::gateway_path;

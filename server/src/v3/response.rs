@@ -1,0 +1,190 @@
+//! Turns a handler's result into an HTTP response, and ends streams that must not continue.
+
+use std::future::pending;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use http::StatusCode;
+use http_body::Frame;
+use http_body_util::StreamBody;
+use tokio::time::{Instant, sleep_until};
+use tonic::{Code, Status};
+
+use super::api::Availability;
+use super::call::{Call, Encoded, Format, Messages};
+use super::metrics::CallMetrics;
+use super::{error, grpc, json};
+use crate::http::body::{Aborted, Body};
+use crate::http::reply::{self, Reply};
+
+/// A unary response up to this size is not charged, because its stream costs as much anyway.
+const UNCHARGED_BYTES_MAX: usize = 1024;
+
+/// Small gRPC messages that are ready together share an HTTP/2 frame of up to this size.
+const BATCH_BYTES_MAX: usize = 16 << 10;
+
+/// The response to a call that failed before its first message.
+pub(super) fn failure(format: Format, status: Status) -> Reply {
+    match format {
+        Format::Grpc => grpc::refusal(status),
+        Format::Json(method) if method.is_server_streaming() => {
+            reply::json(json::http_status(&status), json::stream_error(&status))
+        }
+        Format::Json(_) => json::refusal(&status),
+    }
+}
+
+pub(super) fn unary(call: &Call, message: Encoded) -> Reply {
+    let bytes = if message.bytes.len() <= UNCHARGED_BYTES_MAX {
+        message.bytes.into()
+    } else {
+        message.into_charged(call)
+    };
+    match call.format {
+        Format::Grpc => {
+            let frames = [Ok(Frame::data(bytes)), Ok(grpc::trailers(None))];
+            grpc::reply(Body::streamed(StreamBody::new(stream::iter(frames))))
+        }
+        Format::Json(_) => reply::json(StatusCode::OK, bytes),
+    }
+}
+
+pub(super) async fn streaming(
+    call: Arc<Call>,
+    messages: Messages<Encoded>,
+    deadline: Option<Instant>,
+    metrics: CallMetrics,
+) -> Reply {
+    let format = call.format;
+    let interruption = interruption(Arc::clone(&call), deadline).boxed();
+    let mut stream = ResponseStream {
+        call,
+        messages,
+        interruption,
+        peeked: None,
+        metrics,
+    };
+    let reply = match format {
+        Format::Grpc => grpc::reply(Body::Empty),
+        // JSON clients expect an early error in the HTTP status.
+        Format::Json(_) => match std::future::poll_fn(|context| stream.poll_message(context)).await
+        {
+            Some(Err(status)) => return failure(format, status),
+            first => {
+                stream.peeked = Some(first);
+                reply::json(StatusCode::OK, "")
+            }
+        },
+    };
+    reply.map(|_| Body::streamed(StreamingBody(Some(Mutex::new(stream)))))
+}
+
+/// Completes with the reason to end a stream early.
+async fn interruption(call: Arc<Call>, deadline: Option<Instant>) -> Status {
+    let expiry = async {
+        match deadline {
+            Some(deadline) => sleep_until(deadline).await,
+            None => pending().await,
+        }
+    };
+    let mut availability = call.api.availability.subscribe();
+    let unavailable = availability.wait_for(|state| match state {
+        Availability::Serving => false,
+        Availability::Leaderless => call.requires_leader(),
+        Availability::Stopping => true,
+    });
+    tokio::select! {
+        () = expiry => error::deadline_exceeded(),
+        state = unavailable => match state.as_deref() {
+            Ok(Availability::Leaderless) => error::no_leader(),
+            _ => error::stopped(),
+        },
+    }
+}
+
+/// A message, an error, or the regular end of a stream.
+type Item = Option<Result<Encoded, Status>>;
+
+struct ResponseStream {
+    call: Arc<Call>,
+    messages: Messages<Encoded>,
+    interruption: BoxFuture<'static, Status>,
+    peeked: Option<Item>,
+    metrics: CallMetrics,
+}
+
+impl ResponseStream {
+    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Item> {
+        if let Some(item) = self.peeked.take() {
+            return Poll::Ready(item);
+        }
+        if let Poll::Ready(status) = self.interruption.poll_unpin(context) {
+            self.metrics.code = status.code();
+            return Poll::Ready(Some(Err(status)));
+        }
+        self.poll_handler(context)
+    }
+
+    fn poll_handler(&mut self, context: &mut Context<'_>) -> Poll<Item> {
+        let item = ready!(self.messages.poll_next_unpin(context));
+        match &item {
+            Some(Ok(message)) => self.metrics.method.sent(message.bytes.len()),
+            Some(Err(status)) => self.metrics.code = status.code(),
+            None => self.metrics.code = Code::Ok,
+        }
+        Poll::Ready(item)
+    }
+
+    /// Appends the messages that are ready and fit.
+    fn fill(&mut self, batch: &mut Vec<u8>, context: &mut Context<'_>) {
+        while self.peeked.is_none()
+            && batch.len() < BATCH_BYTES_MAX
+            && let Poll::Ready(item) = self.poll_handler(context)
+        {
+            match item {
+                Some(Ok(next)) if batch.len() + next.bytes.len() <= BATCH_BYTES_MAX => {
+                    batch.extend_from_slice(&next.bytes);
+                }
+                item => self.peeked = Some(item),
+            }
+        }
+    }
+}
+
+/// `None` after the last frame. The mutex is never locked; it only makes the body `Sync`.
+struct StreamingBody(Option<Mutex<ResponseStream>>);
+
+impl http_body::Body for StreamingBody {
+    type Data = Bytes;
+    type Error = Aborted;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+        let Some(stream) = &mut self.0 else {
+            return Poll::Ready(None);
+        };
+        let stream = stream.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let format = stream.call.format;
+        let error = match ready!(stream.poll_message(context)) {
+            Some(Ok(mut message)) => {
+                // JSON clients expect exactly one message per HTTP chunk.
+                if matches!(format, Format::Grpc) {
+                    stream.fill(&mut message.bytes, context);
+                }
+                return Poll::Ready(Some(Ok(Frame::data(message.into_charged(&stream.call)))));
+            }
+            end => end.and_then(Result::err),
+        };
+        self.0 = None;
+        Poll::Ready(match format {
+            Format::Grpc => Some(Ok(grpc::trailers(error.as_ref()))),
+            Format::Json(_) => error.map(|status| Ok(Frame::data(json::stream_error(&status)))),
+        })
+    }
+}

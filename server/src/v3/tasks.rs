@@ -1,0 +1,33 @@
+//! The background work of the v3 API, which ends when the member begins to shut down.
+
+use std::sync::Arc;
+
+use tokio::time::timeout;
+
+use super::api::{Api, Availability};
+
+pub(super) async fn run(api: Arc<Api>) {
+    let mut changes = api.app.node.member_changes();
+    let shutdown = async { while changes.changed().await.is_ok() {} };
+    let work = async { tokio::join!(track_leader(&api), api.budget.enforce()) };
+    tokio::select! {
+        () = shutdown => {}
+        _ = work => {}
+    }
+    api.availability.send_replace(Availability::Stopping);
+}
+
+/// Publishes a lasting loss of the leader. An ordinary election does not end streams.
+async fn track_leader(api: &Api) {
+    let mut leader = api.leader.clone();
+    while leader.wait_for(Option::is_none).await.is_ok() {
+        if timeout(3 * api.election_timeout, leader.changed())
+            .await
+            .is_err()
+        {
+            api.availability.send_replace(Availability::Leaderless);
+            let _ = leader.changed().await;
+            api.availability.send_replace(Availability::Serving);
+        }
+    }
+}
