@@ -1,0 +1,75 @@
+// Polls this member's view of the cluster. None of these requests needs a quorum.
+
+import { Metrics, traffic } from '../lib/metrics.js';
+import { access } from './access.js';
+import { call, plainRequest } from './gateway.js';
+
+/** @import { AdminStatus, Member } from './types.js' */
+/**
+ * @typedef {object} Snapshot
+ * @property {number} time
+ * @property {string} id The member that responded.
+ * @property {string | null} leader
+ * @property {string} version
+ * @property {Member[]} members
+ * @property {Metrics} metrics
+ * @property {AdminStatus} [status] Only for root.
+ */
+/** @typedef {ReturnType<typeof traffic> & {time: number}} Point */
+
+export const CHART_WINDOW_MS = 120_000;
+const TIMEOUT_MS = 5000;
+
+/** @param {string} path */
+const request = path => plainRequest(path, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+
+/** @param {string} path */
+async function optionalJson(path) {
+  const response = await request(path).catch(() => undefined);
+  return response?.ok ? response.json() : undefined;
+}
+
+/** Tries v2 first, which also works before v3 is active. @returns {Promise<Member[]>} */
+async function listMembers() {
+  const listed = await optionalJson('v2/members');
+  if (listed) return listed.members;
+  const { members } = await call('cluster/member/list', {});
+  return members.map(member => ({ ...member, id: BigInt(member.ID).toString(16) }));
+}
+
+/** @returns {Promise<Snapshot>} */
+async function takeSnapshot() {
+  const [text, variables, members, status] = await Promise.all([
+    request('metrics').then(response => response.text()),
+    optionalJson('debug/vars'),
+    listMembers().catch(() => []),
+    access.isRoot ? optionalJson('admin/status') : undefined,
+  ]);
+  if (!variables?.quorate.raft) throw new Error('The member is starting or stopping.');
+  const { raft: { id, leader }, version } = variables.quorate;
+  const metrics = new Metrics(text);
+  return { time: performance.now(), id, leader, version, members, metrics, status };
+}
+
+/** Emits `change` after each poll. */
+export class Monitor extends EventTarget {
+  /** The last successful poll. @type {Snapshot | undefined} */
+  snapshot;
+  /** @type {Point[]} */
+  points = [];
+  isReachable = true;
+
+  async poll() {
+    const [before, after] = [this.snapshot, await takeSnapshot().catch(() => undefined)];
+    this.isReachable = after !== undefined;
+    this.snapshot = after ?? before;
+    // A load balancer may alternate between members, whose counters are unrelated.
+    const [from, to] = [before, after].map(it => it?.metrics.all('etcd_server_id').at(0)?.labels);
+    if (before && after && from?.server_id === to?.server_id) {
+      const seconds = (after.time - before.time) / 1000;
+      this.points = this.points.filter(point => point.time > after.time - CHART_WINDOW_MS);
+      this.points.push({ time: after.time, ...traffic(before.metrics, after.metrics, seconds) });
+    }
+    this.dispatchEvent(new Event('change'));
+  }
+}

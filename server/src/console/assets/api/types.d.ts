@@ -1,0 +1,62 @@
+// The response fields that the console reads. In v3, bytes are Base64, 64-bit integers are
+// strings, and default values are omitted.
+
+export interface KeyValue {
+  key: string;
+  value?: string;
+  create_revision?: string;
+  mod_revision: string;
+  version?: string;
+  lease?: string;
+}
+
+interface RangeResponse {
+  header: { revision: string };
+  kvs?: KeyValue[];
+  count?: string;
+  more?: boolean;
+}
+
+export interface WatchResponse {
+  header: { revision: string };
+  watch_id?: string;
+  created?: boolean;
+  fragment?: boolean;
+  compact_revision?: string;
+  events?: { kv: KeyValue }[];
+}
+
+export interface Member {
+  id: string;
+  name?: string;
+  clientURLs?: string[];
+  isLearner?: boolean;
+}
+
+export interface Responses {
+  'auth/role/get': { perm?: { permType?: string; key?: string; range_end?: string }[] };
+  'auth/user/get': { roles?: string[] };
+  'cluster/member/list': { members: (Omit<Member, 'id'> & { ID: string })[] };
+  'kv/range': RangeResponse;
+  'kv/txn': { succeeded?: boolean; responses?: { response_range?: RangeResponse }[] };
+  'lease/grant': { ID: string };
+  'lease/revoke': object;
+  'lease/timetolive': { TTL?: string };
+}
+
+export interface V2Node {
+  key: string;
+  dir?: boolean;
+  ttl?: number;
+  nodes?: V2Node[];
+}
+
+export interface AdminStatus {
+  repairing: boolean;
+  diskTotalBytes: number | null;
+  dataBytes: number;
+  authEnabled: boolean;
+  guestRead: string[];
+  guestWrite: string[];
+  peers: { id: string; error: string | null }[];
+}

@@ -1,0 +1,61 @@
+// What only the v2 API shows: v2 TTLs and empty directories. Reads return nothing if v2 is
+// disabled, the key is not a v2 path, or the user lacks permission.
+
+import { percentEncode } from '../lib/bytes.js';
+import { plainRequest, textChunks } from './gateway.js';
+
+/** @import { Bytes } from '../lib/bytes.js' */
+/** @import { V2Node } from './types.js' */
+
+/** v2 cannot page a listing, so a longer one is abandoned. */
+const LISTING_LENGTH_MAX = 512 * 1024;
+
+let isDisabled = false;
+
+/** Browsers and the server would rewrite other paths to a different key. @param {Bytes} path */
+const isClean = path => path.startsWith('/') && !/\/\/|\/\.\.?(\/|$)/.test(path);
+
+/**
+ * @param {Bytes} path @param {boolean} withChildren
+ * @returns {Promise<{node?: V2Node, errorCode?: number, cause?: string}>}
+ */
+async function lookUp(path, withChildren) {
+  if (isDisabled || !isClean(path)) return {};
+  const response = await plainRequest(`v2/keys${percentEncode(path)}?quorum=false`);
+  if (!response.headers.get('Content-Type')?.includes('json')) {
+    isDisabled = response.status === 404;
+    return {};
+  }
+  let text = '';
+  for await (const chunk of textChunks(response)) {
+    text += chunk;
+    if (withChildren && text.length > LISTING_LENGTH_MAX) return {};
+    // Quotes inside keys and values are escaped, so this matches only the field.
+    if (!withChildren && text.includes('"dir":true')) return { node: { key: path, dir: true } };
+  }
+  return JSON.parse(text);
+}
+
+/** @param {Bytes} prefix */
+export const children = async prefix => (await lookUp(prefix, true)).node?.nodes ?? [];
+
+/** @param {Bytes} key */
+export const keyTtl = async key =>
+  (key.endsWith('/') ? undefined : (await lookUp(key, false)).node?.ttl);
+
+/** Returns the v2 key that creating `key` would turn into a directory. @param {Bytes} key */
+export async function shadowedBy(key) {
+  if (key.endsWith('/')) return undefined;
+  const { errorCode, cause } = await lookUp(key, false);
+  return errorCode === 104 ? cause : undefined;
+}
+
+/** Removes the v2 directory that remains after v3 deleted its keys. @param {Bytes} prefix */
+export async function removeDirectory(prefix) {
+  if (!(await lookUp(prefix, false)).node?.dir) return;
+  const path = `v2/keys${percentEncode(prefix)}?recursive=true`;
+  const response = await plainRequest(path, { method: 'DELETE' });
+  if (!response.ok && response.status !== 404) {
+    throw new Error(`The empty directory remains: ${(await response.json()).message}.`);
+  }
+}

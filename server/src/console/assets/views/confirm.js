@@ -1,0 +1,78 @@
+// Confirmations for deleting and restoring. Each applies only to the state that it shows; after a
+// conflict it shows the new state and asks again.
+
+import { Conflict, get, put, read, remove, removePrefix } from '../api/kv.js';
+import { removeDirectory, shadowedBy } from '../api/v2.js';
+import { label } from '../lib/bytes.js';
+import { fill, h, notice } from '../lib/dom.js';
+import { plural } from '../lib/format.js';
+import { prefixRange } from '../lib/ranges.js';
+import { openDialog } from './dialog.js';
+import { diffBlock, valueBlock } from './value.js';
+
+/** @import { Kv } from '../api/kv.js' */
+
+/** @param {Kv} kv */
+export function confirmDelete(kv) {
+  const preview = h('div', {}, valueBlock(kv.value));
+  return openDialog({
+    title: 'Delete this key?',
+    body: [h('code', {}, label(kv.key)), preview],
+    action: 'Delete', isDangerous: true,
+    onSubmit: () => remove(kv).catch(error => {
+      if (error instanceof Conflict) {
+        if (!error.current) return;
+        kv = error.current;
+        fill(preview, valueBlock(kv.value));
+      }
+      throw error;
+    }),
+  });
+}
+
+/** @param {string} prefix */
+export async function confirmDeleteDirectory(prefix) {
+  const summary = h('strong');
+  async function recount() {
+    const { count, revision } = await read(prefixRange(prefix), { count_only: true });
+    summary.textContent = plural(count, 'key');
+    return revision;
+  }
+  let revision = await recount();
+  return openDialog({
+    title: 'Delete this directory?',
+    body: [h('p', {}, 'This deletes ', h('code', {}, label(prefix)), ' and its ', summary, '.')],
+    action: 'Delete', isDangerous: true,
+    async onSubmit() {
+      if (await removePrefix(prefix, revision)) return removeDirectory(prefix);
+      revision = await recount();
+      throw new Error('Another client added keys, so nothing was deleted. Check the new count.');
+    },
+  });
+}
+
+/** @param {Kv} old */
+export async function confirmRestore(old) {
+  let current = await get(old.key);
+  const hidden = current ? undefined : await shadowedBy(old.key);
+  const preview = h('div', 'stack');
+  const render = () => fill(preview,
+    diffBlock(current?.value ?? '', old.value),
+    h('p', 'muted', current
+      ? 'This writes a new version and keeps the current TTL or lease.'
+      : 'This creates the key again, without a TTL or lease.'),
+    hidden && notice('warn', `v2 clients will see a directory instead of the key ${hidden}.`));
+  render();
+  return openDialog({
+    title: `Restore revision ${old.revision}?`,
+    body: [h('code', {}, label(old.key)), preview],
+    action: 'Restore', isWide: true,
+    onSubmit: () => put(old.key, old.value, current, 'keep').catch(error => {
+      if (error instanceof Conflict) {
+        current = error.current;
+        render();
+      }
+      throw error;
+    }),
+  });
+}

@@ -1,0 +1,72 @@
+// The panel for the selected key or directory.
+
+import { canWrite } from '../api/access.js';
+import { countKeys, get } from '../api/kv.js';
+import { label } from '../lib/bytes.js';
+import { badge, button, emptyState, fact, fill, h, notice, patch } from '../lib/dom.js';
+import { message, number } from '../lib/format.js';
+import { keyRange, prefixRange } from '../lib/ranges.js';
+import { link } from '../lib/route.js';
+import { repeat } from '../lib/tasks.js';
+import { confirmDelete, confirmDeleteDirectory } from './confirm.js';
+import { openEditor } from './editor.js';
+import { valueBlock } from './value.js';
+
+/**
+ * @param {string} key @param {import('../lib/dom.js').Child[]} actions
+ * @param {(body: HTMLElement) => Promise<void>} load @param {AbortSignal} signal
+ */
+function panel(key, actions, load, signal) {
+  const [errors, body] = [h('div'), h('div', 'stack')];
+  /** @param {unknown} error */
+  const report = error => patch(errors, notice('warn', message(error)));
+  const refresh = repeat(() => load(body).then(() => patch(errors), report), 5000, signal);
+  const header = h('header', {}, h('h2', 'mono', label(key, 300)), ...actions);
+  return { children: [header, h('div', 'scroll padded stack', errors, body)], refresh, report };
+}
+
+/**
+ * @param {string} key @param {import('./countdown.js').Countdowns} countdowns
+ * @param {AbortSignal} signal
+ */
+export function keyDetails(key, countdowns, signal) {
+  /** @type {import('../api/kv.js').Kv | undefined} */
+  let kv;
+  const edit = button('Edit', () => openEditor(key, kv));
+  const remove = button('Delete', () => kv && confirmDelete(kv), 'danger');
+  edit.hidden = remove.hidden = true;
+  const ttl = h('span', { role: 'timer' }, '–');
+  const history = h('a', { className: 'button', href: link('history', key) }, 'History');
+  const actions = canWrite(keyRange(key)) ? [edit, history, remove] : [badge('Read-only'), history];
+  return panel(key, actions, async body => {
+    if (kv && (await get(key, { keys_only: true }))?.revision === kv.revision) return;
+    kv = await get(key);
+    edit.hidden = remove.hidden = !kv;
+    if (!kv) {
+      return patch(body, emptyState('This key does not exist', 'History may have past values.'));
+    }
+    fill(body,
+      h('dl', {},
+        fact('Version', `${kv.version}`),
+        fact('Modified at revision', `${kv.revision}`),
+        fact('Created at revision', `${kv.created}`),
+        fact('TTL', ttl),
+        kv.lease !== 0n && fact('Lease', kv.lease.toString(16))),
+      valueBlock(kv.value));
+    countdowns.attach(ttl, { key, kv }, 'None');
+  }, signal);
+}
+
+/** @param {string} prefix @param {() => void} onDeleted @param {AbortSignal} signal */
+export function directoryDetails(prefix, onDeleted, signal) {
+  const remove = () => {
+    confirmDeleteDirectory(prefix).then(isDeleted => isDeleted && onDeleted(), details.report);
+  };
+  const mayDelete = prefix !== '/' && prefix.endsWith('/') && canWrite(prefixRange(prefix));
+  const actions = [mayDelete && button('Delete directory', remove, 'danger')];
+  const details = panel(prefix, actions, async body => {
+    const count = number(await countKeys(prefix));
+    patch(body, h('dl', {}, fact('Keys, including subdirectories', count)));
+  }, signal);
+  return details;
+}

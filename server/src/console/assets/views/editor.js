@@ -1,0 +1,113 @@
+// The dialog that creates or edits a key. After a conflict it keeps the input and shows what
+// saving again would overwrite.
+
+import { Conflict, put } from '../api/kv.js';
+import { shadowedBy } from '../api/v2.js';
+import { FORMATS, detectFormat, escapeBytes, isLossless, unescapeBytes } from '../lib/bytes.js';
+import { field, fill, h, notice } from '../lib/dom.js';
+import { message } from '../lib/format.js';
+import { link } from '../lib/route.js';
+import { openDialog } from './dialog.js';
+import { diffBlock } from './value.js';
+
+/** @import { Bytes, Format } from '../lib/bytes.js' */
+
+/** @param {Bytes} initialKey @param {import('../api/kv.js').Kv} [original] Absent for a new key. */
+export function openEditor(initialKey, original) {
+  const name = h('input', {
+    className: 'mono', value: escapeBytes(initialKey), required: true, spellcheck: false,
+    readOnly: original !== undefined,
+  });
+  const value = valueInput(original?.value ?? '');
+  value.text.autofocus = original !== undefined;
+  const expiry = expiryInput(original !== undefined);
+  const conflict = h('div', 'stack');
+  let expected = original;
+
+  /** @param {HTMLButtonElement} submit */
+  async function onSubmit(submit) {
+    const [key, bytes] = [unescapeBytes(name.value), value.read()];
+    if (!expected && !await confirmShadowing(key)) return false;
+    try {
+      await put(key, bytes, expected, expiry.read());
+      location.hash = link('keys', key);
+    } catch (error) {
+      if (!(error instanceof Conflict)) throw error;
+      if (!original) throw new Error('This key already exists.', { cause: error });
+      expected = error.current;
+      submit.textContent = expected ? 'Overwrite' : 'Create again';
+      const advice = expected
+        ? 'Your text has not been saved. Overwriting would make these changes:'
+        : 'Your text has not been saved. The key’s former TTL or lease no longer applies.';
+      const preview = h('div', {}, expected && diffBlock(expected.value, bytes));
+      fill(conflict, notice('bad', h('strong', {}, error.message), ` ${advice}`), preview);
+      return false;
+    }
+  }
+
+  return openDialog({
+    title: original ? 'Edit key' : 'New key',
+    body: [
+      field('Key', name), field('Value', value.text),
+      h('div', 'fields', field('Format', value.formats), ...expiry.fields), value.errors, conflict,
+    ],
+    action: original ? 'Save' : 'Create',
+    onSubmit, isDirty: value.isDirty, isWide: true,
+  });
+}
+
+/** @param {Bytes} key */
+async function confirmShadowing(key) {
+  const hidden = await shadowedBy(key);
+  return hidden === undefined || openDialog({
+    title: 'Hide a key from v2 clients?',
+    body: [h('p', {}, h('code', {}, hidden),
+      ' is a key. With another key below it, v2 clients will see a directory instead.')],
+    action: 'Create anyway', isDangerous: true,
+  });
+}
+
+/** A text area with a format selector that never changes the bytes. @param {Bytes} initial */
+function valueInput(initial) {
+  let format = detectFormat(initial);
+  let isDirty = false;
+  const text = h('textarea', {
+    value: FORMATS[format].show(initial), rows: 10, spellcheck: false,
+    oninput: () => { isDirty = true; },
+  });
+  const errors = h('div');
+  const formats = h('select', {}, ...Object.entries(FORMATS).map(([value, { name }]) =>
+    h('option', { value, selected: value === format }, name)));
+  const read = () => FORMATS[format].parse(text.value);
+  formats.onchange = () => {
+    const wanted = /** @type {Format} */ (formats.value);
+    try {
+      const bytes = read();
+      if (!isLossless(bytes, wanted)) throw new Error('That format would change the value.');
+      text.value = FORMATS[wanted].show(bytes);
+      format = wanted;
+      fill(errors);
+    } catch (error) {
+      formats.value = format;
+      fill(errors, notice('warn', message(error)));
+    }
+  };
+  return { text, formats, errors, read, isDirty: () => isDirty };
+}
+
+/** @param {boolean} exists */
+function expiryInput(exists) {
+  const mode = h('select', {},
+    exists && h('option', { value: 'keep' }, 'Keep as it is'),
+    h('option', { value: 'never' }, 'Never'),
+    h('option', { value: 'ttl' }, 'After a TTL'));
+  const seconds = h('input', {
+    type: 'number', min: '1', max: '9000000000', required: true, disabled: true,
+  });
+  mode.onchange = () => { seconds.disabled = mode.value !== 'ttl'; };
+  return {
+    fields: [field('Expiry', mode), field('TTL in seconds', seconds)],
+    read: () =>
+      (mode.value === 'keep' || mode.value === 'never' ? mode.value : seconds.valueAsNumber),
+  };
+}

@@ -1,0 +1,205 @@
+// The key tree, with the keyboard behavior of the WAI-ARIA tree pattern.
+
+import { label } from '../lib/bytes.js';
+import { arrange, emptyState, h, notice, patch } from '../lib/dom.js';
+import { number } from '../lib/format.js';
+import { link } from '../lib/route.js';
+import { latestOnly, repeat } from '../lib/tasks.js';
+import { Branch } from './branch.js';
+
+/** @import { Entry, Query } from '../api/listing.js' */
+/** @import { Target } from '../lib/route.js' */
+/** @typedef {{id: string, text: string, level: number, entry?: Entry, activate(): unknown}} Row */
+
+/** v2 directories change without v3 events, so open directories are also polled. */
+const POLL_MS = 5000;
+const REVEAL_DEPTH_MAX = 32;
+
+export class Tree {
+  #list = h('div', { role: 'tree', ariaLabel: 'Keys' });
+  #status = h('div');
+  element = h('div', 'scroll', this.#status, this.#list);
+  #root = Branch.directory('');
+  /** The open directories, by prefix. */
+  #open = new Map([['/', Branch.directory('/')]]);
+  /** @type {Branch | undefined} */
+  #results;
+  /** The branches that the last render displayed. @type {Branch[]} */
+  #shown = [];
+  /** @type {Row[]} */
+  #rows = [];
+  /** @type {Map<string, HTMLElement>} */
+  #elements = new Map();
+  #selected = '';
+  #focused = '';
+  #countdowns;
+  #searchSignal;
+  #wake;
+
+  /** @param {import('./countdown.js').Countdowns} countdowns @param {AbortSignal} signal */
+  constructor(countdowns, signal) {
+    this.#countdowns = countdowns;
+    this.#searchSignal = latestOnly(signal);
+    this.#list.onkeydown = event => this.#onKey(event);
+    this.#wake = repeat(async () => {
+      for (const branch of this.#shown) {
+        if (branch.isStale && !branch.isLoading) await branch.load();
+      }
+      this.#render();
+    }, POLL_MS, signal);
+    repeat(() => this.#results || this.reload(), POLL_MS, signal);
+  }
+
+  reload() {
+    for (const branch of this.#shown) branch.isStale = true;
+    this.#wake();
+  }
+
+  /** @param {import('../api/watch.js').Change[]} changes */
+  apply(changes) {
+    for (const branch of this.#shown) changes.forEach(change => branch.apply(change));
+    this.#wake();
+  }
+
+  /** @param {Query} query An empty text returns to the directories. */
+  search(query) {
+    const signal = this.#searchSignal();
+    this.#results = query.text ? Branch.search(query, signal) : undefined;
+    this.#render();
+    if (!this.#results) this.reload();
+  }
+
+  /** Highlights a row and opens the directories that lead to it. @param {Target} target */
+  select({ key, isDirectory }) {
+    const id = link('keys', key, isDirectory);
+    const wasClicked = id === this.#selected && !this.#results;
+    this.#selected = id;
+    const slashes = wasClicked ? [] : [...key.matchAll(/\//g)].slice(0, REVEAL_DEPTH_MAX);
+    for (const prefix of slashes.map(slash => key.slice(0, slash.index + 1))) {
+      if (!this.#open.has(prefix)) this.#open.set(prefix, Branch.directory(prefix));
+    }
+    this.#render();
+  }
+
+  /** @param {number} index */
+  focus(index) {
+    this.#elements.get(this.#rows[index]?.id)?.focus();
+  }
+
+  /** @param {string} prefix */
+  #toggle(prefix) {
+    if (!this.#open.delete(prefix)) this.#open.set(prefix, Branch.directory(prefix));
+    this.#render();
+  }
+
+  /**
+   * @param {Branch} branch @param {string} prefix @param {number} level @returns {Generator<Row>}
+   */
+  *#flatten(branch, prefix, level) {
+    this.#shown.push(branch);
+    const { page, starts } = branch;
+    if (!page && !branch.isLoading && !branch.error) branch.load().then(() => this.#render());
+    /** @param {string} text @param {string[]} wanted */
+    const pager = (text, wanted) => ({
+      id: text + prefix, text, level,
+      activate: async () => {
+        await branch.load(wanted);
+        this.#render();
+        this.focus(this.#rows.findIndex(row => row.entry && row.entry === branch.page?.entries[0]));
+      },
+    });
+    if (starts.length > 1) yield pager('Previous page', starts.slice(0, -1));
+    for (const entry of page?.entries ?? []) {
+      const id = link('keys', entry.key, !entry.kv);
+      const activate = () => {
+        // The first click on an open directory only selects it.
+        const toggles = !entry.kv && (id === this.#selected || !this.#open.has(entry.key));
+        location.hash = this.#selected = id;
+        if (toggles) this.#toggle(entry.key);
+      };
+      const text = label(entry.key.slice(prefix.length)) || '(empty name)';
+      yield { id, text, level, entry, activate };
+      const child = !entry.kv && this.#open.get(entry.key);
+      if (child) yield* this.#flatten(child, entry.key, level + 1);
+    }
+    const forward = this.#results ? 'Search further' : 'Next page';
+    if (page?.next) yield pager(forward, [...starts, page.next]);
+  }
+
+  #render() {
+    const hadFocus = this.#list.contains(document.activeElement);
+    const position = this.#rows.findIndex(row => row.id === this.#focused);
+    const top = this.#results ?? this.#root;
+    this.#shown = [];
+    this.#rows = [...this.#flatten(top, '', 1)];
+    if (!this.#rows.some(row => row.id === this.#focused)) {
+      this.#focused = (this.#rows[Math.max(position, 0)] ?? this.#rows.at(-1))?.id ?? '';
+    }
+    this.#elements = new Map(this.#rows.map(row => [row.id, this.#renderRow(row)]));
+    arrange(this.#list, [...this.#elements.values()]);
+    if (hadFocus) this.#elements.get(this.#focused)?.focus({ preventScroll: true });
+
+    const error = this.#shown.find(branch => branch.error)?.error;
+    if (error) patch(this.#status, notice('warn', error));
+    else if (this.#rows.length) patch(this.#status);
+    else if (!top.page) patch(this.#status, h('p', 'empty', 'Loading…'));
+    else if (this.#results) patch(this.#status, emptyState('No matches', 'Try another key name.'));
+    else patch(this.#status, emptyState('No keys', 'Keys that you can read will appear here.'));
+  }
+
+  /** @param {Row} row */
+  #renderRow({ id, text, level, entry, activate }) {
+    const element = this.#elements.get(id) ?? h('div', { role: 'treeitem' },
+      h('span', 'icon'), h('span', 'name'), h('span', 'badge warn'), h('span', 'muted'));
+    const [icon, name, ttl, count] = element.querySelectorAll('span');
+    element.className = entry ? '' : 'pager';
+    element.ariaLevel = `${level}`;
+    element.ariaSelected = `${id === this.#selected}`;
+    element.tabIndex = id === this.#focused ? 0 : -1;
+    element.style.setProperty('--level', `${level}`);
+    element.onclick = activate;
+    element.onfocus = () => {
+      this.#elements.get(this.#focused)?.setAttribute('tabindex', '-1');
+      this.#focused = id;
+      element.tabIndex = 0;
+    };
+    if (name.textContent !== text) element.ariaLabel = name.title = name.textContent = text;
+    if (entry) this.#countdowns.attach(ttl, entry);
+    if (entry && !entry.kv) {
+      const branch = this.#open.get(entry.key);
+      element.ariaExpanded = `${branch !== undefined}`;
+      count.textContent = branch?.page ? number(branch.page.count ?? 0) : (branch && '…') ?? '';
+      icon.onclick = event => {
+        event.stopPropagation();
+        this.#toggle(entry.key);
+      };
+    }
+    return element;
+  }
+
+  /** @param {KeyboardEvent} event */
+  #onKey(event) {
+    const at = this.#rows.findIndex(row => row.id === this.#focused);
+    if (at < 0 || event.altKey || event.ctrlKey || event.metaKey) return;
+    const { entry, level, activate } = this.#rows[at];
+    const directory = entry && !entry.kv ? entry.key : '';
+    const isOpen = this.#open.has(directory);
+    switch (event.key) {
+      case 'ArrowDown': this.focus(at + 1); break;
+      case 'ArrowUp': this.focus(at - 1); break;
+      case 'Home': this.focus(0); break;
+      case 'End': this.focus(this.#rows.length - 1); break;
+      case 'Enter': case ' ': activate(); break;
+      case 'ArrowRight':
+        if (isOpen) this.focus(at + 1);
+        else if (directory) this.#toggle(directory);
+        break;
+      case 'ArrowLeft':
+        if (isOpen) this.#toggle(directory);
+        else this.focus(this.#rows.slice(0, at).findLastIndex(row => row.level < level));
+        break;
+      default: return;
+    }
+    event.preventDefault();
+  }
+}
