@@ -10,12 +10,14 @@ mod generated {
     pub(crate) mod etcdserverpb;
     pub(crate) mod grpc_health_v1;
     pub(crate) mod mvccpb;
+    pub(crate) mod quoratepb;
     pub(crate) mod v3electionpb;
     pub(crate) mod v3lockpb;
 }
 
 pub use generated::{
-    authpb::*, etcdserverpb::*, grpc_health_v1::*, mvccpb::*, v3electionpb::*, v3lockpb::*,
+    authpb::*, etcdserverpb::*, grpc_health_v1::*, mvccpb::*, quoratepb::*, v3electionpb::*,
+    v3lockpb::*,
 };
 
 /// The encoded `FileDescriptorSet` of all services and messages.
