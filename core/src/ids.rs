@@ -50,8 +50,8 @@ number! {
     WriteSeq, "w{}"
 }
 number! {
-    /// The store's counter: the v2 index, and the revision of the v3 API to come. It moves by one
-    /// for each v2-visible event. The first change is 1.
+    /// The v2 index. It moves by one for each v2 event, and for each key that v3 changes. The first
+    /// change is 1. The v3 revision is a separate counter.
     Revision, "{}"
 }
 number! {

@@ -116,5 +116,5 @@ pub use ids::{
 };
 pub use input::Input;
 pub use output::{EndReason, HardState, Output, PeerFault, RequestError, Write};
-pub use replica::{Opening, Policy, Queues, Replica};
+pub use replica::{AutoCompaction, Opening, Policy, Queues, Replica};
 pub use time::{ClusterTime, Duration, Instant};

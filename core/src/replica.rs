@@ -2,10 +2,12 @@
 
 mod checkpoint;
 mod cluster;
+mod compaction;
 mod coordinator;
 mod expiry;
 mod first_index;
 mod forward;
+mod keepalive;
 mod leader;
 mod member_requests;
 mod policy;
@@ -14,6 +16,7 @@ mod requests;
 mod rounds;
 mod shutdown;
 mod snapshot;
+mod v3;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -21,6 +24,7 @@ use alloc::vec::Vec;
 
 use checkpoint::Schedule;
 use cluster::ClusterView;
+pub use compaction::AutoCompaction;
 use coordinator::Coordinator;
 use expiry::Expiry;
 use forward::{Fate, Forwards};
@@ -29,6 +33,7 @@ pub use policy::Policy;
 pub use queues::Queues;
 use requests::{Proposal, Requests};
 use rounds::Rounds;
+use v3::V3State;
 
 use crate::birth::BirthRecord;
 use crate::config::Config;
@@ -84,6 +89,7 @@ pub struct Replica {
     openings: BTreeMap<WatchId, Header>,
     requests: Requests,
     policy: Policy,
+    v3: V3State,
     /// Directory contents that belong to replies, until the driver takes them.
     listings: BTreeMap<RequestId, Listing>,
     /// Writes that another member has to put into the log.
@@ -193,6 +199,7 @@ impl Replica {
             openings: BTreeMap::new(),
             requests: Requests::default(),
             policy: Policy::default(),
+            v3: V3State::new(seed.rotate_left(32)),
             listings: BTreeMap::new(),
             checkpointed: store.applied(),
             trimmed: log_start.index.next(),
@@ -267,6 +274,9 @@ impl Replica {
             if let Some(output) = self.outbox.pop_front() {
                 return Some(output);
             }
+            if self.flush_keepalives(now) {
+                continue;
+            }
             self.tick(now);
             if let Some(output) = self.raft.poll(now) {
                 match self.on_raft(now, output) {
@@ -311,6 +321,8 @@ impl Replica {
             self.removal_query_deadline(),
             self.raft.is_delivery_paused().then_some(Instant::default()),
             self.drain_until,
+            self.v3.keepalives.deadline(),
+            self.compaction_deadline(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -384,7 +396,9 @@ impl Replica {
             return self.reply(request, Err(RequestError::Busy));
         }
         match query.consistency {
-            Consistency::Local { at_least } if at_least <= self.store.revision() => {
+            Consistency::Local { at_least }
+                if at_least <= self.store.revision() && !self.store.is_mid_entry() =>
+            {
                 self.answer(now, request, &query);
             }
             Consistency::Local { at_least } => {
@@ -397,7 +411,8 @@ impl Replica {
     fn on_cancel(&mut self, request: RequestId) {
         let leader = self.raft.leader();
         let not_leader = Err(RequestError::NotLeader { leader });
-        let result = if self.requests.cancel_proposal(request) {
+        let result = if self.requests.cancel_proposal(request) || self.v3.keepalives.cancel(request)
+        {
             Err(RequestError::Dropped)
         } else if let Some(fate) = self.forwards.cancel(request) {
             match fate {
@@ -447,9 +462,11 @@ impl Replica {
             RaftOutput::Fault { peer, fault } => return Some(Output::Fault { peer, fault }),
             RaftOutput::Commit(entries) => {
                 for entry in entries.iter() {
-                    if let Payload::Expire { limit, until } = entry.payload
-                        && !self.store.prepare_expiry(until.min(entry.stamp), limit)
-                    {
+                    let live_bytes = self.store.live_bytes();
+                    let is_ready = self.store.prepare(entry);
+                    self.schedule
+                        .freed(live_bytes.saturating_sub(self.store.live_bytes()));
+                    if !is_ready {
                         self.raft.pause_delivery();
                         break;
                     }
@@ -511,6 +528,7 @@ impl Replica {
                 Ok(Body::Done)
             }
         };
+        let outcome = self.store.take_v3();
         self.raft.applied(entry.id);
         if entry.payload.configuration().is_some() {
             self.on_membership_applied(now);
@@ -525,6 +543,7 @@ impl Replica {
             let after = self.raft.cluster_time(now).since(entry.stamp);
             // Whoever waits for what others left may wait elsewhere.
             self.expiry.inherits(self.store.last_lease(), after * 2);
+            self.expiry.term_start = entry.stamp;
         }
         if let Payload::Command(command) = &entry.payload {
             if let (Some(granted), true) = (command.granted(), is_own) {
@@ -532,12 +551,16 @@ impl Replica {
                 // Elsewhere it is answered once the news of it has got there.
                 let legs = if proposal.is_some() { 1 } else { 2 };
                 self.expiry.answered(entry.stamp + granted, stamped * legs);
+                for deadline in self.store.renewed_deadlines(command) {
+                    self.expiry.answered(deadline, stamped * legs);
+                }
             }
             if let Some(id) = &command.client {
-                self.reply_forwarded(now, id, &result);
+                self.reply_forwarded(now, id, &result, outcome.as_ref());
             }
         }
         if let Some(Proposal { request, .. }) = proposal {
+            self.v3.outcomes.extend(outcome.map(|it| (request, it)));
             self.reply_applied(now, request, result);
         }
     }
@@ -558,6 +581,15 @@ impl Replica {
 
     /// Answers one question that has what it waited for; whether there was one.
     fn answer_next(&mut self, now: Instant) -> bool {
+        if self.store.is_mid_entry() {
+            return false;
+        }
+        if !self.store.has_backlog()
+            && let Some((request, query)) = self.requests.unpark()
+        {
+            self.answer(now, request, &query);
+            return true;
+        }
         let (applied, revision) = (self.store.applied().index, self.store.revision());
         let Some((request, query)) = self.requests.answerable(applied, revision) else {
             return false;
@@ -567,6 +599,9 @@ impl Replica {
     }
 
     fn answer(&mut self, now: Instant, request: RequestId, query: &Query) {
+        if self.answer_v3(now, request, query) {
+            return;
+        }
         let found = self.store.list(&query.path, query.recursive);
         let found = found.map(|(mut tree, listing)| {
             match listing {
@@ -583,7 +618,10 @@ impl Replica {
 
     fn reply(&mut self, request: RequestId, result: Result<Response, RequestError>) {
         self.requests.release(request);
-        self.outbox.push_back(Output::Reply { request, result });
+        self.v3.reads.remove(&request);
+        if !self.reply_keepalives(request, &result) {
+            self.outbox.push_back(Output::Reply { request, result });
+        }
     }
 
     /// What the clock has made due.
@@ -592,6 +630,8 @@ impl Replica {
         self.maybe_activate(now);
         self.reserve_first_indexes(now);
         self.maybe_close(now);
+        self.maybe_compact(now);
+        self.v3.views.trim(now, &self.store);
         self.expiry.forget(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {
             let entry = self.expiry.entry(now, &self.raft, &self.store);

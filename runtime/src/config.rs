@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::wal::WalLimits;
-use quorate_core::{Config, Duration};
+use quorate_core::{AutoCompaction, Config, Duration};
 
 use crate::transport::{PeerTls, PeerTlsOptions};
 
@@ -105,6 +105,8 @@ pub struct ExtendedOptions {
     pub peer_tls: PeerTlsOptions,
     /// Writes to this member may not grow the live data beyond this many bytes.
     pub quota_bytes: Option<u64>,
+    /// `--auto-compaction-*`: how much v3 history to keep while this member leads.
+    pub auto_compaction: Option<AutoCompaction>,
     /// Whether a new cluster's first write gets index 3 instead of 1, as etcd clients expect.
     pub reserve_first_indexes: bool,
 }

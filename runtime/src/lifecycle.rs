@@ -20,6 +20,7 @@ use crate::driver::{Driver, policy};
 use crate::error::{Fatal, StartError};
 use crate::identity::cluster_secret;
 use crate::mailbox::inbox::Inbox;
+use crate::mailbox::v3::V3Shared;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
 use crate::node::Node;
@@ -193,6 +194,7 @@ fn live(
         membership: ArcSwap::from_pointee(start.membership.clone()),
         member_changes,
         is_removed: false.into(),
+        v3: V3Shared::new(data_dir.history()),
         leader: watch::Sender::new(None),
         transfer_timeout: 2 * options.core.election_timeout,
         format_gate: FormatGate::new((*data_dir).clone()),

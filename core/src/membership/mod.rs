@@ -37,8 +37,10 @@ impl ClusterFormat {
     pub const V1: Self = Self(1);
     /// Adds replicated membership, separate heartbeats and disk space reports.
     pub const V2: Self = Self(2);
+    /// Adds the v3 API: revisions, byte keys, shared leases and range permissions.
+    pub const V3: Self = Self(3);
     /// The highest format that this version supports.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
 }
 
 impl Default for ClusterFormat {

@@ -67,10 +67,7 @@ impl Payload {
         let Self::Command(command) = self else {
             return false;
         };
-        !matches!(
-            command.operation,
-            Operation::Delete(_) | Operation::Publish(_)
-        )
+        !command.operation.is_cleanup() && !matches!(command.operation, Operation::Publish(_))
     }
 
     /// The configuration that this entry puts in force, if any.

@@ -57,6 +57,8 @@ pub(super) struct Expiry {
     /// Leases through this one were granted by others, and last so much longer.
     inherited: LeaseId,
     inherited_slack: Duration,
+    /// v3 leases last renewed by this time are inherited too.
+    pub(super) term_start: ClusterTime,
 }
 
 impl Expiry {
@@ -75,6 +77,7 @@ impl Expiry {
             late: None,
             late_slack: Duration::ZERO,
             inherited: LeaseId(0),
+            term_start: ClusterTime::ZERO,
             inherited_slack: Duration::ZERO,
         }
     }
@@ -87,14 +90,14 @@ impl Expiry {
         if !leads || self.in_flight(raft, store) {
             return None;
         }
-        let (next, lease) = store.due_from(ClusterTime::ZERO).next()?;
+        let (next, lease) = self.due_from(store, ClusterTime::ZERO).next()?;
         let due = self.goes(next, lease).min(store.clock() + self.told_after);
         Some(raft.reaches(due).max(self.not_before))
     }
 
     /// The entry to propose now; `None` where all that is due is held back, and the time was told.
     pub(super) fn entry(&self, now: Instant, raft: &Raft, store: &Store) -> Option<Payload> {
-        let next = store.next_deadline()?;
+        let (next, _) = self.due_from(store, ClusterTime::ZERO).next()?;
         let now = raft.cluster_time(now);
         let horizon = self.horizon(now, next);
         // What stands in the log before the entry is not answered yet, and applied before it.
@@ -106,6 +109,31 @@ impl Expiry {
             return Some(Payload::Expire { limit, until });
         }
         (now >= store.clock() + self.told_after).then_some(Payload::Empty)
+    }
+
+    /// The deadlines of v2 TTLs and v3 leases from `since` on, in order. Clients choose the IDs of
+    /// leases, so each appears with the lowest ID if it is inherited, and otherwise the highest.
+    fn due_from(
+        &self,
+        store: &Store,
+        since: ClusterTime,
+    ) -> impl Iterator<Item = (ClusterTime, LeaseId)> {
+        let id = |renewed| {
+            LeaseId(if renewed <= self.term_start {
+                0
+            } else {
+                u64::MAX
+            })
+        };
+        let mut leases = store
+            .v3_due_from(since)
+            .map(move |(due, renewed)| (due, id(renewed)))
+            .peekable();
+        let mut ttls = store.due_from(since).peekable();
+        core::iter::from_fn(move || {
+            let ttl = ttls.next_if(|ttl| leases.peek().is_none_or(|lease| ttl <= lease));
+            ttl.or_else(|| leases.next())
+        })
     }
 
     /// When the first of all nodes, due at `next` by `lease`, may go, as far as the first hold
@@ -133,7 +161,9 @@ impl Expiry {
     /// in order.
     fn before_inherited(&self, now: ClusterTime, until: ClusterTime, store: &Store) -> ClusterTime {
         let held = now - self.inherited_slack + Duration::from_nanos(1);
-        let mut due = store.due_from(held).take_while(|&(due, _)| due <= until);
+        let mut due = self
+            .due_from(store, held)
+            .take_while(|&(due, _)| due <= until);
         let first = due.find(|&(_, lease)| lease <= self.inherited);
         first.map_or(until, |(due, _)| before(due))
     }

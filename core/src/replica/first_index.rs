@@ -40,7 +40,10 @@ impl Replica {
                 let operation = &command.operation;
                 is_new &= !matches!(
                     operation,
-                    Operation::Put(_) | Operation::Append(_) | Operation::Publish(_)
+                    Operation::Put(_)
+                        | Operation::Append(_)
+                        | Operation::V3(_)
+                        | Operation::Publish(_)
                 );
                 exists = (exists || *operation == create) && *operation != delete;
             }

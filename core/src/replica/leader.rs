@@ -7,7 +7,8 @@ use super::forward::Fate;
 use crate::ids::{Index, NodeId, RequestId, Term};
 use crate::output::{Output, RequestError};
 use crate::raft::{MessageBody, Payload};
-use crate::store::{Body, ClientRequest, Command, Operation, Refusal, StoreError};
+use crate::store::v3::Outcome;
+use crate::store::{Body, ClientRequest, Command, Refusal, StoreError};
 use crate::time::Instant;
 
 impl Replica {
@@ -18,8 +19,10 @@ impl Replica {
         if self.writes() >= self.config.proposals_max {
             return self.reply(request, Err(RequestError::Busy));
         }
-        if matches!(command.operation, Operation::Delete(_)) && self.raft.is_stalled_by_full_disk()
-        {
+        if self.refuse_undecodable(now, request, &command) {
+            return;
+        }
+        if command.operation.is_cleanup() && self.raft.is_stalled_by_full_disk() {
             return self.reply(request, Err(RequestError::DiskFull));
         }
         if let Err(error) = self.reserve_quota(now, request, &command) {
@@ -149,6 +152,7 @@ impl Replica {
         now: Instant,
         id: &ClientRequest,
         result: &Result<Body, StoreError>,
+        outcome: Option<&Outcome>,
     ) {
         let is_expired = matches!(result, Err(error) if matches!(error.reason, Refusal::Expired));
         let is_of_client = self.forwards.is_of_client(id);
@@ -159,6 +163,9 @@ impl Replica {
                 // behind that nobody remembers whether there were others.
                 self.reply(request, Err(RequestError::Dropped));
             } else {
+                self.v3
+                    .outcomes
+                    .extend(outcome.map(|it| (request, it.clone())));
                 self.reply_applied(now, request, result.clone());
             }
         }

@@ -7,7 +7,7 @@ use core::num::NonZeroUsize;
 
 use serde::{Deserialize, Serialize};
 
-use super::Replica;
+use super::{AutoCompaction, Replica};
 use crate::ids::{RequestId, Revision};
 use crate::output::RequestError;
 use crate::store::{Command, Listing, Refusal, SliceEvents, StoreError};
@@ -22,6 +22,8 @@ const PRESSURE_LOG_DIVISOR: usize = 8;
 pub struct Policy {
     /// Writes received by this member may not grow the live data beyond this many bytes.
     pub quota_bytes: Option<u64>,
+    /// As the leader, compact v3 history automatically.
+    pub auto_compaction: Option<AutoCompaction>,
     /// Large removals are recorded in history in steps of about this many nodes, one step per
     /// [`Input::Deadline`](crate::Input::Deadline).
     pub removal_step: Option<NonZeroUsize>,

@@ -7,6 +7,9 @@ use alloc::vec::Vec;
 use crate::ids::{Index, LogId, RequestId, Revision};
 use crate::store::{Command, Query};
 
+/// An index that is never applied, under which parked reads wait.
+const PARKED: Index = Index(u64::MAX);
+
 /// A write that this member put into its log as leader.
 #[derive(Clone, Debug)]
 pub(super) struct Proposal {
@@ -100,6 +103,21 @@ impl Requests {
     pub(super) fn wait_for_index(&mut self, at: Index, request: RequestId, query: Query) {
         self.indexes.insert((at, request), query);
         self.awaited.insert(request, Awaited::Index(at));
+    }
+
+    /// Holds a read until [`unpark`](Self::unpark) returns it.
+    pub(super) fn park(&mut self, request: RequestId, query: Query) {
+        self.wait_for_index(PARKED, request, query);
+    }
+
+    pub(super) fn unpark(&mut self) -> Option<(RequestId, Query)> {
+        let ((_, request), query) = self
+            .indexes
+            .last_entry()
+            .filter(|it| it.key().0 == PARKED)?
+            .remove_entry();
+        self.awaited.remove(&request);
+        Some((request, query))
     }
 
     pub(super) fn wait_for_revision(&mut self, at: Revision, request: RequestId, query: Query) {

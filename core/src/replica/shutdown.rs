@@ -21,6 +21,7 @@ impl Replica {
         }
         self.watches.stop(&self.store);
         self.drop_changes();
+        self.flush_keepalives(now);
         self.drop_arrived();
     }
 
@@ -65,6 +66,7 @@ impl Replica {
         self.stopping
             && self.outbox.is_empty()
             && !self.watches.has_work()
+            && !self.store.is_mid_entry()
             && self.drain_until.is_none()
             && self.requests.proposals() == 0
             && self.raft.is_settled()

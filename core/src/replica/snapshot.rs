@@ -46,6 +46,7 @@ impl Replica {
         }
         let before = self.store.applied().index;
         self.store.install(*store);
+        self.v3.views = Default::default();
         self.checkpointed = last;
         self.trimmed = last.index.next();
         self.schedule.superseded();

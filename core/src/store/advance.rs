@@ -41,12 +41,26 @@ impl Store {
         (self.cluster_format() >= ClusterFormat::V2).then_some(Revision(index.min(INDEX_MAX)))
     }
 
+    /// Moves a restored store to this v2 index, and its v3 revision by the same distance. All older
+    /// revisions count as compacted. Repeating the call changes nothing.
+    pub fn advance_restored(&mut self, index: u64) {
+        let (index, revision) = (index.min(INDEX_MAX), self.v3.revision);
+        let distance = index.saturating_sub(self.revision.0);
+        self.advance_index(Revision(index));
+        if self.has_v3() {
+            self.skip_to_revision(revision + distance.cast_signed());
+        }
+    }
+
     pub(super) fn advance_index(&mut self, to: Revision) {
         if to > self.revision {
             self.finish_backlog();
             self.history
                 .skip(&mut self.ledger, self.revision..to, self.applied.index);
             (self.revision, self.before) = (to, to);
+            if self.has_v3() {
+                self.skip_to_revision(self.v3.revision + 1);
+            }
         }
     }
 }

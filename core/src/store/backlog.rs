@@ -18,11 +18,12 @@ use super::command::Settings;
 use super::event::{Action, Audience, Event};
 use super::history::Place;
 use super::keyspace::Descendants;
+use super::tag::{RevisionTag, Visibility};
 use crate::ids::{ChangeId, Index, Revision};
 use crate::time::ClusterTime;
 
 /// Work is measured in units: one per row, plus one per this many bytes hashed.
-const BYTES_PER_UNIT: usize = 2048;
+pub(super) const BYTES_PER_UNIT: usize = 2048;
 
 /// Units of work done while applying an entry, so that small removals leave no backlog.
 const INLINE_UNITS: usize = 16;
@@ -32,6 +33,8 @@ pub(super) struct Backlog {
     tasks: VecDeque<Task>,
     /// While there are tasks: the revision through which history is complete.
     pub(super) recorded: Revision,
+    /// The same point as a v3 revision.
+    pub(super) recorded_v3: i64,
     /// Units of work per step; `None` finishes every entry at once.
     pub(super) step: Option<NonZeroUsize>,
 }
@@ -46,12 +49,14 @@ pub(super) enum Task {
         next: ChangeId,
         at: ClusterTime,
         action: Action,
+        v3_revision: Option<i64>,
     },
     /// Enforce the history limits as of the end of an entry.
     EndOfEntry {
         settings: Arc<Settings>,
         clock: ClusterTime,
         revisions: Range<Revision>,
+        v3_revisions: Range<i64>,
         index: Index,
     },
 }
@@ -67,7 +72,7 @@ impl Store {
     /// [`encode`](Self::encode) do not describe any applied index.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
-        !self.backlog.tasks.is_empty()
+        !self.backlog.tasks.is_empty() || self.is_mid_entry()
     }
 
     /// Does one step of deferred work. Calls `recorded` whenever an entry's events have become
@@ -79,9 +84,9 @@ impl Store {
         }
     }
 
-    /// Does all deferred work now.
+    /// Does all deferred work now. A [partly applied](Self::is_mid_entry) entry stays so.
     pub fn finish_backlog(&mut self) {
-        while self.has_backlog() {
+        while !self.backlog.tasks.is_empty() {
             self.work_off_backlog(|_| {});
         }
     }
@@ -95,14 +100,31 @@ impl Store {
         }
     }
 
-    /// Locates the event of `index`, leaving out the rows of a partly recorded entry.
+    pub(super) fn recorded_v3_revision(&self) -> i64 {
+        match self.has_backlog() {
+            true => self.backlog.recorded_v3,
+            false => self.v3.revision,
+        }
+    }
+
+    /// Locates the event of `index`.
     pub(super) fn place(&self, index: Revision) -> Option<Place<'_>> {
-        match self.history.place(index)? {
+        Some(self.recorded_part(self.history.place(index)?))
+    }
+
+    /// Locates the first row of a v3 revision.
+    pub(super) fn place_v3(&self, revision: i64) -> Place<'_> {
+        self.recorded_part(self.history.place_v3(revision))
+    }
+
+    /// Leaves out the rows of a partly recorded entry.
+    fn recorded_part<'a>(&self, place: Place<'a>) -> Place<'a> {
+        match place {
             Place::Hot(rows) if self.has_backlog() => {
                 let end = rows.partition_point(|row| row.id.revision <= self.backlog.recorded);
-                Some(Place::Hot(&rows[..end]))
+                Place::Hot(&rows[..end])
             }
-            place @ (Place::Hot(_) | Place::Cold(_)) => Some(place),
+            Place::Hot(_) | Place::Cold(_) => place,
         }
     }
 
@@ -125,6 +147,7 @@ impl Store {
             settings: self.settings.clone(),
             clock: self.clock,
             revisions: self.before..self.revision,
+            v3_revisions: self.v3.before..self.v3.revision,
             index: self.applied.index,
         });
         match self.backlog.step {
@@ -145,15 +168,24 @@ impl Store {
                     ref mut next,
                     at,
                     action,
+                    v3_revision,
                 } => {
                     let Some((path, taken)) = nodes.next() else {
                         continue;
                     };
-                    let node = self.state(taken.found());
+                    // A v3 lease may have changed since the removal, so a record omits its TTL.
+                    let node = self.leases.table().state(taken.found());
+                    let audience = v3_revision.map_or(Audience::Records, |revision| {
+                        Audience::Versioned(RevisionTag::removal(
+                            Visibility::Records,
+                            revision,
+                            taken.found().meta(),
+                        ))
+                    });
                     self.release(&node);
                     self.keyspace.write_off(&mut self.ledger, &path, taken);
                     let id = advance(next, 1);
-                    let event = Event::removal(id, at, action, Audience::Records, path, node);
+                    let event = Event::removal(id, at, action, audience, path, node);
                     self.backlog.tasks.push_front(task);
                     event
                 }
@@ -161,11 +193,13 @@ impl Store {
                     settings,
                     clock,
                     revisions,
+                    v3_revisions,
                     index,
                 } => {
+                    self.backlog.recorded_v3 = v3_revisions.end;
                     let (ledger, revision) = (&mut self.ledger, revisions.end);
                     self.history
-                        .settle(ledger, &settings, clock, revisions, index);
+                        .settle(ledger, &settings, clock, revisions, v3_revisions, index);
                     let floor = self.history.first_row().unwrap_or(ChangeId {
                         revision: revision.next(),
                         sub: 0,

@@ -3,6 +3,8 @@
 //! A backup holds what clients stored. It omits what belongs to one cluster: members, settings,
 //! watch history and the results kept for retried requests.
 
+mod export;
+
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -11,13 +13,17 @@ use core::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use super::keyspace::Found;
+use super::cluster::ClusterRow;
+use super::key::Key;
 use super::row::{FORMAT, weigh_encoded};
+use super::tag::Meta;
+use super::v3::{KEY_BYTES_MAX, KeyValue, Revisions, SharedLease};
 use super::{
     Auth, AuthHead, Changed, DirectoryRow, Head, KeyRow, LeaseRow, LoadError, Path, Role, Row,
-    RowKey, Snapshot, Store, User, Value,
+    RowKey, Store, User, Value, reserved,
 };
 use crate::ids::{ChangeId, Index, LeaseId, LogId, Revision, Term};
+use crate::membership::ClusterFormat;
 use crate::time::{ClusterTime, Duration};
 
 /// The log position of a restored state. It is above zero so that the log alone is never taken
@@ -31,7 +37,7 @@ pub const RESTORED_AT: LogId = LogId {
 /// above 2^53, and the cluster needs indexes to continue with.
 pub const INDEX_MAX: u64 = 1 << 52;
 
-/// One item of a backup. Records are sorted by variant, then by path or name.
+/// One item of a backup. Records are sorted by kind, then by path or name.
 ///
 /// The encoding is part of the file format: variants are only appended, and never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +65,31 @@ pub enum Record {
     User(String, User),
     /// A role, by name.
     Role(String, Role),
+    /// The v3 revision. It is the first record of a backup in cluster format 3, and only such a
+    /// backup has the variants below.
+    Revision(i64),
+    /// A key with its v3 fields, in place of `Key`.
+    Kv {
+        /// The key as v3 sees it.
+        kv: KeyValue,
+        /// Its v2 indexes and TTL, if it has a path.
+        node: Option<Node>,
+        /// Whether it was last written through v2.
+        by_v2: bool,
+    },
+    /// A directory that goes with its last child, sorted among the others.
+    TransientDirectory(Node),
+    /// A v3 lease.
+    Lease {
+        /// Its ID.
+        id: i64,
+        /// The granted seconds.
+        granted: i64,
+        /// The time that remained when the backup was taken.
+        remaining: Duration,
+    },
+    /// A reserved row of v3 authentication state: its name after the prefix, and its content.
+    AuthRow(Value, Value),
 }
 
 /// What keys and directories have in common.
@@ -79,8 +110,16 @@ impl Record {
     #[must_use]
     pub const fn node(&self) -> Option<&Node> {
         match self {
-            Self::Key { node, .. } | Self::Directory { node, .. } => Some(node),
-            Self::AuthEnabled | Self::User(..) | Self::Role(..) => None,
+            Self::Key { node, .. }
+            | Self::Directory { node, .. }
+            | Self::TransientDirectory(node) => Some(node),
+            Self::Kv { node, .. } => node.as_ref(),
+            Self::Revision(_)
+            | Self::Lease { .. }
+            | Self::AuthRow(..)
+            | Self::AuthEnabled
+            | Self::User(..)
+            | Self::Role(..) => None,
         }
     }
 
@@ -89,69 +128,31 @@ impl Record {
     pub const fn value(&self) -> Option<&Value> {
         match self {
             Self::Key { value, .. } => Some(value),
-            Self::Directory { .. } | Self::AuthEnabled | Self::User(..) | Self::Role(..) => None,
+            Self::Kv { kv, .. } => Some(&kv.value),
+            Self::TransientDirectory(_)
+            | Self::Revision(_)
+            | Self::Lease { .. }
+            | Self::AuthRow(..)
+            | Self::Directory { .. }
+            | Self::AuthEnabled
+            | Self::User(..)
+            | Self::Role(..) => None,
         }
     }
 
     fn row_key(&self) -> RowKey {
         match self {
             Self::Key { node, .. } => RowKey::Key(node.path.as_key().clone()),
-            Self::Directory { node, .. } => RowKey::Directory(node.path.as_key().clone()),
+            Self::Revision(_) => reserved::key(reserved::REVISIONS, &[]),
+            Self::Kv { kv, .. } => reserved::escape(&kv.key),
+            Self::Lease { id, .. } => SharedLease::row_key(*id),
+            Self::AuthRow(name, _) => reserved::key(reserved::AUTH, name),
+            Self::Directory { node, .. } | Self::TransientDirectory(node) => {
+                RowKey::Directory(node.path.as_key().clone())
+            }
             Self::AuthEnabled => RowKey::Auth,
             Self::User(name, _) => RowKey::User(name.clone()),
             Self::Role(name, _) => RowKey::Role(name.clone()),
-        }
-    }
-}
-
-impl Snapshot {
-    /// The records of a backup of this state, in order.
-    pub fn into_backup(self) -> impl Iterator<Item = Record> {
-        let auth = self.auth();
-        let mut auth_records = Vec::from_iter(auth.is_enabled().then_some(Record::AuthEnabled));
-        for (name, user) in auth.users() {
-            auth_records.push(Record::User(name.clone(), User::clone(user)));
-        }
-        for (name, role) in auth.roles() {
-            auth_records.push(Record::Role(name.clone(), Role::clone(role)));
-        }
-        // An iterator cannot borrow from a snapshot that it owns, so it works in batches.
-        const BATCH: usize = 256;
-        (0..)
-            .step_by(BATCH)
-            .map(move |start| self.node_records(start).take(BATCH).collect::<Vec<_>>())
-            .take_while(|batch| !batch.is_empty())
-            .flatten()
-            .chain(auth_records)
-    }
-
-    /// The records of all keys and then all directories, from position `start` on.
-    fn node_records(&self, start: usize) -> impl Iterator<Item = Record> {
-        let keys = self
-            .keyspace
-            .keys()
-            .iter_from(start)
-            .map(|(path, row)| Record::Key {
-                node: self.backup_node(path, Found::Key(row)),
-                version: row.version,
-                value: row.value.clone(),
-            });
-        // The first directory is the root.
-        let start = start.saturating_sub(self.key_count()) + 1;
-        let directories = self.keyspace.directories().iter_from(start);
-        keys.chain(directories.map(|(path, row)| Record::Directory {
-            node: self.backup_node(path, Found::Directory(row)),
-            explicit: row.explicit,
-        }))
-    }
-
-    fn backup_node(&self, path: &Value, found: Found<'_>) -> Node {
-        let (path, state) = self.node(path, found);
-        Node {
-            path,
-            created: state.created.index().0,
-            modified: state.modified.index().0,
-            ttl: state.lease.map(|lease| lease.deadline.since(self.clock())),
         }
     }
 }
@@ -212,11 +213,47 @@ impl RowBuilder {
             at: key.encode()[1..].escape_ascii().to_string(),
             what,
         };
-        if key <= self.previous {
+        let is_reserved = matches!(
+            record,
+            Record::Revision(_) | Record::Lease { .. } | Record::AuthRow(..)
+        );
+        let is_misplaced = match is_reserved {
+            true => self.deferred.contains_key(&key),
+            false => core::mem::replace(&mut self.previous, key.clone()) >= key,
+        };
+        if is_misplaced {
             return Err(invalid("the record is repeated or out of order"));
         }
-        self.previous = key.clone();
         let row = match record {
+            Record::Revision(current) => {
+                let cluster = ClusterRow::detached(ClusterFormat::V3).row();
+                self.deferred
+                    .extend(cluster.map(|row| (ClusterRow::key(), row)));
+                Revisions {
+                    current,
+                    compacted: None,
+                    retained: current,
+                }
+                .row()
+                .1
+            }
+            Record::Kv { kv, node, by_v2 } => {
+                let row = self.add_kv(kv, node, by_v2).map_err(invalid)?;
+                return Ok(Some(self.hash_row(&key, row.encode())));
+            }
+            Record::TransientDirectory(node) => Row::Directory(DirectoryRow {
+                changed: self.add_node(node).map_err(invalid)?.0,
+                children: 0,
+                lease: DirectoryRow::TRANSIENT,
+                explicit: false,
+            }),
+            Record::Lease {
+                granted, remaining, ..
+            } => reserved::row(&SharedLease {
+                ttl: granted,
+                deadline: ClusterTime::ZERO + remaining,
+            }),
+            Record::AuthRow(_, content) => reserved::encoded_row(content),
             Record::Key { version, .. } if version > INDEX_MAX => {
                 return Err(invalid("the version is out of range"));
             }
@@ -281,6 +318,36 @@ impl RowBuilder {
         rows
     }
 
+    fn add_kv(
+        &mut self,
+        kv: KeyValue,
+        node: Option<Node>,
+        by_v2: bool,
+    ) -> Result<Key, &'static str> {
+        let (changed, lease) = match node {
+            _ if !(1..=KEY_BYTES_MAX).contains(&kv.key.len()) => {
+                return Err("the key is empty or too long");
+            }
+            Some(node) if *node.path != *kv.key => return Err("its path differs from its key"),
+            Some(node) => self.add_node(Node {
+                ttl: node.ttl.filter(|_| kv.lease == 0),
+                ..node
+            })?,
+            None => (Changed::new(ChangeId::ZERO, ChangeId::ZERO), None),
+        };
+        let meta = Meta::of(&kv);
+        Ok(Key::new(
+            KeyRow {
+                changed,
+                version: 0,
+                lease,
+                value: kv.value,
+            },
+            meta,
+            by_v2,
+        ))
+    }
+
     /// Counts a node in its parent and grants its lease.
     fn add_node(&mut self, node: Node) -> Result<(Changed, Option<NonZeroU64>), &'static str> {
         if node.created > node.modified || node.modified > self.index {
@@ -314,7 +381,10 @@ impl RowBuilder {
 
     /// Encodes a row and adds it to the state hash.
     fn encode(&mut self, key: &RowKey, row: &Row) -> EncodedRow {
-        let row = row.encode();
+        self.hash_row(key, row.encode())
+    }
+
+    fn hash_row(&mut self, key: &RowKey, row: Vec<u8>) -> EncodedRow {
         self.hash = self
             .hash
             .wrapping_add(weigh_encoded(key, &row, &mut self.scratch));
@@ -333,24 +403,6 @@ pub fn load(index: u64, records: impl IntoIterator<Item = Record>) -> Result<Sto
         .filter_map(|record| builder.add(record).transpose());
     let keys: Vec<EncodedRow> = rows.collect::<Result<_, _>>()?;
     Store::load(keys.into_iter().chain(builder.finish()))
-}
-
-/// Raises the index in the encoded head row of a restored store. `None` if the row is malformed.
-#[must_use]
-pub fn advance_head(row: &[u8], index: u64) -> Option<Vec<u8>> {
-    let encode = |head: &Head, hash| {
-        Row::Head(Arc::new(Head {
-            hash,
-            ..head.clone()
-        }))
-        .encode()
-    };
-    let weight = |head: &Head| weigh_encoded(&RowKey::Head, &encode(head, 0), &mut Vec::new());
-    let mut head: Head = crate::codec::take(row).ok()?;
-    let other_rows = head.hash.wrapping_sub(weight(&head));
-    head.revision = head.revision.max(Revision(index.min(INDEX_MAX)));
-    head.oldest = Revision(head.revision.0.checked_add(1)?);
-    Some(encode(&head, other_rows.wrapping_add(weight(&head))))
 }
 
 const fn auth_row(enabled: bool) -> Row {

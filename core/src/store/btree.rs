@@ -16,7 +16,9 @@ const FANOUT: usize = if cfg!(test) { 8 } else { 32 };
 
 /// The size that a key or value contributes to the byte totals.
 pub(super) trait ByteSize {
-    fn byte_size(&self) -> u64;
+    fn byte_size(&self) -> u64 {
+        0
+    }
 }
 
 /// An ordered map.

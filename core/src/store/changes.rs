@@ -19,7 +19,8 @@ pub struct Changes {
     pub applied: LogId,
     /// The hash of the state they lead to.
     pub hash: u128,
-    /// The rows that changed; `None` is a row that is gone.
+    /// The rows that changed; `None` is a row that is gone. From cluster format 3 on, a key is
+    /// represented by the event that wrote it, and [`encode`](Self::encode) derives its row.
     pub rows: BTreeMap<RowKey, Option<Row>>,
     /// New rows of history's open slice, in order.
     pub history: Vec<Arc<Event>>,
@@ -47,7 +48,14 @@ impl Changes {
     /// removes. Encoded on demand, off the loop.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> + '_ {
         let encode = |(key, row): (&RowKey, &Option<Row>)| {
-            let row = row.as_ref().map(Row::encode);
+            let row = row.as_ref().map(|row| {
+                let key = if let Row::Event(event) = row {
+                    event.key_after()
+                } else {
+                    None
+                };
+                key.map_or_else(|| row.encode(), |key| key.encode())
+            });
             (key.encode(), row)
         };
         let before = self.rows.range(..RowKey::Auth).map(encode);
@@ -84,8 +92,10 @@ impl Store {
     /// Moves out what changed since it was last moved out.
     #[must_use]
     pub fn take_changes(&mut self) -> Changes {
+        assert!(!self.is_mid_entry(), "an entry is partly applied");
         self.finish_backlog();
         let mut rows = self.ledger.take();
+        rows.extend(self.revisions_row().map(|(key, row)| (key, Some(row))));
         rows.insert(
             RowKey::Head,
             Some(Row::Head(Arc::new(self.head(self.hash())))),
@@ -128,8 +138,13 @@ impl Store {
     #[must_use]
     pub fn hash(&self) -> u128 {
         let head = Row::Head(Arc::new(self.head(0)));
-        let (weight, _) = row::weigh(&RowKey::Head, &head, &mut Vec::new());
-        self.ledger.hash().wrapping_add(weight)
+        let mut scratch = Vec::with_capacity(128);
+        let rows = [(RowKey::Head, head)]
+            .into_iter()
+            .chain(self.revisions_row());
+        rows.fold(self.ledger.hash(), |hash, (key, row)| {
+            hash.wrapping_add(row::weigh(&key, &row, &mut scratch).0)
+        })
     }
 
     /// The same hash, computed from every row: for tests. Costs the whole state.
@@ -137,8 +152,8 @@ impl Store {
     pub fn recompute_hash(&self) -> u128 {
         let mut scratch = Vec::new();
         let mut hash = 0_u128;
-        for (key, row) in self.rows() {
-            hash = hash.wrapping_add(row::weigh(&key, &row, &mut scratch).0);
+        for (key, row) in self.rows(0) {
+            hash = hash.wrapping_add(row::weigh_encoded(&key, &row, &mut scratch));
         }
         for slice in self.history.slices() {
             hash = hash.wrapping_add(slice.hash);
@@ -148,10 +163,12 @@ impl Store {
 
     /// Every row as the tables hold it when all is saved: for tests. Costs the whole state.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_ {
-        let head = Row::Head(Arc::new(self.head(self.hash())));
-        let others = self.rows().filter(|(key, _)| *key != RowKey::Head);
-        let rows = core::iter::once((RowKey::Head, head)).chain(others);
-        rows.map(|(key, row)| (key.encode(), row.encode()))
+        let mut rows: Vec<_> = self
+            .rows(self.hash())
+            .map(|(key, row)| (key.encode(), row))
+            .collect();
+        rows.sort();
+        rows.into_iter()
     }
 
     fn head(&self, hash: u128) -> Head {
@@ -166,9 +183,9 @@ impl Store {
     }
 
     /// Every row, but for those of closed slices.
-    fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> + '_ {
+    fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         let once = [
-            (RowKey::Head, Row::Head(Arc::new(self.head(0)))),
+            (RowKey::Head, Row::Head(Arc::new(self.head(hash)))),
             (RowKey::Settings, Row::Settings(self.settings.clone())),
             (
                 RowKey::Configuration,
@@ -184,12 +201,21 @@ impl Store {
         once.into_iter()
             .chain(members)
             .chain(self.cluster.row().map(|row| (ClusterRow::key(), row)))
-            .chain(self.keyspace.rows())
+            .chain(self.revisions_row())
+            .chain(self.history.revision_rows())
+            .chain(self.keyspace.leases.rows())
+            .chain(self.keyspace.directory_rows())
             .chain(self.tombstones.rows())
             .chain(self.leases.rows())
             .chain(self.requests.rows())
             .chain(slices)
             .chain(events)
             .chain(self.auth.rows())
+            .map(|(key, row)| (key, row.encode()))
+            .chain(
+                self.keyspace
+                    .key_rows()
+                    .map(|(name, key)| (name, key.encode())),
+            )
     }
 }

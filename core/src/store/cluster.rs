@@ -1,17 +1,15 @@
 //! The store's record of the cluster format and the membership.
 //!
-//! It occupies one row of the key table, under a reserved key. No client can name that key, since
-//! every path starts with `/`. The row is absent in cluster format 1.
+//! It occupies one reserved row of the key table, which is absent in cluster format 1.
 
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 use core::mem;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Changed, KeyRow, Row, RowKey, Store, Value};
+use super::{KeyRow, Row, RowKey, Store, Value, reserved};
 use crate::codec;
-use crate::ids::{ChangeId, LogId};
+use crate::ids::LogId;
 use crate::membership::{ClusterFormat, Membership};
 use crate::raft::{Configuration, Entry, Payload};
 use crate::time::ClusterTime;
@@ -34,22 +32,20 @@ impl ClusterRow {
         (has_voters && decoded.format <= ClusterFormat::LATEST).then_some(decoded)
     }
 
+    /// The row of restored data, which has no members yet.
+    pub(super) const fn detached(format: ClusterFormat) -> Self {
+        Self {
+            format,
+            membership: None,
+        }
+    }
+
     pub(super) fn key() -> RowKey {
         RowKey::Key(Value::new(Self::KEY))
     }
 
     pub(super) fn row(&self) -> Option<Row> {
-        if *self == Self::default() {
-            return None;
-        }
-        let mut bytes = Vec::new();
-        codec::put(&mut bytes, self);
-        Some(Row::Key(KeyRow {
-            changed: Changed::new(ChangeId::ZERO, ChangeId::ZERO),
-            version: 1,
-            lease: None,
-            value: Value::from(bytes),
-        }))
+        (*self != Self::default()).then(|| reserved::row(self))
     }
 }
 
@@ -74,6 +70,9 @@ impl Store {
             format: self.cluster.format.max(membership.format()),
             membership: Some(membership.clone()),
         });
+        if self.cluster.format >= ClusterFormat::V3 && !self.has_v3() {
+            self.activate_v3();
+        }
         self.finish();
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Options are explicit here. The server's v2 layer maps HTTP parameters to them by etcd's rules.
 
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::auth::AuthEdit;
 use super::bytes::Value;
 use super::path::Path;
+use super::v3::Call;
 use crate::ids::{Index, NodeId, Revision};
 use crate::time::Duration;
 
@@ -32,9 +34,15 @@ impl Command {
     #[must_use]
     pub const fn granted(&self) -> Option<Duration> {
         match &self.operation {
-            Operation::Put(put) => put.ttl,
+            Operation::Put(put)
+            | Operation::Guarded {
+                write: GuardedWrite::Put(put),
+                ..
+            } => put.ttl,
+            Operation::V3(call) => call.request.granted(),
             Operation::Append(append) => append.ttl,
             Operation::Delete(_)
+            | Operation::Guarded { .. }
             | Operation::Configure(_)
             | Operation::Publish(_)
             | Operation::Authorize(_) => None,
@@ -49,7 +57,12 @@ impl Command {
             Some(ClientRequest::Numbered { .. }) | None => 0,
         };
         let operation = match &self.operation {
-            Operation::Put(put) => {
+            Operation::V3(call) => call.weight(),
+            Operation::Put(put)
+            | Operation::Guarded {
+                write: GuardedWrite::Put(put),
+                ..
+            } => {
                 let content = match &put.content {
                     Content::Value(value) => value.len(),
                     Content::Directory | Content::Kept => 0,
@@ -64,7 +77,11 @@ impl Command {
                 append.directory.as_key().len()
                     + append.value.as_ref().map_or(0, |value| value.len())
             }
-            Operation::Delete(delete) => {
+            Operation::Delete(delete)
+            | Operation::Guarded {
+                write: GuardedWrite::Delete(delete),
+                ..
+            } => {
                 let condition = match &delete.scope {
                     Scope::Matches(compare) => compare_weight(compare),
                     Scope::Key | Scope::EmptyDirectory | Scope::Tree => 0,
@@ -162,6 +179,51 @@ pub enum Operation {
     Publish(Publish),
     /// Change users and roles: all of it or nothing.
     Authorize(Vec<AuthEdit>),
+    /// A v3 write. Needs cluster format 3.
+    V3(Box<Call>),
+    /// A v2 write by a user who may change only one kind of node at its path. It is refused with
+    /// `NotAKey` or `NotADirectory` if the other kind is there. Needs cluster format 3.
+    Guarded {
+        /// Whether the permitted kind is a directory.
+        directory: bool,
+        /// The write.
+        write: GuardedWrite,
+    },
+}
+
+impl Operation {
+    /// Whether it is a client's write that a full disk accepts, since it adds no live data.
+    pub(crate) fn is_cleanup(&self) -> bool {
+        matches!(
+            self,
+            Self::Delete(_)
+                | Self::Guarded {
+                    write: GuardedWrite::Delete(_),
+                    ..
+                }
+        ) || matches!(self, Self::V3(call) if !call.request.adds_data())
+    }
+}
+
+/// The write of an [`Operation::Guarded`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+pub enum GuardedWrite {
+    /// As [`Operation::Put`].
+    Put(Put),
+    /// As [`Operation::Delete`].
+    Delete(Delete),
+}
+
+impl GuardedWrite {
+    /// The same write without the guard.
+    #[must_use]
+    pub fn to_operation(&self) -> Operation {
+        match self {
+            Self::Put(put) => Operation::Put(put.clone()),
+            Self::Delete(delete) => Operation::Delete(delete.clone()),
+        }
+    }
 }
 
 /// Write a key or a directory. Missing parent directories are made, unless [`When`] needs the node

@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::bytes::Value;
 use super::path::Path;
+use super::tag::{RevisionTag, Visibility};
 use crate::ids::{ChangeId, LeaseId};
 use crate::time::{ClusterTime, Duration};
 
 /// One change of one key or directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Unchecked")]
 pub struct Event {
     /// Its place in history.
     pub id: ChangeId,
@@ -22,12 +24,45 @@ pub struct Event {
     pub action: Action,
     /// Who sees it.
     pub audience: Audience,
-    /// Of what.
+    /// The node. In a history row that v2 does not see, it can be any v3 key.
     pub path: Path,
     /// What is there now. Of a removal: only `created`, `modified` and `directory` are of interest.
     pub node: NodeState,
     /// What was there before.
     pub previous: Option<NodeState>,
+}
+
+/// An [`Event`] as it is decoded, before its path is checked.
+#[derive(Deserialize)]
+struct Unchecked {
+    id: ChangeId,
+    at: ClusterTime,
+    action: Action,
+    audience: Audience,
+    path: Value,
+    node: NodeState,
+    previous: Option<NodeState>,
+}
+
+impl TryFrom<Unchecked> for Event {
+    type Error = &'static str;
+
+    fn try_from(row: Unchecked) -> Result<Self, Self::Error> {
+        let is_v3_only = matches!(row.audience, Audience::Versioned(tag) if tag.visibility == Visibility::Nobody);
+        let path = match is_v3_only && !row.path.is_empty() {
+            true => Path::unchecked(row.path),
+            false => Path::from_key(row.path).ok_or("not a clean path")?,
+        };
+        Ok(Self {
+            id: row.id,
+            at: row.at,
+            action: row.action,
+            audience: row.audience,
+            path,
+            node: row.node,
+            previous: row.previous,
+        })
+    }
 }
 
 impl Event {
@@ -115,8 +150,10 @@ pub enum Audience {
     /// A refresh: takes an index and a place in v2's window of events, wakes nobody.
     Nobody,
     /// The record of what went away with a directory: no v2 event, takes no index; tells which
-    /// watchers inside the directory are concerned, and the v3 API will show it.
+    /// watchers inside the directory are concerned.
     Records,
+    /// A history row from cluster format 3 on. Responses and watch events never have this audience.
+    Versioned(RevisionTag),
 }
 
 /// A key or a directory at one moment.
@@ -162,8 +199,8 @@ impl fmt::Display for Event {
         if let Some(previous) = &self.previous {
             write!(f, " was {previous}")?;
         }
-        match self.audience {
-            Audience::Everyone => Ok(()),
+        match self.audience.v2() {
+            Audience::Everyone | Audience::Versioned(_) => Ok(()),
             Audience::Nobody => write!(f, " (refresh)"),
             Audience::Records => write!(f, " (record)"),
         }

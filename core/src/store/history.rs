@@ -6,6 +6,8 @@
 //! applying entries, so replicas agree at each index. Caching is local: a closed slice may be
 //! dropped from memory once it is on disk, and is read back for watches that need it.
 
+mod revisions;
+
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -13,6 +15,8 @@ use core::mem;
 use core::ops::Range;
 
 use serde::{Deserialize, Serialize};
+
+pub(super) use revisions::Segment;
 
 use super::changes::ClosedSlice;
 use super::command::Settings;
@@ -128,7 +132,7 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
             let revision = rows.first()?.id.revision;
             let command;
             (command, rows) = rows.split_at(first(rows, |row| row.id.revision != revision));
-            let is_record = |row: &Event| row.audience == Audience::Records;
+            let is_record = |row: &Event| row.audience.v2() == Audience::Records;
             (events, records) = command.split_at(first(command, is_record));
         }
         let (event, others) = events
@@ -155,6 +159,8 @@ fn first(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
 #[derive(Clone, Debug)]
 struct Closed {
     info: Arc<SliceInfo>,
+    /// The v3 revision at its end; 0 before cluster format 3.
+    revision: i64,
     /// `None`: only on disk.
     events: Option<SliceEvents>,
     /// So many of its first rows may be in the tables on disk, from when it was open.
@@ -198,6 +204,8 @@ pub(super) struct History {
     closed_bytes: u64,
     open: Open,
     oldest: Revision,
+    /// The oldest v3 revision that the limits retain.
+    pub(super) v3_floor: i64,
     /// This member has deleted the files of the slices through this v2 index. Not replicated.
     pub(super) evicted: Revision,
     /// Slices that have left memory, if the caller wants to free them on another thread.
@@ -212,6 +220,7 @@ impl History {
             closed_bytes: 0,
             open: Open::default(),
             oldest: Revision(1),
+            v3_floor: 0,
             evicted: Revision::ZERO,
             garbage: None,
         }
@@ -235,6 +244,7 @@ impl History {
             history.closed.push_back(Closed {
                 info,
                 events: None,
+                revision: 0,
                 stored: 0,
                 closed_at: Index::ZERO,
                 fresh: false,
@@ -278,8 +288,8 @@ impl History {
             let dense = command.iter().zip(0..).all(|(row, sub)| row.id.sub == sub);
             let events = command
                 .iter()
-                .filter(|row| row.audience != Audience::Records);
-            let leading = first(command, |row| row.audience == Audience::Records);
+                .filter(|row| row.audience.v2() != Audience::Records);
+            let leading = first(command, |row| row.audience.v2() == Audience::Records);
             if !dense || leading == 0 || events.count() != leading {
                 return Err("a command's rows are incomplete");
             }
@@ -319,6 +329,7 @@ impl History {
         settings: &Settings,
         clock: ClusterTime,
         changes: Range<Revision>,
+        revisions: Range<i64>,
         at: Index,
     ) {
         let Range { start, end } = changes;
@@ -336,11 +347,15 @@ impl History {
             let by_count = Revision((end.0 + 1).saturating_sub(settings.history_events));
             self.oldest = self.oldest.max(by_count.min(start.next()));
         }
+        self.limit_revisions(settings, &revisions);
         while let Some(first) = self.closed.front().filter(|it| it.info.last_index <= start) {
             let too_old = clock.since(first.info.at) > settings.history_age;
             let too_many = self.closed_bytes + self.open.bytes > settings.history_bytes;
             if !(too_old || too_many || first.info.last_index < self.oldest) {
                 break;
+            }
+            if self.is_pinned(first, settings, revisions.end) {
+                return self.hide_pinned(settings, clock);
             }
             self.drop_first(ledger);
         }
@@ -364,11 +379,14 @@ impl History {
 
     /// The oldest v2 index that is retained and either in memory or on this member's disk.
     pub(super) fn oldest_available(&self) -> Revision {
+        self.last_evicted()
+            .map_or(self.oldest, |it| self.oldest.max(it.info.last_index.next()))
+    }
+
+    fn last_evicted(&self) -> Option<&Closed> {
         let is_gone = |it: &Closed| it.events.is_none() && it.info.last_index <= self.evicted;
-        match self.closed.partition_point(is_gone).checked_sub(1) {
-            Some(last) => self.oldest.max(self.closed[last].info.last_index.next()),
-            None => self.oldest,
-        }
+        self.closed
+            .get(self.closed.partition_point(is_gone).checked_sub(1)?)
     }
 
     /// The first change that is still kept, if any is. Not above the floor, but for an empty log.
@@ -485,14 +503,19 @@ impl History {
         });
         ledger.change(RowKey::Slice(info.id), None, Some(Row::Slice(info.clone())));
         self.closed_bytes += info.bytes;
-        self.closed.push_back(Closed {
+        let slice = Closed {
             info,
+            revision: last.v3_revision(),
             events: Some(open.events.into()),
             stored: open.stored,
             closed_at: at,
             fresh: true,
             durable: false,
-        });
+        };
+        if let Some((key, row)) = slice.revision_row() {
+            ledger.change(key, None, Some(row));
+        }
+        self.closed.push_back(slice);
     }
 
     fn drop_first(&mut self, ledger: &mut Ledger) {
@@ -503,6 +526,10 @@ impl History {
         self.closed_bytes -= slice.info.bytes;
         self.oldest = self.oldest.max(slice.info.last_index.next());
         ledger.subtract(slice.info.hash);
+        self.v3_floor = self.v3_floor.max(slice.floor_after());
+        if let Some((key, row)) = slice.revision_row() {
+            ledger.change(key, Some(row), None);
+        }
         // Not yet written as a file, but its rows may be in the tables: nothing else removes them.
         if let Some(events) = slice.events.as_ref().filter(|_| !slice.durable) {
             for row in &events[..slice.stored] {

@@ -1,9 +1,10 @@
 //! Tables `cur` and `dir`: keys and directories.
 
+mod restore;
+
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::mem;
 use core::num::NonZeroU64;
 use core::ops::Range;
 
@@ -12,9 +13,15 @@ use serde::{Deserialize, Serialize};
 use super::btree::{BTree, ByteSize, Detached};
 use super::bytes::Value;
 use super::error::Refusal;
+use super::event::{Event, NodeState};
+use super::key::{Key, Keys, Origin};
+use super::lease::LeaseTable;
 use super::ledger::Ledger;
 use super::path::Path;
+use super::reserved;
 use super::row::{Row, RowKey};
+use super::tag::Meta;
+use super::v3::{KeyRange, SharedLease, SharedLeases};
 use crate::ids::{ChangeId, LeaseId, Revision};
 
 /// Bytes counted for each node besides its path and value: about what it costs in memory.
@@ -80,23 +87,32 @@ pub struct DirectoryRow {
     pub changed: Changed,
     /// How many keys and directories are directly in it, hidden ones too.
     pub children: u64,
-    /// Its lease. Never zero, which costs no room.
+    /// Its TTL. The value 1 instead marks a parent that v3 created, which goes with its last child.
     pub lease: Option<NonZeroU64>,
     /// Whether it was asked for, or came as the parent of something.
     pub explicit: bool,
 }
 
+impl DirectoryRow {
+    /// The `lease` of a directory that lasts only as long as it has children.
+    pub(super) const TRANSIENT: Option<NonZeroU64> = NonZeroU64::new(1);
+
+    pub(super) fn is_transient(&self) -> bool {
+        self.lease == Self::TRANSIENT
+    }
+}
+
 /// A node as the tables hold it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Found<'a> {
-    Key(&'a KeyRow),
+    Key(&'a Key),
     Directory(&'a DirectoryRow),
 }
 
 /// A node that was taken out of the tables.
 #[derive(Clone, Debug)]
 pub(super) enum Taken {
-    Key(KeyRow),
+    Key(Key),
     Directory(DirectoryRow),
 }
 
@@ -112,29 +128,31 @@ impl Taken {
 impl Found<'_> {
     pub(super) fn changed(self) -> Changed {
         match self {
-            Self::Key(row) => row.changed,
+            Self::Key(row) => row.changed(),
             Self::Directory(row) => row.changed,
         }
     }
 
+    /// Its v2 TTL.
     pub(super) fn lease(self) -> Option<LeaseId> {
         match self {
-            Self::Key(row) => row.lease,
-            Self::Directory(row) => row.lease,
+            Self::Key(key) => key.ttl(),
+            Self::Directory(row) if row.is_transient() => None,
+            Self::Directory(row) => row.lease.map(|id| LeaseId(id.get())),
         }
-        .map(|id| LeaseId(id.get()))
+    }
+
+    pub(super) const fn meta(self) -> Option<Meta> {
+        match self {
+            Self::Key(key) => Some(key.meta()),
+            Self::Directory(_) => None,
+        }
     }
 }
 
 impl ByteSize for Value {
     fn byte_size(&self) -> u64 {
         self.len() as u64
-    }
-}
-
-impl ByteSize for KeyRow {
-    fn byte_size(&self) -> u64 {
-        NODE_OVERHEAD + self.value.byte_size()
     }
 }
 
@@ -147,13 +165,17 @@ impl ByteSize for DirectoryRow {
 /// The nodes that were below a removed directory, in path order.
 #[derive(Clone, Debug)]
 pub(super) struct Descendants {
-    keys: Detached<Value, KeyRow>,
+    keys: Detached<Value, Key>,
     directories: Detached<Value, DirectoryRow>,
 }
 
 impl Descendants {
     pub(super) const fn len(&self) -> usize {
         self.keys.len() + self.directories.len()
+    }
+
+    pub(super) const fn has_keys(&self) -> bool {
+        self.keys.len() > 0
     }
 }
 
@@ -173,13 +195,15 @@ impl Iterator for Descendants {
     }
 }
 
-/// Keys and directories. Cloning costs O(1).
+/// Keys, directories and v3 leases. Cloning costs O(1).
 ///
-/// Invariants: the root is a directory; the parent of every key and directory is a directory, whose
-/// `children` counts them; no path is both.
+/// Invariants: the root is a directory; the parent of every node with a path is a directory, whose
+/// `children` counts them; only transient directories are below a transient one. A directory
+/// shadows a key with the same path.
 #[derive(Clone, Debug)]
 pub(super) struct Keyspace {
-    keys: BTree<Value, KeyRow>,
+    keys: Keys,
+    pub(super) leases: SharedLeases,
     directories: BTree<Value, DirectoryRow>,
 }
 
@@ -187,7 +211,8 @@ impl Keyspace {
     /// Nothing but the root.
     pub(super) fn new(ledger: &mut Ledger) -> Self {
         let mut keyspace = Self {
-            keys: BTree::default(),
+            keys: Keys::default(),
+            leases: SharedLeases::default(),
             directories: BTree::default(),
         };
         let root = DirectoryRow {
@@ -200,32 +225,57 @@ impl Keyspace {
         keyspace
     }
 
-    /// Rebuilds the tables from saved rows, fastest in key order. The caller validates the result
-    /// with [`check`](Self::check).
-    ///
-    /// # Errors
-    /// A key that occurs twice.
-    pub(super) fn restore(
-        keys: Vec<(Value, KeyRow)>,
-        directories: Vec<(Value, DirectoryRow)>,
-    ) -> Result<Self, Value> {
-        Ok(Self {
-            keys: BTree::from_sorted(sorted(keys)?),
-            directories: BTree::from_sorted(sorted(directories)?),
-        })
+    /// Writes a key before cluster format 3, creating its missing parents.
+    pub(super) fn put_key(&mut self, ledger: &mut Ledger, path: &Path, row: KeyRow) {
+        self.insert_key(ledger, path, true, Key::legacy(row.clone()), Row::Key(row));
     }
 
-    /// Writes a key. A new one is counted in its parent, which is made if it is missing; `id` is
-    /// the change in whose course all this happens.
-    pub(super) fn put_key(&mut self, ledger: &mut Ledger, path: &Path, row: KeyRow, id: ChangeId) {
-        assert!(!path.is_root() && !self.directories.contains_key(&**path));
-        let key = path.as_key();
-        let new = Row::Key(row.clone());
-        let old = self.keys.insert(key.clone(), row);
-        if old.is_none() {
-            self.count_in(ledger, path, id);
+    /// Writes the key that a tagged history row describes, creating its missing parents.
+    pub(super) fn put_versioned(&mut self, ledger: &mut Ledger, row: &Arc<Event>, is_path: bool) {
+        let key = row.key_after().expect("the row is tagged");
+        self.insert_key(ledger, &row.path, is_path, key, Row::Event(row.clone()));
+    }
+
+    fn insert_key(
+        &mut self,
+        ledger: &mut Ledger,
+        path: &Path,
+        is_path: bool,
+        key: Key,
+        saved: Row,
+    ) {
+        let name = reserved::escape(path.as_key());
+        let (id, lease, origin) = (key.changed().modified(), key.lease(), key.origin);
+        ledger.add_key(&name, &key);
+        let old = self.keys.tree(is_path).insert(path.as_key().clone(), key);
+        match &old {
+            Some(old) => ledger.subtract_key(&name, old),
+            None if is_path => self.count_in(ledger, path, id, origin == Origin::V3),
+            None => {}
         }
-        ledger.change(RowKey::Key(key.clone()), old.map(Row::Key), Some(new));
+        ledger.save(name, saved);
+        self.leases
+            .reattach(path.as_key(), old.as_ref().map_or(0, Key::lease), lease);
+        if origin == Origin::V2 && old.is_none_or(|old| old.origin == Origin::V3) {
+            self.make_parents_permanent(ledger, path);
+        }
+    }
+
+    /// Removes an existing key, even a shadowed one.
+    pub(super) fn take_key(&mut self, ledger: &mut Ledger, path: &Path, is_path: bool) -> Key {
+        let key = self
+            .keys
+            .tree(is_path)
+            .remove(&**path)
+            .expect("the key exists");
+        if is_path {
+            self.count_out(ledger, path);
+        }
+        self.leases.reattach(path.as_key(), key.lease(), 0);
+        let name = reserved::escape(path.as_key());
+        ledger.subtract_key(&name, &key);
+        ledger.erase(name);
+        key
     }
 
     /// Writes a directory, like [`put_key`](Self::put_key).
@@ -236,10 +286,10 @@ impl Keyspace {
         row: DirectoryRow,
         id: ChangeId,
     ) {
-        assert!(!self.keys.contains_key(&**path), "a key is in the way");
         if !self.directories.contains_key(&**path) {
-            self.count_in(ledger, path, id);
+            self.count_in(ledger, path, id, false);
         }
+        self.make_parents_permanent(ledger, path);
         self.write_directory(ledger, path.as_key(), row);
     }
 
@@ -250,12 +300,11 @@ impl Keyspace {
         ledger: &mut Ledger,
         path: &Path,
     ) -> (Taken, Option<Box<Descendants>>) {
+        if !self.is_directory(path) {
+            return (Taken::Key(self.take_key(ledger, path, true)), None);
+        }
         self.count_out(ledger, path);
         let key = path.as_key().clone();
-        if let Some(row) = self.keys.remove(&key) {
-            ledger.change(RowKey::Key(key), Some(Row::Key(row.clone())), None);
-            return (Taken::Key(row), None);
-        }
         let row = self.directories.remove(&key).expect("the node exists");
         ledger.change(
             RowKey::Directory(key),
@@ -263,7 +312,7 @@ impl Keyspace {
             None,
         );
         let descendants = (row.children > 0).then(|| Descendants {
-            keys: self.keys.detach(ranks_below(&self.keys, path)),
+            keys: self.keys.paths.detach(ranks_below(&self.keys.paths, path)),
             directories: self
                 .directories
                 .detach(ranks_below(&self.directories, path)),
@@ -273,21 +322,22 @@ impl Keyspace {
 
     /// Takes a removed descendant out of the ledger. If its path has been written again since, the
     /// next checkpoint must keep the new row.
-    pub(super) fn write_off(&self, ledger: &mut Ledger, path: &Path, taken: Taken) {
-        let key = path.as_key().clone();
-        let (is_recreated, key, row) = match taken {
-            Taken::Key(row) => (
-                self.keys.contains_key(&key),
-                RowKey::Key(key),
-                Row::Key(row),
-            ),
-            Taken::Directory(row) => (
-                self.directories.contains_key(&key),
-                RowKey::Directory(key),
-                Row::Directory(row),
-            ),
+    pub(super) fn write_off(&mut self, ledger: &mut Ledger, path: &Path, taken: Taken) {
+        let name = path.as_key();
+        let (is_recreated, key) = match taken {
+            Taken::Key(row) => {
+                let (key, live) = (RowKey::Key(name.clone()), self.keys.paths.get(name));
+                ledger.subtract_key(&key, &row);
+                self.leases
+                    .reattach(name, row.lease(), live.map_or(0, Key::lease));
+                (live.is_some(), key)
+            }
+            Taken::Directory(row) => {
+                let key = RowKey::Directory(name.clone());
+                ledger.weigh_out(&key, &Row::Directory(row));
+                (self.is_directory(name), key)
+            }
         };
-        ledger.weigh_out(&key, &row);
         if !is_recreated {
             ledger.erase(key);
         }
@@ -295,26 +345,23 @@ impl Keyspace {
 
     /// The node at `path`, or the first thing on the way there that stops one.
     pub(super) fn find(&self, path: &Path) -> Result<Found<'_>, Refusal> {
-        if let Some(row) = self.keys.get(&**path) {
-            return Ok(Found::Key(row));
-        }
         if let Some(row) = self.directories.get(&**path) {
             return Ok(Found::Directory(row));
         }
-        if path
-            .parent()
-            .is_some_and(|parent| self.directories.contains_key(&*parent))
-        {
+        if let Some(row) = self.keys.paths.get(&**path) {
+            return Ok(Found::Key(row));
+        }
+        if parent(path).is_some_and(|parent| self.is_directory(parent)) {
             return Err(Refusal::NotFound(path.clone()));
         }
         // Which part of the way is missing, from the root down.
         let ancestors: Vec<_> = path.ancestors().collect();
         for ancestor in ancestors.into_iter().rev() {
-            if self.keys.contains_key(&*ancestor) {
-                return Err(Refusal::NotADirectory(ancestor));
-            }
-            if !self.directories.contains_key(&*ancestor) {
-                return Err(Refusal::NotFound(ancestor));
+            if !self.is_directory(&ancestor) {
+                return Err(match self.keys.paths.contains_key(&*ancestor) {
+                    true => Refusal::NotADirectory(ancestor),
+                    false => Refusal::NotFound(ancestor),
+                });
             }
         }
         unreachable!("all directories above {path} are there, but not its parent")
@@ -322,13 +369,44 @@ impl Keyspace {
 
     /// Whether the node at `path` exists and has this lease.
     pub(super) fn has_lease(&self, path: &Path, lease: LeaseId) -> bool {
-        let key = self.keys.get(&**path).map(Found::Key);
-        let found = key.or_else(|| self.directories.get(&**path).map(Found::Directory));
-        found.and_then(Found::lease) == Some(lease)
+        self.lease_holder(path, lease).is_some()
     }
 
-    pub(super) const fn keys(&self) -> &BTree<Value, KeyRow> {
+    /// The node at `path` that has this v2 TTL. It can be a shadowed key.
+    pub(super) fn lease_holder(&self, path: &Path, lease: LeaseId) -> Option<Found<'_>> {
+        let holds = |found: &Found<'_>| found.lease() == Some(lease);
+        let key = self.keys.paths.get(&**path).map(Found::Key).filter(holds);
+        key.or_else(|| {
+            self.directories
+                .get(&**path)
+                .map(Found::Directory)
+                .filter(holds)
+        })
+    }
+
+    /// A node as v2 shows it, with its own TTL or that of its v3 lease.
+    pub(super) fn state(&self, found: Found<'_>, ttls: &LeaseTable) -> NodeState {
+        let mut node = ttls.state(found);
+        if let Found::Key(key) = found
+            && key.lease() != 0
+        {
+            node.lease = self.leases.get(key.lease()).map(SharedLease::to_v2);
+        }
+        node
+    }
+
+    pub(super) fn is_directory(&self, path: &[u8]) -> bool {
+        self.directories.contains_key(path)
+    }
+
+    /// The keys as v3 sees them.
+    pub(super) const fn all(&self) -> &Keys {
         &self.keys
+    }
+
+    /// The keys that have a path, including shadowed ones.
+    pub(super) const fn keys(&self) -> &BTree<Value, Key> {
+        &self.keys.paths
     }
 
     pub(super) const fn directories(&self) -> &BTree<Value, DirectoryRow> {
@@ -337,29 +415,34 @@ impl Keyspace {
 
     /// The size of all nodes, including [`NODE_OVERHEAD`].
     pub(super) const fn bytes(&self) -> u64 {
-        self.keys.bytes() + self.directories.bytes()
+        self.keys.bytes() + self.directories.bytes() + self.leases.bytes()
     }
 
     /// How many keys are there.
     pub(super) fn key_count(&self) -> usize {
-        self.keys.len()
+        self.keys.paths.len() + self.keys.others.len()
     }
 
-    /// Every row of these tables.
-    pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
-        let keys = self.keys.iter();
-        let directories = self.directories.iter();
-        keys.map(|(key, row)| (RowKey::Key(key.clone()), Row::Key(row.clone())))
-            .chain(
-                directories.map(|(key, row)| {
-                    (RowKey::Directory(key.clone()), Row::Directory(row.clone()))
-                }),
-            )
+    /// Every key, under the name of its row.
+    pub(super) fn key_rows(&self) -> impl Iterator<Item = (RowKey, &Key)> {
+        self.keys
+            .range(&KeyRange::all())
+            .map(|(name, key)| (reserved::escape(name), key))
     }
 
-    /// All nodes, keys first.
+    pub(super) fn directory_rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
+        self.directories
+            .iter()
+            .map(|(key, row)| (RowKey::Directory(key.clone()), Row::Directory(row.clone())))
+    }
+
+    /// All nodes that have a path, keys first.
     pub(super) fn nodes(&self) -> impl Iterator<Item = (&Value, Found<'_>)> {
-        let keys = self.keys.iter().map(|(key, row)| (key, Found::Key(row)));
+        let keys = self
+            .keys
+            .paths
+            .iter()
+            .map(|(key, row)| (key, Found::Key(row)));
         keys.chain(
             self.directories
                 .iter()
@@ -367,62 +450,35 @@ impl Keyspace {
         )
     }
 
-    /// The invariants of this type that rows from outside could break. Says the first that is
-    /// broken.
-    pub(super) fn check(&self) -> Result<(), (Value, &'static str)> {
-        let mut counts: BTreeMap<&[u8], u64> = BTreeMap::new();
-        // Neighbours mostly have one parent, which is looked up once for all of them.
-        let mut family: (&[u8], u64) = (b"", 0);
-        for (key, found) in self.nodes() {
-            let broken = |what| Err((key.clone(), what));
-            if Path::from_key(key.clone()).is_none() {
-                return broken("not a clean path");
-            }
-            match (parent(key), found) {
-                (None, Found::Directory(_)) => {}
-                (None, Found::Key(_)) => return broken("the root is a key"),
-                (Some(parent), _) if parent == family.0 => family.1 += 1,
-                (Some(parent), _) if !self.directories.contains_key(parent) => {
-                    return broken("its parent is not a directory");
-                }
-                (Some(parent), _) => {
-                    let (before, count) = mem::replace(&mut family, (parent, 1));
-                    *counts.entry(before).or_default() += count;
-                }
-            }
-            if matches!(found, Found::Directory(_)) && self.keys.contains_key(key) {
-                return broken("both a key and a directory");
-            }
-        }
-        *counts.entry(family.0).or_default() += family.1;
-        if !self.directories.contains_key(b"/".as_slice()) {
-            return Err((Value::from("/"), "the root is missing"));
-        }
-        for (key, row) in self.directories.iter() {
-            if counts.get(&**key).copied().unwrap_or_default() != row.children {
-                return Err((key.clone(), "child count mismatch"));
-            }
-        }
-        Ok(())
-    }
-
     /// Counts a new child in its parent, which is made, with all above it, if it is missing.
-    fn count_in(&mut self, ledger: &mut Ledger, path: &Path, id: ChangeId) {
+    fn count_in(&mut self, ledger: &mut Ledger, path: &Path, id: ChangeId, is_transient: bool) {
         for ancestor in path.ancestors() {
-            assert!(!self.keys.contains_key(&*ancestor), "a key is in the way");
             let existing = self.directories.get(&*ancestor);
             let is_new = existing.is_none();
             // An implied parent: of this very change, and without an event.
             let mut row = existing.cloned().unwrap_or(DirectoryRow {
                 changed: Changed::new(id, id),
                 children: 0,
-                lease: None,
+                lease: DirectoryRow::TRANSIENT.filter(|_| is_transient),
                 explicit: false,
             });
             row.children += 1;
             self.write_directory(ledger, ancestor.as_key(), row);
             if !is_new {
                 return;
+            }
+        }
+    }
+
+    /// Keeps the directories that v2 writes into from vanishing with their last child.
+    fn make_parents_permanent(&mut self, ledger: &mut Ledger, path: &Path) {
+        for above in core::iter::successors(parent(path), |below| parent(below)) {
+            if let Some(row) = self.directories.get(above).filter(|row| row.is_transient()) {
+                let row = DirectoryRow {
+                    lease: None,
+                    ..row.clone()
+                };
+                self.write_directory(ledger, &Value::new(above), row);
             }
         }
     }

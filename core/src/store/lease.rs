@@ -54,7 +54,7 @@ impl LeaseTable {
         }
     }
 
-    /// A node as events and responses show it.
+    /// A node with its v2 TTL, but without a v3 lease.
     pub(super) fn state(&self, found: Found<'_>) -> NodeState {
         NodeState {
             value: match found {
@@ -170,7 +170,7 @@ impl Leases {
                 continue;
             }
             limit -= 1;
-            if keyspace.directories().contains_key(&**path) {
+            if matches!(keyspace.lease_holder(path, *id), Some(Found::Directory(_))) {
                 expiring.insert(path.clone());
             }
         }
@@ -181,11 +181,15 @@ impl Leases {
     }
 
     /// Dequeues the first live node that is due by `now`. The caller must remove it.
-    pub(super) fn pop_due(&mut self, keyspace: &Keyspace, now: ClusterTime) -> Option<Path> {
+    pub(super) fn pop_due(
+        &mut self,
+        keyspace: &Keyspace,
+        now: ClusterTime,
+    ) -> Option<(Path, LeaseId)> {
         while self.due.first()?.0 <= now {
             let (_, _, path, id) = self.due.pop_first()?;
             if keyspace.has_lease(&path, id) {
-                return Some(path);
+                return Some((path, id));
             }
         }
         None

@@ -4,7 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::mem;
 
-use super::row::{Row, RowKey, weigh};
+use super::key::Key;
+use super::row::{Row, RowKey, weigh, weigh_with};
 
 /// The scratch buffer is given back after a row larger than this, in bytes.
 const SCRATCH_MAX: usize = 1 << 16;
@@ -32,6 +33,25 @@ impl Ledger {
         let come = new.as_ref().map_or(0, |row| self.weigh_in(&key, row));
         self.rows.insert(key, new);
         (gone, come)
+    }
+
+    /// Adds a key to the hash only.
+    pub(super) fn add_key(&mut self, name: &RowKey, key: &Key) {
+        let (hash, length) = weigh_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
+        self.add(hash);
+        self.bytes += length;
+    }
+
+    /// Takes a key out of the hash only.
+    pub(super) fn subtract_key(&mut self, name: &RowKey, key: &Key) {
+        let (hash, length) = weigh_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
+        self.subtract(hash);
+        self.bytes = self.bytes.saturating_sub(length);
+    }
+
+    /// Has the next checkpoint write a row, without changing the hash.
+    pub(super) fn save(&mut self, key: RowKey, row: Row) {
+        self.rows.insert(key, Some(row));
     }
 
     /// Records a row that is kept elsewhere: only its hash counts here.

@@ -126,6 +126,8 @@ impl Level {
                 None => {
                     let (path, row) = directory?;
                     self.directories.start += 1;
+                    // Skip the key that the directory shadows.
+                    self.keys.start += usize::from(key.is_some_and(|key| key.0 == *path));
                     (path, Found::Directory(row))
                 }
             };

@@ -12,14 +12,19 @@ use super::bytes::Value;
 use super::cluster::ClusterRow;
 use super::event::Event;
 use super::history::{History, SliceInfo};
+use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow, Keyspace};
 use super::lease::{LeaseRow, Leases};
 use super::ledger::Ledger;
 use super::request::{RequestKey, Requests};
+use super::reserved;
 use super::row::{FORMAT, Head, Row, RowKey};
 use super::tombstones::Tombstones;
+use super::v3::{Revisions, SharedLease, SharedLeases, TTL_MAX};
 use super::{Member, Settings, Store, StoreStats};
+use crate::codec;
 use crate::ids::{ChangeId, LeaseId, NodeId};
+use crate::membership::ClusterFormat;
 use crate::raft::Configuration;
 
 /// Counters beyond this are damage: no store gets there, and they could overflow.
@@ -112,7 +117,10 @@ impl Store {
 #[derive(Default)]
 struct Saved {
     ledger: Ledger,
-    keys: Vec<(Value, KeyRow)>,
+    keys: Vec<(Value, Key)>,
+    revisions: Revisions,
+    slice_revisions: BTreeMap<u64, i64>,
+    shared_leases: SharedLeases,
     directories: Vec<(Value, DirectoryRow)>,
     tombstones: Vec<(Value, ChangeId)>,
     requests: Requests,
@@ -131,8 +139,17 @@ impl Saved {
     fn read(&mut self, key: &[u8], row: &[u8]) -> Result<(), LoadError> {
         let escaped = || key.escape_ascii().to_string();
         let row_key = RowKey::decode(key).ok_or_else(|| LoadError::Key { key: escaped() })?;
+        if let RowKey::Key(name) = &row_key
+            && let Some(name) = reserved::unescape(name)
+        {
+            let key = Key::decode(row).ok_or_else(|| LoadError::Row { key: escaped() })?;
+            self.ledger.add_key(&row_key, &key);
+            self.keys.push((name, key));
+            return Ok(());
+        }
         let row = Row::decode(&row_key, row).ok_or_else(|| LoadError::Row { key: escaped() })?;
-        let elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_));
+        let elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_))
+            || matches!(&row_key, RowKey::Key(name) if **name == *reserved::REVISIONS);
         let bytes = match elsewhere {
             true => 0,
             false => self.ledger.weigh_in(&row_key, &row),
@@ -150,13 +167,9 @@ impl Saved {
             (RowKey::Member(node), Row::Member(member)) => {
                 self.members.insert(node, member).is_none()
             }
-            (RowKey::Key(key), Row::Key(row)) if *key == *ClusterRow::KEY => {
-                self.cluster =
-                    ClusterRow::decode(&row).ok_or_else(|| LoadError::Row { key: escaped() })?;
-                true
-            }
-            (RowKey::Key(key), Row::Key(row)) => {
-                self.keys.push((key, row));
+            (RowKey::Key(key), Row::Key(row)) if !key.starts_with(reserved::AUTH) => {
+                self.read_reserved(&key, &row)
+                    .ok_or_else(|| LoadError::Row { key: escaped() })?;
                 true
             }
             (RowKey::Tombstone(key), Row::Tombstone(id)) => {
@@ -199,6 +212,24 @@ impl Saved {
             .ok_or_else(|| inconsistent(escaped(), TWICE))
     }
 
+    fn read_reserved(&mut self, name: &[u8], row: &KeyRow) -> Option<()> {
+        if name == ClusterRow::KEY {
+            self.cluster = ClusterRow::decode(row)?;
+        } else if name == reserved::REVISIONS {
+            self.revisions = codec::take(&row.value).ok()?;
+        } else if let Some(id) = name.strip_prefix(reserved::LEASE) {
+            let id = i64::from_be_bytes(id.try_into().ok()?);
+            let lease: SharedLease = codec::take(&row.value).ok()?;
+            (id != 0 && (1..=TTL_MAX).contains(&lease.ttl)).then_some(())?;
+            self.shared_leases.replace(id, Some(lease));
+        } else {
+            let index = u64::from_be_bytes(name.strip_prefix(reserved::SLICE)?.try_into().ok()?);
+            self.slice_revisions
+                .insert(index, codec::take(&row.value).ok()?);
+        }
+        Some(())
+    }
+
     fn into_store(mut self) -> Result<Store, LoadError> {
         let head = self.head.take().ok_or(LoadError::NoHead)?;
         if head.format != FORMAT {
@@ -209,7 +240,8 @@ impl Saved {
             .index
             .0
             .max(head.applied.term.0)
-            .max(head.revision.0);
+            .max(head.revision.0)
+            .max(self.revisions.current.cast_unsigned());
         if largest > COUNTER_MAX || head.oldest.0 > COUNTER_MAX {
             return Err(inconsistent("head", "a counter is out of range"));
         }
@@ -217,15 +249,17 @@ impl Saved {
         self.events.sort_by_key(|event| event.id);
         let slices = core::mem::take(&mut self.slices);
         let events = core::mem::take(&mut self.events);
-        let keyspace = Keyspace::restore(self.keys, self.directories)
+        let keyspace = Keyspace::restore(self.keys, self.directories, self.shared_leases)
             .map_err(|key| inconsistent(key, TWICE))?;
         let tombstones =
             Tombstones::restore(self.tombstones).map_err(|key| inconsistent(key, TWICE))?;
-        let history = History::restore(&mut self.ledger, head.oldest, slices, events);
+        let mut history = History::restore(&mut self.ledger, head.oldest, slices, events);
+        history.v3_floor = self.revisions.retained;
         let mut store = Store {
             keyspace,
             tombstones,
             backlog: Backlog::default(),
+            v3: self.revisions.into_state(),
             leases: Leases::default(),
             requests: self.requests,
             history,
@@ -250,8 +284,16 @@ impl Saved {
         }
         let broken = |what| inconsistent("history", what);
         store.history.check(head.revision).map_err(broken)?;
+        let is_active = store.cluster_format() >= ClusterFormat::V3;
+        if is_active != store.has_v3()
+            || !store
+                .history
+                .restore_revisions(self.slice_revisions, store.v3.revision)
+        {
+            return Err(broken("inconsistent v3 revisions"));
+        }
         let broken = |(key, what): (Value, _)| inconsistent(key, what);
-        store.keyspace.check().map_err(broken)?;
+        store.keyspace.check(store.v3.revision).map_err(broken)?;
         let is_live = |key: &&Value| store.keyspace.keys().contains_key(*key);
         if let Some(key) = store.tombstones.keys().find(is_live) {
             return Err(inconsistent(key, "a key has a tombstone"));
@@ -266,8 +308,7 @@ impl Store {
     fn attach(&mut self, leases: Vec<(LeaseId, LeaseRow)>) -> Result<(), LoadError> {
         let mut attached = 0_usize;
         for (id, row) in leases {
-            let found = self.keyspace.find(&row.path).ok();
-            let Some(node) = found.filter(|node| node.lease() == Some(id)) else {
+            let Some(node) = self.keyspace.lease_holder(&row.path, id) else {
                 return Err(inconsistent(&row.path, "lease belongs to another key"));
             };
             let created = node.changed().created();

@@ -7,6 +7,7 @@
 //! | `hist` | history, written through backlog |
 //! | `req` | request |
 //! | `meta` | here, auth |
+//! | v3 revisions and leases | [`v3`], in reserved rows; tag holds the v3 fields of history |
 //!
 //! `row` defines the tables' rows; `ledger`, `changes` and `load` save and restore them.
 //!
@@ -29,6 +30,7 @@ mod command;
 mod error;
 mod event;
 mod history;
+mod key;
 mod keyspace;
 mod lease;
 mod ledger;
@@ -39,11 +41,14 @@ mod query;
 mod read;
 mod remove;
 mod request;
+mod reserved;
 mod row;
 mod snapshot;
 mod space;
 mod stats;
+mod tag;
 mod tombstones;
+pub mod v3;
 mod watch;
 mod watches;
 mod write;
@@ -59,8 +64,8 @@ pub use auth::{Access, Auth, AuthEdit, AuthHead, Grant, NodeKinds, Permissions, 
 pub use bytes::Value;
 pub use changes::{Changes, ClosedSlice};
 pub use command::{
-    Append, ClientRequest, Command, Compare, Content, Delete, Operation, Publish, Put, Scope,
-    Settings, When,
+    Append, ClientRequest, Command, Compare, Content, Delete, GuardedWrite, Operation, Publish,
+    Put, Scope, Settings, When,
 };
 pub use error::{Refusal, StoreError};
 pub use event::{Action, Audience, Event, Lease, NodeState};
@@ -76,6 +81,7 @@ pub use row::{Head, Row, RowKey};
 pub use snapshot::Snapshot;
 pub use space::slices_to_evict;
 pub use stats::{Count, StoreStats};
+pub use tag::RevisionTag;
 pub use watch::{Filter, WatchOutput};
 pub use watches::Watches;
 
@@ -124,6 +130,7 @@ pub struct Store {
     keyspace: Keyspace,
     tombstones: Tombstones,
     backlog: Backlog,
+    v3: v3::State,
     leases: Leases,
     history: History,
     requests: Requests,
@@ -162,6 +169,7 @@ impl Store {
             keyspace: Keyspace::new(&mut ledger),
             tombstones: Tombstones::default(),
             backlog: Backlog::default(),
+            v3: v3::State::default(),
             leases: Leases::default(),
             history: History::new(),
             requests: Requests::default(),
@@ -193,20 +201,21 @@ impl Store {
         command: &Command,
     ) -> Result<Applied, StoreError> {
         self.begin(id, stamp);
-        let result = match &command.client {
-            Some(request) => self.answer(request, command),
-            None => self.perform(command).map(|event| self.done(event)),
+        let result = match (&command.operation, &command.client) {
+            (Operation::V3(call), _) => self.apply_v3(command, call),
+            (_, Some(request)) => self.answer(request, command),
+            (_, None) => self.perform(command).map(|event| self.done(event)),
         };
         self.finish();
         result
     }
 
     /// Removes what was due by `until`, and by `stamp`: at most `limit` nodes, each with all that
-    /// is in it, in order of (deadline, creation, path). Returns how many v2 events that made; none
+    /// is in it, in order of (deadline, creation, path). v3 leases follow. Returns the count; zero
     /// is not an error: what was due when the entry was proposed may be refreshed or gone by now.
     pub fn expire(&mut self, id: LogId, stamp: ClusterTime, limit: u32, until: ClusterTime) -> u32 {
         self.begin(id, stamp);
-        let expired = self.remove_due(until.min(stamp), limit);
+        let expired = self.expire_due(until.min(stamp), limit);
         self.stats.expired += u64::from(expired);
         self.finish();
         expired
@@ -230,6 +239,9 @@ impl Store {
         self.begin(id, stamp);
         self.leases
             .grant_anew(&mut self.ledger, &self.keyspace, since, stamp);
+        self.keyspace
+            .leases
+            .restart_since(&mut self.ledger, since, stamp);
         self.finish();
     }
 
@@ -365,6 +377,9 @@ impl Store {
     }
 
     fn begin(&mut self, id: LogId, stamp: ClusterTime) {
+        if self.resume(id) {
+            return;
+        }
         assert_eq!(
             id.index,
             self.applied.index.next(),
@@ -384,6 +399,9 @@ impl Store {
         self.clock = stamp;
         self.before = self.revision;
         self.backlog.recorded = self.recorded_revision();
+        self.backlog.recorded_v3 = self.recorded_v3_revision();
+        self.v3.before = self.v3.revision;
+        self.v3.outcome = None;
     }
 
     /// Ends every entry: enforces the limits on history and on stored responses.
@@ -442,6 +460,10 @@ impl Store {
             Operation::Put(put) => self.put(put).map(Some),
             Operation::Append(append) => self.append(append).map(Some),
             Operation::Delete(delete) => self.delete(delete).map(Some),
+            Operation::Guarded { directory, write } => {
+                self.write_guarded(*directory, write).map(Some)
+            }
+            Operation::V3(_) => unreachable!("`apply` handles v3 commands"),
             Operation::Configure(settings) => {
                 self.configure(settings);
                 Ok(None)
@@ -458,9 +480,9 @@ impl Store {
         };
         self.stats.count(&command.operation, outcome.is_ok());
         let events = u64::from(matches!(outcome, Ok(Some(_))));
-        assert_eq!(
-            self.revision,
-            before.plus(events),
+        // A removal takes a second index if it reveals a shadowed key.
+        assert!(
+            (before.plus(events)..=before.plus(2 * events)).contains(&self.revision),
             "the counter counts v2 events"
         );
         outcome.map_err(|reason| self.refusal(reason))

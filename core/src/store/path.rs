@@ -48,6 +48,16 @@ impl Path {
         is_clean(&key).then_some(Self(key))
     }
 
+    /// Wraps any key for a history row. Unless the key is clean, v2 must never see that row.
+    pub(super) const fn unchecked(key: Value) -> Self {
+        Self(key)
+    }
+
+    /// Whether v2 can address a key with this name.
+    pub(super) fn can_name_key(name: &[u8]) -> bool {
+        name.len() > 1 && is_clean(name)
+    }
+
     /// The child called `name`, if that is a name and the path does not become too long.
     #[must_use]
     pub fn try_child(&self, name: &[u8]) -> Option<Self> {

@@ -45,11 +45,11 @@ impl Store {
     /// The v2 index of a key's last event; `None` if there is no such key.
     pub(super) fn key_changed(&self, path: &Path) -> Option<Revision> {
         let row = self.keyspace.keys().get(&**path)?;
-        Some(row.changed.modified().index())
+        (!self.keyspace.is_directory(path)).then(|| row.changed().modified().index())
     }
 
     /// A node as events and responses show it.
     pub(super) fn state(&self, found: Found<'_>) -> NodeState {
-        self.leases.table().state(found)
+        self.keyspace.state(found, self.leases.table())
     }
 }

@@ -14,8 +14,9 @@ use super::error::Refusal;
 use super::event::{Action, Audience, Event, NodeState};
 use super::keyspace::{Descendants, Found};
 use super::path::Path;
+use super::tag::{Meta, RevisionTag, Visibility};
 use super::write::compare_with;
-use crate::ids::Revision;
+use crate::ids::{ChangeId, LeaseId, Revision};
 use crate::time::ClusterTime;
 
 /// Orphaned leases dequeued in one step before an expiry.
@@ -25,6 +26,7 @@ const ORPHANS_PER_STEP: usize = 1024;
 pub(super) struct Removed {
     path: Path,
     node: NodeState,
+    meta: Option<Meta>,
     descendants: Option<Box<Descendants>>,
 }
 
@@ -52,6 +54,9 @@ impl Store {
             }
         }
         let top = self.take_node(path);
+        if self.has_v3() {
+            return Ok(self.publish_versioned_removal(top, action).to_v2());
+        }
         let events = self.publish_removals(alloc::vec![top], action);
         Ok(events
             .into_iter()
@@ -61,7 +66,7 @@ impl Store {
 
     /// Dequeues some of the orphaned leases that an expiry would have to skip, and returns whether
     /// none is left. That expiry must be the next entry applied; its result is unaffected.
-    pub(crate) fn prepare_expiry(&mut self, until: ClusterTime, limit: u32) -> bool {
+    pub(super) fn prepare_expiry(&mut self, until: ClusterTime, limit: u32) -> bool {
         self.backlog.step.is_none()
             || self
                 .leases
@@ -75,14 +80,50 @@ impl Store {
         let mut tops = Vec::new();
         let mut removed = 0;
         while removed < limit
-            && let Some(path) = self.leases.pop_due(&self.keyspace, until)
+            && let Some((path, lease)) = self.leases.pop_due(&self.keyspace, until)
         {
-            tops.push(self.take_node(&path));
+            if self.has_v3() {
+                self.expire_versioned(&path, lease);
+            } else {
+                tops.push(self.take_node(&path));
+            }
             removed += 1;
         }
-        let events = self.publish_removals(tops, Action::Expire);
-        assert_eq!(events.len() as u64, u64::from(removed), "one event each");
+        self.publish_removals(tops, Action::Expire);
         removed
+    }
+
+    fn expire_versioned(&mut self, path: &Path, lease: LeaseId) {
+        if let Some(Found::Key(_)) = self.keyspace.lease_holder(path, lease) {
+            self.delete_v3(path.as_key().clone(), self.v3.revision + 1, Action::Expire);
+        } else {
+            let top = self.take_node(path);
+            self.publish_versioned_removal(top, Action::Expire);
+        }
+    }
+
+    /// Records a removal in cluster format 3. It takes one v3 revision if it removes any key.
+    fn publish_versioned_removal(&mut self, top: Removed, action: Action) -> Arc<Event> {
+        let (id, at) = (self.next_change(), self.clock);
+        let has_keys = top.meta.is_some() || top.descendants.iter().any(|it| it.has_keys());
+        let revision = self.v3.revision + i64::from(has_keys);
+        let tag = RevisionTag::removal(Visibility::Everyone, revision, top.meta);
+        let row = Event::removal(id, at, action, Audience::Versioned(tag), top.path, top.node);
+        self.record_versioned(row.clone());
+        if let Some(nodes) = top.descendants {
+            self.defer(Task::Records {
+                nodes,
+                next: ChangeId { sub: 1, ..id },
+                at,
+                action,
+                v3_revision: Some(revision),
+            });
+        }
+        if top.meta.is_none() {
+            self.reveal(&row.path);
+        }
+        self.prune_parents(&row.path);
+        row
     }
 
     /// Takes the node at `path` and its subtree out of the keyspace, and releases its own lease.
@@ -93,6 +134,7 @@ impl Store {
         Removed {
             path: path.clone(),
             node,
+            meta: taken.found().meta(),
             descendants,
         }
     }
@@ -117,6 +159,7 @@ impl Store {
                 next,
                 at,
                 action,
+                v3_revision: None,
             });
         }
         self.revision = Revision(self.revision.0 + events.len() as u64);

@@ -16,6 +16,7 @@ use super::bytes::Value;
 use super::command::Settings;
 use super::event::Event;
 use super::history::{SliceId, SliceInfo};
+use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow};
 use super::lease::LeaseRow;
 use super::request::{Answer, Session};
@@ -202,6 +203,7 @@ impl Row {
     }
 
     /// Reads back the row of `key`; `None` where the bytes are none, or more than one.
+    /// A key's v3 fields are left out.
     #[must_use]
     pub fn decode(key: &RowKey, bytes: &[u8]) -> Option<Self> {
         Some(match key {
@@ -209,7 +211,7 @@ impl Row {
             RowKey::Settings => Self::Settings(Arc::new(codec::take(bytes).ok()?)),
             RowKey::Configuration => Self::Configuration(Arc::new(codec::take(bytes).ok()?)),
             RowKey::Member(_) => Self::Member(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Key(_) => Self::Key(codec::take(bytes).ok()?),
+            RowKey::Key(_) => Self::Key(Key::decode(bytes).and(postcard::from_bytes(bytes).ok())?),
             RowKey::Tombstone(_) => Self::Tombstone(codec::take(bytes).ok()?),
             RowKey::Directory(_) => Self::Directory(codec::take(bytes).ok()?),
             RowKey::Lease(_) => Self::Lease(codec::take(bytes).ok()?),
@@ -270,10 +272,19 @@ pub struct Head {
 ///
 /// The length of the key is hashed after it: where a key ends and a row begins must not be a guess.
 pub(super) fn weigh(key: &RowKey, row: &Row, scratch: &mut Vec<u8>) -> (u128, u64) {
+    weigh_with(key, scratch, |bytes| row.encode_into(bytes))
+}
+
+/// As [`weigh`], for the row that `encode` appends.
+pub(super) fn weigh_with(
+    key: &RowKey,
+    scratch: &mut Vec<u8>,
+    encode: impl FnOnce(&mut Vec<u8>),
+) -> (u128, u64) {
     scratch.clear();
     key.encode_into(scratch);
     let key_length = scratch.len() as u64;
-    row.encode_into(scratch);
+    encode(scratch);
     let length = scratch.len() as u64;
     scratch.extend_from_slice(&key_length.to_le_bytes());
     (xxh3_128(scratch), length)
@@ -281,12 +292,7 @@ pub(super) fn weigh(key: &RowKey, row: &Row, scratch: &mut Vec<u8>) -> (u128, u6
 
 /// What a row adds that is encoded already.
 pub(super) fn weigh_encoded(key: &RowKey, row: &[u8], scratch: &mut Vec<u8>) -> u128 {
-    scratch.clear();
-    key.encode_into(scratch);
-    let key_length = scratch.len() as u64;
-    scratch.extend_from_slice(row);
-    scratch.extend_from_slice(&key_length.to_le_bytes());
-    xxh3_128(scratch)
+    weigh_with(key, scratch, |bytes| bytes.extend_from_slice(row)).0
 }
 
 #[cfg(test)]

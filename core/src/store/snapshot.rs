@@ -30,6 +30,7 @@ pub struct Snapshot {
     cluster_format: ClusterFormat,
     applied: LogId,
     revision: Revision,
+    v3_revision: i64,
     clock: ClusterTime,
 }
 
@@ -46,6 +47,7 @@ impl Store {
             cluster_format: self.cluster_format(),
             applied: self.applied,
             revision: self.revision,
+            v3_revision: self.v3.revision,
             clock: self.clock,
         }
     }
@@ -54,7 +56,7 @@ impl Store {
     /// growth since a snapshot was taken bounds the memory that only snapshots keep alive.
     #[must_use]
     pub const fn displaced_bytes(&self) -> u64 {
-        self.keyspace.keys().displaced_bytes()
+        self.keyspace.all().displaced_bytes()
             + self.keyspace.directories().displaced_bytes()
             + self.leases.table().displaced_bytes()
     }
@@ -71,6 +73,12 @@ impl Snapshot {
     #[must_use]
     pub const fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// The v3 revision, or 0 before cluster format 3.
+    #[must_use]
+    pub const fn v3_revision(&self) -> i64 {
+        self.v3_revision
     }
 
     /// The cluster time of the last entry.
@@ -124,22 +132,27 @@ impl Snapshot {
                 Some((path, row)) => Some(self.node(path, Found::Key(row))),
                 None => {
                     let (path, row) = directories.next()?;
+                    keys.next_if(|shadowed| shadowed.0 == *path);
                     Some(self.node(path, Found::Directory(row)))
                 }
             }
         })
     }
 
-    /// The table rows of all keys, directories and leases, in the order of their row keys.
+    /// The v2 rows of all keys, directories and TTLs, in the order of their row keys.
     pub fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         let leases = self.leases.iter();
         let leases = leases.filter(|(id, row)| self.keyspace.has_lease(&row.path, *id));
         let leases = leases.map(|(id, row)| (RowKey::Lease(*id), Row::Lease(row.clone())));
-        self.keyspace.rows().chain(leases)
+        let keys = self
+            .keyspace
+            .key_rows()
+            .map(|(name, key)| (name, Row::Key(key.to_row())));
+        keys.chain(self.keyspace.directory_rows()).chain(leases)
     }
 
     pub(super) fn node(&self, key: &Value, found: Found<'_>) -> (Path, NodeState) {
         let path = Path::from_key(key.clone()).expect("the keyspace holds clean paths");
-        (path, self.leases.state(found))
+        (path, self.keyspace.state(found, &self.leases))
     }
 }

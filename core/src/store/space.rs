@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 use super::Store;
-use super::command::{Command, Content, Operation, When};
+use super::command::{Command, Content, GuardedWrite, Operation, When};
 use super::history::SliceEvents;
 use super::keyspace::NODE_OVERHEAD;
 use super::path::Path;
@@ -58,7 +58,15 @@ impl Store {
             let child = (append.directory.len() + value) as u64 + APPENDED_NAME_BYTES;
             return self.missing_bytes(&append.directory) + child + NODE_OVERHEAD;
         }
-        let Operation::Put(put) = &command.operation else {
+        if let Operation::V3(call) = &command.operation {
+            return self.v3_growth(&call.request);
+        }
+        let (Operation::Put(put)
+        | Operation::Guarded {
+            write: GuardedWrite::Put(put),
+            ..
+        }) = &command.operation
+        else {
             return 0;
         };
         let value = match &put.content {
@@ -73,7 +81,7 @@ impl Store {
     }
 
     /// The size of the directories that would have to be created for `path` to be one.
-    fn missing_bytes(&self, path: &Path) -> u64 {
+    pub(super) fn missing_bytes(&self, path: &Path) -> u64 {
         let paths = core::iter::once(path.clone()).chain(path.ancestors());
         let missing = paths.take_while(|path| !self.keyspace.directories().contains_key(&**path));
         missing.map(|path| path.len() as u64 + NODE_OVERHEAD).sum()

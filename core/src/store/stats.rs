@@ -55,7 +55,11 @@ impl StoreStats {
                 Scope::Key | Scope::EmptyDirectory | Scope::Tree => &mut self.deletes,
                 Scope::Matches(_) => &mut self.compare_deletes,
             },
-            Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => return,
+            Operation::Guarded { write, .. } => return self.count(&write.to_operation(), done),
+            Operation::V3(_)
+            | Operation::Configure(_)
+            | Operation::Publish(_)
+            | Operation::Authorize(_) => return,
         };
         count.add(done);
     }

@@ -1,4 +1,6 @@
 //! Tombstones: the change that removed each key, kept as long as history holds that change.
+//!
+//! Nothing reads them, but they are part of the state hash. Cluster format 3 creates no new ones.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -40,7 +42,7 @@ impl Tombstones {
         let key = event.path.as_key();
         let was_key = event.previous.as_ref().is_some_and(|it| !it.is_directory());
         let is_key = !event.action.removes() && !event.node.is_directory();
-        if was_key && !is_key {
+        if was_key && !is_key && event.tag().is_none() {
             let old = self.by_key.insert(key.clone(), event.id);
             assert_eq!(old, None, "{key} already has a tombstone");
             self.by_change.insert(event.id, key.clone());

@@ -26,7 +26,7 @@ impl Filter {
     #[must_use]
     pub fn matches(&self, change: &Change<'_>) -> bool {
         let event = change.event;
-        if event.audience != Audience::Everyone {
+        if event.audience.v2() != Audience::Everyone {
             return false;
         }
         if event.path == self.path {

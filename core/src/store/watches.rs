@@ -3,9 +3,14 @@
 //! A watch has a filter, its next v2 index, and flow-control credit. Each event sent consumes
 //! credit, so a slow reader costs only a cursor. Up-to-date watches with credit are indexed by
 //! path, so an event touches only the watches that it matches. The others take turns scanning
-//! history in bounded chunks. Both paths use the same filter.
+//! history in bounded chunks. Both paths use the same filter. v3 watches share all of this, but
+//! count revisions and are indexed by range.
+
+mod intervals;
+mod ranges;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::num::NonZeroUsize;
 use core::ops::Bound;
@@ -15,9 +20,14 @@ use super::cold::ColdSlices;
 use super::event::Event;
 use super::history::{Change, HistoryLost, Place, SliceEvents, SliceId, changes, from};
 use super::path::Path;
+use super::v3::{Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
 use crate::ids::{Revision, WatchId};
 use crate::output::EndReason;
+use ranges::{Ranges, position};
+
+/// The most events offered to live v2 watches in one call. A v3 write can produce any number.
+const OFFERED_MAX: u64 = 8192;
 
 /// Where a watch stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,9 +43,39 @@ enum State {
     Waiting,
 }
 
+/// What a watch selects, and through which API.
+#[derive(Clone, Debug)]
+enum Target {
+    Path(Filter),
+    Range { stream: u64, filter: Arc<Watch> },
+}
+
+impl Target {
+    fn matches(&self, change: &Change<'_>) -> bool {
+        matches!(self, Self::Path(filter) if filter.matches(change))
+    }
+
+    fn matches_v3(&self, row: &Event) -> bool {
+        matches!(self, Self::Range { filter, .. } if filter.matches(row))
+    }
+
+    const fn is_v3(&self) -> bool {
+        matches!(self, Self::Range { .. })
+    }
+
+    /// The oldest position from which this member can serve it.
+    fn floor(&self, store: &Store) -> Revision {
+        match self {
+            Self::Path(_) => store.oldest_available(),
+            Self::Range { .. } => position(store.v3_floor()),
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Cursor {
-    filter: Filter,
+    filter: Target,
+    /// A v2 index or a v3 revision.
     next: Revision,
     /// Negative after an event that cost more than was left.
     credit: i64,
@@ -69,6 +109,9 @@ pub struct Watches {
     turn: WatchId,
     cold: ColdSlices,
     seen: Revision,
+    /// Whether events after `seen` are still to be offered.
+    has_unoffered: bool,
+    ranges: Ranges,
     ready: VecDeque<WatchOutput>,
     /// Who left while there was something in `ready`, perhaps for them.
     gone: BTreeSet<WatchId>,
@@ -92,6 +135,8 @@ impl Watches {
             turn: WatchId::ZERO,
             cold: ColdSlices::new(cold_max),
             seen: store.recorded_revision(),
+            has_unoffered: false,
+            ranges: Ranges::default(),
             ready: VecDeque::new(),
             gone: BTreeSet::new(),
             stopping: false,
@@ -140,7 +185,7 @@ impl Watches {
             false => next,
         };
         let cursor = Cursor {
-            filter,
+            filter: Target::Path(filter),
             next,
             credit: credit.into(),
             state: State::Idle,
@@ -167,7 +212,15 @@ impl Watches {
         self.applied(store);
         if let Some(cursor) = self.cursors.get(&watch) {
             let next = self.owed(cursor);
-            self.ready.push_back(WatchOutput::Progress { watch, next });
+            match cursor.filter {
+                Target::Path(_) => self.ready.push_back(WatchOutput::Progress { watch, next }),
+                Target::Range { stream, .. } if self.is_caught_up(watch) => {
+                    let revision = self.ranges.seen;
+                    self.ranges
+                        .send(stream, Some(watch), WatchUpdate::Progress { revision });
+                }
+                Target::Range { .. } => {}
+            }
         }
     }
 
@@ -182,6 +235,9 @@ impl Watches {
     /// Offers what the store did since the last call to the live watches. To be called after each
     /// entry that was applied: history that has left memory cannot be offered, only scanned.
     pub fn applied(&mut self, store: &Store) {
+        self.offer_revisions(store);
+        self.has_unoffered = false;
+        let last = self.seen.plus(OFFERED_MAX);
         if self.live.is_empty() {
             self.seen = store.recorded_revision();
             return;
@@ -197,6 +253,10 @@ impl Watches {
             };
             for change in changes(rows) {
                 let index = change.event.id.index();
+                if index > last {
+                    self.has_unoffered = true;
+                    return;
+                }
                 if index > self.seen {
                     self.offer(&change);
                     self.seen = index;
@@ -209,14 +269,19 @@ impl Watches {
     /// Another state took the store's place, a snapshot for example: every watch has to look for
     /// itself what the history of that one holds for it.
     pub fn replaced(&mut self, store: &Store) {
-        let unseen = self.seen.next();
         for cursor in self.cursors.values_mut() {
+            let unseen = match cursor.filter.is_v3() {
+                true => position(self.ranges.seen + 1),
+                false => self.seen.next(),
+            };
             if cursor.state == State::Live {
                 cursor.next = cursor.next.max(unseen);
             }
             (cursor.state, cursor.slice) = (State::Idle, None);
         }
         self.live.clear();
+        self.ranges.live = Default::default();
+        self.ranges.seen = store.recorded_v3_revision();
         self.lagging.clear();
         self.cold.clear();
         self.seen = store.recorded_revision();
@@ -237,7 +302,8 @@ impl Watches {
         let lost = events.is_none();
         for watch in self.cold.arrived(slice, events) {
             // A slice that history dropped meanwhile is not lost: its readers fell behind.
-            if lost && self.cursors[&watch].next >= store.oldest_available() {
+            let cursor = &self.cursors[&watch];
+            if lost && cursor.next >= cursor.filter.floor(store) {
                 self.end(watch, EndReason::HistoryLost);
             } else {
                 self.settle(watch, State::Lagging);
@@ -292,7 +358,10 @@ impl Watches {
     /// Whether polling again would get on with something.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.ready.is_empty() || !self.lagging.is_empty()
+        !self.ready.is_empty()
+            || !self.lagging.is_empty()
+            || self.has_unoffered
+            || !self.ranges.ready.is_empty()
     }
 
     /// Whether this watch has seen all there is, and has credit for what comes.
@@ -338,7 +407,7 @@ impl Watches {
             self.spend(watch, change.event);
         }
         if !watches.is_empty() {
-            let event = change.event.clone();
+            let event = change.event.to_v2();
             self.ready.push_back(WatchOutput::Notify { watches, event });
         }
     }
@@ -384,13 +453,18 @@ impl Watches {
     /// events it looked at.
     fn scan_one(&mut self, store: &Store, watch: WatchId, budget: usize) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("who lags has a cursor");
-        let oldest = store.oldest_available();
+        let oldest = cursor.filter.floor(store);
         if cursor.next < oldest {
             self.end(watch, EndReason::Cleared { oldest });
             return 1;
         }
         let cold;
-        let rows = match store.place(cursor.next) {
+        let is_v3 = cursor.filter.is_v3();
+        let place = match is_v3 {
+            true => Some(store.place_v3(cursor.next.0.cast_signed())),
+            false => store.place(cursor.next),
+        };
+        let rows = match place {
             Some(Place::Hot(rows)) => rows,
             Some(Place::Cold(info)) => {
                 if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
@@ -406,10 +480,17 @@ impl Watches {
                     return 1;
                 }
                 cold = events;
-                from(&cold, cursor.next).unwrap_or_default()
+                if is_v3 {
+                    &cold
+                } else {
+                    from(&cold, cursor.next).unwrap_or_default()
+                }
             }
             None => &[],
         };
+        if is_v3 {
+            return self.scan_revisions(watch, rows, budget);
+        }
         let mut looked_at = 0;
         for change in changes(rows) {
             let index = change.event.id.index();
@@ -421,7 +502,7 @@ impl Watches {
             cursor.next = index.next();
             looked_at += 1;
             if cursor.filter.matches(&change) {
-                let (watches, event) = (alloc::vec![watch], change.event.clone());
+                let (watches, event) = (alloc::vec![watch], change.event.to_v2());
                 self.ready.push_back(WatchOutput::Notify { watches, event });
                 self.spend(watch, change.event);
             }
@@ -453,13 +534,32 @@ impl Watches {
         let cursor = &self.cursors[&watch];
         let state = match cursor.credit {
             ..=0 => State::Idle,
-            _ if cursor.next > self.seen => State::Live,
+            _ if cursor.next > self.seen_by(cursor) => State::Live,
             _ => State::Lagging,
         };
         self.settle(watch, state);
     }
 
+    /// The last position that was offered to the live watches of this cursor's API.
+    const fn seen_by(&self, cursor: &Cursor) -> Revision {
+        match cursor.filter.is_v3() {
+            true => position(self.ranges.seen),
+            false => self.seen,
+        }
+    }
+
     fn end(&mut self, watch: WatchId, reason: EndReason) {
+        if let Target::Range { stream, .. } = self.cursors[&watch].filter {
+            let update = if let EndReason::Cleared { oldest } = reason {
+                WatchUpdate::Compacted {
+                    compact_revision: oldest.0.cast_signed(),
+                }
+            } else {
+                WatchUpdate::Ended(reason)
+            };
+            self.ranges.send(stream, Some(watch), update);
+            return self.remove(watch);
+        }
         let resume = self.owed(&self.cursors[&watch]);
         self.ready.push_back(WatchOutput::End {
             watch,
@@ -473,7 +573,7 @@ impl Watches {
     fn owed(&self, cursor: &Cursor) -> Revision {
         match cursor.state {
             // It has seen everything, whatever its cursor says.
-            State::Live => cursor.next.max(self.seen.next()),
+            State::Live => cursor.next.max(self.seen_by(cursor).next()),
             State::Idle | State::Lagging | State::Waiting => cursor.next,
         }
     }
@@ -481,7 +581,10 @@ impl Watches {
     /// Forgets a watch. What is ready for it will still be told.
     fn remove(&mut self, watch: WatchId) {
         self.settle(watch, State::Idle);
-        self.cursors.remove(&watch);
+        if let Some(Target::Range { stream, .. }) = self.cursors.remove(&watch).map(|it| it.filter)
+        {
+            self.ranges.streams.remove(&(stream, watch));
+        }
     }
 
     /// Puts a watch where one in this state belongs. Unknown ones are ignored.
@@ -504,10 +607,13 @@ impl Watches {
             self.cold.leave(slice, watch);
         }
         match state {
-            State::Live => {
-                let listeners = self.live.entry(cursor.filter.path.clone()).or_default();
-                listeners.of(cursor.filter.recursive).insert(watch);
-            }
+            State::Live => match &cursor.filter {
+                Target::Path(filter) => {
+                    let listeners = self.live.entry(filter.path.clone()).or_default();
+                    listeners.of(filter.recursive).insert(watch);
+                }
+                Target::Range { filter, .. } => self.ranges.live.insert(&filter.keys, watch),
+            },
             State::Lagging => {
                 self.lagging.insert(watch);
             }
@@ -520,9 +626,12 @@ impl Watches {
             .cursors
             .get_mut(&watch)
             .expect("live watches have cursors");
-        let path = &cursor.filter.path;
+        let Filter { path, recursive } = match &cursor.filter {
+            Target::Path(filter) => filter,
+            Target::Range { filter, .. } => return self.ranges.live.remove(&filter.keys, watch),
+        };
         let listeners = self.live.get_mut(path).expect("a live watch is indexed");
-        listeners.of(cursor.filter.recursive).remove(&watch);
+        listeners.of(*recursive).remove(&watch);
         if listeners.plain.is_empty() && listeners.recursive.is_empty() {
             self.live.remove(path);
         }

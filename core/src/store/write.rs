@@ -6,12 +6,14 @@ use core::num::NonZeroU64;
 
 use super::Store;
 use super::bytes::Value;
-use super::command::{Append, Compare, Content, Put, When};
+use super::command::{Append, Compare, Content, Delete, GuardedWrite, Put, When};
 use super::error::Refusal;
 use super::event::{Action, Audience, Event, NodeState};
+use super::key::Key;
 use super::keyspace::{Changed, DirectoryRow, Found, KeyRow};
 use super::lease::LeaseRow;
 use super::path::Path;
+use super::tag::{Effect, Meta, RevisionTag, Visibility};
 use crate::ids::{ChangeId, LeaseId};
 use crate::time::Duration;
 
@@ -23,6 +25,8 @@ struct Written<'a> {
     ttl: Option<Duration>,
     action: Action,
     audience: Audience,
+    /// The v3 metadata of the key that it replaces.
+    before: Option<Meta>,
 }
 
 impl Store {
@@ -46,6 +50,21 @@ impl Store {
         }
     }
 
+    pub(super) fn write_guarded(
+        &mut self,
+        directory: bool,
+        write: &GuardedWrite,
+    ) -> Result<Arc<Event>, Refusal> {
+        let (GuardedWrite::Put(Put { path, .. }) | GuardedWrite::Delete(Delete { path, .. })) =
+            write;
+        match (self.keyspace.find(path), write) {
+            (Ok(Found::Key(_)), _) if directory => Err(Refusal::NotADirectory(path.clone())),
+            (Ok(Found::Directory(_)), _) if !directory => Err(Refusal::NotAKey(Some(path.clone()))),
+            (_, GuardedWrite::Put(put)) => self.put(put),
+            (_, GuardedWrite::Delete(delete)) => self.delete(delete),
+        }
+    }
+
     pub(super) fn append(&mut self, append: &Append) -> Result<Arc<Event>, Refusal> {
         let name = format!("{:020}", self.revision.next().0);
         let child = append.directory.try_child(name.as_bytes());
@@ -55,13 +74,15 @@ impl Store {
 
     /// Writes a node whatever was there, unless that is a directory. The node is a new one.
     fn set(&mut self, put: &Put) -> Result<Arc<Event>, Refusal> {
-        let previous = match self.keyspace.find(&put.path) {
+        let found = match self.keyspace.find(&put.path) {
             Ok(Found::Directory(_)) => return Err(Refusal::NotAKey(Some(put.path.clone()))),
-            Ok(found @ Found::Key(_)) => Some(self.state(found)),
+            Ok(found @ Found::Key(_)) => Some(found),
             Err(Refusal::NotFound(_)) if put.content != Content::Kept => None,
             Err(refusal) => return Err(refusal),
         };
+        let previous = found.map(|found| self.state(found));
         let mut written = Written {
+            before: found.and_then(Found::meta),
             path: &put.path,
             value: previous.as_ref().and_then(|node| node.value.clone()),
             ttl: put.ttl,
@@ -93,6 +114,7 @@ impl Store {
             value,
             ttl,
             action: Action::Create,
+            before: None,
             audience: Audience::Everyone,
         };
         Ok(self.replace(written, None))
@@ -134,28 +156,15 @@ impl Store {
             None => {}
         }
         let lease = self.grant(path, written.ttl, id);
-        let (changed, ledger) = (Changed::new(id, id), &mut self.ledger);
-        match written.value.clone() {
-            Some(value) => {
-                let version = 1;
-                let row = KeyRow {
-                    changed,
-                    version,
-                    lease,
-                    value,
-                };
-                self.keyspace.put_key(ledger, path, row, id);
-            }
-            None => {
-                let (children, explicit) = (0, true);
-                let row = DirectoryRow {
-                    changed,
-                    children,
-                    lease,
-                    explicit,
-                };
-                self.keyspace.put_directory(ledger, path, row, id);
-            }
+        let changed = Changed::new(id, id);
+        if written.value.is_none() {
+            let row = DirectoryRow {
+                changed,
+                children: 0,
+                lease,
+                explicit: true,
+            };
+            self.keyspace.put_directory(&mut self.ledger, path, row, id);
         }
         self.publish_write(written, id, changed, lease, previous)
     }
@@ -169,22 +178,16 @@ impl Store {
         let old = old.clone();
         let previous = self.state(Found::Key(&old));
         self.release(&previous);
-        let changed = Changed::new(old.changed.created(), id);
+        let changed = Changed::new(old.changed().created(), id);
         let lease = self.grant(&put.path, put.ttl, changed.created());
         let (value, audience) = match &put.content {
             Content::Value(value) => (value.clone(), Audience::Everyone),
             // v2 ignores `dir` on a key that is there, and so sets the value it did not give.
             Content::Directory => (Value::default(), Audience::Everyone),
-            Content::Kept => (old.value, Audience::Nobody),
+            Content::Kept => (old.value.clone(), Audience::Nobody),
         };
-        let row = KeyRow {
-            changed,
-            version: old.version + 1,
-            lease,
-            value: value.clone(),
-        };
-        self.keyspace.put_key(&mut self.ledger, &put.path, row, id);
         let written = Written {
+            before: Some(old.meta()),
             path: &put.path,
             value: Some(value),
             ttl: put.ttl,
@@ -217,12 +220,14 @@ impl Store {
             value: None,
             ttl: put.ttl,
             action: Action::Update,
+            before: None,
             audience,
         };
         let shown = Changed::new(previous.created, id);
         self.publish_write(written, id, shown, lease, Some(previous))
     }
 
+    /// Makes the event of a write, and stores the node if it is a key.
     fn publish_write(
         &mut self,
         written: Written<'_>,
@@ -246,9 +251,47 @@ impl Store {
             node,
             previous,
         });
+        if self.has_v3() {
+            self.publish_versioned(&event, written.before);
+            return event;
+        }
+        if let Some(value) = event.node.value.clone() {
+            let updated = written.before.filter(|_| changed.created() != id);
+            let version = updated.map_or(1, |old| old.version.cast_unsigned() + 1);
+            self.keyspace.put_key(
+                &mut self.ledger,
+                written.path,
+                KeyRow {
+                    changed,
+                    version,
+                    lease,
+                    value,
+                },
+            );
+        }
         self.record(event.clone());
         self.revision = id.revision;
         event
+    }
+
+    /// Stores a v2 write together with what it means to v3.
+    fn publish_versioned(&mut self, event: &Event, before: Option<Meta>) {
+        let is_refresh = event.audience == Audience::Nobody;
+        let effect = match (event.node.is_directory(), before) {
+            (true, None) => Effect::None,
+            (true, Some(_)) => Effect::Delete,
+            // v3 sees a refresh only if it detaches the key from a lease.
+            (false, Some(old)) if is_refresh && old.lease == 0 => Effect::None,
+            (false, _) => Effect::Put,
+        };
+        let revision = self.v3.revision + i64::from(effect != Effect::None);
+        let mut tag = RevisionTag::new(Visibility::of(!is_refresh), effect, revision, before);
+        tag.by_v2 = true;
+        let row = event.with_audience(Audience::Versioned(tag));
+        if !row.node.is_directory() {
+            self.keyspace.put_versioned(&mut self.ledger, &row, true);
+        }
+        self.record_versioned(row);
     }
 
     /// The change that is being made: the first of the next revision.
@@ -277,19 +320,19 @@ impl Store {
         NonZeroU64::new(id.0)
     }
 
-    /// Frees a node of its lease, if it has one.
+    /// Ends the v2 TTL of a node, if it has one.
     pub(super) fn release(&mut self, node: &NodeState) {
-        if let Some(lease) = node.lease {
+        if let Some(lease) = node.lease.filter(|lease| lease.id >= LeaseId::PRIVATE) {
             self.leases.detach(&mut self.ledger, lease.id, node.created);
         }
     }
 }
 
 /// Whether a key compares equal: both what is given must hold.
-pub(super) fn compare_with(row: &KeyRow, compare: &Compare) -> Result<(), Refusal> {
+pub(super) fn compare_with(row: &Key, compare: &Compare) -> Result<(), Refusal> {
     let found = &row.value;
     let value = compare.value.as_ref().filter(|asked| *asked != found);
-    let index = row.changed.modified().index();
+    let index = row.changed().modified().index();
     let modified = compare.modified.filter(|&asked| asked != index);
     if value.is_none() && modified.is_none() {
         return Ok(());

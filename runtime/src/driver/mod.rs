@@ -4,6 +4,7 @@ mod diagnostics;
 mod membership;
 mod pending;
 mod store;
+mod v3;
 mod watches;
 
 use std::collections::VecDeque;
@@ -54,6 +55,7 @@ pub(crate) struct Driver {
     workers: Workers,
     pending: PendingRequests,
     streams: WatchStreams,
+    v3: v3::V3State,
     /// When the checkpoint in flight began, and when somebody is told that it takes long.
     checkpoint: Option<(Instant, Instant)>,
     checkpoint_patience: Duration,
@@ -89,6 +91,7 @@ impl Driver {
             peers,
             snapshots,
             traffic: Traffic::default(),
+            v3: v3::V3State::default(),
             membership: MembershipState::new(member_changes),
             recent_hashes: VecDeque::new(),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
@@ -138,6 +141,7 @@ impl Driver {
                 self.replica.step(now, Input::Cancel { request });
             }
             more = self.handle_outputs(now);
+            self.notify_v3();
             self.check_membership();
             self.record_hash();
             self.watch_leader(now);
@@ -190,6 +194,10 @@ impl Driver {
                     since,
                     credit,
                 }
+            }
+            Mail::V3(mail) => {
+                self.take_v3(now, mail);
+                return Ok(());
             }
             Mail::Credit { watch, events } => Input::Credit { watch, events },
             Mail::Progress { watch } => Input::Progress { watch },
@@ -317,6 +325,7 @@ impl Driver {
         for _ in 0..OUTPUTS_PER_ROUND {
             let output = self.replica.poll(now);
             self.show_auth();
+            self.show_v3_header();
             self.follow_membership(now);
             let Some(output) = output else {
                 return false;
@@ -368,8 +377,9 @@ impl Driver {
                 }
                 self.report_quota_refusal(&result);
                 let listing = self.replica.take_listing(request);
+                let outcome = self.replica.take_v3(request);
                 let age = || self.replica.raft().age(now);
-                self.pending.answer(request, result, listing, age);
+                self.pending.answer(request, result, listing, outcome, age);
             }
             Output::Watching { watch, header } => self.streams.begin(watch, header),
             Output::Notify { watches, event } => self.streams.notify(&watches, event),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use quorate_core::store::v3::Outcome;
 use quorate_core::store::{Listing, Response};
 use quorate_core::{Duration, Instant, RequestError, RequestId};
 
@@ -61,10 +62,11 @@ impl PendingRequests {
         request: RequestId,
         result: Result<Response, RequestError>,
         listing: Option<Listing>,
+        outcome: Option<Outcome>,
         age: impl FnOnce() -> Option<Duration>,
     ) {
         if let Some(caller) = self.waiting.remove(&request) {
-            caller.reply.send(result, listing, age);
+            caller.reply.send(result, listing, outcome, age);
         }
     }
 
@@ -110,12 +112,12 @@ mod tests {
         assert_eq!(pending.time_out(Instant(10)), [first]);
         assert_eq!(pending.time_out(Instant(11)), [], "told once");
         assert_eq!(pending.deadline(), Some(Instant(15)));
-        pending.answer(first, Err(RequestError::Dropped), None, || None);
+        pending.answer(first, Err(RequestError::Dropped), None, None, || None);
         assert_eq!(first_answer.try_recv(), Ok(Err(RequestError::Dropped)));
-        pending.answer(second, Err(RequestError::Busy), None, || None);
+        pending.answer(second, Err(RequestError::Busy), None, None, || None);
         assert_eq!(second_answer.try_recv(), Ok(Err(RequestError::Busy)));
         assert_eq!(pending.deadline(), None);
         // An answer that comes too late is nobody's.
-        pending.answer(second, Err(RequestError::Busy), None, || None);
+        pending.answer(second, Err(RequestError::Busy), None, None, || None);
     }
 }

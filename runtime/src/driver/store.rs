@@ -24,6 +24,7 @@ const RESERVE_DIVISOR: u64 = 8;
 pub(crate) fn policy(options: &ExtendedOptions, reserve_bytes: u64) -> Policy {
     let mut policy = Policy::default();
     policy.quota_bytes = options.quota_bytes;
+    policy.auto_compaction = options.auto_compaction;
     policy.reserve_first_indexes = options.reserve_first_indexes;
     policy.removal_step = REMOVAL_STEP;
     policy.watch_credit_bytes = CREDIT_BYTES;

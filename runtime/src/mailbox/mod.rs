@@ -3,6 +3,7 @@
 //! Workers and client handles depend on this module, so they need not import the driver.
 
 pub(crate) mod inbox;
+pub(crate) mod v3;
 pub(crate) mod watcher;
 
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use quorate_core::membership::{Membership, MembershipChange};
+use quorate_core::store::v3::Outcome;
 use quorate_core::store::{Auth, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BirthRecord, Duration, Input, NodeId, RequestError, Revision, WatchId};
 use tokio::sync::{oneshot, watch};
@@ -39,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) member_changes: watch::Receiver<()>,
     pub(crate) is_removed: AtomicBool,
+    pub(crate) v3: v3::V3Shared,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     /// How long a client waits for a leadership transfer.
     pub(crate) transfer_timeout: Duration,
@@ -64,6 +67,8 @@ pub(crate) enum Mail {
         credit: u32,
         started: Started,
     },
+    /// From a v3 client.
+    V3(v3::V3Mail),
     /// A watcher consumed events and has room for more.
     Credit { watch: WatchId, events: u32 },
     /// A watcher requests a progress notification.
@@ -108,6 +113,8 @@ impl Mail {
     pub(crate) fn payload_bytes(&self) -> usize {
         if let Self::Propose { command, .. } = self {
             command.weight()
+        } else if let Self::V3(mail) = self {
+            mail.payload_bytes()
         } else if let Self::Read {
             query: Query { path, .. },
             ..
@@ -141,6 +148,7 @@ pub struct LazyRead {
 pub(crate) enum Reply {
     Plain(oneshot::Sender<Result<Response, RequestError>>),
     Read(oneshot::Sender<Result<LazyRead, RequestError>>),
+    V3(v3::V3Reply),
 }
 
 impl Reply {
@@ -149,11 +157,16 @@ impl Reply {
         self,
         result: Result<Response, RequestError>,
         listing: Option<Listing>,
+        outcome: Option<Outcome>,
         age: impl FnOnce() -> Option<Duration>,
     ) {
         match self {
             Self::Plain(reply) => {
                 let _ = reply.send(result);
+            }
+            Self::V3(reply) => {
+                let outcome = outcome.ok_or(RequestError::Dropped);
+                let _ = reply.send(result.and_then(|it| Ok((it.header.term, outcome?))));
             }
             Self::Read(reply) => {
                 let _ = reply.send(result.map(|response| LazyRead {

@@ -1,6 +1,8 @@
 //! The public handle for sending requests to a member.
 
 mod cluster;
+pub(crate) mod v3;
+pub(crate) mod watch_stream;
 
 use std::sync::Arc;
 

@@ -25,6 +25,7 @@ use std::io;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::wal::{FileError, Wal, WalError, WalLimits, small};
 use quorate_core::{BirthState, DiskId};
 use serde::{Deserialize, Serialize};
@@ -38,8 +39,13 @@ use crate::storage::tables::Tables;
 
 /// The format of a new directory, kept as long as it holds only data of cluster format 1.
 const FORMAT: u32 = 3;
-/// The format of a directory that may hold data of cluster format 2.
-const FORMAT_LATEST: u32 = 4;
+/// The format of a directory that may hold data of the latest cluster format.
+const FORMAT_LATEST: u32 = directory_format(ClusterFormat::LATEST);
+
+/// Each cluster format raises the directory format by one.
+const fn directory_format(format: ClusterFormat) -> u32 {
+    FORMAT - 1 + format.0 as u32
+}
 
 const LOCK: &str = "lock";
 const VERSION: &str = "version";
@@ -113,12 +119,12 @@ impl Layout {
         &self.path
     }
 
-    /// Durably marks the directory with the latest format, which older releases refuse to open.
-    pub(super) fn upgrade_format(&self) -> Result<(), StartError> {
-        if self.load::<u32>(VERSION)? == FORMAT_LATEST {
+    /// Durably marks the directory for `format`, so that releases without it refuse to open it.
+    pub(super) fn upgrade_format(&self, format: ClusterFormat) -> Result<(), StartError> {
+        if self.load::<u32>(VERSION)? >= directory_format(format) {
             return Ok(());
         }
-        self.store(VERSION, &FORMAT_LATEST)
+        self.store(VERSION, &directory_format(format))
     }
 
     pub(super) fn load<T: for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, StartError> {

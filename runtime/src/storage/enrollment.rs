@@ -75,7 +75,7 @@ impl DataDir {
         if Enrollment::of_ticket(ticket, identity).is_none() {
             return Ok(false);
         }
-        self.upgrade_format()?;
+        self.upgrade_format(ticket.membership.format())?;
         self.store(TICKET, ticket)?;
         // Written last: until then a restart joins again.
         self.set_birth(&BirthState {

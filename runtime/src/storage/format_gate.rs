@@ -1,8 +1,8 @@
 //! Raises the directory format before the first write that older releases cannot read.
 //!
-//! Until then the directory stays at format 3, so the member can be rolled back.
+//! Until then the directory keeps its format, so the member can be rolled back.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use quorate_core::membership::ClusterFormat;
@@ -14,35 +14,31 @@ use crate::error::StartError;
 #[derive(Debug)]
 pub(crate) struct FormatGate {
     layout: Layout,
-    is_required: AtomicBool,
-    is_upgraded: Mutex<bool>,
+    required: AtomicU8,
+    durable: Mutex<ClusterFormat>,
 }
 
 impl FormatGate {
     pub(crate) fn new(layout: Layout) -> Self {
         Self {
             layout,
-            is_required: AtomicBool::new(false),
-            is_upgraded: Mutex::new(false),
+            required: AtomicU8::new(ClusterFormat::V1.0),
+            durable: Mutex::new(ClusterFormat::V1),
         }
     }
 
     /// Declares that writes queued from now on may use `format`. Never blocks.
     pub(crate) fn require(&self, format: ClusterFormat) {
-        if format > ClusterFormat::V1 {
-            self.is_required.store(true, Ordering::Release);
-        }
+        self.required.fetch_max(format.0, Ordering::Release);
     }
 
     /// Makes the required format durable. Call this before each write; it may be retried.
     pub(crate) fn ensure(&self) -> Result<(), StartError> {
-        let mut is_upgraded = self
-            .is_upgraded
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if !*is_upgraded && self.is_required.load(Ordering::Acquire) {
-            self.layout.upgrade_format()?;
-            *is_upgraded = true;
+        let mut durable = self.durable.lock().unwrap_or_else(PoisonError::into_inner);
+        let required = ClusterFormat(self.required.load(Ordering::Acquire));
+        if required > *durable {
+            self.layout.upgrade_format(required)?;
+            *durable = required;
         }
         Ok(())
     }

@@ -10,9 +10,11 @@ use serde::{Deserialize, Serialize};
 
 const MAGIC: &[u8; 16] = b"quorate backup\n\0";
 
-/// The format version. A file with a new kind of [`Record`] needs a higher one, so that an older
+/// The latest format version. A new kind of [`Record`] needs a higher one, so that an older
 /// program refuses it instead of restoring a part.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
+/// The version of a file without v3 state.
+const VERSION_V2_ONLY: u32 = 1;
 
 /// etcdctl accepts a snapshot only if it is a multiple of this size followed by its SHA-256.
 const BLOCK_BYTES: u64 = 512;
@@ -67,10 +69,13 @@ impl From<io::Error> for Error {
 /// Encodes a backup lazily, in chunks of about 120 KiB.
 pub fn encode(
     header: Header,
-    mut records: impl Iterator<Item = Record>,
+    records: impl Iterator<Item = Record>,
 ) -> impl Iterator<Item = Vec<u8>> {
     const CHUNK_BYTES: usize = 120 << 10;
-    let mut chunk = [MAGIC.as_slice(), &VERSION.to_le_bytes()].concat();
+    let mut records = records.peekable();
+    let has_v3 = matches!(records.peek(), Some(Record::Revision(_)));
+    let version = if has_v3 { VERSION } else { VERSION_V2_ONLY };
+    let mut chunk = [MAGIC.as_slice(), &version.to_le_bytes()].concat();
     put_frame(&mut chunk, &header);
     let mut unfinished = Some(Context::new(&SHA256));
     let mut offset = 0;
@@ -134,7 +139,7 @@ impl<R: Read> Reader<R> {
         }
         complete?;
         match input.number()? {
-            VERSION => {}
+            VERSION_V2_ONLY..=VERSION => {}
             other => return Err(Error::Version(other)),
         }
         let header = input.frame()?.ok_or(Error::Corrupt("no header"))?;

@@ -15,15 +15,15 @@ use std::error::Error;
 use std::fs;
 use std::path::Path;
 
-use quorate_core::store::backup::{self, EncodedRow, INDEX_MAX, RESTORED_AT, Record, RowBuilder};
+use quorate_core::store::backup::{EncodedRow, INDEX_MAX, RESTORED_AT, Record, RowBuilder};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BirthRecord, DiskId};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::{
-    DataDir, FORMAT, LOCK, LOST_AND_FOUND, Layout, RESTORED, VERSION, create_directory, is_ours,
-    lock, names, wal_error,
+    DataDir, LOCK, LOST_AND_FOUND, Layout, RESTORED, VERSION, create_directory, directory_format,
+    is_ours, lock, names, wal_error,
 };
 use crate::config::Options;
 use crate::error::{Damage, StartError};
@@ -55,6 +55,7 @@ pub struct RestoreOptions {
 #[derive(Serialize, Deserialize)]
 struct Restored {
     options: RestoreOptions,
+    /// Not read any more, but part of the file format.
     head: EncodedRow,
 }
 
@@ -132,26 +133,25 @@ impl DataDir {
         if !self.is_restored() {
             return Ok(());
         }
-        let Restored {
-            options,
-            head: (key, head),
-        } = self.load(RESTORED)?;
+        let Restored { options, .. } = self.load(RESTORED)?;
         let proposals = birth
             .founders
             .iter()
             .map(|member| (member.disk.0 >> 64) as u64);
         let index = proposals.max().unwrap_or(0);
-        let malformed = || Damage::new(&self.path.join(RESTORED), None, "cannot be decoded");
-        let head = backup::advance_head(&head, index).ok_or_else(malformed)?;
-
         let path = self.tables(self.generation()?);
         verify(&path)?;
-        let written = Tables::open(&path).and_then(|tables| tables.ingest([(key, Some(head))]));
-        written.map_err(|error| StartError::Tables {
-            path,
-            what: error.what,
-        })?;
-        self.store(VERSION, &FORMAT)?;
+        let failed = |what| StartError::Tables {
+            path: path.clone(),
+            what,
+        };
+        let tables = Tables::open(&path).map_err(|error| failed(error.what))?;
+        let mut store = load(&tables).map_err(|what| Damage::new(&path, None, what))?;
+        store.advance_restored(index);
+        tables
+            .ingest(store.take_changes().encode())
+            .map_err(|error| failed(error.what))?;
+        self.store(VERSION, &directory_format(store.cluster_format()))?;
         info!(
             backup = options.checksum,
             index, "starting from a restored backup"

@@ -21,6 +21,8 @@ pub(crate) struct Summary {
     cluster_id: String,
     taken_at: String,
     index: u64,
+    revision: i64,
+    leases: u64,
     keys: u64,
     hidden_keys: u64,
     directories: u64,
@@ -60,11 +62,18 @@ impl Summary {
         let progress = output::count_progress(label, Some(header.keys));
         for record in &mut reader {
             let record = record?;
-            if let Record::Key { node, .. } = &record {
-                summary.hidden_keys += u64::from(hidden(&node.path));
+            if let Record::Revision(revision) = record {
+                summary.revision = revision;
+            }
+            summary.leases += u64::from(matches!(record, Record::Lease { .. }));
+            if record.value().is_some() {
+                summary.hidden_keys += u64::from(record.node().is_some_and(|it| hidden(&it.path)));
                 progress.inc(1);
             }
-            summary.directories += u64::from(matches!(record, Record::Directory { .. }));
+            summary.directories += u64::from(matches!(
+                record,
+                Record::Directory { .. } | Record::TransientDirectory(_)
+            ));
             summary.ttls += u64::from(record.node().is_some_and(|node| node.ttl.is_some()));
             summary.auth_enabled |= record == Record::AuthEnabled;
             summary.users += u64::from(matches!(record, Record::User(..)));
@@ -87,9 +96,11 @@ impl Summary {
         outln!("Cluster:      {}", self.cluster_id);
         outln!("Taken at:     {}", self.taken_at);
         outln!("Index:        {}", self.index);
+        outln!("Revision:     {}", self.revision);
         outln!("Keys:         {} ({} hidden)", self.keys, self.hidden_keys);
         outln!("Directories:  {}", self.directories);
         outln!("TTLs:         {}", self.ttls);
+        outln!("Leases:       {}", self.leases);
         outln!(
             "Auth:         {auth}, {} users, {} roles",
             self.users,

@@ -1,0 +1,114 @@
+//! Combines the keepalives that wait at this member into one log entry per user.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::Replica;
+use super::v3::command;
+use crate::ids::{Index, RequestId};
+use crate::output::{Output, RequestError};
+use crate::store::Response;
+use crate::store::v3::{Call, Request};
+use crate::time::{Duration, Instant};
+
+/// How long keepalives wait behind a batch that is still in flight.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+const BATCH_MAX: usize = 1024;
+
+/// A user, and the version of the permissions under which it was admitted.
+type Caller = (Option<String>, Option<Index>);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Keepalives {
+    waiting: BTreeMap<RequestId, (Caller, i64)>,
+    /// The requests of each batch. It is proposed under the ID of the first one.
+    batches: BTreeMap<RequestId, Vec<RequestId>>,
+    /// The lease of each unanswered request in a batch.
+    proposed: BTreeMap<RequestId, i64>,
+    not_before: Instant,
+}
+
+impl Keepalives {
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let due = if self.batches.is_empty() {
+            Instant::default()
+        } else {
+            self.not_before
+        };
+        (!self.waiting.is_empty()).then_some(due)
+    }
+
+    /// Withdraws a request and returns true, unless it is unknown or stands for its whole batch.
+    pub(super) fn cancel(&mut self, request: RequestId) -> bool {
+        self.waiting.remove(&request).is_some()
+            || !self.batches.contains_key(&request) && self.proposed.remove(&request).is_some()
+    }
+}
+
+impl Replica {
+    pub(super) fn queue_keepalive(&mut self, request: RequestId, lease: i64, caller: Caller) {
+        let keepalives = &mut self.v3.keepalives;
+        if self.stopping {
+            self.reply(request, Err(RequestError::Stopping));
+        } else if keepalives.waiting.len() + keepalives.proposed.len() >= self.config.reads_max {
+            self.reply(request, Err(RequestError::Busy));
+        } else {
+            keepalives.waiting.insert(request, (caller, lease));
+        }
+    }
+
+    /// Proposes the waiting keepalives if they are due, and returns whether they were.
+    pub(super) fn flush_keepalives(&mut self, now: Instant) -> bool {
+        let keepalives = &mut self.v3.keepalives;
+        if keepalives
+            .deadline()
+            .is_none_or(|due| due > now && !self.stopping)
+        {
+            return false;
+        }
+        keepalives.not_before = now + BATCH_INTERVAL;
+        let mut by_caller = BTreeMap::<Caller, Vec<_>>::new();
+        for (request, (caller, lease)) in core::mem::take(&mut keepalives.waiting) {
+            keepalives.proposed.insert(request, lease);
+            by_caller.entry(caller).or_default().push((request, lease));
+        }
+        for ((user, admitted), waiting) in by_caller {
+            for batch in waiting.chunks(BATCH_MAX) {
+                let (requests, leases) = batch.iter().copied().unzip();
+                let call = Call {
+                    user: user.clone(),
+                    request: Request::Renew(leases),
+                };
+                self.v3.keepalives.batches.insert(batch[0].0, requests);
+                self.on_propose(now, batch[0].0, command(call, admitted));
+            }
+        }
+        true
+    }
+
+    /// Answers every request of the batch `first`, and returns whether there is such a batch.
+    pub(super) fn reply_keepalives(
+        &mut self,
+        first: RequestId,
+        result: &Result<Response, RequestError>,
+    ) -> bool {
+        let Some(requests) = self.v3.keepalives.batches.remove(&first) else {
+            return false;
+        };
+        let outcome = self.v3.outcomes.remove(&first);
+        for (position, request) in requests.into_iter().enumerate() {
+            if let Some(lease) = self.v3.keepalives.proposed.remove(&request) {
+                let share = outcome
+                    .as_ref()
+                    .map(|it| (request, it.of_keepalive(position, lease)));
+                self.v3.outcomes.extend(share);
+                self.outbox.push_back(Output::Reply {
+                    request,
+                    result: result.clone(),
+                });
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,112 @@
+//! Lists the records of a backup from a snapshot.
+
+use alloc::vec::Vec;
+
+use super::{Node, Record};
+use crate::store::key::{Key, Origin};
+use crate::store::keyspace::Found;
+use crate::store::v3::KeyRange;
+use crate::store::{Path, Role, Row, RowKey, Snapshot, User, Value, reserved};
+
+/// An iterator cannot borrow from a snapshot that it owns, so it works in batches of this size.
+const BATCH: usize = 256;
+/// Omitted, so that a backup file cannot be used to forge tokens.
+const TOKEN_SECRET: &[u8] = b"/token-secret";
+
+impl Snapshot {
+    /// The records of a backup of this state, in order.
+    pub fn into_backup(self) -> impl Iterator<Item = Record> {
+        let revision = (self.v3_revision() > 0).then(|| Record::Revision(self.v3_revision()));
+        let others = self.auth_and_lease_records();
+        // The first directory is the root, which has no record.
+        let (mut keys, mut directory) = (KeyRange::all(), 1);
+        let batches = core::iter::from_fn(move || {
+            let batch: Vec<_> = self.keyspace.all().range(&keys).take(BATCH).collect();
+            if let Some((last, _)) = batch.last() {
+                keys.key = [&**last, &[0]].concat().into();
+                return Some(
+                    batch
+                        .iter()
+                        .map(|(name, key)| self.key_record(name, key))
+                        .collect(),
+                );
+            }
+            let batch: Vec<_> = self.directory_records(directory).take(BATCH).collect();
+            directory += BATCH;
+            (!batch.is_empty()).then_some(batch)
+        });
+        revision.into_iter().chain(batches.flatten()).chain(others)
+    }
+
+    fn key_record(&self, name: &Value, key: &Key) -> Record {
+        let node = || self.backup_node(name, Found::Key(key));
+        match self.v3_revision() {
+            0 => Record::Key {
+                node: node(),
+                version: key.meta().version.cast_unsigned(),
+                value: key.value.clone(),
+            },
+            _ => Record::Kv {
+                kv: key.to_kv(name),
+                node: Path::can_name_key(name).then(node),
+                by_v2: key.origin != Origin::V3,
+            },
+        }
+    }
+
+    fn directory_records(&self, start: usize) -> impl Iterator<Item = Record> {
+        self.keyspace
+            .directories()
+            .iter_from(start)
+            .map(|(path, row)| {
+                let node = self.backup_node(path, Found::Directory(row));
+                match row.is_transient() {
+                    true => Record::TransientDirectory(node),
+                    false => Record::Directory {
+                        node,
+                        explicit: row.explicit,
+                    },
+                }
+            })
+    }
+
+    fn auth_and_lease_records(&self) -> Vec<Record> {
+        let auth = self.auth();
+        let mut records = Vec::from_iter(auth.is_enabled().then_some(Record::AuthEnabled));
+        for (name, user) in auth.users() {
+            records.push(Record::User(name.clone(), User::clone(user)));
+        }
+        for (name, role) in auth.roles() {
+            records.push(Record::Role(name.clone(), Role::clone(role)));
+        }
+        for row in auth.rows() {
+            if let (RowKey::Key(name), Row::Key(row)) = row
+                && let Some(name) = name.strip_prefix(reserved::AUTH)
+                && name != TOKEN_SECRET
+            {
+                records.push(Record::AuthRow(Value::new(name), row.value));
+            }
+        }
+        records.extend(
+            self.keyspace
+                .leases
+                .iter()
+                .map(|(id, lease)| Record::Lease {
+                    id,
+                    granted: lease.ttl,
+                    remaining: lease.deadline.since(self.clock()),
+                }),
+        );
+        records
+    }
+
+    fn backup_node(&self, path: &Value, found: Found<'_>) -> Node {
+        let (path, state) = self.node(path, found);
+        Node {
+            path,
+            created: state.created.index().0,
+            modified: state.modified.index().0,
+            ttl: state.lease.map(|lease| lease.deadline.since(self.clock())),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Addresses history by v3 revision. A slice never ends inside a revision's events.
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Range;
+
+use super::{Closed, History, Place, SliceEvents, SliceInfo};
+use crate::store::{Row, RowKey, Settings, reserved};
+use crate::time::ClusterTime;
+
+/// The most slices that are kept for the sake of the newest revision.
+const PINNED_SLICES_MAX: usize = 1024;
+
+/// Consecutive rows, in a form that outlives the store.
+#[derive(Clone, Debug)]
+pub(in crate::store) enum Segment {
+    Hot(SliceEvents),
+    Cold(Arc<SliceInfo>),
+}
+
+impl Closed {
+    /// The row that holds the slice's last revision, unless the slice predates v3.
+    pub(super) fn revision_row(&self) -> Option<(RowKey, Row)> {
+        let key = reserved::key(reserved::SLICE, &self.info.id.revision.0.to_be_bytes());
+        (self.revision > 0).then(|| (key, reserved::row(&self.revision)))
+    }
+
+    /// The v3 floor without this slice.
+    pub(super) const fn floor_after(&self) -> i64 {
+        if self.revision > 0 {
+            self.revision + 1
+        } else {
+            0
+        }
+    }
+}
+
+impl History {
+    pub(in crate::store) fn revision_rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
+        self.closed.iter().filter_map(Closed::revision_row)
+    }
+
+    /// Sets the slices' last revisions, given by first index. Returns whether they are consistent.
+    pub(in crate::store) fn restore_revisions(
+        &mut self,
+        mut saved: BTreeMap<u64, i64>,
+        current: i64,
+    ) -> bool {
+        for slice in &mut self.closed {
+            slice.revision = saved.remove(&slice.info.id.revision.0).unwrap_or(0);
+        }
+        let closed = self.closed.iter().map(|slice| slice.revision);
+        let open = self.open.events.iter().map(|row| row.v3_revision());
+        saved.is_empty()
+            && [0]
+                .into_iter()
+                .chain(closed)
+                .chain(open)
+                .chain([current])
+                .is_sorted()
+    }
+
+    /// The floor that results from this member's evictions.
+    pub(in crate::store) fn evicted_floor(&self) -> i64 {
+        self.last_evicted().map_or(0, Closed::floor_after)
+    }
+
+    /// The rows from `revision` to the end of their slice.
+    pub(in crate::store) fn place_v3(&self, revision: i64) -> Place<'_> {
+        let rows = match self
+            .closed
+            .get(self.closed.partition_point(|it| it.revision < revision))
+        {
+            Some(Closed {
+                events: Some(events),
+                ..
+            }) => &events[..],
+            Some(Closed { info, .. }) => return Place::Cold(info),
+            None => &self.open.events,
+        };
+        Place::Hot(&rows[rows.partition_point(|row| row.v3_revision() < revision)..])
+    }
+
+    /// Segments that include the revisions in `(after, through]`, each with its last revision.
+    pub(in crate::store) fn segments(&self, after: i64, through: i64) -> Vec<(i64, Segment)> {
+        let mut segments = Vec::new();
+        let mut reached = after;
+        for slice in self
+            .closed
+            .range(self.closed.partition_point(|it| it.revision <= after)..)
+        {
+            if reached < through && reached < slice.revision {
+                reached = slice.revision;
+                let cold = || Segment::Cold(slice.info.clone());
+                segments.push((
+                    reached,
+                    slice.events.clone().map_or_else(cold, Segment::Hot),
+                ));
+            }
+        }
+        if reached < through {
+            let rows = &self.open.events;
+            let end_of = |revision| rows.partition_point(|row| row.v3_revision() <= revision);
+            segments.push((
+                through,
+                Segment::Hot(rows[end_of(reached)..end_of(through)].into()),
+            ));
+        }
+        segments
+    }
+
+    /// Applies the limit by count to the revisions, after an entry that moved over `revisions`.
+    pub(super) fn limit_revisions(&mut self, settings: &Settings, revisions: &Range<i64>) {
+        if settings.history_events > 0 {
+            let by_count = (revisions.end + 1).saturating_sub_unsigned(settings.history_events);
+            self.v3_floor = self.v3_floor.max(by_count.min(revisions.start + 1));
+        }
+    }
+
+    /// Whether the first slice must stay because it holds the newest revision, from which clients
+    /// watch an idle cluster. v2 refreshes add rows without revisions, so this has limits too.
+    pub(super) fn is_pinned(&self, first: &Closed, settings: &Settings, revision: i64) -> bool {
+        first.revision == revision
+            && self.v3_floor.max(1) <= revision
+            && self.bytes() - first.info.bytes <= settings.history_bytes
+            && self.closed.len() <= PINNED_SLICES_MAX
+    }
+
+    /// Moves the v2 floor as if the pinned slice and the outdated ones after it were dropped.
+    pub(super) fn hide_pinned(&mut self, settings: &Settings, clock: ClusterTime) {
+        let outdated = self
+            .closed
+            .partition_point(|it| clock.since(it.info.at) > settings.history_age);
+        let last = &self.closed[outdated.saturating_sub(1)];
+        self.oldest = self.oldest.max(last.info.last_index.next());
+    }
+}

@@ -1,0 +1,261 @@
+//! The state of a key under both APIs, its row encoding, and the ordered table of all keys.
+
+use alloc::vec::Vec;
+use core::num::NonZeroU64;
+use core::ops::Range;
+
+use super::btree::{BTree, ByteSize};
+use super::event::NodeState;
+use super::keyspace::{Changed, KeyRow, NODE_OVERHEAD};
+use super::tag::Meta;
+use super::v3::{KeyRange, KeyValue};
+use super::{Path, Value};
+use crate::codec;
+use crate::ids::{ChangeId, LeaseId, Revision};
+
+/// How a key was last written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Before cluster format 3. Its row has no v3 fields, and its revisions are its indexes plus 1.
+    Legacy,
+    V2,
+    V3,
+}
+
+/// A live key.
+#[derive(Clone, Debug)]
+pub(super) struct Key {
+    pub(super) value: Value,
+    pub(super) origin: Origin,
+    created: Revision,
+    modified: Revision,
+    create_revision: i64,
+    mod_revision: i64,
+    version: i64,
+    /// The ID of its v2 TTL if `has_ttl`, otherwise of its v3 lease.
+    lease: i64,
+    has_ttl: bool,
+}
+
+// This size determines the resident memory of a large store.
+const _: () = assert!(size_of::<Key>() <= 72);
+
+impl Key {
+    pub(super) fn legacy(row: KeyRow) -> Self {
+        let (created, modified) = (
+            row.changed.created().revision,
+            row.changed.modified().revision,
+        );
+        Self {
+            value: row.value,
+            origin: Origin::Legacy,
+            created,
+            modified,
+            create_revision: created.0.cast_signed().saturating_add(1),
+            mod_revision: modified.0.cast_signed().saturating_add(1),
+            version: row.version.cast_signed(),
+            lease: row.lease.map_or(0, |id| id.get().cast_signed()),
+            has_ttl: row.lease.is_some(),
+        }
+    }
+
+    pub(super) fn new(row: KeyRow, meta: Meta, by_v2: bool) -> Self {
+        let key = Self::legacy(row);
+        Self {
+            origin: if by_v2 { Origin::V2 } else { Origin::V3 },
+            create_revision: meta.create_revision,
+            mod_revision: meta.mod_revision,
+            version: meta.version,
+            lease: if key.has_ttl { key.lease } else { meta.lease },
+            ..key
+        }
+    }
+
+    /// The key that one side of an event describes.
+    pub(super) fn from_node(node: &NodeState, meta: Meta, by_v2: bool) -> Self {
+        let row = KeyRow {
+            changed: Changed::new(node.created, node.modified),
+            version: 0,
+            lease: node.lease.and_then(|lease| NonZeroU64::new(lease.id.0)),
+            value: node.value.clone().unwrap_or_default(),
+        };
+        Self::new(row, meta, by_v2)
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (row, rest): (KeyRow, _) = postcard::take_from_bytes(bytes).ok()?;
+        if rest.is_empty() {
+            return Some(Self::legacy(row));
+        }
+        let (create_revision, mod_revision, lease, by_v2) = codec::take(rest).ok()?;
+        let version = row.version.cast_signed();
+        Some(Self::new(
+            row,
+            Meta {
+                create_revision,
+                mod_revision,
+                version,
+                lease,
+            },
+            by_v2,
+        ))
+    }
+
+    /// Appends the encoding of a [`KeyRow`], followed by the v3 fields.
+    pub(super) fn encode_into(&self, bytes: &mut Vec<u8>) {
+        codec::put(
+            bytes,
+            &(
+                self.changed(),
+                self.version.cast_unsigned(),
+                self.ttl(),
+                &self.value,
+            ),
+        );
+        if self.origin != Origin::Legacy {
+            let by_v2 = self.origin == Origin::V2;
+            codec::put(
+                bytes,
+                &(self.create_revision, self.mod_revision, self.lease(), by_v2),
+            );
+        }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.value.len() + 48);
+        self.encode_into(&mut bytes);
+        bytes
+    }
+
+    /// The row without the v3 fields.
+    pub(super) fn to_row(&self) -> KeyRow {
+        KeyRow {
+            changed: self.changed(),
+            version: self.version.cast_unsigned(),
+            lease: self.ttl().and_then(|id| NonZeroU64::new(id.0)),
+            value: self.value.clone(),
+        }
+    }
+
+    pub(super) fn to_kv(&self, name: &Value) -> KeyValue {
+        self.meta().to_kv(name.clone(), self.value.clone())
+    }
+
+    pub(super) const fn changed(&self) -> Changed {
+        Changed::new(
+            ChangeId {
+                revision: self.created,
+                sub: 0,
+            },
+            ChangeId {
+                revision: self.modified,
+                sub: 0,
+            },
+        )
+    }
+
+    /// Its v2 TTL.
+    pub(super) fn ttl(&self) -> Option<LeaseId> {
+        self.has_ttl.then_some(LeaseId(self.lease.cast_unsigned()))
+    }
+
+    /// Its v3 lease, or 0.
+    pub(super) const fn lease(&self) -> i64 {
+        if self.has_ttl { 0 } else { self.lease }
+    }
+
+    pub(super) const fn meta(&self) -> Meta {
+        Meta {
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+            lease: self.lease(),
+        }
+    }
+}
+
+impl ByteSize for Key {
+    fn byte_size(&self) -> u64 {
+        NODE_OVERHEAD + self.value.byte_size()
+    }
+}
+
+/// All keys. Cloning costs O(1).
+///
+/// Keys that v2 cannot name have their own tree, so that v2 can list or detach `/a/*` without
+/// meeting `/a//b`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Keys {
+    pub(super) paths: BTree<Value, Key>,
+    pub(super) others: BTree<Value, Key>,
+}
+
+impl Keys {
+    pub(super) fn get(&self, name: &[u8]) -> Option<&Key> {
+        self.paths.get(name).or_else(|| self.others.get(name))
+    }
+
+    pub(super) const fn tree(&mut self, is_path: bool) -> &mut BTree<Value, Key> {
+        if is_path {
+            &mut self.paths
+        } else {
+            &mut self.others
+        }
+    }
+
+    /// Replaces or removes a key.
+    pub(super) fn set(&mut self, name: &Value, key: Option<Key>) {
+        let tree = self.tree(Path::can_name_key(name));
+        match key {
+            Some(key) => tree.insert(name.clone(), key),
+            None => tree.remove(name),
+        };
+    }
+
+    /// The number of keys in `range`, in O(log n).
+    pub(super) fn count(&self, range: &KeyRange) -> usize {
+        ranks(&self.paths, range).len() + ranks(&self.others, range).len()
+    }
+
+    /// The keys in `range`, in order.
+    pub(super) fn range<'a>(
+        &'a self,
+        range: &KeyRange,
+    ) -> impl Iterator<Item = &'a (Value, Key)> + use<'a> {
+        self.tail(range, usize::MAX)
+    }
+
+    /// An ordered subset of `range` that includes its last `count` keys.
+    pub(super) fn tail<'a>(
+        &'a self,
+        range: &KeyRange,
+        count: usize,
+    ) -> impl Iterator<Item = &'a (Value, Key)> + use<'a> {
+        let [mut paths, mut others] = [&self.paths, &self.others].map(|tree| {
+            let ranks = ranks(tree, range);
+            let count = count.min(ranks.len());
+            tree.iter_from(ranks.end - count).take(count).peekable()
+        });
+        core::iter::from_fn(move || {
+            let path = paths.next_if(|path| others.peek().is_none_or(|other| path.0 < other.0));
+            path.or_else(|| others.next())
+        })
+    }
+
+    pub(super) const fn bytes(&self) -> u64 {
+        self.paths.bytes() + self.others.bytes()
+    }
+
+    pub(super) const fn displaced_bytes(&self) -> u64 {
+        self.paths.displaced_bytes() + self.others.displaced_bytes()
+    }
+}
+
+fn ranks(tree: &BTree<Value, Key>, range: &KeyRange) -> Range<usize> {
+    let start = tree.rank(&range.key);
+    match &*range.end {
+        [] => start..start + usize::from(tree.nth(start).is_some_and(|it| it.0 == range.key)),
+        [0] => start..tree.len(),
+        end => start..tree.rank(end).max(start),
+    }
+}

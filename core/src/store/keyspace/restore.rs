@@ -1,0 +1,96 @@
+//! Rebuilds the keyspace from saved rows, and checks its invariants.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::mem;
+
+use super::{DirectoryRow, Found, Keyspace, parent, sorted};
+use crate::store::btree::BTree;
+use crate::store::key::{Key, Keys};
+use crate::store::v3::SharedLeases;
+use crate::store::{Path, Value};
+
+impl Keyspace {
+    /// Fastest with rows in key order. The caller must [`check`](Self::check) the result.
+    ///
+    /// # Errors
+    /// A key that occurs twice.
+    pub(in crate::store) fn restore(
+        mut keys: Vec<(Value, Key)>,
+        directories: Vec<(Value, DirectoryRow)>,
+        mut leases: SharedLeases,
+    ) -> Result<Self, Value> {
+        for (name, key) in &keys {
+            leases.reattach(name, 0, key.lease());
+        }
+        let others = keys
+            .extract_if(.., |(name, _)| !Path::can_name_key(name))
+            .collect();
+        Ok(Self {
+            keys: Keys {
+                paths: BTree::from_sorted(sorted(keys)?),
+                others: BTree::from_sorted(sorted(others)?),
+            },
+            directories: BTree::from_sorted(sorted(directories)?),
+            leases,
+        })
+    }
+
+    /// Reports the first broken invariant. `revision` is the store's v3 revision.
+    pub(in crate::store) fn check(&self, revision: i64) -> Result<(), (Value, &'static str)> {
+        self.check_v3(revision)?;
+        let mut counts: BTreeMap<&[u8], u64> = BTreeMap::new();
+        // Neighbours mostly have one parent, which is looked up once for all of them.
+        let mut family: (&[u8], u64) = (b"", 0);
+        for (key, found) in self.nodes() {
+            let broken = |what| Err((key.clone(), what));
+            if Path::from_key(key.clone()).is_none() {
+                return broken("not a clean path");
+            }
+            match (parent(key), found) {
+                (None, Found::Directory(_)) => {}
+                (None, Found::Key(_)) => return broken("the root is a key"),
+                (Some(parent), _) if parent == family.0 => family.1 += 1,
+                (Some(parent), _) if !self.directories.contains_key(parent) => {
+                    return broken("its parent is not a directory");
+                }
+                (Some(parent), _) => {
+                    let (before, count) = mem::replace(&mut family, (parent, 1));
+                    *counts.entry(before).or_default() += count;
+                }
+            }
+            if matches!(found, Found::Directory(_))
+                && revision == 0
+                && self.keys.paths.contains_key(key)
+            {
+                return broken("both a key and a directory");
+            }
+        }
+        *counts.entry(family.0).or_default() += family.1;
+        if !self.directories.contains_key(b"/".as_slice()) {
+            return Err((Value::from("/"), "the root is missing"));
+        }
+        for (key, row) in self.directories.iter() {
+            if counts.get(&**key).copied().unwrap_or_default() != row.children {
+                return Err((key.clone(), "child count mismatch"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_v3(&self, revision: i64) -> Result<(), (Value, &'static str)> {
+        let mut others = self.keys.others.iter();
+        if let Some((name, _)) = others.find(|(_, key)| revision == 0 || key.ttl().is_some()) {
+            return Err((name.clone(), "not a clean path"));
+        }
+        for (name, key) in self.keys.paths.iter().chain(self.keys.others.iter()) {
+            if revision > 0 && !key.meta().is_valid_at(revision) {
+                return Err((name.clone(), "its revisions or version are out of range"));
+            }
+            if key.lease() != 0 && self.leases.get(key.lease()).is_none() {
+                return Err((name.clone(), "its lease is missing"));
+            }
+        }
+        Ok(())
+    }
+}

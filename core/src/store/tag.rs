@@ -1,0 +1,214 @@
+//! The v3 fields of a history row. From cluster format 3 on, one row serves both APIs.
+
+use alloc::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::key::Key;
+use super::v3::KeyValue;
+use super::{Audience, Event, Value};
+
+/// What a history row means to the v3 API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevisionTag {
+    pub(super) visibility: Visibility,
+    pub(super) effect: Effect,
+    /// Whether the key's last write came through v2.
+    pub(super) by_v2: bool,
+    /// The store's revision after the row. It never decreases along history.
+    pub(super) revision: i64,
+    /// The key before the row; all zero if it did not exist.
+    pub(super) before: Meta,
+    /// The key's lease after a put.
+    pub(super) lease: i64,
+}
+
+/// The [`Audience`] of a tagged row in v2.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Visibility {
+    Everyone,
+    Nobody,
+    Records,
+}
+
+impl Visibility {
+    pub(super) const fn of(is_visible: bool) -> Self {
+        if is_visible {
+            Self::Everyone
+        } else {
+            Self::Nobody
+        }
+    }
+}
+
+/// The v3 event of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Effect {
+    None,
+    Put,
+    Delete,
+}
+
+/// The v3 metadata of a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Meta {
+    pub(super) create_revision: i64,
+    pub(super) mod_revision: i64,
+    pub(super) version: i64,
+    pub(super) lease: i64,
+}
+
+impl Meta {
+    pub(super) const fn of(kv: &KeyValue) -> Self {
+        let KeyValue {
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+            ..
+        } = *kv;
+        Self {
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+        }
+    }
+
+    pub(super) const fn to_kv(self, key: Value, value: Value) -> KeyValue {
+        let Self {
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+        } = self;
+        KeyValue {
+            key,
+            value,
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+        }
+    }
+
+    /// Whether a store at `revision` can hold such a key.
+    pub(super) fn is_valid_at(self, revision: i64) -> bool {
+        (1..=self.mod_revision).contains(&self.create_revision)
+            && self.mod_revision <= revision
+            && self.version > 0
+    }
+}
+
+impl RevisionTag {
+    pub(super) fn new(
+        visibility: Visibility,
+        effect: Effect,
+        revision: i64,
+        before: Option<Meta>,
+    ) -> Self {
+        Self {
+            visibility,
+            effect,
+            by_v2: false,
+            revision,
+            before: before.unwrap_or_default(),
+            lease: 0,
+        }
+    }
+
+    /// The tag for removing a key, or a directory if `before` is `None`.
+    pub(super) fn removal(visibility: Visibility, revision: i64, before: Option<Meta>) -> Self {
+        Self::new(
+            visibility,
+            before.map_or(Effect::None, |_| Effect::Delete),
+            revision,
+            before,
+        )
+    }
+
+    /// The key after the row, as a watch event shows it.
+    pub(super) fn after(&self) -> Meta {
+        match self.effect {
+            Effect::None => self.before,
+            Effect::Put => Meta {
+                create_revision: match self.before.create_revision {
+                    0 => self.revision,
+                    created => created,
+                },
+                mod_revision: self.revision,
+                version: self.before.version.saturating_add(1),
+                lease: self.lease,
+            },
+            Effect::Delete => Meta {
+                mod_revision: self.revision,
+                ..Meta::default()
+            },
+        }
+    }
+}
+
+impl Audience {
+    /// The audience in v2, which is never [`Audience::Versioned`].
+    #[must_use]
+    pub const fn v2(&self) -> Self {
+        let Self::Versioned(tag) = self else {
+            return *self;
+        };
+        match tag.visibility {
+            Visibility::Everyone => Self::Everyone,
+            Visibility::Nobody => Self::Nobody,
+            Visibility::Records => Self::Records,
+        }
+    }
+}
+
+impl Event {
+    /// This history row without its v3 fields, as responses and v2 watches carry it.
+    #[must_use]
+    pub fn to_v2(self: &Arc<Self>) -> Arc<Self> {
+        match self.tag() {
+            Some(_) => self.with_audience(self.audience.v2()),
+            None => self.clone(),
+        }
+    }
+
+    pub(super) fn with_audience(&self, audience: Audience) -> Arc<Self> {
+        Arc::new(Self {
+            audience,
+            ..self.clone()
+        })
+    }
+
+    pub(super) const fn tag(&self) -> Option<&RevisionTag> {
+        match &self.audience {
+            Audience::Versioned(tag) => Some(tag),
+            Audience::Everyone | Audience::Nobody | Audience::Records => None,
+        }
+    }
+
+    /// The store's v3 revision after this row; 0 before activation.
+    pub(super) fn v3_revision(&self) -> i64 {
+        self.tag().map_or(0, |tag| tag.revision)
+    }
+
+    pub(super) fn effect(&self) -> Effect {
+        self.tag().map_or(Effect::None, |tag| tag.effect)
+    }
+
+    /// The key that this tagged row replaced or removed.
+    pub(super) fn key_before(&self) -> Option<Key> {
+        let tag = self.tag()?;
+        Some(Key::from_node(
+            self.previous.as_ref()?,
+            tag.before,
+            tag.by_v2,
+        ))
+    }
+
+    /// The key that this tagged row wrote.
+    pub(super) fn key_after(&self) -> Option<Key> {
+        let tag = self.tag()?;
+        Some(Key::from_node(&self.node, tag.after(), tag.by_v2))
+    }
+}

@@ -1,0 +1,403 @@
+//! Applies v3 writes and expires leases, in bounded steps.
+//!
+//! One entry can touch any number of keys, so the replica runs it through [`Store::prepare`] until
+//! it is complete. Between steps the store shows its counters from before the entry, and its keys
+//! must not be read. The result does not depend on how the work was divided.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::mem;
+use core::num::NonZeroUsize;
+
+use super::outcome::{Outcome, Part};
+use super::plan::{Planner, Step};
+use super::source::Source;
+use super::validate::ensure;
+use super::{Call, Delete, Error, Op, OpResult, Reply, Request};
+use crate::ids::{LogId, Revision};
+use crate::raft::{Entry, Payload};
+use crate::store::backlog::BYTES_PER_UNIT;
+use crate::store::request::Known;
+use crate::store::{
+    Action, Answer, Applied, Command, Operation, Refusal, RequestKey, Store, StoreError,
+};
+use crate::time::ClusterTime;
+
+/// Keys compared in one unit of work.
+const COMPARISONS_PER_UNIT: usize = 64;
+
+/// How far the current entry has been applied.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Progress {
+    /// The store's real counters, between two steps.
+    suspended: Option<Position>,
+    write: Option<Write>,
+    result: Option<Result<Applied, StoreError>>,
+    /// The nodes and leases that have expired.
+    expired: Option<u32>,
+    /// The revision of the lease that is being deleted.
+    revoking: Option<i64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    applied: LogId,
+    clock: ClusterTime,
+    index: Revision,
+    revision: i64,
+}
+
+/// An unfinished write.
+#[derive(Clone, Debug, Default)]
+struct Write {
+    planner: Planner,
+    steps: Option<Vec<Step>>,
+    /// One for each step that has begun.
+    parts: Vec<Part>,
+    /// The number of finished steps, or of imported keys.
+    done: usize,
+    /// The state before the write, if a step reads an explicit revision.
+    past: Option<Arc<Source>>,
+}
+
+impl Store {
+    /// Whether an entry is partly applied. The keys must not be read or saved meanwhile.
+    #[must_use]
+    pub const fn is_mid_entry(&self) -> bool {
+        self.v3.progress.suspended.is_some()
+    }
+
+    /// The outcome of the last entry, if it was a v3 request for which `apply` returned `Ok`.
+    pub const fn take_v3(&mut self) -> Option<Outcome> {
+        self.v3.outcome.take()
+    }
+
+    /// Does one step of the next entry's work, and returns whether applying it is now quick. That
+    /// entry must be the next one applied.
+    pub fn prepare(&mut self, entry: &Entry) -> bool {
+        let Some(budget) = self.backlog.step.map(NonZeroUsize::get) else {
+            return true;
+        };
+        if let Payload::Expire { limit, until } = entry.payload {
+            let until = until.min(entry.stamp);
+            (self.is_mid_entry() || self.prepare_expiry(until, limit))
+                && self.step(entry, |store| store.run_expiry(until, limit, budget))
+        } else if let Payload::Command(command) = &entry.payload
+            && let Operation::V3(call) = &command.operation
+        {
+            let needs_history = call.request.oldest_read(0).is_some()
+                || matches!(call.request, Request::Import { .. });
+            let awaits_history = needs_history && !self.is_mid_entry() && self.has_backlog();
+            !awaits_history && self.step(entry, |store| store.run_command(command, call, budget))
+        } else {
+            true
+        }
+    }
+
+    /// Continues a suspended entry, and returns whether there was one.
+    pub(in crate::store) fn resume(&mut self, id: LogId) -> bool {
+        let Some(position) = self.v3.progress.suspended.take() else {
+            return false;
+        };
+        assert_eq!(position.applied, id, "another entry is partly applied");
+        self.move_to(position);
+        true
+    }
+
+    pub(in crate::store) fn apply_v3(
+        &mut self,
+        command: &Command,
+        call: &Call,
+    ) -> Result<Applied, StoreError> {
+        self.run_command(command, call, usize::MAX);
+        self.v3
+            .progress
+            .result
+            .take()
+            .expect("the budget is unlimited")
+    }
+
+    /// Expires v2 TTLs and then v3 leases, and returns their number.
+    pub(in crate::store) fn expire_due(&mut self, until: ClusterTime, limit: u32) -> u32 {
+        self.run_expiry(until, limit, usize::MAX);
+        self.v3.progress.expired.take().unwrap_or(0)
+    }
+
+    fn step(&mut self, entry: &Entry, work: impl FnOnce(&mut Self) -> bool) -> bool {
+        let before = self.position();
+        self.begin(entry.id, entry.stamp);
+        let is_complete = work(self);
+        self.v3.progress.suspended = Some(self.position());
+        self.move_to(before);
+        is_complete
+    }
+
+    const fn position(&self) -> Position {
+        Position {
+            applied: self.applied,
+            clock: self.clock,
+            index: self.revision,
+            revision: self.v3.revision,
+        }
+    }
+
+    const fn move_to(&mut self, position: Position) {
+        (self.applied, self.clock) = (position.applied, position.clock);
+        (self.revision, self.v3.revision) = (position.index, position.revision);
+    }
+
+    fn run_expiry(&mut self, until: ClusterTime, limit: u32, mut budget: usize) -> bool {
+        let mut expired = match self.v3.progress.expired {
+            Some(expired) => expired,
+            None => self.remove_due(until, limit),
+        };
+        while expired < limit
+            && let Some(id) = self.keyspace.leases.first_due(until)
+            && self.revoke(id, Action::Expire, &mut budget)
+        {
+            expired += 1;
+        }
+        self.v3.progress.expired = Some(expired);
+        self.v3.progress.revoking.is_none()
+    }
+
+    /// Deletes a lease and its keys in one revision. Returns whether the budget sufficed.
+    fn revoke(&mut self, id: i64, action: Action, budget: &mut usize) -> bool {
+        let revision = *self
+            .v3
+            .progress
+            .revoking
+            .get_or_insert(self.v3.revision + 1);
+        loop {
+            let Some(name) = self.keyspace.leases.attached(id).next().cloned() else {
+                break;
+            };
+            if *budget == 0 {
+                return false;
+            }
+            charge(budget, &name, 0);
+            if self.keyspace.lease_of(&name) == id {
+                *budget =
+                    budget.saturating_sub(self.delete_v3(name, revision, action) / BYTES_PER_UNIT);
+            } else {
+                self.keyspace.leases.reattach(&name, id, 0);
+            }
+        }
+        self.keyspace.leases.write(&mut self.ledger, id, None);
+        self.v3.progress.revoking = None;
+        true
+    }
+
+    /// Returns whether the command has its result.
+    fn run_command(&mut self, command: &Command, call: &Call, budget: usize) -> bool {
+        if self.v3.progress.result.is_none() && self.v3.progress.write.is_none() {
+            self.v3.progress.result = self.early_result(command);
+        }
+        if self.v3.progress.result.is_some() {
+            return true;
+        }
+        let mut write = self.v3.progress.write.take().unwrap_or_default();
+        let outcome = match self.run_call(&mut write, call, budget) {
+            Ok(Some(outcome)) => outcome,
+            Err(error) => Outcome::ready(self.v3.revision, Err(error)),
+            Ok(None) => {
+                self.v3.progress.write = Some(write);
+                return false;
+            }
+        };
+        if let Some(request) = &command.client {
+            let answer = Answer {
+                at: self.applied.index,
+                stamp: self.clock,
+                revision: self.revision,
+                outcome: Ok(Some(outcome.to_stored())),
+            };
+            self.requests
+                .keep(&mut self.ledger, RequestKey::of(request), answer);
+        }
+        self.v3.outcome = Some(outcome);
+        self.v3.progress.result = Some(Ok(self.done(None)));
+        true
+    }
+
+    /// The result of a command that must not run: a retry, or one with outdated permissions.
+    fn early_result(&mut self, command: &Command) -> Option<Result<Applied, StoreError>> {
+        let (entry, age) = ((self.applied.index, self.clock), self.settings.request_age);
+        let request = command.client.as_ref();
+        match request.map(|it| self.requests.admit(&mut self.ledger, it, entry, age)) {
+            Some(Known::Expired) => Some(Err(self.refusal(Refusal::Expired))),
+            Some(Known::Answered(answer)) => {
+                self.v3.outcome = Some(Outcome::from_stored(&answer));
+                Some(Ok(Applied {
+                    event: None,
+                    revision: answer.revision,
+                    replay: true,
+                }))
+            }
+            Some(Known::New) | None => {
+                let outdated = command.admitted.filter(|&at| at != self.auth.changed());
+                outdated.map(|_| Err(self.refusal(Refusal::AuthChanged)))
+            }
+        }
+    }
+
+    /// Returns `None` if the budget ran out. It fails only before the first change.
+    fn run_call(
+        &mut self,
+        write: &mut Write,
+        call: &Call,
+        mut budget: usize,
+    ) -> Result<Option<Outcome>, Error> {
+        ensure(self.has_v3(), Error::NotCapable)?;
+        let reply = match call.request {
+            Request::Kv(ref op) => return self.run_op(write, call, op, budget),
+            Request::Compact(revision) => {
+                ensure(revision > self.v3_compacted(), Error::Compacted)?;
+                ensure(revision <= self.v3.revision, Error::FutureRevision)?;
+                self.v3.compacted = Some(revision);
+                Reply::Done
+            }
+            Request::Grant { id, ttl } => self.grant_lease(id, ttl)?,
+            Request::KeepAlive(id) => Reply::Lease {
+                id,
+                ttl: self.renew_lease(call, id)?,
+            },
+            Request::Renew(ref ids) => {
+                Reply::Renewed(ids.iter().map(|&id| self.renew_lease(call, id)).collect())
+            }
+            Request::Revoke(id) => {
+                if self.v3.progress.revoking.is_none() {
+                    self.keyspace.leases.get(id).ok_or(Error::LeaseNotFound)?;
+                    self.check_lease_access(call, id)?;
+                }
+                if !self.revoke(id, Action::Delete, &mut budget) {
+                    return Ok(None);
+                }
+                Reply::Done
+            }
+            Request::Import { revision, ref kvs } => {
+                if write.done == 0 {
+                    self.check_import(revision, kvs)?;
+                    self.finish_backlog();
+                    // Skipping a revision ends open watches, which would miss the imported keys.
+                    self.skip_to_revision((revision + 1).max(self.v3.revision + 2));
+                }
+                for kv in &kvs[write.done..] {
+                    if budget == 0 {
+                        return Ok(None);
+                    }
+                    charge(&mut budget, &kv.key, kv.value.len());
+                    self.import_key(kv);
+                    write.done += 1;
+                }
+                Reply::Done
+            }
+            // No member proposes these reads.
+            Request::TimeToLive { .. } | Request::Leases | Request::HashKv(_) => Reply::Done,
+        };
+        Ok(Some(Outcome::ready(self.v3.revision, Ok(reply))))
+    }
+
+    fn run_op(
+        &mut self,
+        write: &mut Write,
+        call: &Call,
+        op: &Op,
+        mut budget: usize,
+    ) -> Result<Option<Outcome>, Error> {
+        let steps = match write.steps.take() {
+            Some(steps) => steps,
+            None => {
+                let comparisons = budget.saturating_mul(COMPARISONS_PER_UNIT);
+                let Some(steps) = write.planner.plan(op, self.keyspace.all(), comparisons) else {
+                    return Ok(None);
+                };
+                self.check_steps(call, &steps)?;
+                if call.request.oldest_read(0).is_some() {
+                    write.past = Some(Arc::new(self.source_for(&call.request)));
+                }
+                steps
+            }
+        };
+        while let Some(step) = steps.get(write.done) {
+            if budget == 0 || !self.run_step(write, step, &mut budget) {
+                write.steps = Some(steps);
+                return Ok(None);
+            }
+            write.done += 1;
+        }
+        Ok(Some(Outcome::of_write(
+            self.v3.revision,
+            mem::take(&mut write.parts),
+        )))
+    }
+
+    /// Returns whether the step is finished.
+    fn run_step(&mut self, write: &mut Write, step: &Step, budget: &mut usize) -> bool {
+        let part = match step {
+            &Step::Branch { succeeded, len } => Part::Branch { succeeded, len },
+            Step::Range(range) => {
+                charge(budget, &[], 0);
+                match write.past.clone().filter(|_| range.revision > 0) {
+                    Some(past) => Part::deferred(self.v3.revision, range.clone(), past),
+                    None => self.read_current(range),
+                }
+            }
+            Step::Put(put) => {
+                let revision = self.v3.before + 1;
+                let old = self.put_v3(put, revision, None);
+                charge(
+                    budget,
+                    &put.key,
+                    put.value.len() + old.as_ref().map_or(0, |it| it.value.len()),
+                );
+                let prev_kv = old.filter(|_| put.prev_kv).map(|old| old.to_kv(&put.key));
+                Part::Ready(OpResult::Put { revision, prev_kv })
+            }
+            Step::Delete(delete) => return self.run_delete(write, delete, budget),
+        };
+        write.parts.push(part);
+        true
+    }
+
+    fn run_delete(&mut self, write: &mut Write, delete: &Delete, budget: &mut usize) -> bool {
+        let revision = self.v3.before + 1;
+        let remaining = self.keyspace.all().count(&delete.keys);
+        if write.parts.len() == write.done {
+            write.parts.push(Part::Ready(OpResult::Delete {
+                revision: if remaining > 0 {
+                    revision
+                } else {
+                    self.v3.revision
+                },
+                deleted: remaining as i64,
+                prev_kvs: Vec::new(),
+            }));
+        }
+        for _ in 0..remaining {
+            if *budget == 0 {
+                return false;
+            }
+            let (name, key) = self
+                .keyspace
+                .all()
+                .range(&delete.keys)
+                .next()
+                .expect("it was counted");
+            charge(budget, name, key.value.len());
+            if delete.prev_kv
+                && let Some(Part::Ready(OpResult::Delete { prev_kvs, .. })) = write.parts.last_mut()
+            {
+                prev_kvs.push(key.to_kv(name));
+            }
+            self.delete_v3(name.clone(), revision, Action::Delete);
+        }
+        true
+    }
+}
+
+/// Charges for changing a key, which may also create or remove each of its parents.
+fn charge(budget: &mut usize, key: &[u8], value_bytes: usize) {
+    let parents = key.iter().filter(|&&byte| byte == b'/').count();
+    *budget = budget.saturating_sub(1 + parents / 4 + (key.len() + value_bytes) / BYTES_PER_UNIT);
+}

@@ -1,0 +1,114 @@
+//! What a v3 watch delivers.
+
+use alloc::sync::Arc;
+
+use super::{KeyValue, Watch};
+use crate::ids::WatchId;
+use crate::output::EndReason;
+use crate::store::tag::Effect;
+use crate::store::{Event, SliceEvents};
+
+/// An update for one watch stream. All updates of a stream must be delivered in order.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Notification {
+    /// The stream.
+    pub stream: u64,
+    /// The watch; `None` for the progress of the whole stream.
+    pub watch: Option<WatchId>,
+    /// What happened.
+    pub update: WatchUpdate,
+}
+
+/// One message of a watch.
+#[derive(Clone, Debug)]
+pub enum WatchUpdate {
+    /// The watch is open.
+    Created {
+        /// The store's revision at that moment.
+        revision: i64,
+    },
+    /// The next events.
+    Events(Batch),
+    /// The watch has caught up.
+    Progress {
+        /// All events through this revision have been delivered.
+        revision: i64,
+    },
+    /// The watch has ended because its next revision is no longer available.
+    Compacted {
+        /// The oldest available revision.
+        compact_revision: i64,
+    },
+    /// The watch has ended for another reason, or could not be opened.
+    Ended(EndReason),
+}
+
+/// The events of one or more whole revisions. The rows are shared and filtered on demand.
+#[derive(Clone, Debug)]
+pub struct Batch {
+    pub(in crate::store) rows: SliceEvents,
+    pub(in crate::store) filter: Arc<Watch>,
+    pub(in crate::store) credit: u32,
+}
+
+/// A change to one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchEvent {
+    /// Whether the key was deleted.
+    pub is_delete: bool,
+    /// The new state. After a delete, only `key` and `mod_revision` are set.
+    pub kv: KeyValue,
+    /// The state before, if the key existed.
+    pub prev_kv: Option<KeyValue>,
+}
+
+impl Batch {
+    /// The events in order.
+    pub fn events(&self) -> impl Iterator<Item = WatchEvent> {
+        self.rows
+            .iter()
+            .filter(|row| self.filter.matches(row))
+            .filter_map(|row| {
+                let (tag, key) = (row.tag()?, row.path.as_key());
+                let previous = row.previous.as_ref().and_then(|node| node.value.clone());
+                Some(WatchEvent {
+                    is_delete: tag.effect == Effect::Delete,
+                    kv: tag
+                        .after()
+                        .to_kv(key.clone(), row.node.value.clone().unwrap_or_default()),
+                    prev_kv: previous.map(|value| tag.before.to_kv(key.clone(), value)),
+                })
+            })
+    }
+
+    /// Whether the filter leaves no event, which can happen with a large revision.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.rows.iter().any(|row| self.filter.matches(row))
+    }
+
+    /// The last revision in it.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.rows.last().map_or(0, |row| row.v3_revision())
+    }
+
+    /// The credit to return once it is consumed: about its size in bytes.
+    #[must_use]
+    pub const fn credit(&self) -> u32 {
+        self.credit
+    }
+}
+
+impl Watch {
+    pub(in crate::store) fn matches(&self, row: &Event) -> bool {
+        let is_wanted = match row.effect() {
+            Effect::None => false,
+            Effect::Put => !self.no_put,
+            Effect::Delete => !self.no_delete,
+        };
+        is_wanted && self.keys.contains(&row.path)
+    }
+}

@@ -1,0 +1,98 @@
+//! Keeps the trees behind recent pages, so that the next page needs no history.
+
+use alloc::collections::VecDeque;
+
+use super::KeyRange;
+use crate::store::Store;
+use crate::store::key::Keys;
+use crate::time::{Duration, Instant};
+
+const VIEWS_MAX: usize = 256;
+/// The most memory that only cached views keep alive.
+const BYTES_MAX: u64 = 128 << 20;
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// The keys of one range at one revision.
+#[derive(Clone, Debug)]
+pub struct View {
+    keys: Keys,
+    range: KeyRange,
+    revision: i64,
+    /// The store's count of displaced bytes when the underlying snapshot was taken.
+    taken_at: u64,
+    /// Bounds what undoing events has added to that snapshot.
+    own_bytes: u64,
+}
+
+impl View {
+    /// A view that was derived from `base`.
+    pub(super) fn new(keys: Keys, range: KeyRange, revision: i64, base: &Keys) -> Self {
+        let total = |keys: &Keys| keys.bytes() + keys.displaced_bytes();
+        let own_bytes = total(&keys).saturating_sub(total(base)).min(keys.bytes());
+        Self {
+            keys,
+            range,
+            revision,
+            taken_at: base.displaced_bytes(),
+            own_bytes,
+        }
+    }
+}
+
+/// Views with the time of their last use, least recent first.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ViewCache {
+    views: VecDeque<(Instant, View)>,
+    /// The limit holds until the store has displaced this many bytes.
+    valid_until: u64,
+}
+
+impl ViewCache {
+    pub(crate) fn insert(&mut self, now: Instant, view: View, store: &Store) {
+        self.views
+            .retain(|(_, old)| old.revision != view.revision || !view.range.covers(&old.range));
+        self.views.push_back((now, view));
+        self.measure();
+        self.trim(now, store);
+    }
+
+    /// Enforces the limits. Costs O(1) if they hold.
+    pub(crate) fn trim(&mut self, now: Instant, store: &Store) {
+        while let Some((used, _)) = self.views.front()
+            && (self.views.len() > VIEWS_MAX
+                || now.since(*used) > IDLE_MAX
+                || store.keyspace.all().displaced_bytes() >= self.valid_until)
+        {
+            self.views.pop_front();
+            self.measure();
+        }
+    }
+
+    /// The best starting point for reading `range` at `revision`, and its revision: a view of that
+    /// revision, or else the next newer snapshot of the live keys.
+    pub(super) fn nearest(
+        &mut self,
+        now: Instant,
+        range: &KeyRange,
+        revision: i64,
+    ) -> Option<(&Keys, i64)> {
+        let usable = self.views.iter().enumerate().filter(|(_, (_, view))| {
+            let is_newer_snapshot =
+                view.revision > revision && view.keys.displaced_bytes() == view.taken_at;
+            (view.revision == revision || is_newer_snapshot) && view.range.covers(range)
+        });
+        let (position, _) = usable.min_by_key(|(_, (_, view))| view.revision)?;
+        let (_, view) = self.views.remove(position)?;
+        self.views.push_back((now, view));
+        self.views
+            .back()
+            .map(|(_, view)| (&view.keys, view.revision))
+    }
+
+    fn measure(&mut self) {
+        let views = self.views.iter().map(|(_, view)| view);
+        let own: u64 = views.clone().map(|view| view.own_bytes).sum();
+        let oldest = views.map(|view| view.taken_at).min().unwrap_or(0);
+        self.valid_until = (oldest + BYTES_MAX).saturating_sub(own);
+    }
+}

@@ -1,0 +1,136 @@
+//! Checks a write against the state, before anything changes.
+
+use alloc::collections::BTreeSet;
+
+use super::plan::Step;
+use super::source::check_revision;
+use super::validate::{check_key, ensure};
+use super::{Call, Error, KeyValue, Op, Put, Request, SharedLease};
+use crate::store::backup::INDEX_MAX;
+use crate::store::key::Origin;
+use crate::store::keyspace::NODE_OVERHEAD;
+use crate::store::tag::Meta;
+use crate::store::{Path, Permissions, Store, Value};
+
+impl Store {
+    pub(super) fn permissions(&self, call: &Call) -> Permissions<'_> {
+        self.auth.permissions(call.user.as_deref())
+    }
+
+    /// Checks the chosen path in etcd's order: all puts, then all ranges.
+    pub(super) fn check_steps(&mut self, call: &Call, steps: &[Step]) -> Result<(), Error> {
+        let mut permitted_leases = BTreeSet::new();
+        for step in steps {
+            let Step::Put(put) = step else { continue };
+            check_key(&put.key)?;
+            if !self.permissions(call).is_root() {
+                self.check_shadowing(call, put)?;
+                if permitted_leases.insert(put.lease) {
+                    self.check_lease_access(call, put.lease)?;
+                }
+            }
+            let needs_key = put.ignore_value || put.ignore_lease;
+            let key = ensure(
+                !needs_key || self.keyspace.all().get(&put.key).is_some(),
+                Error::KeyNotFound,
+            );
+            let lease = self.check_lease(put.lease);
+            match steps {
+                [_] => lease.and(key)?,
+                _ => key.and(lease)?,
+            }
+        }
+        for step in steps {
+            if let Step::Range(range) = step
+                && range.revision > 0
+            {
+                // The floor is the same on all members only when history is complete.
+                self.finish_backlog();
+                check_revision(range.revision, self.replicated_floor(), self.v3.revision)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Requires write permission on every key of a lease.
+    pub(super) fn check_lease_access(&self, call: &Call, lease: i64) -> Result<(), Error> {
+        let permissions = self.permissions(call);
+        // Usually one grant spans all the keys, so they need not be visited.
+        let is_spanned = || {
+            let span = self.keyspace.leases.span(lease);
+            span.is_none_or(|span| permissions.can_write(&span.key, &span.end))
+        };
+        let is_allowed = permissions.is_root()
+            || is_spanned()
+            || self
+                .keyspace
+                .keys_of(lease)
+                .all(|key| permissions.can_write(key, b""));
+        ensure(is_allowed, Error::PermissionDenied)
+    }
+
+    pub(super) fn check_import(&self, revision: i64, kvs: &[KeyValue]) -> Result<(), Error> {
+        ensure(
+            revision.cast_unsigned() <= INDEX_MAX / 2,
+            Error::InvalidImport,
+        )?;
+        kvs.iter().try_for_each(|kv| {
+            check_key(&kv.key)?;
+            ensure(Meta::of(kv).is_valid_at(revision), Error::InvalidImport)?;
+            self.check_lease(kv.lease)
+        })
+    }
+
+    fn check_lease(&self, id: i64) -> Result<(), Error> {
+        ensure(
+            id == 0 || self.keyspace.leases.get(id).is_some(),
+            Error::LeaseNotFound,
+        )
+    }
+
+    /// Hiding a key from v2 clients needs permission to delete it.
+    fn check_shadowing(&self, call: &Call, put: &Put) -> Result<(), Error> {
+        let Some(path) = Path::from_key(put.key.clone()) else {
+            return Ok(());
+        };
+        let is_protected = |above: Path| {
+            let key = self.keyspace.keys().get(&*above);
+            key.is_some_and(|key| key.origin != Origin::V3)
+                && !self.keyspace.is_directory(&above)
+                && !self.permissions(call).can_write(&above, b"")
+        };
+        ensure(!path.ancestors().any(is_protected), Error::PermissionDenied)
+    }
+
+    /// An upper bound on the growth of the live data, whichever branches are taken.
+    pub(in crate::store) fn v3_growth(&self, request: &Request) -> u64 {
+        if let Request::Kv(op) = request {
+            self.op_growth(op)
+        } else if let Request::Import { kvs, .. } = request {
+            kvs.iter()
+                .map(|kv| self.put_growth(&kv.key, &kv.value))
+                .sum()
+        } else {
+            u64::from(matches!(request, Request::Grant { .. })) * SharedLease::BYTES
+        }
+    }
+
+    fn op_growth(&self, op: &Op) -> u64 {
+        let branch = |ops: &[Op]| ops.iter().map(|op| self.op_growth(op)).sum::<u64>();
+        match op {
+            Op::Range(_) | Op::Delete(_) => 0,
+            Op::Put(put) => self.put_growth(&put.key, &put.value),
+            Op::Txn(txn) => branch(&txn.success).max(branch(&txn.failure)),
+        }
+    }
+
+    fn put_growth(&self, name: &Value, value: &Value) -> u64 {
+        if let Some(key) = self.keyspace.all().get(name) {
+            return value.len().saturating_sub(key.value.len()) as u64;
+        }
+        let parent = Path::from_key(name.clone()).and_then(|path| path.parent());
+        (name.len() + value.len()) as u64
+            + NODE_OVERHEAD
+            + parent.map_or(0, |it| self.missing_bytes(&it))
+    }
+}

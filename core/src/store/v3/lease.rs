@@ -1,0 +1,233 @@
+//! v3 leases, which any number of keys can share. A v2 TTL is separate, and has its own ID space.
+
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use super::validate::ensure;
+use super::{Call, Error, KeyRange, Reply, Request, TTL_MAX};
+use crate::ids::LeaseId;
+use crate::store::btree::{BTree, ByteSize};
+use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
+use crate::store::ledger::Ledger;
+use crate::store::{Command, Lease, Operation, Row, RowKey, Store, Value, reserved};
+use crate::time::{ClusterTime, Duration};
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(in crate::store) struct SharedLease {
+    /// The granted seconds.
+    pub(in crate::store) ttl: i64,
+    pub(in crate::store) deadline: ClusterTime,
+}
+
+impl SharedLease {
+    /// What a lease counts toward the quota.
+    pub(super) const BYTES: u64 = NODE_OVERHEAD + 8;
+
+    fn starting(ttl: i64, now: ClusterTime) -> Self {
+        Self {
+            ttl,
+            deadline: now + Duration::from_secs(ttl.unsigned_abs()),
+        }
+    }
+
+    const fn granted(self) -> Duration {
+        Duration::from_secs(self.ttl.unsigned_abs())
+    }
+
+    /// The TTL that v2 shows for an attached key. ID 0 tells it from a v2 TTL.
+    pub(in crate::store) const fn to_v2(self) -> Lease {
+        Lease {
+            id: LeaseId::ZERO,
+            granted: self.granted(),
+            deadline: self.deadline,
+        }
+    }
+
+    pub(in crate::store) fn row_key(id: i64) -> RowKey {
+        reserved::key(reserved::LEASE, &id.to_be_bytes())
+    }
+}
+
+impl ByteSize for SharedLease {}
+impl ByteSize for i64 {}
+impl ByteSize for ClusterTime {}
+impl ByteSize for () {}
+impl<A, B> ByteSize for (A, B) {}
+
+/// All v3 leases. Cloning costs O(1).
+#[derive(Clone, Debug, Default)]
+pub(in crate::store) struct SharedLeases {
+    rows: BTree<i64, SharedLease>,
+    /// Maps deadline and ID to the time of the last renewal.
+    due: BTree<(ClusterTime, i64), ClusterTime>,
+    /// Also holds the keys below a removed v2 directory, until the backlog reaches them.
+    attached: BTree<(i64, Value), ()>,
+}
+
+impl SharedLeases {
+    pub(in crate::store) fn get(&self, id: i64) -> Option<SharedLease> {
+        self.rows.get(&id).copied()
+    }
+
+    pub(in crate::store) fn iter(&self) -> impl Iterator<Item = (i64, SharedLease)> {
+        self.rows.iter().copied()
+    }
+
+    pub(in crate::store) const fn bytes(&self) -> u64 {
+        self.rows.len() as u64 * SharedLease::BYTES
+    }
+
+    pub(in crate::store) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
+        self.iter()
+            .map(|(id, lease)| (SharedLease::row_key(id), reserved::row(&lease)))
+    }
+
+    /// Replaces or removes a lease in memory only, and returns the old one.
+    pub(in crate::store) fn replace(
+        &mut self,
+        id: i64,
+        new: Option<SharedLease>,
+    ) -> Option<SharedLease> {
+        let old = match new {
+            Some(new) => self.rows.insert(id, new),
+            None => self.rows.remove(&id),
+        };
+        if let Some(old) = old {
+            self.due.remove(&(old.deadline, id));
+        }
+        if let Some(new) = new {
+            self.due
+                .insert((new.deadline, id), new.deadline - new.granted());
+        }
+        old
+    }
+
+    pub(super) fn write(&mut self, ledger: &mut Ledger, id: i64, new: Option<SharedLease>) {
+        let [old, new] = [self.replace(id, new), new].map(|it| it.as_ref().map(reserved::row));
+        ledger.change(SharedLease::row_key(id), old, new);
+    }
+
+    /// Moves a key between leases; 0 is no lease.
+    pub(in crate::store) fn reattach(&mut self, key: &Value, from: i64, to: i64) {
+        if from != to && from != 0 {
+            self.attached.remove(&(from, key.clone()));
+        }
+        if from != to && to != 0 {
+            self.attached.insert((to, key.clone()), ());
+        }
+    }
+
+    /// Restarts the leases that were granted or renewed at `since` or later.
+    pub(in crate::store) fn restart_since(
+        &mut self,
+        ledger: &mut Ledger,
+        since: ClusterTime,
+        now: ClusterTime,
+    ) {
+        let recent = self
+            .iter()
+            .filter(|(_, it)| it.deadline >= since + it.granted());
+        for (id, lease) in recent.collect::<Vec<_>>() {
+            self.write(ledger, id, Some(SharedLease::starting(lease.ttl, now)));
+        }
+    }
+
+    pub(super) fn first_due(&self, until: ClusterTime) -> Option<i64> {
+        let &((deadline, id), _) = self.due.nth(0)?;
+        (deadline <= until).then_some(id)
+    }
+
+    /// The keys of a lease in order, possibly with some that were just removed.
+    pub(super) fn attached(&self, id: i64) -> impl Iterator<Item = &Value> {
+        let entries = self.attached.iter_from(self.rank(id));
+        entries.map_while(move |((lease, key), ())| (*lease == id).then_some(key))
+    }
+
+    /// A range that contains all keys of a lease, if it has any.
+    pub(super) fn span(&self, id: i64) -> Option<KeyRange> {
+        let key = self.attached(id).next()?.clone();
+        let end = id
+            .checked_add(1)
+            .map_or(self.attached.len(), |next| self.rank(next));
+        let ((_, last), ()) = self.attached.nth(end - 1)?;
+        Some(KeyRange {
+            key,
+            end: [&**last, &[0]].concat().into(),
+        })
+    }
+
+    fn rank(&self, id: i64) -> usize {
+        self.attached.rank(&(id, Value::default()))
+    }
+}
+
+impl Keyspace {
+    /// The v3 lease of a key, or 0.
+    pub(in crate::store) fn lease_of(&self, name: &[u8]) -> i64 {
+        self.all().get(name).map_or(0, |key| key.lease())
+    }
+
+    /// The live keys of a lease, in order.
+    pub(super) fn keys_of(&self, id: i64) -> impl Iterator<Item = &Value> {
+        self.leases
+            .attached(id)
+            .filter(move |key| self.lease_of(key) == id)
+    }
+}
+
+impl Store {
+    /// The number of v3 leases.
+    #[must_use]
+    pub const fn v3_lease_count(&self) -> usize {
+        self.keyspace.leases.rows.len()
+    }
+
+    /// The deadlines of v3 leases from `since` on, each with the time of the last renewal.
+    pub(crate) fn v3_due_from(
+        &self,
+        since: ClusterTime,
+    ) -> impl Iterator<Item = (ClusterTime, ClusterTime)> {
+        let due = &self.keyspace.leases.due;
+        due.iter_from(due.rank(&(since, i64::MIN)))
+            .map(|&((deadline, _), renewed)| (deadline, renewed))
+    }
+
+    /// The deadlines of the leases that a batch of keepalives names.
+    pub(crate) fn renewed_deadlines(&self, command: &Command) -> impl Iterator<Item = ClusterTime> {
+        let ids = if let Operation::V3(call) = &command.operation
+            && let Request::Renew(ids) = &call.request
+        {
+            &ids[..]
+        } else {
+            &[]
+        };
+        ids.iter()
+            .filter_map(|&id| Some(self.keyspace.leases.get(id)?.deadline))
+    }
+
+    pub(super) fn grant_lease(&mut self, id: i64, ttl: i64) -> Result<Reply, Error> {
+        ensure(id != 0, Error::LeaseNotFound)?;
+        ensure(ttl <= TTL_MAX, Error::TtlTooLarge)?;
+        ensure(self.keyspace.leases.get(id).is_none(), Error::LeaseExists)?;
+        Ok(Reply::Lease {
+            id,
+            ttl: self.start_lease(id, ttl.max(1)),
+        })
+    }
+
+    /// Returns the TTL, or 0 if the lease does not exist.
+    pub(super) fn renew_lease(&mut self, call: &Call, id: i64) -> Result<i64, Error> {
+        self.check_lease_access(call, id)?;
+        let lease = self.keyspace.leases.get(id);
+        Ok(lease.map_or(0, |lease| self.start_lease(id, lease.ttl)))
+    }
+
+    fn start_lease(&mut self, id: i64, ttl: i64) -> i64 {
+        let lease = SharedLease::starting(ttl, self.clock);
+        self.keyspace
+            .leases
+            .write(&mut self.ledger, id, Some(lease));
+        ttl
+    }
+}

@@ -1,0 +1,135 @@
+//! The etcd v3 API on the store's keys and history.
+//!
+//! | Files | Job |
+//! |---|---|
+//! | `request`, `response`, `batch` | The vocabulary |
+//! | `validate`, `flat` | Checks that need no state; the encoding of transactions |
+//! | `plan`, `check`, `apply` | Choose a write's branches, check them, and run them in steps |
+//! | `mutate` | Change one key, and keep v2's view of it consistent |
+//! | `lease` | Leases and their keys |
+//! | `read`, `source`, `outcome`, `cache` | Capture what a read needs, and evaluate it later |
+//!
+//! The v3 revision is a second counter beside the v2 index. It is 0 until cluster format 3.
+
+mod apply;
+mod batch;
+mod cache;
+mod check;
+mod flat;
+mod lease;
+mod mutate;
+mod outcome;
+mod plan;
+mod read;
+mod request;
+mod response;
+mod source;
+mod validate;
+
+use serde::{Deserialize, Serialize};
+
+pub use batch::{Batch, Notification, WatchEvent, WatchUpdate};
+pub use cache::View;
+pub(crate) use cache::ViewCache;
+pub(super) use lease::{SharedLease, SharedLeases};
+pub use outcome::Outcome;
+pub use request::{
+    Call, Compare, DEPTH_MAX, Delete, KEY_BYTES_MAX, KeyRange, Op, Put, Range, Relation, Request,
+    SortBy, TTL_MAX, Target, Txn, Watch,
+};
+pub use response::{Error, KeyValue, OpResult, Reply};
+
+use super::{Row, RowKey, Store, reserved};
+use crate::ids::Revision;
+
+/// The v2 indexes that a new cluster uses up without writing a key.
+const RESERVED_INDEXES: Revision = Revision(2);
+
+/// The store's v3 counters, and the entry that is being applied.
+#[derive(Clone, Debug, Default)]
+pub(super) struct State {
+    pub(super) revision: i64,
+    /// The revision before the last entry.
+    pub(super) before: i64,
+    compacted: Option<i64>,
+    progress: apply::Progress,
+    pub(super) outcome: Option<Outcome>,
+}
+
+/// The row of the counters. Like the head row, it is built on demand.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Revisions {
+    pub(super) current: i64,
+    /// The revision of the last explicit compaction.
+    pub(super) compacted: Option<i64>,
+    /// The oldest revision that the history limits retain.
+    pub(super) retained: i64,
+}
+
+impl Revisions {
+    pub(super) fn row(&self) -> (RowKey, Row) {
+        (reserved::key(reserved::REVISIONS, &[]), reserved::row(self))
+    }
+
+    pub(super) fn into_state(self) -> State {
+        State {
+            revision: self.current,
+            before: self.current,
+            compacted: self.compacted,
+            ..State::default()
+        }
+    }
+}
+
+impl Store {
+    /// The current v3 revision, or 0 before cluster format 3.
+    #[must_use]
+    pub const fn v3_revision(&self) -> i64 {
+        self.v3.revision
+    }
+
+    /// The oldest revision from which this member can serve reads and watches.
+    #[must_use]
+    pub fn v3_floor(&self) -> i64 {
+        self.replicated_floor().max(self.history.evicted_floor())
+    }
+
+    /// The revision of the last explicit compaction, or -1.
+    #[must_use]
+    pub fn v3_compacted(&self) -> i64 {
+        self.v3.compacted.unwrap_or(-1)
+    }
+
+    /// The floor without this member's evictions.
+    fn replicated_floor(&self) -> i64 {
+        self.history.v3_floor.max(self.v3_compacted())
+    }
+
+    pub(super) const fn has_v3(&self) -> bool {
+        self.v3.revision > 0
+    }
+
+    /// Starts the revision above those that existing keys derive from their indexes.
+    pub(super) fn activate_v3(&mut self) {
+        if self.revision <= RESERVED_INDEXES && self.key_count() == 0 {
+            self.v3.revision = 1;
+        } else {
+            self.skip_to_revision(self.revision.0.cast_signed() + 1);
+        }
+    }
+
+    /// Continues at `revision` without any older history.
+    pub(super) const fn skip_to_revision(&mut self, revision: i64) {
+        self.v3.revision = revision;
+        self.history.v3_floor = revision;
+    }
+
+    pub(super) fn revisions_row(&self) -> Option<(RowKey, Row)> {
+        let revisions = Revisions {
+            current: self.v3.revision,
+            compacted: self.v3.compacted,
+            retained: self.history.v3_floor,
+        };
+        self.has_v3().then(|| revisions.row())
+    }
+}

@@ -1,0 +1,174 @@
+//! Puts or deletes one key, and keeps the v2 view consistent.
+//!
+//! Each row takes its own v2 index. A key is *shadowed* while a directory has its path; v2 watchers
+//! see it deleted, and set again when the directory goes.
+
+use alloc::sync::Arc;
+
+use super::{KeyValue, Put, SharedLease};
+use crate::store::key::{Key, Origin};
+use crate::store::keyspace::Found;
+use crate::store::tag::{Effect, Meta, RevisionTag, Visibility};
+use crate::store::{Action, Audience, Event, NodeState, Path, Store, Value};
+
+impl Store {
+    /// Writes a key at `revision` and returns its previous state. With `imported`, the key gets
+    /// that metadata, and there is no v3 event.
+    pub(super) fn put_v3(
+        &mut self,
+        put: &Put,
+        revision: i64,
+        imported: Option<Meta>,
+    ) -> Option<Key> {
+        let path = Path::unchecked(put.key.clone());
+        let is_path = Path::can_name_key(&path);
+        let old = self.keyspace.all().get(&path).cloned();
+        if is_path && old.is_none() {
+            self.shadow_ancestor(&path);
+        }
+        let previous = old.as_ref().map(|old| self.state(Found::Key(old)));
+        let lease = match &old {
+            Some(old) if put.ignore_lease => old.lease(),
+            _ => put.lease,
+        };
+        let id = self.next_change();
+        let mut node = NodeState {
+            value: Some(put.value.clone()),
+            created: id,
+            modified: id,
+            lease: self.keyspace.leases.get(lease).map(SharedLease::to_v2),
+        };
+        if let (Some(old), Some(previous)) = (&old, &previous) {
+            if put.ignore_value {
+                node.value.clone_from(&previous.value);
+            }
+            if put.ignore_lease && old.ttl().is_some() {
+                // The expiry queue knows a TTL by the creation of its node.
+                (node.lease, node.created) = (previous.lease, previous.created);
+            } else {
+                self.release(previous);
+            }
+        }
+        let visibility = Visibility::of(is_path && !self.keyspace.is_directory(&path));
+        let mut tag = match imported {
+            Some(_) => RevisionTag::new(visibility, Effect::None, revision, imported),
+            None => RevisionTag::new(
+                visibility,
+                Effect::Put,
+                revision,
+                old.as_ref().map(Key::meta),
+            ),
+        };
+        tag.lease = lease;
+        self.set_key(path, is_path, node, previous, tag);
+        old
+    }
+
+    pub(super) fn import_key(&mut self, kv: &KeyValue) {
+        let put = Put {
+            key: kv.key.clone(),
+            value: kv.value.clone(),
+            lease: kv.lease,
+            ..Put::default()
+        };
+        self.put_v3(&put, self.v3.revision, Some(Meta::of(kv)));
+    }
+
+    /// Deletes an existing key at `revision`, and returns the length of its value.
+    pub(in crate::store) fn delete_v3(
+        &mut self,
+        name: Value,
+        revision: i64,
+        action: Action,
+    ) -> usize {
+        let path = Path::unchecked(name);
+        let is_path = Path::can_name_key(&path);
+        let key = self.keyspace.take_key(&mut self.ledger, &path, is_path);
+        let node = self.state(Found::Key(&key));
+        self.release(&node);
+        let is_visible = is_path && !self.keyspace.is_directory(&path);
+        let tag = RevisionTag::removal(Visibility::of(is_visible), revision, Some(key.meta()));
+        self.record_removal(path.clone(), node, action, tag);
+        if is_visible {
+            self.prune_parents(&path);
+        }
+        key.value.len()
+    }
+
+    /// Removes the directories above a removed node that existed only for it.
+    pub(in crate::store) fn prune_parents(&mut self, path: &Path) {
+        for parent in path.ancestors() {
+            let row = self.keyspace.directories().get(&*parent);
+            if !row.is_some_and(|row| row.is_transient() && row.children == 0) {
+                return;
+            }
+            self.keyspace.take(&mut self.ledger, &parent);
+            self.reveal(&parent);
+        }
+    }
+
+    /// Shows v2 the key that a removed directory has shadowed, if there is one.
+    pub(in crate::store) fn reveal(&mut self, path: &Path) {
+        let Some(key) = self.keyspace.keys().get(&**path) else {
+            return;
+        };
+        let node = NodeState {
+            modified: self.next_change(),
+            ..self.state(Found::Key(key))
+        };
+        let mut tag = RevisionTag::new(
+            Visibility::Everyone,
+            Effect::None,
+            self.v3.revision,
+            Some(key.meta()),
+        );
+        tag.by_v2 = key.origin != Origin::V3;
+        self.set_key(path.clone(), true, node, None, tag);
+    }
+
+    /// Reports to v2 watchers that the parents of a new key are about to shadow another key.
+    fn shadow_ancestor(&mut self, path: &Path) {
+        let missing = path
+            .ancestors()
+            .take_while(|above| !self.keyspace.is_directory(above));
+        if let Some(highest) = missing.last()
+            && let Some(key) = self.keyspace.keys().get(&*highest)
+        {
+            let tag = RevisionTag::removal(Visibility::Everyone, self.v3.revision, None);
+            self.record_removal(highest, self.state(Found::Key(key)), Action::Delete, tag);
+        }
+    }
+
+    fn set_key(
+        &mut self,
+        path: Path,
+        is_path: bool,
+        node: NodeState,
+        previous: Option<NodeState>,
+        tag: RevisionTag,
+    ) {
+        let row = Arc::new(Event {
+            id: node.modified,
+            at: self.clock,
+            action: Action::Set,
+            audience: Audience::Versioned(tag),
+            path,
+            node,
+            previous,
+        });
+        self.keyspace.put_versioned(&mut self.ledger, &row, is_path);
+        self.record_versioned(row);
+    }
+
+    fn record_removal(&mut self, path: Path, node: NodeState, action: Action, tag: RevisionTag) {
+        let (id, audience) = (self.next_change(), Audience::Versioned(tag));
+        self.record_versioned(Event::removal(id, self.clock, action, audience, path, node));
+    }
+
+    /// Adds a tagged row to history, and moves both counters to it.
+    pub(in crate::store) fn record_versioned(&mut self, row: Arc<Event>) {
+        self.revision = row.id.revision;
+        self.v3.revision = row.v3_revision();
+        self.record(row);
+    }
+}

@@ -1,0 +1,322 @@
+//! The result of a request, whose expensive parts are evaluated away from the replica.
+
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::{IntoIter, Vec};
+
+use super::plan::{Planner, Step};
+use super::source::{Loader, Source};
+use super::{Error, KeyRange, Op, OpResult, Range, Reply, View};
+use crate::codec;
+use crate::ids::ChangeId;
+use crate::store::keyspace::Keyspace;
+use crate::store::{
+    Action, Answer, Audience, Auth, Event, HistoryLost, NodeState, Path, SliceEvents, SliceId,
+};
+use crate::time::ClusterTime;
+
+/// The most keys that a cheap evaluation visits.
+const CHEAP_KEYS_MAX: usize = 1024;
+
+/// A decided request. Later changes to the store do not affect it.
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    revision: i64,
+    body: Body,
+}
+
+#[derive(Clone, Debug)]
+enum Body {
+    Ready(Result<Reply, Error>),
+    /// A write with ranges that are still to be read.
+    Written(Vec<Part>),
+    Read(Box<Read>),
+}
+
+/// A read and the state that it needs.
+#[derive(Clone, Debug)]
+pub(super) enum Read {
+    Range(Range, Source),
+    Txn(Op, Source),
+    Hash {
+        source: Source,
+        revision: i64,
+        compact_revision: i64,
+    },
+    Leases(Keyspace),
+    LeaseKeys {
+        keyspace: Keyspace,
+        auth: Arc<Auth>,
+        user: Option<String>,
+        id: i64,
+        ttl: i64,
+        granted: i64,
+    },
+}
+
+/// The result of one [`Step`].
+#[derive(Clone, Debug)]
+pub(super) enum Part {
+    Ready(OpResult),
+    Branch {
+        succeeded: bool,
+        len: usize,
+    },
+    Deferred {
+        revision: i64,
+        range: Box<Range>,
+        source: Arc<Source>,
+    },
+}
+
+impl Part {
+    pub(super) fn deferred(revision: i64, range: Range, source: Arc<Source>) -> Self {
+        Self::Deferred {
+            revision,
+            range: Box::new(range),
+            source,
+        }
+    }
+}
+
+impl Outcome {
+    pub(crate) const fn ready(revision: i64, reply: Result<Reply, Error>) -> Self {
+        Self {
+            revision,
+            body: Body::Ready(reply),
+        }
+    }
+
+    pub(super) fn of_read(revision: i64, read: Read) -> Self {
+        Self {
+            revision,
+            body: Body::Read(Box::new(read)),
+        }
+    }
+
+    pub(super) fn of_write(revision: i64, parts: Vec<Part>) -> Self {
+        if parts
+            .iter()
+            .any(|part| matches!(part, Part::Deferred { .. }))
+        {
+            return Self {
+                revision,
+                body: Body::Written(parts),
+            };
+        }
+        Self::ready(
+            revision,
+            assemble(&mut parts.into_iter(), &mut |_| Err(HistoryLost)).map(Reply::Kv),
+        )
+    }
+
+    /// The revision for the response header.
+    #[must_use]
+    pub const fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Whether [`evaluate`](Self::evaluate) takes only microseconds.
+    #[must_use]
+    pub fn is_cheap(&self) -> bool {
+        let Body::Read(read) = &self.body else {
+            return matches!(self.body, Body::Ready(_));
+        };
+        let mut cost = 0;
+        let source = match &**read {
+            Read::Range(range, source) => {
+                cost = range.cost(&source.keys);
+                source
+            }
+            Read::Txn(op, source) => {
+                op.visit(&mut |op| match op {
+                    Op::Range(range) => cost += range.cost(&source.keys),
+                    Op::Txn(txn) => txn
+                        .compare
+                        .iter()
+                        .for_each(|it| cost += 1 + source.keys.count(&it.keys)),
+                    Op::Put(_) | Op::Delete(_) => {}
+                });
+                source
+            }
+            Read::Hash { .. } | Read::Leases(_) | Read::LeaseKeys { .. } => return false,
+        };
+        source.history.is_empty() && cost <= CHEAP_KEYS_MAX
+    }
+
+    /// Whether [`evaluate`](Self::evaluate) may load history slices.
+    #[must_use]
+    pub fn reads_disk(&self) -> bool {
+        match &self.body {
+            Body::Ready(_) => false,
+            Body::Written(parts) => parts
+                .iter()
+                .any(|part| matches!(part, Part::Deferred { source, .. } if source.reads_disk())),
+            Body::Read(read) => match &**read {
+                Read::Range(_, source) | Read::Txn(_, source) | Read::Hash { source, .. } => {
+                    source.reads_disk()
+                }
+                Read::Leases(_) | Read::LeaseKeys { .. } => false,
+            },
+        }
+    }
+
+    /// Computes the reply. A returned view speeds up later pages if it is passed to
+    /// [`Replica::cache_v3`](crate::Replica::cache_v3).
+    pub fn evaluate(
+        self,
+        mut load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
+    ) -> (Result<Reply, Error>, Option<View>) {
+        let mut view = None;
+        let reply = match self.body {
+            Body::Ready(reply) => reply,
+            Body::Written(parts) => assemble(&mut parts.into_iter(), &mut load)
+                .map(Reply::Kv)
+                .or(Err(Error::ResultLost)),
+            Body::Read(read) => read.evaluate(self.revision, &mut load, &mut view),
+        };
+        (reply, view)
+    }
+
+    /// The share of one keepalive in the outcome of its batch.
+    pub(crate) fn of_keepalive(&self, position: usize, id: i64) -> Self {
+        let ttl = match &self.body {
+            Body::Ready(Ok(Reply::Renewed(ttls))) => ttls.get(position).copied(),
+            Body::Ready(Err(error)) => Some(Err(*error)),
+            Body::Ready(Ok(_)) | Body::Written(_) | Body::Read(_) => None,
+        };
+        let ttl = ttl.unwrap_or(Err(Error::ResultLost));
+        Self::ready(self.revision, ttl.map(|ttl| Reply::Lease { id, ttl }))
+    }
+
+    /// The form that is kept for retries. An [`Answer`] can hold only an event, so the reply is
+    /// encoded as the value of one. Replies that contain keys are not kept.
+    pub(super) fn to_stored(&self) -> Arc<Event> {
+        let reply = match &self.body {
+            Body::Ready(Ok(Reply::Kv(result))) if has_keys(result) => &Err(Error::ResultLost),
+            Body::Ready(reply) => reply,
+            Body::Written(_) | Body::Read(_) => &Err(Error::ResultLost),
+        };
+        let mut bytes = Vec::new();
+        codec::put(&mut bytes, &(self.revision, reply));
+        let id = ChangeId::ZERO;
+        Arc::new(Event {
+            id,
+            at: ClusterTime::ZERO,
+            action: Action::Set,
+            audience: Audience::Nobody,
+            path: Path::root(),
+            node: NodeState {
+                value: Some(bytes.into()),
+                created: id,
+                modified: id,
+                lease: None,
+            },
+            previous: None,
+        })
+    }
+
+    pub(super) fn from_stored(answer: &Answer) -> Self {
+        // No v2 write has an event at the root, so a client's value is never decoded here.
+        let event = answer
+            .outcome
+            .iter()
+            .flatten()
+            .find(|event| event.path.is_root());
+        let stored = event.and_then(|event| codec::take(event.node.value.as_ref()?).ok());
+        let (revision, reply) = stored.unwrap_or((0, Err(Error::ResultLost)));
+        Self::ready(revision, reply)
+    }
+}
+
+impl Read {
+    fn evaluate(
+        self,
+        current: i64,
+        load: &mut Loader<'_>,
+        view: &mut Option<View>,
+    ) -> Result<Reply, Error> {
+        Ok(match self {
+            Self::Range(range, source) => {
+                let keys = source.rewind(&range.keys, range.revision, load)?;
+                let result = range.evaluate(&keys, current);
+                if !source.history.is_empty() && !range.keys.end.is_empty() {
+                    *view = Some(View::new(keys, range.keys, range.revision, &source.keys));
+                }
+                Reply::Kv(result)
+            }
+            Self::Txn(op, source) => {
+                let source = Arc::new(source);
+                let steps = Planner::default().plan(&op, &source.keys, usize::MAX);
+                let parts = steps.into_iter().flatten().filter_map(|step| match step {
+                    Step::Branch { succeeded, len } => Some(Part::Branch { succeeded, len }),
+                    Step::Range(range) => Some(Part::deferred(current, range, source.clone())),
+                    Step::Put(_) | Step::Delete(_) => None,
+                });
+                Reply::Kv(assemble(&mut Vec::from_iter(parts).into_iter(), load)?)
+            }
+            Self::Hash {
+                source,
+                revision,
+                compact_revision,
+            } => {
+                let (all, mut bytes, mut hash) = (KeyRange::all(), Vec::new(), 0);
+                for (name, key) in source.rewind(&all, revision, load)?.range(&all) {
+                    bytes.clear();
+                    codec::put(&mut bytes, &(name, &key.value, key.meta()));
+                    hash = crc32c::crc32c_append(hash, &bytes);
+                }
+                Reply::Hash {
+                    hash,
+                    compact_revision,
+                }
+            }
+            Self::Leases(keyspace) => {
+                Reply::Leases(keyspace.leases.iter().map(|(id, _)| id).collect())
+            }
+            Self::LeaseKeys {
+                keyspace,
+                auth,
+                user,
+                id,
+                ttl,
+                granted,
+            } => {
+                let keys: Vec<_> = keyspace.keys_of(id).cloned().collect();
+                let permissions = auth.permissions(user.as_deref());
+                if !keys.iter().all(|key| permissions.can_read(key, b"")) {
+                    return Err(Error::PermissionDenied);
+                }
+                Reply::TimeToLive { ttl, granted, keys }
+            }
+        })
+    }
+}
+
+/// Builds the result of the next operation from parts in pre-order.
+fn assemble(parts: &mut IntoIter<Part>, load: &mut Loader<'_>) -> Result<OpResult, Error> {
+    Ok(match parts.next().ok_or(Error::ResultLost)? {
+        Part::Ready(result) => result,
+        Part::Deferred {
+            revision,
+            range,
+            source,
+        } => range.evaluate(&source.rewind(&range.keys, range.revision, load)?, revision),
+        Part::Branch { succeeded, len } => OpResult::Txn {
+            succeeded,
+            results: (0..len)
+                .map(|_| assemble(parts, load))
+                .collect::<Result<_, _>>()?,
+        },
+    })
+}
+
+fn has_keys(result: &OpResult) -> bool {
+    match result {
+        OpResult::Range { .. } => true,
+        OpResult::Put { prev_kv, .. } => prev_kv.is_some(),
+        OpResult::Delete { prev_kvs, .. } => !prev_kvs.is_empty(),
+        OpResult::Txn { results, .. } => results.iter().any(has_keys),
+    }
+}

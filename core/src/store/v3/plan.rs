@@ -1,0 +1,130 @@
+//! Evaluates a transaction's comparisons, and lists the operations on the chosen path.
+
+use alloc::vec::Vec;
+
+use super::{Compare, Delete, KeyRange, Op, Put, Range, Relation, Target};
+use crate::store::Value;
+use crate::store::key::{Key, Keys};
+
+/// One operation on the chosen path, in pre-order.
+#[derive(Clone, Debug)]
+pub(super) enum Step {
+    Range(Range),
+    Put(Put),
+    Delete(Delete),
+    /// A transaction, whose branch consists of the next `len` operations.
+    Branch {
+        succeeded: bool,
+        len: usize,
+    },
+}
+
+/// Remembers the comparisons made so far, because one over many keys can take several calls.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Planner {
+    verdicts: Vec<bool>,
+    /// The number of verdicts that the current call has used.
+    used: usize,
+    /// Where the interrupted comparison continues.
+    resume: Option<Value>,
+}
+
+impl Planner {
+    /// Compares about `budget` keys, and returns the steps once all branches are decided. Every
+    /// call must get the same operation and keys.
+    pub(super) fn plan(&mut self, op: &Op, keys: &Keys, mut budget: usize) -> Option<Vec<Step>> {
+        self.used = 0;
+        let mut steps = Vec::with_capacity(2);
+        self.walk(op, keys, &mut budget, &mut steps)?;
+        Some(steps)
+    }
+
+    fn walk(
+        &mut self,
+        op: &Op,
+        keys: &Keys,
+        budget: &mut usize,
+        steps: &mut Vec<Step>,
+    ) -> Option<()> {
+        match op {
+            Op::Range(range) => steps.push(Step::Range(range.clone())),
+            Op::Put(put) => steps.push(Step::Put(put.clone())),
+            Op::Delete(delete) => steps.push(Step::Delete(delete.clone())),
+            Op::Txn(txn) => {
+                let mut succeeded = true;
+                for compare in &txn.compare {
+                    succeeded = succeeded && self.verdict(compare, keys, budget)?;
+                }
+                let branch = if succeeded {
+                    &txn.success
+                } else {
+                    &txn.failure
+                };
+                steps.push(Step::Branch {
+                    succeeded,
+                    len: branch.len(),
+                });
+                for op in branch {
+                    self.walk(op, keys, budget, steps)?;
+                }
+            }
+        }
+        Some(())
+    }
+
+    fn verdict(&mut self, compare: &Compare, keys: &Keys, budget: &mut usize) -> Option<bool> {
+        if self.used == self.verdicts.len() {
+            let verdict = self.evaluate(compare, keys, budget)?;
+            self.verdicts.push(verdict);
+        }
+        self.used += 1;
+        Some(self.verdicts[self.used - 1])
+    }
+
+    fn evaluate(&mut self, compare: &Compare, keys: &Keys, budget: &mut usize) -> Option<bool> {
+        if compare.keys.end.is_empty() {
+            return Some(compare.holds(keys.get(&compare.keys.key)));
+        }
+        let rest = KeyRange {
+            key: self
+                .resume
+                .take()
+                .unwrap_or_else(|| compare.keys.key.clone()),
+            end: compare.keys.end.clone(),
+        };
+        if keys.count(&rest) == 0 {
+            return Some(compare.holds(None));
+        }
+        for (name, key) in keys.range(&rest) {
+            if *budget == 0 {
+                self.resume = Some(name.clone());
+                return None;
+            }
+            *budget = budget.saturating_sub(1 + key.value.len() / 1024);
+            if !compare.holds(Some(key)) {
+                return Some(false);
+            }
+        }
+        Some(true)
+    }
+}
+
+impl Compare {
+    fn holds(&self, key: Option<&Key>) -> bool {
+        let meta = key.map(Key::meta).unwrap_or_default();
+        let ordering = match (&self.target, key) {
+            (Target::Value(_), None) => return false,
+            (Target::Value(value), Some(key)) => key.value.cmp(value),
+            (Target::Version(version), _) => meta.version.cmp(version),
+            (Target::Create(revision), _) => meta.create_revision.cmp(revision),
+            (Target::Mod(revision), _) => meta.mod_revision.cmp(revision),
+            (Target::Lease(lease), _) => meta.lease.cmp(lease),
+        };
+        match self.relation {
+            Relation::Equal => ordering.is_eq(),
+            Relation::Greater => ordering.is_gt(),
+            Relation::Less => ordering.is_lt(),
+            Relation::NotEqual => ordering.is_ne(),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Answers small reads at once, and captures the state that the others need.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::outcome::{Outcome, Part, Read};
+use super::source::{Source, check_revision, is_unchanged};
+use super::{Call, Error, Op, Range, Reply, Request, View, ViewCache};
+use crate::store::Store;
+use crate::store::key::Keys;
+use crate::time::{ClusterTime, Instant};
+
+/// Reading this many keys costs less than the node copies that a snapshot causes.
+const INLINE_KEYS_MAX: usize = 32;
+
+impl Store {
+    /// Reads from this store alone. A write gets [`Error::NotCapable`].
+    ///
+    /// # Panics
+    /// If it reads a past revision while the store [has a backlog](Self::has_backlog).
+    #[must_use]
+    pub fn read_v3(&self, call: &Call) -> Outcome {
+        self.read_cached(
+            call,
+            self.clock,
+            &mut ViewCache::default(),
+            Instant::default(),
+        )
+    }
+
+    /// Whether a read must wait until history is complete.
+    pub(crate) fn awaits_history(&self, request: &Request) -> bool {
+        self.has_backlog()
+            && request
+                .oldest_read(0)
+                .is_some_and(|it| it < self.v3.revision)
+    }
+
+    pub(crate) fn read_cached(
+        &self,
+        call: &Call,
+        clock: ClusterTime,
+        cache: &mut ViewCache,
+        now: Instant,
+    ) -> Outcome {
+        assert!(!self.awaits_history(&call.request), "history is incomplete");
+        let ready = |reply| Outcome::ready(self.v3.revision, reply);
+        let read = match call.request {
+            _ if !self.has_v3() => return ready(Err(Error::NotCapable)),
+            Request::Kv(Op::Range(ref range)) => return self.read_range(range, cache, now),
+            Request::Kv(ref op) if !call.request.is_write() => {
+                Read::Txn(op.clone(), self.source_for(&call.request))
+            }
+            Request::HashKv(revision) => Read::Hash {
+                source: self.source_for(&call.request),
+                revision,
+                compact_revision: self.v3_compacted(),
+            },
+            Request::Leases => Read::Leases(self.keyspace.clone()),
+            Request::TimeToLive { id, keys } => {
+                let (ttl, granted) = self.keyspace.leases.get(id).map_or((-1, 0), |lease| {
+                    (
+                        lease.deadline.since(clock).as_secs().cast_signed(),
+                        lease.ttl,
+                    )
+                });
+                if !keys {
+                    return ready(Ok(Reply::TimeToLive {
+                        ttl,
+                        granted,
+                        keys: Vec::new(),
+                    }));
+                }
+                Read::LeaseKeys {
+                    keyspace: self.keyspace.clone(),
+                    auth: self.auth.clone(),
+                    user: call.user.clone(),
+                    id,
+                    ttl,
+                    granted,
+                }
+            }
+            Request::Kv(_)
+            | Request::Compact(_)
+            | Request::Grant { .. }
+            | Request::Revoke(_)
+            | Request::KeepAlive(_)
+            | Request::Renew(_)
+            | Request::Import { .. } => return ready(Err(Error::NotCapable)),
+        };
+        Outcome::of_read(self.v3.revision, read)
+    }
+
+    fn read_range(&self, range: &Range, cache: &mut ViewCache, now: Instant) -> Outcome {
+        let (current, live) = (self.v3.revision, self.keyspace.all());
+        if let Err(error) = check_revision(range.revision, self.v3_floor(), current) {
+            return Outcome::ready(current, Err(error));
+        }
+        let is_past = (1..current).contains(&range.revision)
+            && !is_unchanged(live, &range.keys, range.revision);
+        let source = if is_past {
+            let (keys, revision) = cache
+                .nearest(now, &range.keys, range.revision)
+                .unwrap_or((live, current));
+            self.source(keys, revision, range.revision)
+        } else {
+            if range.is_page(live) {
+                cache.insert(
+                    now,
+                    View::new(live.clone(), range.keys.clone(), current, live),
+                    self,
+                );
+            }
+            if range.cost(live) <= INLINE_KEYS_MAX {
+                return Outcome::ready(current, Ok(Reply::Kv(range.evaluate(live, current))));
+            }
+            self.source(live, current, current)
+        };
+        Outcome::of_read(current, Read::Range(range.clone(), source))
+    }
+
+    /// Reads the latest state in the middle of a transaction.
+    pub(super) fn read_current(&self, range: &Range) -> Part {
+        let (current, live) = (self.v3.revision, self.keyspace.all());
+        if range.cost(live) <= INLINE_KEYS_MAX {
+            return Part::Ready(range.evaluate(live, current));
+        }
+        Part::deferred(
+            current,
+            range.clone(),
+            Arc::new(self.source(live, current, current)),
+        )
+    }
+
+    /// A source for every available revision that `request` reads.
+    pub(super) fn source_for(&self, request: &Request) -> Source {
+        let oldest = request.oldest_read(self.v3_floor());
+        self.source(
+            self.keyspace.all(),
+            self.v3.revision,
+            oldest.unwrap_or(self.v3.revision),
+        )
+    }
+
+    fn source(&self, keys: &Keys, revision: i64, oldest: i64) -> Source {
+        Source {
+            keys: keys.clone(),
+            revision,
+            floor: self.v3_floor(),
+            history: self.history.segments(oldest, revision),
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The messages and shared state through which v3 clients reach the driver.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use quorate_core::store::v3::{Call, Notification, Outcome, View, Watch};
+use quorate_core::{Index, RequestError, Term, WatchId};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use crate::storage::files::Directory;
+
+/// Concurrent evaluations on blocking threads, without and with history from disk.
+const SCANS_MAX: usize = 8;
+const DISK_SCANS_MAX: usize = 2;
+/// Evaluations that run or wait, each with a snapshot.
+const QUEUED_SCANS_MAX: usize = 4096;
+/// v3 watches are numbered from here, and v2 watches from 1.
+const FIRST_ID: u64 = 1 << 63;
+
+/// The part of a v3 response header that changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct V3Header {
+    /// The v3 revision; 0 until cluster format 3 is active.
+    pub revision: i64,
+    /// The Raft term.
+    pub term: u64,
+}
+
+pub(crate) type V3Reply = oneshot::Sender<Result<(Term, Outcome), RequestError>>;
+
+pub(crate) enum V3Mail {
+    Call {
+        call: Call,
+        admitted: Option<Index>,
+        reply: V3Reply,
+    },
+    Cache(Box<View>),
+    /// The channel is bounded by the credit of the stream's watches.
+    OpenStream(u64, mpsc::UnboundedSender<Notification>),
+    CloseStream(u64, Vec<WatchId>),
+    Watch {
+        stream: u64,
+        watch: WatchId,
+        filter: Watch,
+        credit: u32,
+    },
+    Progress(u64),
+}
+
+impl V3Mail {
+    pub(crate) fn payload_bytes(&self) -> usize {
+        match self {
+            Self::Call { call, .. } => call.weight(),
+            Self::Watch { filter, .. } => filter.keys.key.len() + filter.keys.end.len(),
+            Self::Cache(_) | Self::OpenStream(..) | Self::CloseStream(..) | Self::Progress(_) => 0,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct V3Shared {
+    revision: AtomicI64,
+    term: AtomicU64,
+    next_id: AtomicU64,
+    pub(crate) history: Directory,
+    pub(crate) scans: Arc<Semaphore>,
+    pub(crate) disk_scans: Arc<Semaphore>,
+    pub(crate) queued_scans: Semaphore,
+}
+
+impl V3Shared {
+    pub(crate) fn new(history: Directory) -> Self {
+        Self {
+            revision: AtomicI64::new(0),
+            term: AtomicU64::new(0),
+            next_id: AtomicU64::new(FIRST_ID),
+            history,
+            scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            disk_scans: Arc::new(Semaphore::new(DISK_SCANS_MAX)),
+            queued_scans: Semaphore::new(QUEUED_SCANS_MAX),
+        }
+    }
+
+    pub(crate) fn header(&self) -> V3Header {
+        V3Header {
+            revision: self.revision.load(Ordering::Acquire),
+            term: self.term.load(Ordering::Acquire),
+        }
+    }
+
+    pub(crate) fn set_header(&self, header: V3Header) {
+        if header != self.header() {
+            self.term.store(header.term, Ordering::Release);
+            self.revision.store(header.revision, Ordering::Release);
+        }
+    }
+
+    /// A new ID for a stream or a watch.
+    pub(crate) fn next_id(&self) -> u64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,126 @@
+//! v3 requests through a [`Node`]. Large reads are evaluated here, off the driver thread.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::store::HistoryLost;
+use quorate_core::store::v3::{Call, Error, Outcome, Reply};
+use quorate_core::{Index, RequestError};
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::Node;
+use crate::mailbox::v3::{V3Header, V3Mail};
+use crate::mailbox::{Mail, Shared};
+use crate::storage::history;
+
+/// How long a request waits for a leader to activate cluster format 3.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A successful v3 response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct V3Response {
+    /// The current revision, or that of a write.
+    pub header: V3Header,
+    /// The result.
+    pub reply: Reply,
+}
+
+/// Why a v3 request failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum V3Error {
+    /// The store rejected it.
+    #[error(transparent)]
+    Rejected(#[from] Error),
+    /// It failed for a reason that v2 requests share.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+impl Node {
+    /// Runs a validated v3 request. `admitted` is the version of the users and roles under which it
+    /// was authorized.
+    ///
+    /// # Errors
+    /// See [`V3Error`]. After `Dropped` or `ResultLost`, a write may have been applied.
+    pub async fn v3(&self, call: Call, admitted: Option<Index>) -> Result<V3Response, V3Error> {
+        if self.v3_header().revision == 0 {
+            Box::pin(self.v3_ready()).await?;
+        }
+        let is_write = call.request.is_write();
+        let (reply, response) = oneshot::channel();
+        self.offer(Mail::V3(V3Mail::Call {
+            call,
+            admitted,
+            reply,
+        }))?;
+        let (term, outcome) = response.await.map_err(|_| RequestError::Dropped)??;
+        let header = V3Header {
+            revision: outcome.revision(),
+            term: term.0,
+        };
+        let reply = match outcome.is_cheap() {
+            true => evaluate(&self.shared, outcome)?,
+            false => Box::pin(self.evaluate_blocking(outcome, is_write)).await?,
+        };
+        Ok(V3Response { header, reply })
+    }
+
+    /// The revision that this member has applied, and its term.
+    #[must_use]
+    pub fn v3_header(&self) -> V3Header {
+        self.shared.v3.header()
+    }
+
+    /// Waits briefly until this member has applied the activation of v3.
+    ///
+    /// # Errors
+    /// `NotCapable` if the cluster stays in an older format; otherwise as [`Node::catch_up`].
+    pub async fn v3_ready(&self) -> Result<(), V3Error> {
+        let is_active = || self.v3_header().revision > 0;
+        if is_active() {
+            return Ok(());
+        }
+        let mut changes = self.member_changes();
+        self.catch_up().await?;
+        let activation = async { while !is_active() && changes.changed().await.is_ok() {} };
+        let _ = timeout(ACTIVATION_TIMEOUT, activation).await;
+        is_active().then_some(()).ok_or(Error::NotCapable.into())
+    }
+
+    async fn evaluate_blocking(&self, outcome: Outcome, is_write: bool) -> Result<Reply, V3Error> {
+        let limits = &self.shared.v3;
+        let place = limits.queued_scans.try_acquire();
+        // A write is already applied, so it cannot be refused.
+        if place.is_err() && !is_write {
+            return Err(RequestError::Busy.into());
+        }
+        let slots = if outcome.reads_disk() {
+            &limits.disk_scans
+        } else {
+            &limits.scans
+        };
+        let slot = Arc::clone(slots).acquire_owned().await;
+        let shared = Arc::clone(&self.shared);
+        let evaluation = spawn_blocking(move || {
+            let _slot = slot;
+            evaluate(&shared, outcome)
+        });
+        Ok(evaluation.await.map_err(|_| RequestError::Dropped)??)
+    }
+}
+
+fn evaluate(shared: &Shared, outcome: Outcome) -> Result<Reply, Error> {
+    let (reply, view) = outcome.evaluate(|slice| {
+        history::read(&shared.v3.history, slice).map_err(|what| {
+            warn!(%slice, what, "cannot read a history slice; reporting the revision as compacted");
+            HistoryLost
+        })
+    });
+    if let Some(view) = view {
+        let _ = shared.inbox.send(Mail::V3(V3Mail::Cache(Box::new(view))));
+    }
+    reply
+}
