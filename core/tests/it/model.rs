@@ -315,6 +315,7 @@ impl Model {
                 Ok(None)
             }
             Operation::Publish(_) => Ok(None),
+            Operation::V3(_) | Operation::Guarded { .. } => unreachable!("this models format 1"),
             Operation::Authorize(edits) => {
                 self.authorize(edits);
                 Ok(None)

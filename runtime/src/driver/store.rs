@@ -43,6 +43,9 @@ impl Driver {
             .quota_bytes
             .set(self.replica.policy().quota_bytes.map_or(0, gauge));
         metrics.oldest_index.set(gauge(store.oldest_available().0));
+        metrics.v3_revision.set(store.v3_revision());
+        metrics.v3_floor.set(store.v3_floor());
+        metrics.v3_leases.set(gauge(store.v3_lease_count()));
         let was_live = metrics.live_bytes.set(gauge(store.live_bytes()));
         // The count restarts when a received snapshot displaces the whole store.
         let displaced = store.displaced_bytes().checked_sub(self.displaced_bytes);

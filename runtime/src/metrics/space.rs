@@ -10,6 +10,9 @@ pub(crate) struct SpaceMetrics {
     pub(crate) live_bytes: Gauge,
     pub(crate) row_bytes: Gauge,
     pub(crate) oldest_index: Gauge,
+    pub(crate) v3_revision: Gauge,
+    pub(crate) v3_floor: Gauge,
+    pub(crate) v3_leases: Gauge,
     pub(crate) pressure: Gauge,
     pub(crate) quota_refusals: Counter,
     pub(crate) evicted_bytes: Counter,
@@ -40,6 +43,17 @@ impl SpaceMetrics {
                 "Oldest v2 index from which this member can serve a watch",
                 &all.oldest_index,
             ),
+            (
+                "quorate_v3_revision",
+                "Current v3 revision; 0 until v3 is active",
+                &all.v3_revision,
+            ),
+            (
+                "etcd_debugging_mvcc_compact_revision",
+                "Oldest v3 revision that this member can serve",
+                &all.v3_floor,
+            ),
+            ("quorate_v3_leases", "Number of v3 leases", &all.v3_leases),
             (
                 "quorate_disk_pressure",
                 "Whether disk space is low even after evicting history: 1 or 0",
