@@ -2,7 +2,7 @@
 
 import { Metrics, traffic } from '../lib/metrics.js';
 import { access } from './access.js';
-import { call, plainRequest } from './gateway.js';
+import { plainRequest } from './gateway.js';
 
 /** @import { AdminStatus, Member } from './types.js' */
 /**
@@ -29,25 +29,18 @@ async function optionalJson(path) {
   return response?.ok ? response.json() : undefined;
 }
 
-/** Tries v2 first, which also works before v3 is active. @returns {Promise<Member[]>} */
-async function listMembers() {
-  const listed = await optionalJson('v2/members');
-  if (listed) return listed.members;
-  const { members } = await call('cluster/member/list', {});
-  return members.map(member => ({ ...member, id: BigInt(member.ID).toString(16) }));
-}
-
 /** @returns {Promise<Snapshot>} */
 async function takeSnapshot() {
-  const [text, variables, members, status] = await Promise.all([
+  const [text, variables, list, status] = await Promise.all([
     request('metrics').then(response => response.text()),
     optionalJson('debug/vars'),
-    listMembers().catch(() => []),
+    optionalJson('admin/members'),
     access.isRoot ? optionalJson('admin/status') : undefined,
   ]);
   if (!variables?.quorate.raft) throw new Error('The member is starting or stopping.');
   const { raft: { id, leader }, version } = variables.quorate;
   const metrics = new Metrics(text);
+  const members = list?.members ?? [];
   return { time: performance.now(), id, leader, version, members, metrics, status };
 }
 

@@ -36,7 +36,6 @@ export interface Member {
 export interface Responses {
   'auth/role/get': { perm?: { permType?: string; key?: string; range_end?: string }[] };
   'auth/user/get': { roles?: string[] };
-  'cluster/member/list': { members: (Omit<Member, 'id'> & { ID: string })[] };
   'kv/range': RangeResponse;
   'kv/txn': { succeeded?: boolean; responses?: { response_range?: RangeResponse }[] };
   'lease/grant': { ID: string };

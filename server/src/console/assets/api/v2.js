@@ -3,6 +3,7 @@
 
 import { percentEncode } from '../lib/bytes.js';
 import { plainRequest, textChunks } from './gateway.js';
+import { countKeys } from './kv.js';
 
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @import { V2Node } from './types.js' */
@@ -53,8 +54,13 @@ export async function shadowedBy(key) {
 /** Removes the v2 directory that remains after v3 deleted its keys. @param {Bytes} prefix */
 export async function removeDirectory(prefix) {
   if (!(await lookUp(prefix, false)).node?.dir) return;
-  const path = `v2/keys${percentEncode(prefix)}?recursive=true`;
-  const response = await plainRequest(path, { method: 'DELETE' });
+  const path = `v2/keys${percentEncode(prefix)}`;
+  let response = await plainRequest(`${path}?dir=true`, { method: 'DELETE' });
+  if (response.status === 403) {
+    // It holds either empty subdirectories, or keys that clients have just created again.
+    if (await countKeys(prefix)) return;
+    response = await plainRequest(`${path}?recursive=true`, { method: 'DELETE' });
+  }
   if (!response.ok && response.status !== 404) {
     throw new Error(`The empty directory remains: ${(await response.json()).message}.`);
   }

@@ -56,7 +56,7 @@ function summary({ leader, members, metrics, status }) {
   const leaderName = members.find(member => member.id === leader)?.name ?? leader ?? 'None';
   return h('div', 'tiles',
     tile('Leader', leaderName, `Term ${metric('quorate_term')}`),
-    tile('Keys and directories', metric('etcd_debugging_mvcc_keys_total'),
+    tile('Keys', metric('etcd_debugging_mvcc_keys_total'),
       `Log index ${metric('etcd_server_proposals_applied_total')}`),
     tile('Live data', metric('quorate_live_bytes', size),
       quota > 0 ? `of a quota of ${size(quota)}` : 'No quota'),
@@ -66,7 +66,7 @@ function summary({ leader, members, metrics, status }) {
 
 /** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */
 function memberRow(snapshot, { id, name, clientURLs, isLearner }) {
-  const { isConnected, lag } = peerState(snapshot, id);
+  const { isConnected, lag } = peerState(snapshot, { id, name });
   const isLeader = id === snapshot.leader;
   let role = snapshot.leader && isConnected && name ? 'Follower' : 'Voter';
   if (isLearner) role = 'Learner';

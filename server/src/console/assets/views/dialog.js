@@ -21,8 +21,10 @@ export async function openDialog({ title, body, action, onSubmit, isDirty, isDan
   const submit = h('button', isDangerous ? 'primary danger' : 'primary', action);
   const cancel = button('Cancel', dismiss);
   cancel.autofocus = isDangerous ?? false;
-  const form = h('form', 'stack',
-    h('h2', {}, title), ...body, errors, h('div', 'actions', cancel, submit));
+  // A double click or a held key must not also confirm the conflict that the first attempt found.
+  submit.onclick = event => event.detail < 2;
+  const footer = h('footer', 'stack', errors, h('div', 'actions', cancel, submit));
+  const form = h('form', 'stack', h('h2', {}, title), ...body, footer);
   const dialog = h('dialog', { className: isWide ? 'wide' : '', ariaLabel: title }, form);
 
   async function dismiss() {
@@ -47,8 +49,11 @@ export async function openDialog({ title, body, action, onSubmit, isDirty, isDan
   };
   dialog.onkeydown = event => {
     if (event.isComposing) return;
+    const isShortcut = event.key === 'Enter' && (event.ctrlKey || event.metaKey);
+    const isEnter = event.key === 'Enter' && !(event.target instanceof HTMLTextAreaElement);
+    if (event.repeat && (isShortcut || isEnter)) return event.preventDefault();
     if (event.key === 'Escape') dismiss();
-    else if (event.key === 'Enter' && (event.ctrlKey || event.metaKey)) form.requestSubmit();
+    else if (isShortcut) form.requestSubmit();
     else return;
     event.preventDefault();
   };

@@ -22,7 +22,18 @@ export function openEditor(initialKey, original) {
   value.text.autofocus = original !== undefined;
   const expiry = expiryInput(original !== undefined);
   const conflict = h('div', 'stack');
+  const preview = h('div');
   let expected = original;
+
+  function renderPreview() {
+    if (!preview.isConnected) return;
+    try {
+      fill(preview, expected && diffBlock(expected.value, value.read()));
+    } catch (error) {
+      fill(preview, message(error));
+    }
+  }
+  value.text.addEventListener('input', renderPreview);
 
   /** @param {HTMLButtonElement} submit */
   async function onSubmit(submit) {
@@ -39,8 +50,10 @@ export function openEditor(initialKey, original) {
       const advice = expected
         ? 'Your text has not been saved. Overwriting would make these changes:'
         : 'Your text has not been saved. The key’s former TTL or lease no longer applies.';
-      const preview = h('div', {}, expected && diffBlock(expected.value, bytes));
-      fill(conflict, notice('bad', h('strong', {}, error.message), ` ${advice}`), preview);
+      const alert = notice('bad', h('strong', {}, error.message), ` ${advice}`);
+      fill(conflict, alert, preview);
+      renderPreview();
+      alert.scrollIntoView({ block: 'nearest' });
       return false;
     }
   }

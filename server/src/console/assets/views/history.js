@@ -66,9 +66,12 @@ function versionPage(key, from, goTo, signal) {
   const failure = error =>
     notice('warn', message(error), button('Retry', () => goTo(from), 'quiet'));
 
-  /** @param {Version} version @param {Version | string} older @param {boolean} isNewest */
+  /**
+   * @param {Version} version @param {Version | string | undefined} older
+   * @param {boolean} isNewest
+   */
   function versionCard({ revision, kv }, older, isNewest) {
-    const previous = typeof older === 'string' ? undefined : older.kv;
+    const previous = typeof older === 'string' ? undefined : older?.kv;
     const restore = () => kv && confirmRestore(kv).then(
       isRestored => isRestored && goTo(0n), error => fill(top, failure(error)));
     return h('article', { ariaLabel: `Revision ${revision}` },
@@ -97,9 +100,12 @@ function versionPage(key, from, goTo, signal) {
       /** @type {bigint} */
       const revision = version.revision;
       if (count === PAGE_VERSIONS) return fill(end, button('Older versions', () => goTo(revision)));
-      const older = revision > 1n ? await versionAt(key, revision - 1n, signal) : 'start';
+      const findOlder = () => (revision > 1n ? versionAt(key, revision - 1n, signal) : 'start');
+      // A creation has no diff, so it need not wait for the search for an earlier deletion.
+      /** @type {Version | 'start' | 'compacted' | undefined} */
+      const older = version.kv?.version === 1n ? undefined : await findOlder();
       list.append(versionCard(version, older, !from && !count));
-      version = older;
+      version = older ?? await findOlder();
     }
     if (version === 'compacted') fill(end, 'Earlier history has been compacted.');
     else fill(end, list.children.length ? 'No earlier versions.' : 'This key has no history.');

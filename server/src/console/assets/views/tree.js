@@ -32,6 +32,7 @@ export class Tree {
   #elements = new Map();
   #selected = '';
   #focused = '';
+  #scrolledTo = '';
   #countdowns;
   #searchSignal;
   #wake;
@@ -138,6 +139,10 @@ export class Tree {
     this.#elements = new Map(this.#rows.map(row => [row.id, this.#renderRow(row)]));
     arrange(this.#list, [...this.#elements.values()]);
     if (hadFocus) this.#elements.get(this.#focused)?.focus({ preventScroll: true });
+    if (this.#scrolledTo !== this.#selected && this.#elements.has(this.#selected)) {
+      this.#scrolledTo = this.#selected;
+      this.#elements.get(this.#selected)?.scrollIntoView({ block: 'nearest' });
+    }
 
     const error = this.#shown.find(branch => branch.error)?.error;
     if (error) patch(this.#status, notice('warn', error));

@@ -10,7 +10,7 @@ import { plural, size } from '../lib/format.js';
 const PREVIEW_BYTES = 32 * 1024;
 const DIFF_ROWS_MAX = 400;
 const SPAN_LENGTH_MAX = 400;
-const CONTEXT_LINES = 3;
+const CONTEXT_LINES = 2;
 
 /** @param {Bytes} value */
 export function valueBlock(value) {

@@ -10,11 +10,11 @@ const LAG_MAX = 5000;
 const FSYNC_SECONDS_MAX = 0.064;
 const CERTIFICATE_SECONDS_MIN = 30 * 86400;
 
-/** @param {Snapshot} snapshot @param {string} id */
-export function peerState({ id: self, leader, metrics }, id) {
+/** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */
+export function peerState({ id: self, leader, metrics }, { id, name: peer = '' }) {
   return {
     isConnected: id === self || metrics.value('etcd_network_active_peers', { Remote: id }) !== 0,
-    lag: leader === self ? metrics.value('quorate_follower_lag_entries', { peer: id }) : undefined,
+    lag: leader === self ? metrics.value('quorate_follower_lag_entries', { peer }) : undefined,
   };
 }
 
@@ -22,7 +22,7 @@ export function peerState({ id: self, leader, metrics }, id) {
 export function* warnings(snapshot) {
   const { members, status } = snapshot;
   for (const { id, name } of members) {
-    const { isConnected, lag = 0 } = peerState(snapshot, id);
+    const { isConnected, lag = 0 } = peerState(snapshot, { id, name });
     if (!name) {
       yield [`Member ${id} has not started.`, 'Start it, or remove it from the cluster.'];
     } else if (!isConnected) {
