@@ -36,6 +36,7 @@ pub mod calendar;
 pub mod client;
 mod compat;
 pub mod config;
+mod console;
 pub mod gateway;
 pub mod http;
 pub mod net;

@@ -40,9 +40,16 @@ pub struct Extended {
 
 impl Extended {
     pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
+        let formats = [ClusterFormat::V1, ClusterFormat::V2, ClusterFormat::V3];
+        let cluster_format = flags.one_of("cluster-format", formats);
+        if cluster_format < ClusterFormat::V3 && !flags.is_on("enable-v2") {
+            return Err(UsageError::new(
+                "--enable-v2=false leaves no API, because v3 needs --cluster-format 3",
+            ));
+        }
         Ok(Self {
             force_new_cluster: flags.is_on("force-new-cluster"),
-            cluster_format: flags.one_of("cluster-format", [ClusterFormat::V1, ClusterFormat::V2]),
+            cluster_format,
             peer_tls: tls::peer_options(flags)?,
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),

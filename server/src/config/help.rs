@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::table::{self, Flag, GROUPS, State};
 
 /// What clients and scripts that ask for etcd's version are told.
-pub const ETCD_VERSION: &str = "3.4.23";
+pub const ETCD_VERSION: &str = "3.5.33";
 
 /// As wide as terminals are.
 const COLUMNS: usize = 100;

@@ -37,7 +37,7 @@ pub use proxy::{ProxyOptions, Trust};
 pub use tls::ClientTls;
 pub use urls::Listen;
 pub(crate) use v3::Http2Options;
-pub use v3::{Retention, V3Options};
+pub use v3::V3Options;
 
 use flags::{Flags, Setting};
 

@@ -176,8 +176,9 @@ const CLUSTERING: &[Flag] = &[
     flag(Supported, "force-new-cluster", "", "false",
         "Recover from a lost majority: keep this member's data and make it the only member of a \
          new cluster. Remove the flag afterwards."),
-    flag(Own, "cluster-format", "1|2", "2",
-        "Highest cluster format to activate; 1 keeps a rollback to the previous release possible."),
+    flag(Own, "cluster-format", "1|2|3", "3",
+        "Highest cluster format to activate; v3 needs 3, and 1 keeps a rollback to the previous \
+         release possible."),
     ignored("strict-reconfig-check", ""),
     ignored("pre-vote", ""),
 ];

@@ -12,6 +12,7 @@ mod files;
 mod mistakes;
 mod reference;
 mod tls;
+mod v3;
 
 fn asked(args: &[&str], environment: &[(&str, &str)]) -> Result<Invocation, UsageError> {
     parse(
@@ -400,7 +401,7 @@ fn version_is_quorates_and_in_etcds_words() {
     let expected = concat!(
         "quorate ",
         env!("CARGO_PKG_VERSION"),
-        "\netcd Version: 3.4.23\n"
+        "\netcd Version: 3.5.33\n"
     );
     assert_eq!(printed("--version"), expected);
     assert_eq!(printed("-V"), expected);

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_core::AutoCompaction;
+
 use super::flags::Flags;
 use super::{UsageError, values};
 
@@ -22,19 +24,9 @@ pub struct V3Options {
     /// The time between progress notifications on an idle watch.
     pub progress_interval: Duration,
     /// What automatic compaction keeps, if it is enabled.
-    pub auto_compaction: Option<Retention>,
+    pub auto_compaction: Option<AutoCompaction>,
     /// The lifetime of an authentication token.
     pub token_ttl: Duration,
-}
-
-/// The revisions that automatic compaction keeps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Retention {
-    /// Those that were current within this time.
-    Period(Duration),
-    /// This many before the current one.
-    Revisions(u64),
 }
 
 /// Settings of HTTP/2 client connections.
@@ -113,19 +105,21 @@ fn ttl_option(text: &str) -> Result<Option<Duration>, String> {
 }
 
 /// A duration, or a number of hours.
-fn period(text: &str) -> Result<Option<Retention>, String> {
+fn period(text: &str) -> Result<Option<AutoCompaction>, String> {
     let period = match text.parse::<u64>() {
         Ok(hours) => Duration::from_secs(hours.saturating_mul(3600)),
         Err(_) => values::duration(text)?,
     };
-    Ok((!period.is_zero()).then(|| Retention::Period(period.min(INTERVAL_MAX))))
+    Ok((!period.is_zero()).then(|| AutoCompaction::Periodic(period.min(INTERVAL_MAX))))
 }
 
 /// A count. Like etcd, this also accepts a duration and counts its nanoseconds.
-fn revisions(text: &str) -> Result<Option<Retention>, String> {
+fn revisions(text: &str) -> Result<Option<AutoCompaction>, String> {
     let count = values::count(text).or_else(|error| match values::duration(text) {
         Ok(duration) => Ok(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
         Err(_) => Err(error),
     })?;
-    Ok((count > 0).then_some(Retention::Revisions(count)))
+    Ok((count > 0).then_some(AutoCompaction::Revisions(
+        count.try_into().unwrap_or(i64::MAX),
+    )))
 }

@@ -10,7 +10,7 @@ use crate::http::reply::{self, Reply};
 use crate::state::App;
 use crate::telemetry::timing::RequestTimer;
 use crate::v2::{auth, keys, members, path, stats, token};
-use crate::version;
+use crate::{console, version};
 
 /// The routes that flags can turn off.
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +100,11 @@ impl App {
         if let Some(rest) = below(&path, b"/v2/auth") {
             return auth::serve(self, head, rest, body).await;
         }
+        if enabled.ui
+            && let Some(rest) = below(&path, b"/ui")
+        {
+            return console::serve(head, rest);
+        }
         if below(&path, b"/livez")
             .or(below(&path, b"/readyz"))
             .is_some()
@@ -112,7 +117,7 @@ impl App {
             b"/v2/stats/store" => stats::store(self, &head.method).await,
             b"/v2/stats/leader" => stats::leader(self, &head.method).await,
             b"/new" => token::serve(self, head, progress).await,
-            b"/version" => version::serve(&head.method),
+            b"/version" => version::serve_for(&head.method, version::is_v3_active(&self.node)),
             b"/health" => self.probe(head).await,
             b"/metrics" => metrics::serve(self).await,
             b"/admin/status" => status::serve(self, head).await,

@@ -7,6 +7,7 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use quorate_core::membership::ClusterFormat;
 use quorate_runtime::{CONTENT_TYPE, encode_metrics};
 use tokio::time::Instant;
 
@@ -24,6 +25,7 @@ const ORDINARY_START: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Starting {
     pub(super) responds_from: Instant,
+    offers_v3: bool,
     access: AccessPolicy,
     registry: Registry,
     process: Arc<ProcessMetrics>,
@@ -39,6 +41,7 @@ impl Starting {
         Self {
             responds_from: Instant::now() + ORDINARY_START,
             access: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
+            offers_v3: options.extended().cluster_format >= ClusterFormat::V3,
             registry,
             process: Arc::new(process),
         }
@@ -54,7 +57,7 @@ impl Starting {
             return refusal;
         }
         let mut reply = if head.uri.path() == "/version" {
-            version::serve(&head.method)
+            version::serve_for(&head.method, self.offers_v3)
         } else {
             let process = Arc::clone(&self.process);
             // On failure the previous values are reported.

@@ -1,14 +1,12 @@
 //! State shared by all v3 calls on a member.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_core::NodeId;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::error;
 use super::metrics::Metrics;
@@ -16,7 +14,6 @@ use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
 use crate::http::body_reader::BodyReader;
 use crate::http::budget::BufferBudget;
 use crate::state::App;
-use crate::version::is_v3_active;
 
 /// How far etcd's transport limit lies above `--max-request-bytes`.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
@@ -24,8 +21,11 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// The memory for unsent responses and partly received stream messages.
 const BUFFER_BYTES_MAX: usize = 256 << 20;
 
-/// How long a call waits for the cluster to activate v3.
-const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The memory for the results of unlimited ranges that are not yet encoded.
+const SCAN_MEBIBYTES_MAX: u32 = 1024;
+
+/// This many such ranges may always run together, however large the store is.
+const SCANS_MIN: u32 = 16;
 
 /// The v3 API of one member.
 #[derive(Debug)]
@@ -41,8 +41,7 @@ pub(crate) struct Api {
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     pub(super) availability: watch::Sender<Availability>,
     workers: Arc<Semaphore>,
-    /// Caches the activation, which is irreversible.
-    is_active: AtomicBool,
+    scans: Semaphore,
 }
 
 /// The state of the member that decides whether streams continue.
@@ -70,7 +69,7 @@ impl Api {
             leader: app.node.leader_changes(),
             availability: watch::Sender::new(Availability::Serving),
             workers: Arc::new(Semaphore::new((cores / 2).clamp(2, 4))),
-            is_active: AtomicBool::new(false),
+            scans: Semaphore::new(SCAN_MEBIBYTES_MAX as usize),
             app,
         }
     }
@@ -79,24 +78,15 @@ impl Api {
         self.leader.borrow().is_some()
     }
 
-    pub(super) fn is_active(&self) -> bool {
-        self.is_active.load(Ordering::Relaxed)
-    }
-
-    /// Waits briefly for the cluster format that includes v3.
-    pub(super) async fn wait_until_active(&self) -> Result<(), Status> {
-        let node = &self.app.node;
-        let mut changes = node.member_changes();
-        while !is_v3_active(node) {
-            match timeout(ACTIVATION_TIMEOUT, changes.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(error::stopped()),
-                Err(_) if !self.has_leader() => return Err(error::no_leader()),
-                Err(_) => return Err(error::etcd(Code::Unavailable, "not capable")),
-            }
-        }
-        self.is_active.store(true, Ordering::Relaxed);
-        Ok(())
+    /// Waits until there is memory for a list of all keys. The list shares the keys and values with
+    /// the store, so it takes less than half of the live data.
+    pub(super) async fn reserve_scan(&self) -> Result<SemaphorePermit<'_>, Status> {
+        let mebibytes = u32::try_from((self.app.node.live_bytes() / 2) >> 20).unwrap_or(u32::MAX);
+        let permits = mebibytes.min(SCAN_MEBIBYTES_MAX / SCANS_MIN);
+        self.scans
+            .acquire_many(permits)
+            .await
+            .map_err(|_| error::stopped())
     }
 
     /// Runs work on a large message off the transport threads, once there is memory for it.

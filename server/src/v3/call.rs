@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http::request::Parts;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
-use quorate_runtime::Node;
+use quorate_runtime::{Node, V3Header};
 use tonic::Status;
 
 use super::api::Api;
@@ -47,7 +48,7 @@ pub(super) enum Format {
 pub(super) struct Encoded {
     pub(super) bytes: Vec<u8>,
     /// Large messages are charged before their worker takes the next one.
-    charge: Option<Charge>,
+    pub(super) charge: Option<Charge>,
 }
 
 impl Call {
@@ -60,12 +61,12 @@ impl Call {
     }
 
     /// The `header` field of a response.
-    pub(super) fn header(&self, revision: i64, raft_term: u64) -> Option<pb::ResponseHeader> {
+    pub(super) fn header(&self, header: V3Header) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader {
             cluster_id: self.api.cluster_id,
             member_id: self.node().id().0,
-            revision,
-            raft_term,
+            revision: header.revision,
+            raft_term: header.term,
         })
     }
 
@@ -83,34 +84,32 @@ impl Call {
 
     /// Encodes a response, on a worker thread if it is large.
     pub(super) async fn encode(&self, message: impl Message + 'static) -> Result<Encoded, Status> {
-        let length = message.encoded_len();
         let format = self.format;
-        if length <= INLINE_BYTES_MAX {
-            return format.encode(&message, length);
+        if message.encoded_len() <= INLINE_BYTES_MAX {
+            return format.encode(&message);
         }
-        Box::pin(self.encode_with(Box::new(move || format.encode(&message, length)))).await
+        self.encode_large(Box::new(move || format.encode(&message)))
+            .await
     }
 
     /// Builds and encodes a response on a worker thread.
-    pub(super) async fn encode_with(
+    pub(super) fn encode_large(
         &self,
         encode: Box<dyn FnOnce() -> Result<Encoded, Status> + Send>,
-    ) -> Result<Encoded, Status> {
+    ) -> BoxFuture<'_, Result<Encoded, Status>> {
         let (budget, connection) = (Arc::clone(&self.api.budget), self.connection.clone());
-        self.api
-            .offload(move || {
-                let mut encoded = encode()?;
-                encoded.charge = Some(budget.charge(&connection, encoded.bytes.len()));
-                Ok(encoded)
-            })
-            .await
+        Box::pin(self.api.offload(move || {
+            let mut encoded = encode()?;
+            encoded.charge = Some(budget.charge(&connection, encoded.bytes.len()));
+            Ok(encoded)
+        }))
     }
 }
 
 impl Format {
-    /// Encodes a response whose `encoded_len` is `length`.
-    pub(super) fn encode(self, message: &impl Message, length: usize) -> Result<Encoded, Status> {
-        let mut bytes = grpc::begin_message(length)?;
+    /// Encodes a response on the current thread.
+    pub(super) fn encode(self, message: &impl Message) -> Result<Encoded, Status> {
+        let mut bytes = grpc::begin_message(message.encoded_len())?;
         message.encode_raw(&mut bytes);
         if let Self::Json(method) = self {
             bytes = json::encode_response(method, Bytes::from(bytes).slice(grpc::PREFIX_BYTES..))?;

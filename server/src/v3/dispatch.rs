@@ -20,6 +20,7 @@ use crate::http::reply::{self, Reply};
 use crate::http::{Connection, RequestBody};
 use crate::state::App;
 use crate::telemetry::timing::Times;
+use crate::version::is_v3_active;
 
 /// Creates the v3 API of a member and starts its background work.
 pub(crate) fn start(app: Arc<App>, options: &Options) -> Arc<Api> {
@@ -195,13 +196,15 @@ async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
     if call.requires_leader() && !api.has_leader() {
         return Err(error::no_leader());
     }
-    if api.is_active() {
+    if is_v3_active(call.node()) {
         return Ok(());
     }
     match method.labels() {
         ["grpc.health.v1.Health", ..] => Ok(()),
         // After a restart without a quorum, the activation may not have been applied again yet.
         [_, "Status" | "MemberList", _] if !api.has_leader() => Ok(()),
-        _ => Box::pin(api.wait_until_active()).await,
+        _ => Box::pin(call.node().v3_ready())
+            .await
+            .map_err(error::from_v3),
     }
 }

@@ -1,6 +1,8 @@
 //! etcd's gRPC errors. Clients match their exact text.
 
 use quorate_core::RequestError;
+use quorate_core::store::{Refusal, v3};
+use quorate_runtime::V3Error;
 use tonic::{Code, Status};
 
 /// An error with etcd's prefix.
@@ -44,8 +46,29 @@ pub(super) fn from_request(error: RequestError) -> Status {
         RequestError::DiskFull => no_space(),
         RequestError::Dropped => etcd(Code::Unavailable, "request timed out"),
         RequestError::Stopping => stopped(),
+        RequestError::Store { error, .. }
+            if matches!(error.reason, Refusal::QuotaExceeded { .. }) =>
+        {
+            no_space()
+        }
         RequestError::Store { error, .. } => etcd(Code::Unknown, &error.to_string()),
     }
+}
+
+/// Translates the error of a v3 request.
+pub(super) fn from_v3(error: V3Error) -> Status {
+    match error {
+        V3Error::Rejected(error) => rejected(error),
+        V3Error::Request(error) => from_request(error),
+    }
+}
+
+pub(super) fn rejected(error: v3::Error) -> Status {
+    Status::new(error.code().into(), error.to_string())
+}
+
+pub(super) fn unexpected_reply() -> Status {
+    Status::internal("the member's reply does not match the request")
 }
 
 /// The name of a code as Go prints it.

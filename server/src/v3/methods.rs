@@ -10,8 +10,9 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tonic::Status;
 
 use super::call::{Call, Encoded, Messages};
-use super::health;
+use super::{health, kv, lease, watch};
 use crate::proto::DESCRIPTORS;
+use crate::proto::request_op::Request;
 
 /// One method of a service.
 pub(super) struct Method {
@@ -59,9 +60,42 @@ macro_rules! server_stream {
     };
 }
 
+macro_rules! bidi_stream {
+    ($path:literal, $gateway:expr, $handler:path) => {
+        method!($path, $gateway, BidiStream, |call, requests| {
+            let requests = requests.map(|request| decode(request?));
+            Ok($handler(call, requests.boxed()))
+        })
+    };
+}
+
+/// A method that can also be a step of a transaction.
+macro_rules! kv_op {
+    ($path:literal, $gateway:expr, $op:path) => {
+        method!($path, $gateway, Unary, |call, request| {
+            kv::run(call, $op(decode(request)?)).await
+        })
+    };
+}
+
 /// Searched in order, so the frequent methods come first.
 #[rustfmt::skip]
 pub(super) static METHODS: &[Method] = &[
+    kv_op!("/etcdserverpb.KV/Range", ["kv/range"], Request::RequestRange),
+    kv_op!("/etcdserverpb.KV/Put", ["kv/put"], Request::RequestPut),
+    kv_op!("/etcdserverpb.KV/Txn", ["kv/txn"], Request::RequestTxn),
+    kv_op!("/etcdserverpb.KV/DeleteRange", ["kv/deleterange"], Request::RequestDeleteRange),
+    unary!("/etcdserverpb.KV/Compact", ["kv/compaction"], kv::compact),
+
+    bidi_stream!("/etcdserverpb.Watch/Watch", ["watch"], watch::watch),
+
+    unary!("/etcdserverpb.Lease/LeaseGrant", ["lease/grant"], lease::grant),
+    unary!("/etcdserverpb.Lease/LeaseRevoke", ["lease/revoke", "kv/lease/revoke"], lease::revoke),
+    bidi_stream!("/etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"], lease::keep_alive),
+    unary!("/etcdserverpb.Lease/LeaseTimeToLive", ["lease/timetolive", "kv/lease/timetolive"],
+        lease::time_to_live),
+    unary!("/etcdserverpb.Lease/LeaseLeases", ["lease/leases", "kv/lease/leases"], lease::list),
+
     unary!("/grpc.health.v1.Health/Check", [], health::check),
     server_stream!("/grpc.health.v1.Health/Watch", [], health::watch),
 ];

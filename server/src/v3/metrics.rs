@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
 use tonic::Code;
@@ -18,6 +19,13 @@ type Labels = Vec<(&'static str, String)>;
 pub(super) struct Metrics {
     /// In the order of the method table.
     methods: Vec<Arc<MethodMetrics>>,
+    pub(super) ranges: Counter,
+    pub(super) puts: Counter,
+    pub(super) deletes: Counter,
+    pub(super) txns: Counter,
+    pub(super) events: Counter,
+    pub(super) watch_streams: Gauge,
+    pub(super) watches: Gauge,
 }
 
 /// The series of one method, resolved once to keep label lookups off the request path.
@@ -107,6 +115,21 @@ impl Metrics {
         });
         Self {
             methods: methods.collect(),
+            ranges: register(registry, "etcd_mvcc_range", "v3 ranges served"),
+            puts: register(registry, "etcd_mvcc_put", "v3 puts served"),
+            deletes: register(registry, "etcd_mvcc_delete", "v3 deletes served"),
+            txns: register(registry, "etcd_mvcc_txn", "v3 transactions served"),
+            events: register(registry, "etcd_debugging_mvcc_events", "v3 events sent"),
+            watch_streams: register(
+                registry,
+                "etcd_debugging_mvcc_watch_stream_total",
+                "Open v3 watch streams",
+            ),
+            watches: register(
+                registry,
+                "etcd_debugging_mvcc_watcher_total",
+                "Open v3 watches",
+            ),
         }
     }
 

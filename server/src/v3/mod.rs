@@ -7,16 +7,22 @@
 
 mod api;
 mod call;
+mod convert;
 mod dispatch;
 mod error;
+mod execute;
 mod grpc;
 mod health;
+mod history_monitor;
 mod json;
+mod kv;
+mod lease;
 mod methods;
 mod metrics;
 mod requests;
 mod response;
 mod tasks;
+mod watch;
 
 pub(crate) use api::Api;
 pub(crate) use dispatch::{refuse_unavailable, respond, start};

@@ -5,11 +5,18 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use super::api::{Api, Availability};
+use super::history_monitor;
 
 pub(super) async fn run(api: Arc<Api>) {
     let mut changes = api.app.node.member_changes();
     let shutdown = async { while changes.changed().await.is_ok() {} };
-    let work = async { tokio::join!(track_leader(&api), api.budget.enforce()) };
+    let work = async {
+        tokio::join!(
+            track_leader(&api),
+            api.budget.enforce(),
+            history_monitor::run(&api)
+        )
+    };
     tokio::select! {
         () = shutdown => {}
         _ = work => {}

@@ -3,6 +3,7 @@
 //! `testdata/data-dirs/generate.py` creates the archives and records the expected responses.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use crate::client::Client;
 use crate::cluster::PATIENCE;
 use crate::harness::Scratch;
 use crate::process::Process;
+use crate::v3;
 
 /// `root:secret`.
 const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
@@ -65,9 +67,39 @@ async fn check(archive: &str) {
             .await
             .expect("a stored TTL expires");
         let members = client.ask("GET", "/v2/members", "").await;
-        assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("2"));
+        assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("3"));
+        check_v3(server.address, &mut client).await;
         server.end(signal);
     }
+}
+
+/// v3 shows the same keys and values, and enforces the stored roles.
+async fn check_v3(address: SocketAddr, v2: &mut Client) {
+    let mut client = v3::connect(address);
+    client
+        .authenticate("root", "secret")
+        .await
+        .expect("a login");
+    for directory in ["/first", "/second"] {
+        let range = v3::range_request(&format!("{directory}/"), &format!("{directory}0"));
+        let kvs = client.range(range).await.expect("a range").kvs;
+        assert_eq!(kvs.len(), 6, "{kvs:?}");
+        for kv in kvs {
+            let target = format!("/v2/keys{}", kv.key.escape_ascii());
+            let response = v2.ask_with("GET", &target, &ROOT, "").await;
+            let node = &serde_json::from_str::<Value>(&response.body).expect("JSON")["node"];
+            assert_eq!(kv.value, node["value"].as_str().expect("a value"));
+            assert_eq!(node["modifiedIndex"], kv.mod_revision - 1);
+            assert_eq!(kv.lease, 0);
+        }
+    }
+    client
+        .authenticate("first", "secret")
+        .await
+        .expect("a login");
+    assert!(v3::get(&client, "/first/swapped").await.is_some());
+    let denied = client.range(v3::range_request("/second/swapped", "")).await;
+    v3::assert_fails(denied, 7, "permission denied");
 }
 
 async fn replay(client: &mut Client, exchange: &Value) {

@@ -122,8 +122,8 @@ impl Cluster {
     }
 
     pub(super) async fn wait_for_format_2(&self, via: usize) {
-        let is_active = || async { (self.active_format(via).await == 2).then_some(()) };
-        self.until("format 2 is active", is_active).await;
+        let is_active = || async { (self.active_format(via).await >= 2).then_some(()) };
+        self.until("format 2 or later is active", is_active).await;
     }
 
     /// Waits until `member` serves linearizable reads.

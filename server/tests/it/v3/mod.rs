@@ -1,6 +1,12 @@
 //! Tests of the v3 API over gRPC and JSON, and the helpers that they share.
 
 mod codegen;
+mod flags;
+mod gateway;
+mod kv;
+mod mixed;
+mod transport;
+mod watch;
 
 use std::net::SocketAddr;
 
@@ -10,9 +16,14 @@ use bytes::Bytes;
 use quorate::client::GrpcClient;
 use quorate::config::Trust;
 use quorate::proto as pb;
+use quorate::proto::watch_request::RequestUnion;
 use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
 
 use crate::client::Client;
+use crate::cluster::PATIENCE;
 
 pub(crate) fn connect(address: SocketAddr) -> GrpcClient {
     GrpcClient::new(&format!("http://{address}"), &Trust::default()).expect("a valid URL")
@@ -71,4 +82,70 @@ pub(crate) async fn post(
         .await;
     let document = serde_json::from_str(&response.body).unwrap_or_else(|_| response.body.into());
     (response.status, document)
+}
+
+/// Asserts the code of an error, and its text after etcd's prefix.
+#[track_caller]
+pub(crate) fn assert_fails<T>(result: Result<T, Status>, code: i32, message: &str) {
+    let status = result.map(drop).expect_err(message);
+    assert_eq!(
+        (status.code() as i32, status.message()),
+        (code, &*format!("etcdserver: {message}"))
+    );
+}
+
+pub(crate) fn put_op(key: &str, value: &str) -> pb::RequestOp {
+    pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(put_request(key, value))),
+    }
+}
+
+pub(crate) fn txn_request(success: impl IntoIterator<Item = pb::RequestOp>) -> pb::TxnRequest {
+    pb::TxnRequest {
+        success: success.into_iter().collect(),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn watch_request(
+    key: &str,
+    range_end: &str,
+    start_revision: i64,
+) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest {
+        key: bytes(key),
+        range_end: bytes(range_end),
+        start_revision,
+        ..Default::default()
+    }
+}
+
+/// Both directions of a watch stream.
+pub(crate) struct Watches(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
+
+impl Watches {
+    /// Opens a stream, and waits until its first watch is created.
+    pub(crate) async fn open(client: &GrpcClient, request: pb::WatchCreateRequest) -> Self {
+        let (requests, responses) = client.watch().await.expect("a stream");
+        let mut watches = Self(requests, responses);
+        watches.send(RequestUnion::CreateRequest(request)).await;
+        let response = watches.next().await.expect("a response");
+        assert!(response.created && !response.canceled, "{response:?}");
+        watches
+    }
+
+    pub(crate) async fn send(&self, request: RequestUnion) {
+        let request_union = Some(request);
+        self.0
+            .send(pb::WatchRequest { request_union })
+            .await
+            .expect("an open stream");
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+        let response = timeout(PATIENCE, self.1.message())
+            .await
+            .expect("a timely response")?;
+        Ok(response.expect("a watch stream ends only with an error"))
+    }
 }

@@ -1,0 +1,63 @@
+//! Tests of the v3 flags.
+
+use std::time::Duration;
+
+use quorate_core::AutoCompaction::{Periodic, Revisions};
+
+use super::{check_refused, options};
+use crate::config::V3Options;
+
+fn v3(flags: &[&str]) -> V3Options {
+    options(flags, &[]).extended().v3.clone()
+}
+
+#[test]
+fn retention_depends_on_the_mode() {
+    for (mode, retention, expected) in [
+        ("periodic", "0", None),
+        ("periodic", "2", Some(Periodic(Duration::from_secs(7200)))),
+        ("periodic", "5m", Some(Periodic(Duration::from_secs(300)))),
+        ("revision", "0", None),
+        ("revision", "1000", Some(Revisions(1000))),
+    ] {
+        let flags = [
+            "--auto-compaction-mode",
+            mode,
+            "--auto-compaction-retention",
+            retention,
+        ];
+        assert_eq!(v3(&flags).auto_compaction, expected, "{flags:?}");
+    }
+}
+
+#[test]
+fn durations_take_etcds_notations() {
+    for (text, millis) in [
+        ("5s", 5000),
+        ("5000000000", 5000),
+        ("0", 600_000),
+        ("1ms", 100),
+    ] {
+        let options = v3(&["--experimental-watch-progress-notify-interval", text]);
+        assert_eq!(options.progress_interval.as_millis(), millis, "{text}");
+    }
+    assert_eq!(v3(&["--auth-token-ttl=7"]).token_ttl.as_secs(), 7);
+    assert_eq!(
+        v3(&["--auth-token=jwt,sign-method=RS256,ttl=10m"])
+            .token_ttl
+            .as_secs(),
+        600
+    );
+}
+
+#[test]
+fn unusable_settings_are_refused() {
+    check_refused(
+        &["--auth-token=x"],
+        "--auth-token=x: expected simple or jwt",
+    );
+    check_refused(
+        &["--enable-v2=false", "--cluster-format=2"],
+        "--enable-v2=false leaves no API, because v3 needs --cluster-format 3",
+    );
+}

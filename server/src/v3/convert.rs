@@ -1,0 +1,206 @@
+//! Converts between protobuf messages and core's v3 types.
+
+use bytes::Bytes;
+use quorate_core::store::Value;
+use quorate_core::store::v3::{self, KeyRange, Op, OpResult, Relation, SortBy, Target};
+use tonic::Status;
+
+use super::error;
+use crate::proto as pb;
+use crate::proto::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::event::EventType;
+use crate::proto::range_request::{SortOrder, SortTarget};
+use crate::proto::request_op::Request;
+use crate::proto::response_op::Response;
+use crate::proto::watch_create_request::FilterType;
+
+/// Converts an operation. The protobuf decoder has already limited its depth.
+pub(super) fn op(request: Request) -> Result<Op, Status> {
+    Ok(match request {
+        Request::RequestRange(request) => Op::Range(range(&request)?),
+        Request::RequestPut(put) => Op::Put(v3::Put {
+            key: Value::new(&put.key),
+            value: Value::new(&put.value),
+            lease: put.lease,
+            prev_kv: put.prev_kv,
+            ignore_value: put.ignore_value,
+            ignore_lease: put.ignore_lease,
+        }),
+        Request::RequestDeleteRange(delete) => Op::Delete(v3::Delete {
+            keys: KeyRange::new(&delete.key, &delete.range_end),
+            prev_kv: delete.prev_kv,
+        }),
+        Request::RequestTxn(txn) => Op::Txn(v3::Txn {
+            compare: txn
+                .compare
+                .into_iter()
+                .map(compare)
+                .collect::<Result<_, _>>()?,
+            success: branch(txn.success)?,
+            failure: branch(txn.failure)?,
+        }),
+    })
+}
+
+fn branch(ops: Vec<pb::RequestOp>) -> Result<Vec<Op>, Status> {
+    // etcd reports an empty operation as a missing key.
+    let empty = || error::rejected(v3::Error::KeyNotFound);
+    ops.into_iter()
+        .map(|entry| op(entry.request.ok_or_else(empty)?))
+        .collect()
+}
+
+fn range(request: &pb::RangeRequest) -> Result<v3::Range, Status> {
+    let invalid = |_| error::invalid("invalid sort option");
+    Ok(v3::Range {
+        keys: KeyRange::new(&request.key, &request.range_end),
+        limit: request.limit,
+        revision: request.revision,
+        sort_by: match SortTarget::try_from(request.sort_target).map_err(invalid)? {
+            SortTarget::Key => SortBy::Key,
+            SortTarget::Version => SortBy::Version,
+            SortTarget::Create => SortBy::Create,
+            SortTarget::Mod => SortBy::Mod,
+            SortTarget::Value => SortBy::Value,
+        },
+        descending: SortOrder::try_from(request.sort_order).map_err(invalid)? == SortOrder::Descend,
+        serializable: request.serializable,
+        keys_only: request.keys_only,
+        count_only: request.count_only,
+        min_mod_revision: request.min_mod_revision,
+        max_mod_revision: request.max_mod_revision,
+        min_create_revision: request.min_create_revision,
+        max_create_revision: request.max_create_revision,
+    })
+}
+
+fn compare(compare: pb::Compare) -> Result<v3::Compare, Status> {
+    let invalid = |_| error::invalid("invalid compare option");
+    let relation = match CompareResult::try_from(compare.result).map_err(invalid)? {
+        CompareResult::Equal => Relation::Equal,
+        CompareResult::Greater => Relation::Greater,
+        CompareResult::Less => Relation::Less,
+        CompareResult::NotEqual => Relation::NotEqual,
+    };
+    let field = CompareTarget::try_from(compare.target).map_err(invalid)?;
+    let target = match (field, compare.target_union) {
+        (CompareTarget::Version, Some(TargetUnion::Version(n))) => Target::Version(n),
+        (CompareTarget::Version, _) => Target::Version(0),
+        (CompareTarget::Create, Some(TargetUnion::CreateRevision(n))) => Target::Create(n),
+        (CompareTarget::Create, _) => Target::Create(0),
+        (CompareTarget::Mod, Some(TargetUnion::ModRevision(n))) => Target::Mod(n),
+        (CompareTarget::Mod, _) => Target::Mod(0),
+        (CompareTarget::Value, Some(TargetUnion::Value(value))) => {
+            Target::Value(Value::new(&value))
+        }
+        (CompareTarget::Value, _) => Target::Value(Value::default()),
+        (CompareTarget::Lease, Some(TargetUnion::Lease(id))) => Target::Lease(id),
+        (CompareTarget::Lease, _) => Target::Lease(0),
+    };
+    Ok(v3::Compare {
+        keys: KeyRange::new(&compare.key, &compare.range_end),
+        relation,
+        target,
+    })
+}
+
+pub(super) fn watch(request: &pb::WatchCreateRequest) -> v3::Watch {
+    let key: &[u8] = if request.key.is_empty() {
+        b"\0"
+    } else {
+        &request.key
+    };
+    v3::Watch {
+        keys: KeyRange::new(key, &request.range_end),
+        start_revision: request.start_revision,
+        no_put: request.filters.contains(&FilterType::Noput.into()),
+        no_delete: request.filters.contains(&FilterType::Nodelete.into()),
+    }
+}
+
+/// Converts a result. Without `header`, it gets the reduced header of a step in a transaction.
+pub(super) fn result(outcome: OpResult, header: Option<pb::ResponseHeader>) -> Response {
+    let header = |revision| {
+        header.or(Some(pb::ResponseHeader {
+            revision,
+            ..Default::default()
+        }))
+    };
+    match outcome {
+        OpResult::Range {
+            revision,
+            kvs,
+            more,
+            count,
+        } => Response::ResponseRange(pb::RangeResponse {
+            header: header(revision),
+            kvs: kvs.into_iter().map(key_value).collect(),
+            more,
+            count,
+        }),
+        OpResult::Put { revision, prev_kv } => Response::ResponsePut(pb::PutResponse {
+            header: header(revision),
+            prev_kv: prev_kv.map(key_value),
+        }),
+        OpResult::Delete {
+            revision,
+            deleted,
+            prev_kvs,
+        } => Response::ResponseDeleteRange(pb::DeleteRangeResponse {
+            header: header(revision),
+            deleted,
+            prev_kvs: prev_kvs.into_iter().map(key_value).collect(),
+        }),
+        OpResult::Txn { succeeded, results } => {
+            let step = |step| pb::ResponseOp {
+                response: Some(result(step, None)),
+            };
+            Response::ResponseTxn(pb::TxnResponse {
+                header: header(0),
+                succeeded,
+                responses: results.into_iter().map(step).collect(),
+            })
+        }
+    }
+}
+
+pub(super) fn event(event: v3::WatchEvent, with_prev_kv: bool) -> pb::Event {
+    let kind = if event.is_delete {
+        EventType::Delete
+    } else {
+        EventType::Put
+    };
+    pb::Event {
+        r#type: kind.into(),
+        kv: Some(key_value(event.kv)),
+        prev_kv: event.prev_kv.filter(|_| with_prev_kv).map(key_value),
+    }
+}
+
+pub(super) fn key_value(kv: v3::KeyValue) -> pb::KeyValue {
+    pb::KeyValue {
+        key: bytes(kv.key),
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
+        version: kv.version,
+        value: bytes(kv.value),
+        lease: kv.lease,
+    }
+}
+
+/// Shares the store's allocation.
+pub(super) fn bytes(value: Value) -> Bytes {
+    struct Owner(Value);
+
+    impl AsRef<[u8]> for Owner {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    if value.is_empty() {
+        Bytes::new()
+    } else {
+        Bytes::from_owner(Owner(value))
+    }
+}

@@ -1,0 +1,43 @@
+//! Warns when `--history-bytes` keeps less history than Kubernetes needs.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use quorate_runtime::LogThrottle;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::api::Api;
+
+/// kube-apiserver expects a revision to stay readable for two five-minute compaction rounds.
+const EXPECTED_AGE: Duration = Duration::from_secs(600);
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(api: &Api) {
+    let throttle: LogThrottle = LogThrottle::new(1, EXPECTED_AGE);
+    // The store's index at recent times, oldest first.
+    let mut samples = VecDeque::<(Instant, u64)>::new();
+    while let Ok(view) = api.app.node.view().await {
+        let now = Instant::now();
+        let settings = &view.settings;
+        samples.retain(|&(time, _)| now - time < EXPECTED_AGE.min(settings.history_age));
+        let dropped = samples
+            .iter()
+            .rfind(|&&(_, index)| index + 1 < view.oldest.0);
+        if let Some(&(time, _)) = dropped
+            && view.history_bytes > settings.history_bytes / 2
+            && api.metrics.puts.get() + api.metrics.ranges.get() > 0
+            && throttle.admit(now).is_some()
+        {
+            warn!(
+                history_bytes = settings.history_bytes,
+                seconds = (now - time).as_secs(),
+                "history covers less than 10 minutes, so v3 watches and paged lists may fail as \
+                 compacted; raise --history-bytes"
+            );
+        }
+        samples.push_back((now, view.status.revision.0));
+        sleep(SAMPLE_INTERVAL).await;
+    }
+}

@@ -1,0 +1,106 @@
+//! The KV service.
+
+use quorate_core::store::v3::{KeyValue, Op, OpResult, Reply, Request};
+use tonic::Status;
+
+use super::call::{Call, Encoded, INLINE_BYTES_MAX};
+use super::execute::execute;
+use super::metrics::Metrics;
+use super::{convert, error};
+use crate::config::LocalReads;
+use crate::proto as pb;
+use crate::proto::response_op::Response;
+
+/// A range with at most this limit needs no reservation of memory.
+const PAGE_KEYS_MAX: i64 = 1000;
+
+/// Range, Put, DeleteRange and Txn.
+pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result<Encoded, Status> {
+    let mut op = convert::op(request)?;
+    if call.app().local_reads == LocalReads::Never {
+        make_linearizable(&mut op);
+    }
+    let _reservation = if is_unbounded(&op) {
+        Some(call.api.reserve_scan().await?)
+    } else {
+        None
+    };
+    let response = execute(call, Request::Kv(op)).await?;
+    let Reply::Kv(result) = response.reply else {
+        return Err(error::unexpected_reply());
+    };
+    count(&call.api.metrics, &result);
+    let is_small = spare_bytes(INLINE_BYTES_MAX, &result).is_some();
+    let (header, format) = (call.header(response.header), call.format);
+    let encode = move || match convert::result(result, header) {
+        Response::ResponseRange(message) => format.encode(&message),
+        Response::ResponsePut(message) => format.encode(&message),
+        Response::ResponseDeleteRange(message) => format.encode(&message),
+        Response::ResponseTxn(message) => format.encode(&message),
+    };
+    if is_small {
+        encode()
+    } else {
+        call.encode_large(Box::new(encode)).await
+    }
+}
+
+pub(super) async fn compact(
+    call: &Call,
+    request: pb::CompactionRequest,
+) -> Result<pb::CompactionResponse, Status> {
+    let response = execute(call, Request::Compact(request.revision)).await?;
+    Ok(pb::CompactionResponse {
+        header: call.header(response.header),
+    })
+}
+
+fn make_linearizable(op: &mut Op) {
+    match op {
+        Op::Range(range) => range.serializable = false,
+        Op::Txn(txn) => txn
+            .success
+            .iter_mut()
+            .chain(&mut txn.failure)
+            .for_each(make_linearizable),
+        Op::Put(_) | Op::Delete(_) => {}
+    }
+}
+
+/// Whether an operation may read a large part of the store.
+fn is_unbounded(op: &Op) -> bool {
+    match op {
+        Op::Range(range) => {
+            !range.keys.end.is_empty()
+                && !range.count_only
+                && !(1..=PAGE_KEYS_MAX).contains(&range.limit)
+        }
+        Op::Txn(txn) => txn.success.iter().chain(&txn.failure).any(is_unbounded),
+        Op::Put(_) | Op::Delete(_) => false,
+    }
+}
+
+/// Subtracts the approximate size of a result from `bytes`, and stops early if it is larger.
+fn spare_bytes(bytes: usize, result: &OpResult) -> Option<usize> {
+    let kvs = match result {
+        OpResult::Range { kvs, .. } | OpResult::Delete { prev_kvs: kvs, .. } => kvs.as_slice(),
+        OpResult::Put { prev_kv, .. } => prev_kv.as_slice(),
+        OpResult::Txn { results, .. } => return results.iter().try_fold(bytes, spare_bytes),
+    };
+    kvs.iter().try_fold(bytes, |bytes, kv| {
+        bytes.checked_sub(size_of::<KeyValue>() + kv.key.len() + kv.value.len())
+    })
+}
+
+fn count(metrics: &Metrics, result: &OpResult) {
+    let counter = match result {
+        OpResult::Range { .. } => &metrics.ranges,
+        OpResult::Put { .. } => &metrics.puts,
+        OpResult::Delete { .. } => &metrics.deletes,
+        OpResult::Txn { results, .. } => {
+            results.iter().for_each(|result| count(metrics, result));
+            &metrics.txns
+        }
+    };
+    counter.inc();
+}

@@ -1,0 +1,139 @@
+//! The effects of the v3 flags.
+
+use std::time::Duration;
+
+use super::*;
+use crate::authority::Authority;
+use crate::harness::{Scratch, Served};
+use crate::process::Process;
+
+#[tokio::test]
+async fn kubeadms_flags_serve_grpc_over_mutual_tls() {
+    let (scratch, authority) = (Scratch::new(), Authority::new("etcd-ca"));
+    let (cert, key) = authority.sign("node", |_| {});
+    let mut flags =
+        "--name=node --advertise-client-urls=https://127.0.0.1:1 --client-cert-auth=true
+        --experimental-initial-corrupt-check=true --feature-gates=InitialCorruptCheck=true
+        --experimental-watch-progress-notify-interval=5s --snapshot-count=10000
+        --initial-advertise-peer-urls=https://127.0.0.1:2 --initial-cluster=node=https://127.0.0.1:2
+        --listen-client-urls=https://127.0.0.1:0 --listen-metrics-urls=http://127.0.0.1:0
+        --listen-peer-urls=https://127.0.0.1:0 --peer-client-cert-auth=true"
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect::<Vec<_>>();
+    for (name, pem) in [
+        ("cert", cert),
+        ("key", key),
+        ("trusted-ca", authority.pem()),
+    ] {
+        let path = scratch.join(name);
+        std::fs::write(&path, pem).unwrap();
+        flags.extend(["", "peer-"].map(|side| format!("--{side}{name}-file={}", path.display())));
+    }
+    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
+    let server = Process::start(&scratch.join("data"), &flags);
+    let with = |pair| {
+        let trusted_ca = Some(scratch.join("trusted-ca"));
+        GrpcClient::new(
+            &format!("https://{}", server.address),
+            &Trust { pair, trusted_ca },
+        )
+        .unwrap()
+    };
+    assert!(with(None).put(put_request("a", "")).await.is_err());
+    let client = with(Some((scratch.join("cert"), scratch.join("key"))));
+    assert_eq!(put(&client, "a", "").await, 2);
+}
+
+#[tokio::test]
+async fn v2_can_be_disabled() {
+    let server = Served::start(&["--enable-v2=false"]).await;
+    put(&connect(server.address), "/a", "").await;
+    for path in ["/v2/keys/a", "/%762/keys/a", "/v2/members", "/new"] {
+        assert_eq!(server.ask("GET", path, "").await.status, 404, "{path}");
+    }
+    assert_eq!(server.ask("GET", "/health", "").await.status, 200);
+}
+
+#[tokio::test]
+async fn v3_and_its_version_wait_for_cluster_format_3() {
+    let scratch = Scratch::new();
+    for (format, version) in [("2", "3.4.23"), ("3", "3.5.33")] {
+        let server = Process::start(&scratch.join("data"), &["--cluster-format", format]);
+        let written = connect(server.address).put(put_request("a", "")).await;
+        match format {
+            "2" => assert_fails(written, 14, "not capable"),
+            _ => assert!(written.is_ok(), "{written:?}"),
+        }
+        let mut client = Client::connect(server.address).await;
+        assert!(
+            client
+                .ask("GET", "/version", "")
+                .await
+                .body
+                .contains(version)
+        );
+    }
+}
+
+#[tokio::test]
+async fn automatic_compaction_removes_old_revisions() {
+    let server = Served::start(&["--auto-compaction-retention=1s"]).await;
+    let client = connect(server.address);
+    let revision = put(&client, "a", "1").await;
+    put(&client, "a", "2").await;
+    let read = || {
+        client.range(pb::RangeRequest {
+            revision,
+            ..range_request("a", "")
+        })
+    };
+    let compaction = async {
+        while read().await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(PATIENCE, compaction).await.unwrap();
+    assert_fails(
+        read().await,
+        11,
+        "mvcc: required revision has been compacted",
+    );
+}
+
+#[tokio::test]
+async fn a_short_history_is_reported() {
+    let cluster = crate::cluster::Cluster::start(1, &["--history-bytes=256KiB"]).await;
+    let client = connect(cluster.addresses()[0]);
+    for _ in 0..200 {
+        put(&client, "a", &"x".repeat(4000)).await;
+    }
+    cluster.says(0, "raise --history-bytes").await;
+}
+
+#[tokio::test]
+async fn the_stream_limit_is_announced_and_an_unanswered_ping_closes_the_connection() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let flags = [
+        "--max-concurrent-streams=77",
+        "--grpc-keepalive-interval=200ms",
+        "--grpc-keepalive-timeout=200ms",
+    ];
+    let server = Served::start(&flags).await;
+    let mut socket = tokio::net::TcpStream::connect(server.address)
+        .await
+        .unwrap();
+    let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    socket.write_all(preface_and_settings).await.unwrap();
+    let mut received = Vec::new();
+    timeout(PATIENCE, socket.read_to_end(&mut received))
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        received
+            .windows(6)
+            .any(|setting| setting == [0, 3, 0, 0, 0, 77])
+    );
+}

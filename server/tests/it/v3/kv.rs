@@ -1,0 +1,136 @@
+//! The KV and Lease services over gRPC.
+
+use futures_util::{TryStreamExt as _, stream};
+
+use super::*;
+use crate::harness::Served;
+
+#[tokio::test]
+async fn pages_stay_at_their_revision_until_it_is_compacted() {
+    let server = Served::start(&[]).await;
+    let client = connect(server.address);
+    for (key, revision) in [("a", 2), ("b", 3), ("c", 4), ("b", 5), ("d", 6)] {
+        assert_eq!(put(&client, key, &revision.to_string()).await, revision);
+    }
+    let page = |revision| {
+        client.range(pb::RangeRequest {
+            limit: 1,
+            revision,
+            ..range_request("a\0", "z")
+        })
+    };
+    let old = page(4).await.unwrap();
+    assert_eq!(
+        (old.count, old.more, old.header.unwrap().revision),
+        (2, true, 6)
+    );
+    assert_eq!(old.kvs[0].value, "3");
+    client
+        .compact(pb::CompactionRequest {
+            revision: 5,
+            physical: true,
+        })
+        .await
+        .unwrap();
+    assert_eq!(page(5).await.unwrap().kvs[0].version, 2);
+    assert_fails(
+        page(4).await,
+        11,
+        "mvcc: required revision has been compacted",
+    );
+    assert_fails(
+        page(7).await,
+        11,
+        "mvcc: required revision is a future revision",
+    );
+}
+
+#[tokio::test]
+async fn invalid_requests_get_etcds_errors_and_change_nothing() {
+    let server = Served::start(&["--max-txn-ops=2", "--max-request-bytes=4096"]).await;
+    let client = connect(server.address);
+    let puts = |keys: &[&str]| client.txn(txn_request(keys.iter().map(|key| put_op(key, ""))));
+    assert_fails(puts(&[""]).await, 3, "key is not provided");
+    assert_fails(
+        puts(&["a", "a"]).await,
+        3,
+        "duplicate key given in txn request",
+    );
+    assert_fails(
+        puts(&["a", "b", "c"]).await,
+        3,
+        "too many operations in txn request",
+    );
+    let unsorted = pb::RangeRequest {
+        sort_target: 9,
+        ..range_request("a", "")
+    };
+    assert_fails(client.range(unsorted).await, 3, "invalid sort option");
+    let sized = |size| client.put(put_request("a", &"x".repeat(size)));
+    assert_fails(sized(4096).await, 3, "request is too large");
+    for size in [600 << 10, 3 << 20] {
+        assert_eq!(sized(size).await.unwrap_err().code() as i32, 8);
+    }
+    for depth in [40, 60] {
+        let nest = |op, _| pb::RequestOp {
+            request: Some(pb::request_op::Request::RequestTxn(txn_request([op]))),
+        };
+        let nested = txn_request([(0..depth).fold(put_op("a", ""), nest)]);
+        assert_eq!(client.txn(nested).await.unwrap_err().code() as i32, 3);
+    }
+    assert_eq!(puts(&["a", "b"]).await.unwrap().header.unwrap().revision, 2);
+}
+
+#[tokio::test]
+async fn responses_have_no_size_limit_but_the_store_has_a_quota() {
+    let server = Served::start(&["--quota-backend-bytes=6MiB"]).await;
+    let client = connect(server.address);
+    let value = "x".repeat(1 << 20);
+    for key in ["a", "b", "c", "d", "e"] {
+        put(&client, key, &value).await;
+    }
+    let kvs = client.range(range_request("\0", "\0")).await.unwrap().kvs;
+    assert_eq!(kvs.iter().filter(|kv| kv.value == value).count(), 5);
+    assert_fails(
+        client.put(put_request("f", &value)).await,
+        8,
+        "mvcc: database space exceeded",
+    );
+}
+
+#[tokio::test]
+async fn a_lease_is_renewed_in_request_order_and_revoked_with_its_keys() {
+    let server = Served::start(&[]).await;
+    let client = connect(server.address);
+    let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
+    client.lease_grant(grant).await.unwrap();
+    assert_fails(client.lease_grant(grant).await, 9, "lease already exists");
+    for key in ["a", "b"] {
+        client
+            .put(pb::PutRequest {
+                lease: 7,
+                ..put_request(key, "")
+            })
+            .await
+            .unwrap();
+    }
+    let requests = stream::iter((0..2000).map(|id| pb::LeaseKeepAliveRequest { id }));
+    let responses = client
+        .streaming::<_, pb::LeaseKeepAliveResponse>("/etcdserverpb.Lease/LeaseKeepAlive", requests)
+        .await;
+    let responses: Vec<_> = responses.unwrap().try_collect().await.unwrap();
+    let expected = (0..2000).map(|id| (id, if id == 7 { 600 } else { 0 }));
+    assert!(
+        responses
+            .iter()
+            .map(|lease| (lease.id, lease.ttl))
+            .eq(expected)
+    );
+
+    let inspect = || client.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: true });
+    assert_eq!(inspect().await.unwrap().keys, ["a", "b"]);
+    let revoked = client.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await;
+    assert_eq!(revoked.unwrap().header.unwrap().revision, 4);
+    assert_eq!(inspect().await.unwrap().ttl, -1);
+    assert_eq!(get(&client, "a").await, None);
+}

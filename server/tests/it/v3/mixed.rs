@@ -1,0 +1,75 @@
+//! v2 and v3 clients on the same keys, connected to different members.
+
+use quorate::proto::compare::{CompareTarget, TargetUnion};
+
+use super::*;
+use crate::cluster::Cluster;
+
+#[tokio::test]
+async fn watchers_of_both_apis_see_the_writes_of_both() {
+    let cluster = Cluster::start(3, &[]).await;
+    let client = connect(cluster.addresses()[0]);
+    let mut v3_watch = Watches::open(&client, watch_request("/app/", "/app0", 0)).await;
+    let mut v2_watch = cluster.client(1).await;
+    v2_watch
+        .open("/v2/keys/app?wait=true&recursive=true&stream=true")
+        .await;
+    let mut expect = async |action: &str, value: &str| {
+        let event: Value = serde_json::from_str(&v2_watch.piece().await.unwrap()).unwrap();
+        assert_eq!(event["action"], action);
+        assert_eq!(event["node"]["key"], "/app/a");
+        assert_eq!(event["node"]["value"].as_str().unwrap_or_default(), value);
+        let event = v3_watch.next().await.unwrap().events.remove(0);
+        assert_eq!(event.r#type() == pb::event::EventType::Put, action == "set");
+        let kv = event.kv.unwrap();
+        assert_eq!([kv.key, kv.value], ["/app/a", value]);
+    };
+    put(&client, "/app/a", "from-v3").await;
+    expect("set", "from-v3").await;
+    cluster.ask(2, "DELETE", "/v2/keys/app/a", "").await;
+    expect("delete", "").await;
+    cluster
+        .ask(2, "PUT", "/v2/keys/app/a", "value=from-v2")
+        .await;
+    expect("set", "from-v2").await;
+    client
+        .delete_range(pb::DeleteRangeRequest {
+            key: bytes("/app/a"),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    expect("delete", "").await;
+}
+
+#[tokio::test]
+async fn exactly_one_of_two_competing_swaps_wins() {
+    let cluster = Cluster::start(3, &[]).await;
+    let clients: Vec<_> = cluster.addresses().into_iter().map(connect).collect();
+    for round in 0..90 {
+        let (v3, mut v2) = (&clients[round % 3], cluster.client(round / 3 % 3).await);
+        // Each key is created in one round and replaced in the next.
+        let key = format!("/race/{}", round / 2);
+        let target = format!("/v2/keys{key}");
+        let old: Value = serde_json::from_str(&v2.ask("GET", &target, "").await.body).unwrap();
+        let form = match old["node"]["modifiedIndex"].as_u64() {
+            Some(index) => format!("value=v2&prevIndex={index}"),
+            None => "value=v2&prevExist=false".to_owned(),
+        };
+        let revision = get(v3, &key).await.map_or(0, |kv| kv.mod_revision);
+        let mut txn = txn_request([put_op(&key, "v3")]);
+        txn.compare.push(pb::Compare {
+            key: bytes(&key),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            ..Default::default()
+        });
+        let (txn, swap) = tokio::join!(v3.txn(txn), v2.ask("PUT", &target, &form));
+        let winner = match (txn.unwrap().succeeded, swap.status) {
+            (true, 412) => "v3",
+            (false, 200 | 201) => "v2",
+            outcome => panic!("round {round}: {outcome:?}"),
+        };
+        assert_eq!(get(v3, &key).await.unwrap().value, winner);
+    }
+}

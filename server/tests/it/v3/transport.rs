@@ -1,0 +1,135 @@
+//! Behavior common to all gRPC methods: health, deadlines, leader loss, shutdown and slow clients.
+
+use std::convert::Infallible;
+
+use futures_util::stream;
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message as _;
+use tokio::net::TcpStream;
+use tonic::Code;
+
+use super::*;
+use crate::cluster::Cluster;
+use crate::harness::Served;
+
+#[tokio::test]
+async fn health_unknown_methods_and_metrics() {
+    let server = Served::start(&[]).await;
+    let client = connect(server.address);
+    let call = |path| client.unary::<(), pb::HealthCheckResponse>(path, ());
+    assert_eq!(
+        call("/grpc.health.v1.Health/Check").await.unwrap().status,
+        1
+    );
+    assert_eq!(
+        call("/etcdserverpb.KV/RangeStream")
+            .await
+            .unwrap_err()
+            .code(),
+        Code::Unimplemented
+    );
+    assert_fails(call("/etcdserverpb.KV/Put").await, 3, "key is not provided");
+    put(&client, "a", "").await;
+    let _watches = Watches::open(&client, watch_request("a", "", 0)).await;
+    let metrics = server.ask("GET", "/metrics", "").await.body;
+    let labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
+    for line in [
+        &format!("grpc_server_started_total{{{labels}}} 2"),
+        &format!("grpc_server_handled_total{{grpc_code=\"InvalidArgument\",{labels}}} 1"),
+        &format!("grpc_server_handling_seconds_count{{{labels}}} 2"),
+        "etcd_mvcc_put_total 1",
+        "etcd_debugging_mvcc_watcher_total 1",
+    ] {
+        assert!(metrics.lines().any(|found| found == line), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn without_a_leader_only_streams_that_require_one_end() {
+    let mut cluster = Cluster::start(2, &[]).await;
+    let client = connect(cluster.addresses()[0]);
+    put(&client, "a", "").await;
+    let strict = client.with_metadata("hasleader", "true").unwrap();
+    let mut required = Watches::open(&strict, watch_request("a", "", 0)).await;
+    let mut plain = Watches::open(&client, watch_request("a", "", 0)).await;
+    cluster.kill(1);
+    assert_fails(required.next().await, 14, "no leader");
+    assert_fails(strict.watch().await, 14, "no leader");
+
+    let local = pb::RangeRequest {
+        serializable: true,
+        ..range_request("a", "")
+    };
+    assert_eq!(client.range(local).await.unwrap().count, 1);
+    let hurried = client.with_metadata("grpc-timeout", "20m").unwrap();
+    let (_requests, mut responses) = hurried.watch().await.unwrap();
+    assert_eq!(
+        responses.message().await.unwrap_err().code(),
+        Code::DeadlineExceeded
+    );
+
+    assert_eq!(cluster.stop(0).await, Some(0));
+    assert_fails(plain.next().await, 14, "server stopped");
+}
+
+/// Sends each message in its own HTTP/2 frame, as Go does, on a new connection.
+async fn raw_call(
+    address: SocketAddr,
+    path: &str,
+    messages: Vec<Vec<u8>>,
+) -> hyper::body::Incoming {
+    let socket = TokioIo::new(TcpStream::connect(address).await.expect("a server"));
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), socket)
+        .await
+        .expect("HTTP/2");
+    tokio::spawn(connection);
+    let frames = messages.into_iter().map(|message| {
+        let prefix = &(message.len() as u64).to_be_bytes()[3..];
+        Ok::<_, Infallible>(Frame::data(Bytes::from([prefix, &message].concat())))
+    });
+    let request = http::Request::post(format!("http://{address}/etcdserverpb.{path}"))
+        .header("content-type", "application/grpc")
+        .body(StreamBody::new(stream::iter(frames)));
+    sender
+        .send_request(request.expect("a request"))
+        .await
+        .expect("a response")
+        .into_body()
+}
+
+#[tokio::test]
+async fn a_burst_of_small_frames_keeps_the_connection() {
+    let server = Served::start(&[]).await;
+    let burst = vec![pb::LeaseKeepAliveRequest { id: 1 }.encode_to_vec(); 10_000];
+    let body = raw_call(server.address, "Lease/LeaseKeepAlive", burst).await;
+    assert_eq!(
+        body.collect().await.unwrap().trailers().unwrap()["grpc-status"],
+        "0"
+    );
+}
+
+#[tokio::test]
+async fn stalled_readers_are_disconnected_when_their_responses_fill_the_buffers() {
+    let server = Served::start(&[]).await;
+    let client = connect(server.address);
+    put(&client, "a", &"x".repeat(1 << 20)).await;
+    let read = pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestRange(range_request(
+            "a", "",
+        ))),
+    };
+    let request = txn_request(vec![read; 64]).encode_to_vec();
+    let mut stalled = Vec::new();
+    for _ in 0..4 {
+        stalled.push(raw_call(server.address, "KV/Txn", vec![request.clone()]).await);
+    }
+    assert_eq!(get(&client, "a").await.unwrap().value.len(), 1 << 20);
+    let mut aborted = 0;
+    for body in stalled {
+        aborted += usize::from(body.collect().await.is_err());
+    }
+    assert_eq!(aborted, 2);
+}
