@@ -473,6 +473,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.cluster_format = Some(options.extended().cluster_format);
     extended.peer_tls = options.extended().peer_tls.clone();
     extended.quota_bytes = options.extended().quota_bytes;
+    extended.auto_compaction = options.extended().v3.auto_compaction;
     extended.reserve_first_indexes = true;
     extended
 }
