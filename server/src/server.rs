@@ -18,7 +18,7 @@ use tracing::{debug, info, warn};
 
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, Options, UsageError};
-use crate::http::{BindError, Listeners};
+use crate::http::{BindError, Listeners, http3};
 use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
 use crate::state::App;
@@ -71,6 +71,7 @@ struct Serving {
     addresses: Vec<SocketAddr>,
     metrics_addresses: Vec<SocketAddr>,
     sockets: Vec<PathBuf>,
+    http3: Vec<quinn::Endpoint>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
     /// Looks after certificates. Ends when dropped.
@@ -225,8 +226,23 @@ impl Server {
     /// # Errors
     /// What the member died of.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+        let endpoints = self.serving.http3.clone();
+        let result = self.serve_until(stop).await;
+        http3::close(&endpoints).await;
+        result
+    }
+
+    async fn serve_until(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         for address in self.addresses() {
             info!(%address, "serving clients");
+        }
+        for address in self
+            .serving
+            .http3
+            .iter()
+            .flat_map(quinn::Endpoint::local_addr)
+        {
+            info!(%address, "serving HTTP/3");
         }
         for socket in &self.serving.sockets {
             info!(socket = %socket.display(), "serving clients");
@@ -267,7 +283,12 @@ impl Server {
 impl Serving {
     /// Takes the addresses, and whoever comes there.
     fn begin(options: &Options, router: &Router, tls: &DeferredTls) -> Result<Self, ServeError> {
-        let clients = Listeners::bind(&options.listen)?.with_http2(options.extended().http2);
+        let mut clients = Listeners::bind(&options.listen)?.with_http2(options.extended().http2);
+        let http3 = if options.extended().http3 {
+            clients.bind_http3()?
+        } else {
+            Vec::new()
+        };
         let metrics = Listeners::bind(&options.listen_metrics)?;
         let (stop, stopped) = watch::channel(false);
         let (addresses, metrics_addresses) = (clients.addresses()?, metrics.addresses()?);
@@ -290,6 +311,7 @@ impl Serving {
             addresses,
             metrics_addresses,
             sockets: sockets.map(PathBuf::from).collect(),
+            http3,
             stop,
             task,
             refreshing,

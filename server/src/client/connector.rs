@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use quorate_runtime::tls::{PemFile, Source, Verifier};
-use rustls::SupportedProtocolVersion;
+use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
 use crate::config::Trust;
-use crate::http::client::{Hosts, HttpClient, carrier};
+use crate::http::client::{self, Hosts, HttpClient, carrier};
 use crate::net::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 
 /// TLS files and timeouts for connections to members.
@@ -19,6 +19,16 @@ pub(crate) struct Connector {
     pub(crate) dial_timeout: Option<Duration>,
     /// Limit for sent data to be acknowledged.
     pub(crate) write_timeout: Option<Duration>,
+}
+
+/// Reads the files of `trust` once, for a client that does not reload them.
+pub(crate) fn tls_config(trust: &Trust) -> Result<ClientConfig, String> {
+    let verifier = Verifier::new(&PemFile::read_ca(trust.trusted_ca.as_deref(), "--ca-file")?)?;
+    let pair = match &trust.pair {
+        Some((cert, key)) => Some(PemFile::read(cert)?.with_key(&PemFile::read(key)?)?),
+        None => None,
+    };
+    client::tls_config(verifier, pair, ALL_VERSIONS)
 }
 
 /// The files as they were read.

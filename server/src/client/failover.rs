@@ -1,14 +1,17 @@
 //! Sends a request to one member after another until one serves it.
 
+use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::uri::PathAndQuery;
-use http::{Response, StatusCode};
-use hyper::body::Incoming;
+use http::{Request, Response, StatusCode};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt as _, Full};
 use quorate_runtime::LogThrottle;
 use quorate_runtime::tls::Reloader;
 use tokio::sync::Notify;
@@ -16,6 +19,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::endpoints::{Endpoints, Url};
+use super::http3::Http3Client;
 use super::request_ids::RequestIds;
 use super::{Connector, Outgoing};
 use crate::admin::health;
@@ -33,10 +37,15 @@ const SUSPECT_AFTER: Duration = Duration::from_secs(2);
 /// The default time for which a failed endpoint is tried last.
 const FAILURE_WAIT: Duration = Duration::from_secs(5);
 
+/// The body of a member's response, in any HTTP version.
+pub type ResponseBody = BoxBody<Bytes, io::Error>;
+
 /// An HTTP client for a whole cluster.
 #[derive(Debug)]
 pub struct Failover {
     pub(crate) connector: Reloader<Connector>,
+    /// Replaces `connector` if present.
+    http3: Option<Http3Client>,
     endpoints: Mutex<Endpoints>,
     is_quorate: AtomicBool,
     request_ids: Arc<RequestIds>,
@@ -58,6 +67,15 @@ pub(super) struct ServedBy(pub(super) Url);
 pub struct AttemptError {
     reason: String,
     may_have_arrived: bool,
+}
+
+impl AttemptError {
+    pub(super) fn new(error: &(dyn std::error::Error + 'static), may_have_arrived: bool) -> Self {
+        Self {
+            reason: causes(error),
+            may_have_arrived,
+        }
+    }
 }
 
 /// Why a request got no response from any member.
@@ -96,6 +114,20 @@ impl Failover {
         ))
     }
 
+    /// Sends every request over HTTP/3, without falling back to TCP.
+    ///
+    /// # Errors
+    /// A TLS file is unreadable or invalid.
+    pub fn use_http3(&mut self) -> Result<(), String> {
+        // Dialing times out before the request does, which shows that nothing was sent.
+        let dial_timeout = self.response_timeout.mul_f64(0.9);
+        self.http3 = Some(Http3Client::new(
+            &self.connector.source().trust,
+            dial_timeout,
+        )?);
+        Ok(())
+    }
+
     pub(crate) fn with_connector(
         connector: Reloader<Connector>,
         failure_wait: Duration,
@@ -104,6 +136,7 @@ impl Failover {
     ) -> Self {
         Self {
             connector,
+            http3: None,
             endpoints: Mutex::new(Endpoints::new(failure_wait)),
             is_quorate: AtomicBool::new(false),
             request_ids: Arc::new(RequestIds::new()),
@@ -157,7 +190,7 @@ impl Failover {
     ///
     /// # Errors
     /// See [`SendError`]. An HTTP error status is returned as a response.
-    pub async fn send(&self, request: &Outgoing) -> Result<Response<Incoming>, SendError> {
+    pub async fn send(&self, request: &Outgoing) -> Result<Response<ResponseBody>, SendError> {
         let started = Instant::now();
         let (up, down) = self.endpoints().order(started);
         let available = up.len();
@@ -195,7 +228,7 @@ impl Failover {
         &self,
         endpoint: &Url,
         request: &Outgoing,
-    ) -> Result<Response<Incoming>, AttemptError> {
+    ) -> Result<Response<ResponseBody>, AttemptError> {
         let failure = |reason, may_have_arrived| AttemptError {
             reason,
             may_have_arrived,
@@ -207,16 +240,15 @@ impl Failover {
             addressed.headers_mut().append(header::VIA, via.clone());
         }
         let limit = request.timeout.unwrap_or(self.response_timeout);
-        let mut pending = pin!(self.connector.current().request(addressed));
+        let mut pending = pin!(self.request(addressed));
         let mut result = timeout(limit.min(SUSPECT_AFTER), &mut pending).await;
         if result.is_err() && limit > SUSPECT_AFTER {
             // The caller may give up before the limit, so record the suspicion now.
             self.endpoints().failed(endpoint, Instant::now());
             result = timeout(limit - SUSPECT_AFTER, pending).await;
         }
-        let mut response = result
-            .map_err(|_| failure(format!("timed out after {limit:?}"), true))?
-            .map_err(|error| failure(causes(&error), !error.is_connect()))?;
+        let mut response =
+            result.map_err(|_| failure(format!("timed out after {limit:?}"), true))??;
         if response.status() == StatusCode::LOOP_DETECTED {
             return Err(failure(
                 "the endpoint is this proxy itself".to_owned(),
@@ -232,6 +264,19 @@ impl Failover {
             .extensions_mut()
             .insert(ServedBy(Url::clone(endpoint)));
         Ok(response)
+    }
+
+    async fn request(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<ResponseBody>, AttemptError> {
+        if let Some(http3) = &self.http3 {
+            return Box::pin(http3.request(request)).await;
+        }
+        match self.connector.current().request(request).await {
+            Ok(response) => Ok(response.map(|body| body.map_err(io::Error::other).boxed())),
+            Err(error) => Err(AttemptError::new(&error, !error.is_connect())),
+        }
     }
 
     /// The last known health of an endpoint. Starts a new check in the background if one is due.

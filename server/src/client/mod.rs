@@ -12,13 +12,14 @@ mod connector;
 mod endpoints;
 mod failover;
 mod grpc;
+mod http3;
 mod outgoing;
 mod request_ids;
 mod watch;
 
 pub use backoff::Backoff;
-pub(crate) use connector::Connector;
-pub use failover::{AttemptError, Failover, SendError};
+pub(crate) use connector::{Connector, tls_config};
+pub use failover::{AttemptError, Failover, ResponseBody, SendError};
 pub use grpc::GrpcClient;
 pub use outgoing::Outgoing;
 pub(crate) use outgoing::is_discovery;

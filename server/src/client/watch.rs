@@ -10,12 +10,11 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::{self, HeaderMap};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use tokio::time::timeout;
 
 use super::endpoints::Url;
 use super::failover::ServedBy;
-use super::{Backoff, Failover, Outgoing};
+use super::{Backoff, Failover, Outgoing, ResponseBody};
 use crate::v2::event_stream::{self, Reader, Told};
 use crate::v2::headers;
 
@@ -52,7 +51,7 @@ pub struct ResumingWatch {
 #[derive(Debug)]
 struct Stream {
     endpoint: Url,
-    body: Incoming,
+    body: ResponseBody,
     reader: Reader,
     opened: Instant,
     opened_at_index: Option<u64>,

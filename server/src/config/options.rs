@@ -169,6 +169,7 @@ impl Options {
             &advertise_client_urls,
             &mut warnings,
         )?;
+        super::tls::check_http3(flags, &listen)?;
         let checkpoint_interval = flags.read("checkpoint-interval", values::duration)?;
         if checkpoint_interval.is_zero() {
             return Err(UsageError::new("--checkpoint-interval must be above 0"));

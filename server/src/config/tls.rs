@@ -259,3 +259,24 @@ fn name(suite: &SupportedCipherSuite) -> String {
     let name = suite.suite().as_str().unwrap_or_default();
     name.replace("TLS13_", "TLS_")
 }
+
+/// Refuses `--http3` where no client could use it.
+pub(super) fn check_http3(flags: &Flags, listen: &[Listen]) -> Result<(), UsageError> {
+    if !flags.is_on("http3") {
+        return Ok(());
+    }
+    if !listen
+        .iter()
+        .any(|url| url.is_https() && url.socket_path().is_none())
+    {
+        return Err(UsageError::new(
+            "--http3 needs an https URL in --listen-client-urls, because QUIC always uses TLS",
+        ));
+    }
+    if !versions(flags)?.contains(&&TLS13) {
+        return Err(UsageError::new(
+            "--http3 needs TLS 1.3; raise --tls-max-version",
+        ));
+    }
+    Ok(())
+}

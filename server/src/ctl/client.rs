@@ -7,9 +7,9 @@ use std::time::Duration;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method, StatusCode};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use quorate::client::{Backoff, Failover, Outgoing, ResumingWatch, SendError, etcd_index};
-use quorate::config::Trust;
+use quorate::client::{
+    Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, etcd_index,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -82,16 +82,11 @@ impl Client {
 
     /// A client that has contacted no member yet, and tries each endpoint once per request.
     pub(crate) async fn new(options: &Options) -> Result<Self> {
-        if options.cert_file.is_some() != options.key_file.is_some() {
-            return Err(Error::plain(
-                "--cert-file and --key-file must be given together",
-            ));
+        let mut failover =
+            Failover::new(options.trust()?, options.timeout).map_err(Error::plain)?;
+        if options.http3 {
+            failover.use_http3().map_err(Error::plain)?;
         }
-        let trust = Trust {
-            pair: options.cert_file.clone().zip(options.key_file.clone()),
-            trusted_ca: options.ca_file.clone(),
-        };
-        let failover = Failover::new(trust, options.timeout).map_err(Error::plain)?;
         let seeds = options.endpoint_urls().await?;
         failover.set_endpoints(&seeds);
         let authorization = options.authorization()?;
@@ -190,7 +185,7 @@ impl Client {
     }
 
     /// Sends a request to any member, and leaves the body of a successful response unread.
-    pub(crate) async fn open(&self, request: Request) -> Result<http::Response<Incoming>> {
+    pub(crate) async fn open(&self, request: Request) -> Result<http::Response<ResponseBody>> {
         let (mut outgoing, deadline) = self.prepare(request)?;
         let response = self.retry(&mut outgoing, deadline).await?;
         if !response.status().is_success() {
@@ -268,7 +263,7 @@ impl Client {
         &self,
         request: &mut Outgoing,
         deadline: Instant,
-    ) -> Result<http::Response<Incoming>> {
+    ) -> Result<http::Response<ResponseBody>> {
         let mut backoff = Backoff::default();
         let mut last = Err(Error::unavailable("context deadline exceeded"));
         loop {
@@ -300,7 +295,7 @@ impl Client {
     }
 
     /// Reads a body. A large listing may take any time as long as data keeps arriving.
-    async fn read(&self, response: http::Response<Incoming>) -> Result<Response> {
+    async fn read(&self, response: http::Response<ResponseBody>) -> Result<Response> {
         let (head, mut incoming) = response.into_parts();
         let mut body = Vec::new();
         loop {

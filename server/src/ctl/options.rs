@@ -11,6 +11,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use http::{HeaderValue, Uri};
 use quorate::client::{parse_bool, parse_duration};
+use quorate::config::Trust;
 use quorate::net::dns::Dns;
 use serde::Serialize;
 
@@ -53,6 +54,9 @@ pub(crate) struct Options {
     /// Use only the given endpoints, not the client URLs that members advertise
     #[arg(long, global = true)]
     pub(crate) no_sync: bool,
+    /// Use HTTP/3 (QUIC); needs https endpoints of servers started with --http3
+    #[arg(long, global = true)]
+    pub(crate) http3: bool,
     /// Output format, as in etcdctl
     #[arg(
         long,
@@ -111,6 +115,7 @@ impl Options {
             discovery_srv_name: text(self.discovery_srv_name, "DISCOVERY_SRV_NAME"),
             insecure_discovery: self.insecure_discovery
                 || insecure.is_some_and(|value| parse_bool(&value) != Ok(false)),
+            http3: self.http3 || variable("HTTP3").is_some_and(|on| parse_bool(&on) != Ok(false)),
             ca_file: path(self.ca_file, "CA_FILE"),
             cert_file: path(self.cert_file, "CERT_FILE"),
             key_file: path(self.key_file, "KEY_FILE"),
@@ -143,6 +148,23 @@ impl Options {
         } else if !text.is_empty() {
             outln!("{text}");
         }
+    }
+
+    /// The TLS files.
+    pub(crate) fn trust(&self) -> Result<Trust> {
+        if self.cert_file.is_some() != self.key_file.is_some() {
+            return Err(Error::plain(
+                "--cert-file and --key-file must be given together",
+            ));
+        }
+        Ok(Trust {
+            pair: self.cert_file.clone().zip(self.key_file.clone()),
+            trusted_ca: self.ca_file.clone(),
+        })
+    }
+
+    pub(crate) const fn uses_default_endpoints(&self) -> bool {
+        self.endpoints.is_none() && self.discovery_srv.is_none()
     }
 
     /// The client URLs to contact first.

@@ -10,7 +10,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
+use http::header::ALT_SVC;
+use http::{HeaderValue, Request};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
@@ -33,14 +34,14 @@ use crate::tls::{CommonName, DeferredTls};
 
 /// How long a connection may stay without a whole request head: the first one, the next one, or
 /// one that never ends.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
+pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The longest request line and headers, and what HTTP/1 buffers of a body or an answer. A larger
 /// head gets 431, a longer request line 414.
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// The longest headers of HTTP/2, in its own count.
-const HEADER_LIST_BYTES: u32 = 64 << 10;
+/// The longest headers of HTTP/2 and HTTP/3, after decompression.
+pub(super) const HEADER_LIST_BYTES: u32 = 64 << 10;
 
 /// Streams that a client may cancel before the server has accepted them. gRPC clients cancel many
 /// calls at once when their deadlines pass.
@@ -94,6 +95,8 @@ pub(super) struct Service<H> {
     /// Present if TLS is allowed.
     pub(super) tls: Option<DeferredTls>,
     pub(super) http2: Http2Options,
+    /// Advertises HTTP/3 to TLS clients.
+    pub(super) alt_svc: Option<HeaderValue>,
     pub(super) stop: watch::Receiver<bool>,
 }
 
@@ -107,6 +110,7 @@ pub(super) async fn connection(
         http,
         tls,
         http2,
+        alt_svc,
         stop,
     } = service;
     let begun = until_shutdown(stop.clone(), timeout(HEAD_TIMEOUT, opening(&stream))).await;
@@ -117,6 +121,7 @@ pub(super) async fn connection(
         handler,
         connection: Connection::default(),
         http2,
+        alt_svc,
         speaks_tls: false,
         name: None,
         needs_tls: !http,
@@ -161,7 +166,7 @@ async fn secured(
 }
 
 /// What comes of `beginning`, unless the server stops and has waited a little for it.
-async fn until_shutdown<T>(
+pub(super) async fn until_shutdown<T>(
     mut stop: watch::Receiver<bool>,
     beginning: impl Future<Output = T>,
 ) -> Option<T> {
@@ -207,10 +212,11 @@ async fn opening(stream: &Stream) -> io::Result<Protocol> {
 }
 
 /// Where the requests of one connection are answered.
-struct Session<H> {
+pub(super) struct Session<H> {
     handler: Arc<H>,
-    connection: Connection,
+    pub(super) connection: Connection,
     http2: Http2Options,
+    alt_svc: Option<HeaderValue>,
     speaks_tls: bool,
     /// Whom the client's certificate names.
     name: Option<CommonName>,
@@ -219,7 +225,19 @@ struct Session<H> {
 }
 
 impl<H: Handler> Session<H> {
-    async fn respond(&self, mut request: Request<impl RequestBody>) -> Reply {
+    pub(super) fn over_quic(service: &Service<H>, name: Option<CommonName>) -> Self {
+        Self {
+            handler: Arc::clone(&service.handler),
+            connection: Connection::default(),
+            http2: service.http2,
+            alt_svc: service.alt_svc.clone(),
+            speaks_tls: true,
+            name,
+            needs_tls: false,
+        }
+    }
+
+    pub(super) async fn respond(&self, mut request: Request<impl RequestBody>) -> Reply {
         if self.needs_tls {
             return reply::bad_request(": this port requires TLS; use https://");
         }
@@ -229,7 +247,13 @@ impl<H: Handler> Session<H> {
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
         }
-        self.handler.handle(request, &self.connection).await
+        let mut reply = self.handler.handle(request, &self.connection).await;
+        if self.speaks_tls
+            && let Some(alt_svc) = &self.alt_svc
+        {
+            reply.headers_mut().insert(ALT_SVC, alt_svc.clone());
+        }
+        reply
     }
 }
 

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use http::HeaderValue;
+use quinn::Endpoint;
 use quorate_runtime::LogThrottle;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::connection::{Handler, Service, connection};
+use super::http3;
 use crate::config::{Http2Options, Listen};
 use crate::net::socket::Acceptor;
 use crate::net::tcp;
@@ -32,11 +35,14 @@ struct Listener {
     http: bool,
     https: bool,
     http2: Http2Options,
+    /// The QUIC endpoint, and the `Alt-Svc` header that advertises it.
+    http3: Option<(Endpoint, HeaderValue)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Address {
     Tcp(SocketAddr),
+    Udp(SocketAddr),
     Unix(PathBuf),
 }
 
@@ -44,6 +50,7 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => address.fmt(f),
+            Self::Udp(address) => write!(f, "{address} (UDP, for --http3)"),
             Self::Unix(path) => path.display().fmt(f),
         }
     }
@@ -126,6 +133,28 @@ impl Listeners {
         self
     }
 
+    /// Also binds the UDP port of each https address, and returns the endpoints.
+    pub(crate) fn bind_http3(&mut self) -> Result<Vec<Endpoint>, BindError> {
+        let mut endpoints = Vec::new();
+        for bound in self.0.iter_mut().filter(|bound| bound.https) {
+            if let (&Address::Tcp(address), Acceptor::Tcp(tcp)) = (&bound.address, &bound.listener)
+            {
+                let failed = |error| BindError {
+                    address: Address::Udp(address),
+                    error,
+                };
+                let endpoint = http3::bind(tcp).map_err(failed)?;
+                let port = endpoint.local_addr().map_err(failed)?.port();
+                let alt_svc = format!("h3=\":{port}\"")
+                    .try_into()
+                    .expect("printable ASCII");
+                bound.http3 = Some((endpoint.clone(), alt_svc));
+                endpoints.push(endpoint);
+            }
+        }
+        Ok(endpoints)
+    }
+
     /// The TCP addresses listened on.
     ///
     /// # Errors
@@ -159,13 +188,18 @@ impl Listeners {
         let slots = Arc::new(Semaphore::new(most));
         let mut tasks = Vec::new();
         for bound in self.0 {
+            let (endpoint, alt_svc) = bound.http3.unzip();
             let service = Service {
+                alt_svc,
                 handler: Arc::clone(handler),
                 http: bound.http,
                 http2: bound.http2,
                 tls: bound.https.then(|| DeferredTls::clone(tls)),
                 stop: stop.clone(),
             };
+            if let Some(endpoint) = endpoint {
+                tokio::spawn(http3::serve(endpoint, service.clone(), Arc::clone(&slots)));
+            }
             tasks.push(tokio::spawn(accept(
                 bound.listener,
                 service,
@@ -228,6 +262,7 @@ fn open<'a>(
             Acceptor::Tcp(tcp::listen_one_family(*own)?)
         }
         Address::Tcp(own) => Acceptor::Tcp(tcp::listen(*own)?),
+        Address::Udp(_) => return Err(io::ErrorKind::Unsupported.into()),
         Address::Unix(path) => Acceptor::unix(path)?,
     };
     listeners.push(Listener {
@@ -236,6 +271,7 @@ fn open<'a>(
         http: false,
         https: false,
         http2: Http2Options::default(),
+        http3: None,
     });
     Ok(listeners.last_mut().expect("just added"))
 }

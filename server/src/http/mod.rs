@@ -7,6 +7,7 @@ pub(crate) mod budget;
 pub(crate) mod client;
 mod connection;
 mod handle;
+pub(crate) mod http3;
 pub(crate) mod json;
 pub mod lenient;
 mod listener;

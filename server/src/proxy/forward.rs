@@ -12,12 +12,11 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http_body::{Frame, SizeHint};
-use hyper::body::Incoming;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
 use super::Proxy;
-use crate::client::{Outgoing, SendError};
+use crate::client::{Outgoing, ResponseBody, SendError};
 use crate::http::body::{Aborted, Body};
 use crate::http::reply::{Failure, Reply};
 use crate::v2::headers;
@@ -74,6 +73,8 @@ impl Proxy {
         match self.failover.send(request).await {
             Ok(mut response) => {
                 strip(response.headers_mut());
+                // It names the member's port, not the proxy's.
+                response.headers_mut().remove(header::ALT_SVC);
                 response.map(|body| {
                     Body::streamed(Relayed {
                         body,
@@ -123,7 +124,7 @@ fn strip(headers: &mut HeaderMap) {
 /// A member's response body, streamed to the client.
 #[derive(Debug)]
 struct Relayed {
-    body: Incoming,
+    body: ResponseBody,
     /// `--proxy-read-timeout`.
     idle: Option<IdleTimer>,
     /// The request counts as in flight until its body is dropped.

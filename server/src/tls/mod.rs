@@ -1,9 +1,10 @@
-//! TLS for TCP listeners, with certificate reloading.
+//! TLS for TCP and HTTP/3 listeners, with certificate reloading.
 //!
 //! Reloaded files apply to new connections only. Session resumption is disabled when client
 //! certificates are required, so that every connection is checked for expiry and revocation.
 
 mod files;
+mod quic;
 mod refusal;
 mod self_signed;
 
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use quorate_runtime::LogThrottle;
 use quorate_runtime::tls::{Reloader, common_name};
+use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -167,18 +169,20 @@ impl Tls {
             }
         };
         let (_, session) = stream.get_ref();
-        let name = if self.files.source().tls.client_cert_auth {
-            let cert = session.peer_certificates().and_then(<[_]>::first);
-            cert.and_then(common_name)
-                .map(|name| CommonName(name.into()))
-        } else {
-            None
-        };
+        let name = self.user(session.peer_certificates().unwrap_or_default());
         Ok(Secured {
             is_http_2: session.alpn_protocol() == Some(H2),
             name,
             stream,
         })
+    }
+
+    /// The user that a verified certificate chain identifies under `--client-cert-auth`.
+    fn user(&self, chain: &[CertificateDer<'_>]) -> Option<CommonName> {
+        let cert = chain
+            .first()
+            .filter(|_| self.files.source().tls.client_cert_auth)?;
+        Some(CommonName(common_name(cert)?.into()))
     }
 
     fn tell(&self, client: IpAddr, refusal: &Refusal) {
@@ -210,7 +214,7 @@ async fn part(mut stream: Stream) {
 mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
     use rustls::pki_types::pem::PemObject as _;
-    use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+    use rustls::pki_types::{PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, RootCertStore};
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::TlsConnector;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use quorate::backup::format;
+use quorate::client::ResponseBody;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Download {
-    body: Incoming,
+    body: ResponseBody,
     unread: Bytes,
     copy: Option<File>,
 }

@@ -1,0 +1,220 @@
+//! Serves HTTP/3 on the UDP port of an https listener, with the same handler and certificates.
+//!
+//! This file accepts connections. Each connection and each request has its own task, so a panic in
+//! the h3 library cannot affect other clients.
+
+mod frames;
+mod request;
+mod transport;
+
+use std::io;
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::time::Duration;
+
+use h3::error::{Code, ConnectionError};
+use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime, TransportConfig};
+use quorate_runtime::LogThrottle;
+use rustix::net::{self, AddressFamily, SocketType, sockopt};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use super::connection::{
+    HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Service, Session, until_shutdown,
+};
+use frames::varint;
+use transport::Transport;
+
+/// QUIC has no counterpart of the TCP reset that follows a killed process. Only silence tells.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+const KEEPALIVE: Duration = Duration::from_secs(2);
+
+/// Unread and unacknowledged data of one connection, each.
+const WINDOW_BYTES: u32 = 2 << 20;
+
+/// Requested from the kernel, which may grant less.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+
+/// Beyond this many concurrent handshakes, clients must first prove their address.
+const UNVALIDATED_MAX: usize = 64;
+
+/// Connection attempts waiting to be accepted, and their packets.
+const BACKLOG: usize = 4096;
+const BACKLOG_BYTES: u64 = 16 << 20;
+
+/// h3 and quinn keep a few bytes for each failed request until the connection ends.
+const FAILED_REQUESTS_MAX: u32 = 16_384;
+
+/// How long a stopping server keeps refusing new clients, so that they need not time out.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(5);
+
+/// How long a stopping server waits for its last packets to be sent.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Binds the UDP port with the same address and address families as `listener`.
+pub(super) fn bind(listener: &TcpListener) -> io::Result<Endpoint> {
+    let address = listener.local_addr()?;
+    let socket = if address.is_ipv4() {
+        UdpSocket::bind(address)?
+    } else {
+        let socket = net::socket(AddressFamily::INET6, SocketType::DGRAM, None)?;
+        rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::CLOEXEC)?;
+        sockopt::set_ipv6_v6only(&socket, sockopt::ipv6_v6only(listener)?)?;
+        net::bind(&socket, &address)?;
+        socket.into()
+    };
+    // A smaller buffer only causes retransmissions.
+    let _ = sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES);
+    Endpoint::new(
+        EndpointConfig::default(),
+        None,
+        socket,
+        Arc::new(TokioRuntime),
+    )
+}
+
+/// Tells the remaining clients that the server is gone, which the kernel does not do for UDP.
+pub(crate) async fn close(endpoints: &[Endpoint]) {
+    for endpoint in endpoints {
+        endpoint.close(varint(Code::H3_NO_ERROR), b"the server stopped");
+        let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+    }
+}
+
+/// The QUIC settings that the server and quoratectl share.
+pub(crate) fn transport_config(requests_max: u32) -> Arc<TransportConfig> {
+    let mut config = TransportConfig::default();
+    config
+        .max_concurrent_bidi_streams(requests_max.into())
+        .max_concurrent_uni_streams(8_u32.into())
+        .max_idle_timeout(SILENCE_MAX.try_into().ok())
+        .keep_alive_interval(Some(KEEPALIVE))
+        .initial_rtt(Duration::from_millis(100))
+        .receive_window(WINDOW_BYTES.into())
+        .stream_receive_window((WINDOW_BYTES / 4).into())
+        .send_window(WINDOW_BYTES.into())
+        .datagram_receive_buffer_size(None);
+    Arc::new(config)
+}
+
+/// Serves clients until the server stops. Each connection holds one of `slots`.
+pub(super) async fn serve(
+    endpoint: Endpoint,
+    service: Service<impl Handler>,
+    slots: Arc<Semaphore>,
+) {
+    let mut stop = service.stop.clone();
+    tokio::select! {
+        _ = accept(&endpoint, &service, &slots) => {}
+        _ = stop.wait_for(|&stop| stop) => {}
+    }
+    drop(service);
+    let refuse = async {
+        while let Some(incoming) = endpoint.accept().await {
+            incoming.refuse();
+        }
+    };
+    let _ = timeout(REFUSAL_PERIOD, refuse).await;
+}
+
+async fn accept(
+    endpoint: &Endpoint,
+    service: &Service<impl Handler>,
+    slots: &Arc<Semaphore>,
+) -> Option<()> {
+    /// quinn allocates state for every stream that a client may open.
+    const STREAMS_MAX: u32 = 1024;
+
+    let tls = service.tls.as_ref()?.wait().await;
+    let mut config = ServerConfig::with_crypto(tls.quic());
+    config
+        .transport_config(transport_config(service.http2.streams_max.min(STREAMS_MAX)))
+        .max_incoming(BACKLOG)
+        .incoming_buffer_size_total(BACKLOG_BYTES);
+    endpoint.set_server_config(Some(config.clone()));
+    let handshakes = Arc::new(Semaphore::new(UNVALIDATED_MAX));
+    let throttle = LogThrottle::default();
+    loop {
+        let incoming = endpoint.accept().await?;
+        // Packets with forged source addresses must not use up the slots.
+        let handshake = Arc::clone(&handshakes).try_acquire_owned();
+        let is_scarce = handshake.is_err() || slots.available_permits() <= UNVALIDATED_MAX;
+        if is_scarce && !incoming.remote_address_validated() {
+            let _ = incoming.retry();
+            continue;
+        }
+        let Ok(slot) = Arc::clone(slots).try_acquire_owned() else {
+            if throttle.allow("full") {
+                warn!(
+                    "connection limit reached; refusing HTTP/3 clients (raise --max-connections)"
+                );
+            }
+            incoming.refuse();
+            continue;
+        };
+        let (tls, config, service) = (Arc::clone(tls), config.clone(), service.clone());
+        tokio::spawn(async move {
+            let accepted = until_shutdown(service.stop.clone(), tls.accept_quic(incoming, config));
+            let Some(Some((quic, name))) = accepted.await else {
+                return;
+            };
+            drop(handshake);
+            let session = Arc::new(Session::over_quic(&service, name));
+            tokio::select! {
+                served = connection(quic, &session, service.stop) => {
+                    if let Err(error) = served {
+                        debug!(%error, "HTTP/3 connection ended");
+                    }
+                }
+                () = session.connection.closed() => {}
+            }
+            drop(slot);
+        });
+    }
+}
+
+/// Serves the requests of one connection. Returning closes it and cancels those that remain.
+async fn connection(
+    quic: quinn::Connection,
+    session: &Arc<Session<impl Handler>>,
+    mut stop: watch::Receiver<bool>,
+) -> Result<(), ConnectionError> {
+    let mut builder = h3::server::builder();
+    builder
+        .max_field_section_size(HEADER_LIST_BYTES.into())
+        .send_grease(false);
+    let Ok(h3) = timeout(HEAD_TIMEOUT, builder.build(Transport::new(quic.clone()))).await else {
+        return Ok(());
+    };
+    let (mut h3, mut requests, mut failed) = (h3?, JoinSet::new(), 0);
+    while failed < FAILED_REQUESTS_MAX {
+        tokio::select! {
+            accepted = h3.accept() => {
+                let Some((resolver, ended)) = accepted?.zip(h3.inner.conn.take_ended()) else {
+                    break;
+                };
+                requests.spawn(request::serve(resolver, ended, Arc::clone(session)));
+            }
+            Some(result) = requests.join_next() => failed += u32::from(!matches!(result, Ok(true))),
+            () = sleep(HEAD_TIMEOUT), if requests.is_empty() => break,
+            _ = stop.wait_for(|&stop| stop) => break,
+        }
+    }
+    // GOAWAY promises that later requests are not processed. h3 would still accept one of them.
+    timeout(HEAD_TIMEOUT, h3.shutdown(1))
+        .await
+        .unwrap_or(Ok(()))?;
+    let reject = async {
+        while let Ok((mut send, _receive)) = quic.accept_bi().await {
+            let _ = send.reset(varint(Code::H3_REQUEST_REJECTED));
+        }
+    };
+    tokio::select! {
+        () = reject => {}
+        () = async { while requests.join_next().await.is_some() {} } => {}
+    }
+    Ok(())
+}
