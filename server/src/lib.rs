@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`server`], [`router`] | Startup and shutdown; the route table |
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
+//! | `load` | The load generator of `quoratectl bench` and the benchmarks |
 //! | `client` | Retries and watch resumption, for the proxy and quoratectl (`ctl/`) |
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
@@ -39,6 +40,8 @@ pub mod config;
 mod console;
 pub mod gateway;
 pub mod http;
+#[doc(hidden)]
+pub mod load;
 pub mod net;
 #[doc(hidden)]
 pub mod proto;

@@ -5,6 +5,7 @@
 
 mod atomic_file;
 mod auth;
+mod bench;
 mod client;
 mod dev;
 mod doctor;
@@ -95,6 +96,8 @@ enum Command {
     Export(export::Export),
     /// Import keys from a JSON file, a running etcd or etcd's data directory
     Import(Box<import::Import>),
+    /// Measure throughput and latency, using temporary keys
+    Bench(bench::Bench),
     /// Run a local cluster for development
     Dev(dev::Dev),
     /// Print a shell completion script
@@ -140,6 +143,7 @@ impl Command {
             Self::Snapshot(command) => command.run(options).await,
             Self::Export(command) => command.run(options).await,
             Self::Import(command) => command.run(options).await,
+            Self::Bench(command) => command.run(options).await,
             Self::Dev(command) => command.run(options).await,
             Self::Completion { shell } => {
                 let mut script = Vec::new();

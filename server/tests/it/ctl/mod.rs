@@ -1,5 +1,6 @@
 //! quoratectl against real clusters. `tests/etcdctl` compares its output with etcdctl's.
 
+mod bench;
 mod commands;
 mod doctor;
 mod failover;

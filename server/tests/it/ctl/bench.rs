@@ -1,0 +1,87 @@
+//! `quoratectl bench`: its workloads, its accounting, and what it leaves behind.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+use super::{Ctl, TIMEOUT};
+use crate::harness::{Scratch, Served};
+use crate::process::Process;
+
+async fn check_workloads(api: &str) {
+    let server = Served::start(&[]).await;
+    let ctl = Ctl::new(&[server.address]);
+    let mut index = ctl.set("/app/mine").await;
+    let flags = format!("--api={api} --prefix=/app --requests=60 --keys=10 --clients=4");
+    for (workload, succeeded, writes) in [
+        ("put", 60, 60),
+        ("get", 60, 0),
+        ("txn", 60, 60),
+        ("range --value-size=20KiB", 60, 0),
+        ("mixed --rate=500", 60, 6),
+        ("watch --watchers=5 --value-size=10KiB", 300, 60),
+    ] {
+        let report = ctl.ok(&format!("--json bench {workload} {flags}")).await;
+        let report: Value = serde_json::from_str(&report).expect("JSON");
+        assert_eq!(report["succeeded"], succeeded, "{workload}: {report}");
+        assert_eq!(ctl.ok("ls --recursive /app").await, "/app/mine\n");
+        // Setup and cleanup take up to ten indexes each.
+        let before = std::mem::replace(&mut index, ctl.set("/app/mine").await);
+        assert!(
+            (writes..writes + 25).contains(&(index - before)),
+            "{workload}: {before} {index}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn v2_workloads_remove_only_their_own_keys() {
+    check_workloads("v2").await;
+}
+
+#[tokio::test]
+async fn v3_workloads_remove_only_their_own_keys() {
+    check_workloads("v3").await;
+}
+
+#[tokio::test]
+async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
+    let scratch = Scratch::new();
+    let server = Process::start(&scratch.join("data"), &[]);
+    let ctl = Ctl::new(&[server.address]);
+    let mut bench = ctl.spawn("--json bench put --clients=1 --rate=100 --duration=1m");
+    let started = async { while ctl.ok("ls --recursive /").await.lines().count() < 4 {} };
+    timeout(TIMEOUT, started).await.expect("the run starts");
+    server.signal("-STOP");
+    sleep(Duration::from_secs(3)).await;
+    bench.signal(Signal::INT);
+    server.signal("-CONT");
+    let report: Value = serde_json::from_str(&bench.exits(130).await.stdout).expect("JSON");
+    // One request was in flight during the stall, but 300 were due.
+    assert!(
+        report["latencyMs"]["p90"].as_f64() > Some(500.0),
+        "{report}"
+    );
+    assert_eq!(ctl.ok("ls /").await, "");
+}
+
+#[tokio::test]
+async fn invalid_settings_and_refused_requests_are_reported() {
+    let server = Served::start(&["--max-request-bytes=4096"]).await;
+    let ctl = Ctl::new(&[server.address]);
+    for (flag, code, message) in [
+        ("--prefix=/a/..", 1, "the prefix must be"),
+        ("--prefix=/a?b", 1, "the prefix must be"),
+        ("--clients=0", 1, "clients must be"),
+        ("--keys=0", 1, "keys must be"),
+        ("--rate=NaN", 1, "the rate must be"),
+        ("--duration=0", 1, "the duration must be"),
+        ("--value-size=1TiB", 1, "the value size"),
+        ("--value-size=8KiB", 4, "HTTP 400"),
+    ] {
+        ctl.fails(&format!("bench {flag}"), code, message).await;
+    }
+    assert_eq!(ctl.ok("ls /").await, "");
+}
