@@ -20,6 +20,7 @@ mod event_streams;
 mod exposition;
 mod gateway;
 mod harness;
+mod http3;
 mod laggards;
 mod leases;
 mod limits;

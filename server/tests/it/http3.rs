@@ -1,0 +1,432 @@
+//! HTTP/3 on server processes. `tests/http3.py` adds an independent client.
+
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes};
+use h3::client::{RequestStream, SendRequest};
+use h3::error::StreamError;
+use http::{Request, request};
+use quinn::crypto::rustls::QuicClientConfig;
+use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, date_time_ymd};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+use crate::auth::{as_root, people};
+use crate::authority::{Authority, replace};
+use crate::caller::{Caller, certificates};
+use crate::client::Client;
+use crate::harness::Scratch;
+use crate::process::{Process, check_refused};
+
+type Stream = RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
+
+/// An address that is free for TCP and UDP, below the range from which other tests get theirs.
+fn free_address() -> SocketAddr {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let offset = (std::process::id() * 32 + NEXT.fetch_add(1, Ordering::Relaxed)) % 4000;
+        let port = u16::try_from(10_000 + offset).expect("a port");
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
+            return address;
+        }
+    }
+}
+
+async fn until(what: &str, condition: impl AsyncFn() -> bool) {
+    let poll = async {
+        while !condition().await {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), poll).await.expect(what);
+}
+
+/// A CA and its files. In flags, `@` stands for their directory.
+struct Site {
+    authority: Authority,
+    scratch: Scratch,
+}
+
+impl Site {
+    fn new() -> Self {
+        let site = Self {
+            authority: Authority::new("ca"),
+            scratch: Scratch::new(),
+        };
+        replace(&site.scratch.join("ca"), &site.authority.pem());
+        for (name, serial) in [("server", 1), ("alice", 2)] {
+            let (cert, key) = site
+                .authority
+                .sign(name, |p| p.serial_number = Some(serial.into()));
+            replace(&site.scratch.join(name), &(cert + &key));
+        }
+        site
+    }
+
+    fn revoke(&self, serial: u64) {
+        let list = CertificateRevocationListParams {
+            this_update: date_time_ymd(2001, 1, 1),
+            next_update: date_time_ymd(2101, 1, 1),
+            crl_number: serial.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: date_time_ymd(2001, 1, 1),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let list = list.signed_by(&self.authority.0).expect("signed");
+        replace(&self.scratch.join("crl"), &list.pem().expect("PEM"));
+    }
+
+    fn expand(&self, flags: &str) -> Vec<String> {
+        let directory = self.scratch.join("").display().to_string();
+        flags
+            .split_whitespace()
+            .map(|flag| flag.replace('@', &directory))
+            .collect()
+    }
+
+    /// Starts a server with http and https on one port.
+    fn start(&self, flags: &str) -> Process {
+        let (address, peer) = (free_address(), free_address());
+        let flags = self.expand(&format!(
+            "--listen-client-urls=https://{address},http://{address} --cert-file=@server \
+             --key-file=@server --advertise-client-urls=https://{address} \
+             --listen-peer-urls=http://{peer} --initial-advertise-peer-urls=http://{peer} {flags}"
+        ));
+        let flags: Vec<_> = flags.iter().map(String::as_str).collect();
+        Process::start(&self.scratch.join(&address.port().to_string()), &flags)
+    }
+
+    /// Runs quoratectl with alice's certificate, and returns its output or its error.
+    async fn ctl(&self, server: &Process, arguments: &str) -> Result<String, String> {
+        let arguments = self.expand(&format!(
+            "--endpoints=https://{} --no-sync --ca-file=@ca --timeout=20s --total-timeout=30s \
+             --cert-file=@alice --key-file=@alice {arguments}",
+            server.address
+        ));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+        let output = command
+            .env_clear()
+            .args(arguments)
+            .output()
+            .await
+            .expect("it runs");
+        let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
+        if output.status.success() {
+            Ok(text(output.stdout))
+        } else {
+            Err(text(output.stderr))
+        }
+    }
+
+    async fn alt_svc(&self, server: &Process) -> Vec<String> {
+        let mut caller =
+            Caller::new(&self.authority.pem()).with(self.authority.sign("client", |_| {}));
+        caller.protocols.clear();
+        let mut stream = caller.connect(server.address).await.expect("TLS");
+        let request = b"GET /v2/keys HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        stream.write_all(request).await.expect("sent");
+        let mut response = String::new();
+        stream
+            .read_to_string(&mut response)
+            .await
+            .expect("a response");
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        response
+            .lines()
+            .filter_map(|line| line.strip_prefix("Alt-Svc: "))
+            .map(Into::into)
+            .collect()
+    }
+
+    async fn connect(&self, server: &Process) -> Result<Http3, quinn::ConnectionError> {
+        let (cert, key) = self.authority.sign("client", |_| {});
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates(&self.authority.pem()));
+        let mut tls = ClientConfig::builder_with_provider(quorate_runtime::tls::provider())
+            .with_safe_default_protocol_versions()
+            .expect("versions")
+            .with_root_certificates(roots)
+            .with_client_auth_cert(certificates(&cert), key)
+            .expect("a matching key");
+        tls.alpn_protocols = vec![b"h3".to_vec()];
+        let tls = Arc::new(QuicClientConfig::try_from(tls).expect("TLS 1.3"));
+        let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("a port");
+        let quic =
+            endpoint.connect_with(quinn::ClientConfig::new(tls), server.address, "localhost");
+        let quic = quic.expect("valid settings").await?;
+        let started = h3::client::new(h3_quinn::Connection::new(quic.clone())).await;
+        let (_driver, requests) = started.expect("HTTP/3");
+        Ok(Http3 {
+            quic,
+            requests,
+            _driver,
+        })
+    }
+}
+
+struct Http3 {
+    quic: quinn::Connection,
+    requests: SendRequest<h3_quinn::OpenStreams, Bytes>,
+    /// Never polled, so this client ignores the server's limits and GOAWAY.
+    _driver: h3::client::Connection<h3_quinn::Connection, Bytes>,
+}
+
+fn request(method: &str, path: &str) -> request::Builder {
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("https://localhost{path}"));
+    request.header("content-type", "application/x-www-form-urlencoded")
+}
+
+impl Http3 {
+    async fn open(
+        &self,
+        head: request::Builder,
+        frames: &[&str],
+    ) -> Result<(u16, Stream), StreamError> {
+        let mut stream = self
+            .requests
+            .clone()
+            .send_request(head.body(()).expect("valid"))
+            .await?;
+        // The server may respond before it has read everything.
+        for &frame in frames {
+            let _ = stream.send_data(frame.to_owned().into()).await;
+        }
+        let _ = stream.finish().await;
+        Ok((stream.recv_response().await?.status().as_u16(), stream))
+    }
+
+    async fn call(&self, head: request::Builder, frames: &[&str], status: u16) -> String {
+        let (actual, stream) = self.open(head, frames).await.expect("a response");
+        let body = read(stream).await.expect("a body");
+        assert_eq!(actual, status, "{body}");
+        body
+    }
+
+    async fn watch(&self) -> Stream {
+        self.open(request("GET", "/v2/keys/a?wait=true"), &[])
+            .await
+            .expect("a watch")
+            .1
+    }
+
+    async fn until_watchers(&self, count: u32) {
+        until("the number of watchers", async || {
+            let stats = self.call(request("GET", "/v2/stats/store"), &[], 200).await;
+            stats.contains(&format!("\"watchers\":{count}"))
+        })
+        .await;
+    }
+}
+
+async fn read(mut stream: Stream) -> Result<String, StreamError> {
+    let mut body = Vec::new();
+    while let Some(data) = stream.recv_data().await? {
+        body.put(data);
+    }
+    Ok(String::from_utf8(body).expect("UTF-8"))
+}
+
+#[tokio::test]
+async fn bodies_arrive_intact_or_are_refused() {
+    let site = Site::new();
+    let server = site.start("--http3 --cipher-suites=TLS_AES_256_GCM_SHA384");
+    let client = site.connect(&server).await.expect("QUIC");
+    let key = |method| request(method, "/v2/keys/a");
+    let value = "v".repeat(600_000);
+    client.call(key("PUT"), &["value=", "", &value], 201).await;
+    for length in [3, 100, 20 << 20] {
+        client
+            .call(
+                key("PUT").header("content-length", length),
+                &["value=cut"],
+                400,
+            )
+            .await;
+    }
+    client
+        .call(key("PUT"), &["value=", &value, &value, &value], 400)
+        .await;
+    client
+        .call(key("GET").header("long", &value[..70_000]), &[], 431)
+        .await;
+    assert!(
+        client
+            .open(key("GET").header("long", &value), &[])
+            .await
+            .is_err()
+    );
+    assert_eq!(client.call(key("HEAD"), &[], 200).await, "");
+    assert!(
+        client
+            .call(key("GET"), &[], 200)
+            .await
+            .contains(&format!("\"{value}\""))
+    );
+    assert_eq!(site.ctl(&server, "--http3 get /a").await, Ok(value + "\n"));
+    site.ctl(&server, "--http3 snapshot save @backup")
+        .await
+        .expect("a verified backup");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_end_with_their_request_their_connection_or_the_server() {
+    let site = Site::new();
+    let server = site.start("--http3");
+    let client = site.connect(&server).await.expect("QUIC");
+    let other = site.connect(&server).await.expect("QUIC");
+    let (kept, canceled, _lost) = (
+        client.watch().await,
+        client.watch().await,
+        other.watch().await,
+    );
+    client.until_watchers(3).await;
+    drop(canceled);
+    client.until_watchers(2).await;
+    other.quic.close(0_u32.into(), b"");
+    client.until_watchers(1).await;
+    client
+        .call(request("PUT", "/v2/keys/a"), &["value=news"], 201)
+        .await;
+    assert!(read(kept).await.expect("an event").contains("news"));
+
+    let _open = client.watch().await;
+    let (status, log) = server.end("-TERM");
+    assert_eq!(status, Some(0), "{log}");
+    assert!(!log.contains("grace period expired"), "{log}");
+    let reason = client.quic.closed().await;
+    assert!(
+        matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),
+        "{reason}"
+    );
+}
+
+#[tokio::test]
+async fn certificates_identify_users_until_they_are_revoked() {
+    let site = Site::new();
+    site.revoke(99);
+    let server =
+        site.start("--http3 --client-cert-auth --trusted-ca-file=@ca --client-crl-file=@crl");
+    let mut root = Client::connect(server.address).await;
+    people(&mut root).await;
+    assert_eq!(
+        as_root(&mut root, "PUT", "/v2/auth/enable", "")
+            .await
+            .status,
+        200
+    );
+    let alice = async |command: &str| site.ctl(&server, command).await;
+    alice("--http3 set /hers 1").await.expect("her own key");
+    assert!(
+        alice("--http3 set /other 1")
+            .await
+            .expect_err("not her key")
+            .contains("110")
+    );
+    alice("--http3 -u root:rp set /other 1")
+        .await
+        .expect("a password takes precedence");
+    let error = site
+        .ctl(&server, "--http3 --cert-file= --key-file= set /open/a 1")
+        .await
+        .expect_err("no certificate");
+    assert!(error.contains("certificate"), "{error}");
+
+    // The load generator has its own TLS and login code.
+    assert!(
+        alice("bench --requests=9")
+            .await
+            .expect_err("not her keys")
+            .contains("401")
+    );
+    alice("-u root:rp bench --requests=9 --clients=2")
+        .await
+        .expect("root may");
+
+    site.revoke(2);
+    until("the CRL is reloaded", async || {
+        alice("--http3 set /hers 2")
+            .await
+            .is_err_and(|error| error.contains("Revoked"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_and_proxies_advertise_only_their_own_port() {
+    let (site, peer) = (Site::new(), format!("http://{}", free_address()));
+    let member = site.start(&format!(
+        "--http3 --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
+    ));
+    let flags = format!("--proxy=on --initial-cluster=a={peer} --trusted-ca-file=@ca");
+    let (proxy, tcp_proxy) = (site.start(&format!("{flags} --http3")), site.start(&flags));
+    for server in [&member, &proxy] {
+        site.ctl(server, "--http3 set /a 1").await.expect("a write");
+        assert_eq!(
+            site.alt_svc(server).await,
+            [format!("h3=\":{}\"", server.address.port())]
+        );
+    }
+    site.ctl(&tcp_proxy, "get /a").await.expect("a read");
+    assert!(site.alt_svc(&tcp_proxy).await.is_empty());
+    let error = site
+        .ctl(&tcp_proxy, "--http3 --timeout=300ms get /a")
+        .await
+        .expect_err("no UDP");
+    assert!(error.contains("runs with --http3"), "{error}");
+
+    let client = site.connect(&proxy).await.expect("QUIC");
+    let _open = client.watch().await;
+    assert_eq!(proxy.end("-TERM").0, Some(0));
+    let reason = client.quic.closed().await;
+    assert!(
+        matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),
+        "{reason}"
+    );
+}
+
+#[tokio::test]
+async fn the_connection_limit_applies() {
+    let site = Site::new();
+    // The TCP listener reserves one slot for its next client.
+    let server = site.start("--http3 --max-connections=2");
+    let first = site.connect(&server).await.expect("QUIC");
+    first.call(request("GET", "/version"), &[], 200).await;
+    assert!(site.connect(&server).await.is_err());
+    first.quic.close(0_u32.into(), b"");
+    until("the slot is free", async || {
+        site.connect(&server).await.is_ok()
+    })
+    .await;
+}
+
+#[test]
+fn unusable_settings_are_explained() {
+    let (scratch, address) = (Scratch::new(), free_address());
+    let data = scratch.join("data");
+    check_refused(&data, &["--http3"], &["--http3", "https URL"]);
+    let listen = format!("--listen-client-urls=https://{address}");
+    let flags = ["--http3", "--auto-tls", &listen, "--tls-max-version=TLS1.2"];
+    check_refused(&data, &flags, &["--http3", "TLS 1.3"]);
+    let _taken = UdpSocket::bind(address).expect("a free port");
+    check_refused(
+        &data,
+        &flags[..3],
+        &[&address.to_string(), "UDP", "already in use"],
+    );
+}
