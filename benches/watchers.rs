@@ -1,9 +1,7 @@
-//! Measures event throughput, delay and the cost of stalled clients with many watches on one key.
-//! Compares with etcd if it is installed.
+//! Measures what stalled watchers cost the server and the other watchers of the same key.
 //!
-//! `cargo bench -p quorate-benches --bench watchers [-- --rounds N --watchers N --idle N
-//! --events N --stall SECONDS --stalled N]`. Fails where an event is missing, doubled or out of
-//! order.
+//! `cargo bench -p quorate-benches --bench watchers [-- --stall SECONDS --stalled N]`. Fails if an
+//! event is missing, duplicated or out of order.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 use std::cell::{Cell, RefCell};
@@ -18,9 +16,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_local};
-
-/// Events on their way at one time: etcd drops a watcher that is 100 behind.
-const WINDOW: usize = 20;
 
 /// While one client does not read: how many do, how often there is an event, and its bytes.
 const READERS: usize = 20;
@@ -38,14 +33,9 @@ fn main() -> ExitCode {
         let given = at.and_then(|at| arguments.get(at + 1)?.parse().ok());
         given.unwrap_or(usual)
     };
-    let fan = Fan {
-        watchers: number("--watchers", 1000),
-        idle: number("--idle", 0),
-        events: number("--events", 500),
-    };
-    let stall = Duration::from_secs(number("--stall", 0) as u64);
-    let stalled = number("--stalled", 1);
-    match compare(number("--rounds", 5), fan, stall, stalled) {
+    let stall = Duration::from_secs(number("--stall", 10) as u64);
+    let server = Server::quorate("quorate", &[]);
+    match server.and_then(|server| local(stalled(&server, stall, number("--stalled", 1)))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("the bench failed: {error}");
@@ -54,62 +44,8 @@ fn main() -> ExitCode {
     }
 }
 
-#[derive(Clone, Copy)]
-struct Fan {
-    watchers: usize,
-    idle: usize,
-    events: usize,
-}
-
-fn compare(rounds: usize, fan: Fan, stall: Duration, slow: usize) -> io::Result<()> {
-    let quorate = Server::quorate("quorate", &[])?;
-    if !stall.is_zero() {
-        return local(stalled(&quorate, stall, slow));
-    }
-    let etcd = Server::etcd("etcd")?;
-    let mut rates = [Vec::new(), Vec::new()];
-    for round in 0..rounds {
-        for (server, rates) in [Some(&quorate), etcd.as_ref()].into_iter().zip(&mut rates) {
-            let Some(server) = server else { continue };
-            let (before, memory) = (server.processor_time()?, server.resident()?);
-            let began = Instant::now();
-            let seen = local(fan_out(server, fan, round))?;
-            let all = (fan.watchers * fan.events) as f64;
-            let rate = all / seen.elapsed.as_secs_f64();
-            println!(
-                "{:<8} {rate:>9.0} events/s  p50 {:?}  p99 {:?}  last {:?}  CPU/event {:.2} us  \
-                 opened in {:.1?}  {:.1} KiB a connection",
-                if std::ptr::eq(server, &quorate) {
-                    "quorate"
-                } else {
-                    "etcd"
-                },
-                nanos(seen.latency.value_at_quantile(0.5)),
-                nanos(seen.latency.value_at_quantile(0.99)),
-                nanos(seen.latency.max()),
-                (server.processor_time()? - before).as_secs_f64() * 1e6 / all,
-                seen.began.duration_since(began),
-                seen.resident.saturating_sub(memory) as f64
-                    / 1024.0
-                    / (fan.watchers + fan.idle) as f64,
-            );
-            rates.push(rate);
-        }
-    }
-    let [ours, theirs] = rates.map(median);
-    if theirs > 0.0 {
-        println!("ratio    {:.2}", ours / theirs);
-    }
-    Ok(())
-}
-
 fn nanos(nanos: u64) -> Duration {
     Duration::from_micros(nanos / 1000)
-}
-
-fn median(mut rates: Vec<f64>) -> f64 {
-    rates.sort_by(f64::total_cmp);
-    rates.get(rates.len() / 2).copied().unwrap_or(0.0)
 }
 
 fn local<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -117,13 +53,6 @@ fn local<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         .enable_all()
         .build()?;
     LocalSet::new().block_on(&runtime, work)
-}
-
-struct Seen {
-    latency: Histogram<u64>,
-    began: Instant,
-    elapsed: Duration,
-    resident: u64,
 }
 
 /// What all watchers of a run have seen together.
@@ -189,41 +118,6 @@ impl Tally {
         }
         Ok(())
     }
-}
-
-async fn fan_out(server: &Server, fan: Fan, round: usize) -> io::Result<Seen> {
-    let address = server.address;
-    let tally = Tally::new(fan.watchers);
-    let mut waiting = Vec::with_capacity(fan.idle);
-    for number in 0..fan.idle {
-        let stream = if number % 2 == 0 { "" } else { "&stream=true" };
-        let target = format!("/v2/keys/idle/{number}?wait=true{stream}");
-        waiting.push(open(TcpStream::connect(address).await?, &target).await?);
-    }
-    for _ in 0..fan.watchers {
-        let target = format!("/v2/keys/fan{round}?wait=true&stream=true");
-        let (stream, rest) = open(TcpStream::connect(address).await?, &target).await?;
-        spawn_local(watch(stream, rest, Rc::clone(&tally)));
-    }
-    let resident = server.resident()?;
-    let mut writer = TcpStream::connect(address).await?;
-    writer.set_nodelay(true)?;
-    let began = Instant::now();
-    for event in 0..fan.events {
-        tally.until((event + 1).saturating_sub(WINDOW)).await?;
-        let number = tally.send();
-        put(&mut writer, &format!("fan{round}"), &format!("{number:08}")).await?;
-    }
-    tally.until(fan.events).await?;
-    let elapsed = began.elapsed();
-    drop(waiting);
-    let latency = tally.latency.borrow().clone();
-    Ok(Seen {
-        latency,
-        began,
-        elapsed,
-        resident,
-    })
 }
 
 /// Reads a stream to its end: every event once, in order. Nobody writes but to the key watched, so

@@ -1,4 +1,4 @@
-//! Starts a three-member quorate or etcd cluster for a load test.
+//! Starts a quorate or etcd cluster of up to three members for a load test.
 
 use std::io;
 use std::net::SocketAddr;
@@ -57,9 +57,33 @@ impl Cluster {
         self.members.iter().map(Server::processor_time).sum()
     }
 
+    /// The current leader.
+    ///
+    /// # Errors
+    /// If none is elected within 10 seconds.
+    pub fn leader(&self) -> io::Result<&Server> {
+        for _ in 0..100 {
+            for member in &self.members {
+                if self.members.len() == 1 || member.leads()? {
+                    return Ok(member);
+                }
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Err(io::Error::other("the cluster has no leader"))
+    }
+
     fn start(program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
+        Self::of_size(NAMES.len(), program, name, flags)
+    }
+
+    /// Starts up to three members of a program that takes etcd's flags.
+    ///
+    /// # Errors
+    /// If they are not healthy within 30 seconds.
+    pub fn of_size(size: usize, program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
         let mut peers = Vec::new();
-        for name in NAMES {
+        for name in NAMES.into_iter().take(size) {
             peers.push((name, format!("http://{}", free_address()?)));
         }
         let all: Vec<_> = peers.iter().map(|(n, url)| format!("{n}={url}")).collect();

@@ -1,16 +1,12 @@
-//! A closed loop of HTTP clients: each connection sends its next request when it has its answer.
-//!
-//! Requests are written by hand on plain sockets, so that the generator costs as little as possible
-//! of the two cores it shares with the server.
+//! A fixed number of v2 requests to keys below `/bench`, sent by `quorate::load`.
 
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use quorate::load::{Api, Generator, Plan, Target, Workload};
 
 /// What each request does.
 #[derive(Clone, Copy, Debug)]
@@ -98,137 +94,36 @@ pub fn run(addresses: &[SocketAddr], load: Load) -> io::Result<Report> {
 /// # Errors
 /// As [`run`].
 pub fn run_at(addresses: &[SocketAddr], load: Load, rate: f64) -> io::Result<Report> {
-    run_paced(addresses, load, Some(Duration::from_secs_f64(1.0 / rate)))
+    run_paced(addresses, load, Some(rate))
 }
 
-fn run_paced(addresses: &[SocketAddr], load: Load, apart: Option<Duration>) -> io::Result<Report> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    let tasks = tokio::task::LocalSet::new();
-    tasks.block_on(&runtime, async move {
-        let mut streams = Vec::with_capacity(load.connections);
-        for address in addresses.iter().cycle().take(load.connections) {
-            let stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
-            streams.push(stream);
-        }
-        let began = Instant::now();
-        let clients: Vec<_> = streams
-            .into_iter()
-            .enumerate()
-            .map(|(lane, stream)| tokio::task::spawn_local(client(stream, load, lane, apart)))
-            .collect();
-        let mut latency = Histogram::new(3).expect("three digits are allowed");
-        let mut refused = 0;
-        for client in clients {
-            let (seen, bad) = client.await.map_err(io::Error::other)??;
-            latency.add(seen).map_err(io::Error::other)?;
-            refused += bad;
-        }
-        Ok(Report {
-            latency,
-            elapsed: began.elapsed(),
-            refused,
-        })
+/// A generator for keys below `/bench`.
+///
+/// # Errors
+/// There is no address.
+#[doc(hidden)]
+pub fn generator(addresses: &[SocketAddr], api: Api) -> io::Result<Generator> {
+    let urls = addresses.iter().map(|address| format!("http://{address}"));
+    Generator::new(Target::new(urls.collect(), api, "/bench"))
+}
+
+fn run_paced(addresses: &[SocketAddr], load: Load, rate: Option<f64>) -> io::Result<Report> {
+    let mut plan = Plan::new(Workload::Put, load.connections);
+    (plan.workload, plan.value_bytes, plan.query) = match load.kind {
+        Kind::Put(bytes) => (Workload::Put, bytes, ""),
+        Kind::Get(query) => (Workload::Get, 0, query),
+        Kind::Mixed(bytes) => (Workload::Mixed, bytes, ""),
+    };
+    plan.requests = load.requests as u64;
+    plan.keys = load.keys.max(1) as u64;
+    plan.first_key = load.first_key as u64;
+    plan.duration = Plan::DURATION_MAX;
+    plan.rate = rate;
+    plan.reconnects = false;
+    let report = generator(addresses, Api::V2)?.run(&plan)?;
+    Ok(Report {
+        latency: report.latency + report.refusal_time,
+        elapsed: report.elapsed,
+        refused: report.refused,
     })
-}
-
-/// One connection: requests `lane`, `lane + connections`, … of the load, each when it is due.
-async fn client(
-    mut stream: TcpStream,
-    load: Load,
-    lane: usize,
-    apart: Option<Duration>,
-) -> io::Result<(Histogram<u64>, u64)> {
-    let began = Instant::now();
-    let mut latency = Histogram::new(3).expect("three digits are allowed");
-    let mut refused = 0;
-    let mut request = Vec::new();
-    let mut buffer = Vec::with_capacity(16 << 10);
-    for number in (lane..load.requests).step_by(load.connections) {
-        let kind = match load.kind {
-            Kind::Mixed(bytes) if number % 10 == 0 => Kind::Put(bytes),
-            Kind::Mixed(_) => Kind::Get(""),
-            kind @ (Kind::Put(_) | Kind::Get(_)) => kind,
-        };
-        write_request(&mut request, kind, load.first_key + number % load.keys);
-        let sent = match apart {
-            None => Instant::now(),
-            Some(apart) => {
-                let due = began + apart * u32::try_from(number).unwrap_or(u32::MAX);
-                tokio::time::sleep_until(due.into()).await;
-                due
-            }
-        };
-        stream.write_all(&request).await?;
-        let status = read_answer(&mut stream, &mut buffer).await?;
-        let nanos = u64::try_from(sent.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        latency.record(nanos).map_err(io::Error::other)?;
-        refused += u64::from(!(200..300).contains(&status));
-    }
-    Ok((latency, refused))
-}
-
-fn write_request(request: &mut Vec<u8>, kind: Kind, key: usize) {
-    use std::io::Write as _;
-    request.clear();
-    match kind {
-        Kind::Put(bytes) => {
-            let length = "value=".len() + bytes;
-            write!(
-                request,
-                "PUT /v2/keys/bench/{key} HTTP/1.1\r\nHost: bench\r\n\
-                 Content-Type: application/x-www-form-urlencoded\r\n\
-                 Content-Length: {length}\r\n\r\nvalue="
-            )
-            .expect("a vector takes all");
-            request.resize(request.len() + bytes, b'x');
-        }
-        Kind::Get(query) => {
-            write!(
-                request,
-                "GET /v2/keys/bench/{key}{query} HTTP/1.1\r\nHost: bench\r\n\r\n"
-            )
-            .expect("a vector takes all");
-        }
-        Kind::Mixed(_) => unreachable!("each request is one or the other"),
-    }
-}
-
-/// Reads one whole answer; its status.
-async fn read_answer(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> io::Result<u16> {
-    let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-    buffer.clear();
-    loop {
-        if let Some(end) = find(buffer, b"\r\n\r\n") {
-            let head = std::str::from_utf8(&buffer[..end]).map_err(|_| bad("no text"))?;
-            let status = head.get(9..12).and_then(|digits| digits.parse().ok());
-            let status = status.ok_or_else(|| bad("no status"))?;
-            let body_begins = end + 4;
-            match content_length(head) {
-                Some(length) if buffer.len() >= body_begins + length => return Ok(status),
-                Some(_) => {}
-                None if buffer.ends_with(b"0\r\n\r\n") => return Ok(status),
-                None => {}
-            }
-        }
-        if stream.read_buf(buffer).await? == 0 {
-            return Err(bad("the server closed the connection"));
-        }
-    }
-}
-
-fn content_length(head: &str) -> Option<usize> {
-    head.lines().find_map(|line| {
-        let (name, value) = line.split_once(':')?;
-        name.eq_ignore_ascii_case("content-length")
-            .then(|| value.trim().parse().ok())?
-    })
-}
-
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack
-        .windows(needle.len())
-        .position(|window| window == needle)
 }

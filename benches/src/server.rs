@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// A server with a data directory of its own, removed with it.
@@ -255,13 +256,28 @@ pub(crate) fn etcd_binary() -> Option<PathBuf> {
         .find(|p| p.exists())
 }
 
-/// An address that nobody used a moment ago.
+/// A loopback address that is free for TCP and UDP. Ports are used in turn and lie below the
+/// ephemeral range, so that neither another member nor a client takes one before its server starts.
 pub(crate) fn free_address() -> io::Result<SocketAddr> {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()
+    const PORTS: u32 = 16_000;
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let found = (0..PORTS).find_map(|_| {
+        let offset = std::process::id() % PORTS * 100 + NEXT.fetch_add(1, Ordering::Relaxed);
+        let port = u16::try_from(PORTS + offset % PORTS).ok()?;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        (TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()).then_some(address)
+    });
+    found.ok_or_else(|| io::Error::other("no free port on loopback"))
 }
 
-/// Builds the server in release mode, and tells where it is.
-pub(crate) fn quorate_binary() -> io::Result<PathBuf> {
+/// The server named by `BENCH_QUORATE`, or else a release build, which this function runs.
+///
+/// # Errors
+/// If the build fails.
+pub fn quorate_binary() -> io::Result<PathBuf> {
+    if let Some(prebuilt) = std::env::var_os("BENCH_QUORATE") {
+        return Ok(prebuilt.into());
+    }
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
         .args([
@@ -280,6 +296,6 @@ pub(crate) fn quorate_binary() -> io::Result<PathBuf> {
     // A bench runs from target/release/deps.
     let me = std::env::current_exe()?;
     let target = me.ancestors().find(|dir| dir.ends_with("release"));
-    let target = target.ok_or_else(|| io::Error::other("not run by cargo bench"))?;
+    let target = target.ok_or_else(|| io::Error::other("use --release, or set BENCH_QUORATE"))?;
     Ok(target.join("quorate"))
 }

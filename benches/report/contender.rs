@@ -1,0 +1,129 @@
+//! A cluster under test: starts it, sends load to its leader, and reads its resource use.
+
+use std::io;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use quorate::load::{Api, Generator, Plan};
+use quorate_benches::cluster::Cluster;
+use quorate_benches::load::generator;
+use quorate_benches::server::{Server, quorate_binary};
+
+use crate::no_op;
+use crate::sample::{Metric, Sample};
+use crate::settings::Settings;
+
+pub(crate) struct Contender {
+    pub(crate) name: String,
+    pub(crate) cluster: Cluster,
+}
+
+impl Contender {
+    pub(crate) fn quorate(settings: &Settings, members: usize) -> io::Result<Self> {
+        let program = settings.quorate.clone().map_or_else(quorate_binary, Ok)?;
+        Self::start("quorate", &program, members, &[])
+    }
+
+    pub(crate) fn etcd(program: &Path, members: usize) -> io::Result<Self> {
+        let flags = ["--enable-v2=true", "--log-level=error"];
+        Self::start(&etcd_name(program)?, program, members, &flags)
+    }
+
+    pub(crate) fn no_op() -> io::Result<Self> {
+        Self::start("no-op", &std::env::current_exe()?, 1, &[no_op::FLAG])
+    }
+
+    /// quorate and the etcd for v2 workloads, in that order.
+    pub(crate) fn pair(settings: &Settings, members: usize) -> io::Result<[Self; 2]> {
+        Ok([
+            Self::quorate(settings, members)?,
+            Self::etcd(&settings.etcd, members)?,
+        ])
+    }
+
+    pub(crate) fn start(
+        name: &str,
+        program: &Path,
+        members: usize,
+        flags: &[&str],
+    ) -> io::Result<Self> {
+        static STARTED: AtomicU32 = AtomicU32::new(0);
+        let directory = STARTED.fetch_add(1, Ordering::Relaxed).to_string();
+        let cluster = Cluster::of_size(members, program, &directory, flags);
+        Ok(Self {
+            name: name.to_owned(),
+            cluster: cluster.map_err(about(program.display()))?,
+        })
+    }
+
+    pub(crate) fn generator(&self, api: Api) -> io::Result<Generator> {
+        generator(&[self.cluster.leader()?.address], api)
+    }
+
+    pub(crate) fn fill(&self, api: Api, plan: &Plan) -> io::Result<()> {
+        self.generator(api)?.fill(plan).map_err(about(&self.name))
+    }
+
+    /// Runs `plan`. Refused requests are logged and do not count; more than 1% of them is an error.
+    pub(crate) fn measure(&self, api: Api, plan: &Plan) -> io::Result<Sample> {
+        let mut cpu = Vec::new();
+        let mut read_cpu = || cpu.push(self.cluster.processor_time());
+        let report = self.generator(api)?.run_sampling(plan, &mut read_cpu);
+        let report = report.map_err(about(&self.name))?;
+        if let Err(error) = report.check().map_err(about(&self.name)) {
+            if report.refused * 100 > report.service_time.len() {
+                return Err(error);
+            }
+            println!("warning: {error}");
+        }
+        let cpu = cpu.into_iter().collect::<io::Result<Vec<_>>>()?;
+        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|at| report.quantile(at).as_secs_f64());
+        let cpu = (cpu[1] - cpu[0]).as_secs_f64() / report.succeeded as f64;
+        Ok(self.logged(Sample {
+            rate: report.rate(),
+            p50,
+            p99,
+            p999,
+            cpu,
+        }))
+    }
+
+    pub(crate) fn logged(&self, sample: Sample) -> Sample {
+        let figures = [
+            Metric::Rate,
+            Metric::P50,
+            Metric::P99,
+            Metric::P999,
+            Metric::Cpu,
+        ]
+        .map(|metric| format!("{} {:>9}", metric.name(), metric.text(&sample)));
+        println!("  {:12} {}", self.name, figures.join("  "));
+        sample
+    }
+
+    /// The sum of a memory figure over all members, in MiB.
+    pub(crate) fn memory(&self, bytes: fn(&Server) -> io::Result<u64>) -> io::Result<f64> {
+        let total: io::Result<u64> = self.cluster.members.iter().map(bytes).sum();
+        Ok(total? as f64 / f64::from(1 << 20))
+    }
+}
+
+/// The name with the version, such as `etcd 3.4.23`.
+pub(crate) fn etcd_name(program: &Path) -> io::Result<String> {
+    let output = Command::new(program)
+        .arg("--version")
+        .output()
+        .map_err(about(program.display()))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    Ok(text
+        .lines()
+        .next()
+        .unwrap_or("etcd")
+        .replace(" Version:", ""))
+}
+
+/// Adds the subject to an error.
+pub(crate) fn about(subject: impl std::fmt::Display) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("{subject}: {error}"))
+}

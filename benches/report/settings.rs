@@ -1,0 +1,93 @@
+//! The command line.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum, value_parser};
+use quorate::client::parse_duration;
+use quorate::load::{Plan, Workload};
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Section {
+    /// Throughput, latency and CPU time of the v2 API
+    V2,
+    /// The same for v3, under etcd's benchmark tool
+    V3,
+    /// A page of 500 keys in a small and a large store
+    Pages,
+    /// An open loop at up to twice the sustainable rate
+    Overload,
+    /// Cost by number of watchers
+    Watchers,
+    /// Memory of a small store after sustained writes
+    Memory,
+    /// Cost by number of keys, and restart time
+    Keys,
+}
+
+/// Measures quorate beside etcd, and regenerates the tables and charts of the manual
+#[derive(Parser)]
+pub(crate) struct Settings {
+    /// Sections to regenerate [default: all]
+    pub(crate) sections: Vec<Section>,
+    /// The server to measure [default: a new release build]
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) quorate: Option<PathBuf>,
+    /// An earlier quorate to compare with in the v2 section
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) baseline: Option<PathBuf>,
+    /// The baseline's name on the page, such as its commit
+    #[arg(long, default_value = "baseline", value_name = "NAME")]
+    pub(crate) baseline_name: String,
+    /// etcd for v2 workloads
+    #[arg(long, default_value = "etcd", value_name = "PROGRAM")]
+    pub(crate) etcd: PathBuf,
+    /// etcd for v3 workloads
+    #[arg(long, default_value = "etcd", value_name = "PROGRAM")]
+    pub(crate) etcd3: PathBuf,
+    /// etcd's tools/benchmark
+    #[arg(long, default_value = "benchmark", value_name = "PROGRAM")]
+    pub(crate) etcd_benchmark: PathBuf,
+    /// The page to update; charts go into a directory of the same name
+    #[arg(long, default_value = "docs/benchmarks.md")]
+    pub(crate) page: PathBuf,
+    /// Runs of each workload on each server
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
+    pub(crate) rounds: u32,
+    /// Length of a run
+    #[arg(long, default_value = "1.5s", value_parser = parse_duration)]
+    pub(crate) duration: Duration,
+    /// Requests in a run of etcd's benchmark tool
+    #[arg(long, default_value_t = 15_000, value_parser = value_parser!(u64).range(1..))]
+    pub(crate) v3_requests: u64,
+    /// Keys in a large store; a small one has a hundredth of that
+    #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1000..))]
+    pub(crate) keys: u64,
+    /// Writes before the memory of a small store is measured
+    #[arg(long, default_value_t = 400_000)]
+    pub(crate) puts: u64,
+    /// Numbers of watchers
+    #[arg(long, default_value = "10,100,1000,5000", value_delimiter = ',')]
+    pub(crate) watchers: Vec<usize>,
+    /// Connections in the overload experiment
+    #[arg(long, default_value_t = 4096)]
+    pub(crate) overload_clients: usize,
+}
+
+impl Settings {
+    /// One run on a small store.
+    pub(crate) fn plan(&self, workload: Workload, clients: usize) -> Plan {
+        let mut plan = Plan::new(workload, clients);
+        plan.duration = self.duration;
+        plan.keys = self.keys / 100;
+        plan.reconnects = false;
+        plan
+    }
+
+    /// One run in which `watchers` follow the changes of a single short value.
+    pub(crate) fn fan_out(&self, writers: usize, watchers: usize) -> Plan {
+        let mut plan = self.plan(Workload::Watch, writers);
+        (plan.watchers, plan.keys, plan.value_bytes) = (watchers, 1, 8);
+        plan
+    }
+}

@@ -1,0 +1,129 @@
+//! The v2 API beside etcd, a no-op server and optionally an earlier quorate.
+
+use std::io;
+
+use quorate::load::{Api, Plan, Workload};
+use quorate_benches::server::Server;
+
+use crate::chart::Chart;
+use crate::contender::{Contender, etcd_name};
+use crate::page::{comparison, count, method, table};
+use crate::sample::Metric::{self, Cpu, P50, P99, P999, Rate};
+use crate::sample::interleave;
+use crate::settings::Settings;
+
+/// A name, a load, and the metrics to report with the goal for their ratio to etcd.
+type Scenario = (&'static str, Plan, &'static [(Metric, &'static str)]);
+
+fn scenarios(settings: &Settings, members: usize) -> Vec<Scenario> {
+    let put = |clients| settings.plan(Workload::Put, clients);
+    let mut get = settings.plan(Workload::Get, 64);
+    let fan_out: Scenario = ("500 watchers", settings.fan_out(1, 500), &[(Rate, "≥ 2.0")]);
+    if members == 1 {
+        return vec![
+            ("put", put(64), &[(Rate, "≥ 2.5")]),
+            ("get", get, &[(Rate, "≥ 2.1")]),
+            fan_out,
+        ];
+    }
+    get.query = "?quorum=true";
+    // Tail latency needs a run that is long enough to include checkpoints.
+    let mut long_put = put(64);
+    long_put.duration *= 3;
+    vec![
+        ("put, 1 client", put(1), &[(P50, "≤ 0.75")]),
+        (
+            "put",
+            long_put,
+            &[
+                (Rate, "≥ 3.3"),
+                (P99, "≤ 0.4"),
+                (P999, "≤ 0.5"),
+                (Cpu, "≤ 0.3"),
+            ],
+        ),
+        ("put, 256 clients", put(256), &[(Rate, "≥ 3.3")]),
+        ("quorum get", get, &[(Rate, "≥ 5")]),
+        (
+            "90% get, 10% put",
+            settings.plan(Workload::Mixed, 64),
+            &[(Rate, "≥ 2.4")],
+        ),
+        fan_out,
+    ]
+}
+
+pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
+    let etcd = etcd_name(&settings.etcd)?;
+    let mut chart = Chart::new(["Thousand requests per second", "p99 latency in ms"], &etcd);
+    let mut rows = Vec::new();
+    for (members, size) in [(1, "1 member"), (3, "3 members")] {
+        let mut contenders = Vec::from(Contender::pair(settings, members)?);
+        contenders.push(Contender::no_op()?);
+        if let Some(program) = &settings.baseline {
+            contenders.push(Contender::start(
+                &settings.baseline_name,
+                program,
+                members,
+                &[],
+            )?);
+        }
+        for contender in &contenders {
+            contender.fill(Api::V2, &settings.plan(Workload::Put, 64))?;
+        }
+        for (name, plan, metrics) in scenarios(settings, members) {
+            let label = format!("{size}, {name}");
+            println!("{label}");
+            let samples = interleave(settings.rounds, &contenders, |contender| {
+                let mut plan = plan.clone();
+                if contender.name == "no-op" {
+                    // It has no background work that a short run could miss.
+                    plan.duration /= 3;
+                }
+                contender.measure(Api::V2, &plan)
+            })?;
+            for (metric, goal) in metrics {
+                let values = metric.compare(&samples[0], &samples[1]);
+                let no_op = metric.ratio(&samples[2], &samples[1]);
+                let mut row = format!("{label} | {} | {values} | {goal} | {no_op}", metric.name());
+                if let Some(baseline) = samples.get(3) {
+                    row += &format!(" | {}", metric.ratio(&samples[0], baseline));
+                }
+                rows.push(row);
+            }
+            if plan.workload != Workload::Watch {
+                chart.add(label, |server| {
+                    [Rate, P99].map(|metric| metric.of(&samples[server]))
+                });
+            }
+        }
+    }
+    let mut heading = format!("Workload | Measure | quorate | {etcd} | Ratio | Goal | No-op ratio");
+    if settings.baseline.is_some() {
+        heading += &format!(" | quorate ÷ {}", settings.baseline_name);
+    }
+    Ok([
+        chart.save(settings, "v2")?,
+        table(&heading, &rows),
+        method(settings),
+    ]
+    .join("\n"))
+}
+
+pub(crate) fn memory(settings: &Settings) -> io::Result<String> {
+    let mut plan = settings.plan(Workload::Put, 256);
+    (plan.requests, plan.duration) = (settings.puts, Plan::DURATION_MAX);
+    let mut resident = Vec::new();
+    for contender in Contender::pair(settings, 3)? {
+        contender.measure(Api::V2, &plan)?;
+        resident.push(contender.memory(Server::resident)?);
+    }
+    let heading = format!(
+        "After {} puts to {} keys | quorate | {} | Ratio | Goal",
+        count(settings.puts),
+        count(plan.keys),
+        etcd_name(&settings.etcd)?
+    );
+    let row = comparison("Resident memory, sum of 3 members", &resident, "MiB", 0.8);
+    Ok(table(&heading, &[row]) + "\nOne run.")
+}

@@ -1,0 +1,144 @@
+//! The v3 API: requests under etcd's own benchmark tool, and the cost of a page by store size.
+
+use std::io;
+use std::process::Command;
+
+use quorate::load::{Api, Plan, Workload};
+
+use crate::chart::Chart;
+use crate::contender::{Contender, about, etcd_name};
+use crate::page::{count, method, table};
+use crate::sample::Metric::{Cpu, P50, P99, Rate};
+use crate::sample::{Sample, interleave};
+use crate::scaling::SCATTER;
+use crate::settings::Settings;
+
+pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
+    let etcd = etcd_name(&settings.etcd3)?;
+    let mut chart = Chart::new(["Thousand requests per second", "p99 latency in ms"], &etcd);
+    let mut rows = Vec::new();
+    let plan = settings.plan(Workload::Put, 64);
+    let writes = format!("--key-size=8 --val-size=256 --key-space-size={}", plan.keys);
+    for (members, size) in [(1, "1 member"), (3, "3 members")] {
+        let contenders = [
+            Contender::quorate(settings, members)?,
+            Contender::etcd(&settings.etcd3, members)?,
+            Contender::no_op()?,
+        ];
+        for contender in &contenders {
+            contender.fill(Api::V3, &plan)?;
+        }
+        for (name, arguments) in [
+            ("put", &*writes),
+            ("txn-put", &writes),
+            ("range", "/bench/0"),
+        ] {
+            let label = format!("{size}, {name}");
+            println!("{label}");
+            let samples = interleave(settings.rounds, &contenders, |contender| {
+                run_tool(settings, contender, name, arguments).map_err(about(&contender.name))
+            })?;
+            for (metric, goal) in [(Rate, "≥ 1.5"), (Cpu, "≤ 0.4")] {
+                let values = metric.compare(&samples[0], &samples[1]);
+                let no_op = metric.ratio(&samples[2], &samples[1]);
+                rows.push(format!(
+                    "{label} | {} | {values} | {goal} | {no_op}",
+                    metric.name()
+                ));
+            }
+            chart.add(label, |server| {
+                [Rate, P99].map(|metric| metric.of(&samples[server]))
+            });
+        }
+    }
+    let heading = format!("Workload | Measure | quorate | {etcd} | Ratio | Goal | No-op ratio");
+    let requests = count(settings.v3_requests);
+    let method = format!(
+        "Medians of {} rounds of {requests} requests.",
+        settings.rounds
+    );
+    Ok([chart.save(settings, "v3")?, table(&heading, &rows), method].join("\n"))
+}
+
+fn run_tool(
+    settings: &Settings,
+    contender: &Contender,
+    name: &str,
+    arguments: &str,
+) -> io::Result<Sample> {
+    let cluster = &contender.cluster;
+    let mut command = Command::new("timeout");
+    command
+        .arg("120")
+        .arg(&settings.etcd_benchmark)
+        .args([name, "--precise", "--conns=4", "--clients=64"])
+        .args(arguments.split(' '))
+        .arg(format!("--endpoints={}", cluster.leader()?.address))
+        .arg(format!("--total={}", settings.v3_requests));
+    let before = cluster.processor_time()?;
+    let output = command.output()?;
+    let cpu = (cluster.processor_time()? - before).as_secs_f64() / settings.v3_requests as f64;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let failed = || {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        io::Error::other(format!(
+            "{command:?} failed ({}): {text}{errors}",
+            output.status
+        ))
+    };
+    if !output.status.success() || text.contains("Error distribution") {
+        return Err(failed());
+    }
+    let after = |label| {
+        let rest = text
+            .lines()
+            .find_map(|line| line.trim().strip_prefix(label))?;
+        rest.split_whitespace().next()?.parse().ok()
+    };
+    // The tool omits a percentile for which it has too few requests.
+    let percentile = |label| {
+        after(label)
+            .or_else(|| after("Slowest:"))
+            .ok_or_else(failed)
+    };
+    Ok(contender.logged(Sample {
+        rate: after("Requests/sec:").ok_or_else(failed)?,
+        p50: percentile("50% in")?,
+        p99: percentile("99% in")?,
+        p999: percentile("99.9% in")?,
+        cpu,
+    }))
+}
+
+pub(crate) fn pages(settings: &Settings) -> io::Result<String> {
+    let sizes = [settings.keys, settings.keys / 100];
+    let later_writes = settings.keys / 1000;
+    let mut stores = Vec::new();
+    for keys in sizes {
+        let contender = Contender::quorate(settings, 1)?;
+        let mut plan = settings.plan(Workload::Put, 64);
+        (plan.keys, plan.value_bytes, plan.stride) = (keys, 100, SCATTER);
+        contender.fill(Api::V3, &plan)?;
+        let revision = contender.generator(Api::V3)?.revision()?;
+        (plan.requests, plan.duration) = (later_writes, Plan::DURATION_MAX);
+        contender.measure(Api::V3, &plan)?;
+        stores.push((contender, revision));
+    }
+    let mut rows = Vec::new();
+    let old = format!("{} writes ago", count(later_writes));
+    for (label, is_old) in [("Current", false), (&old, true)] {
+        println!("{label}");
+        let samples = interleave(settings.rounds, &stores, |(contender, revision)| {
+            let mut plan = settings.plan(Workload::Range, 1);
+            plan.revision = if is_old { *revision } else { 0 };
+            contender.measure(Api::V3, &plan)
+        })?;
+        for metric in [P50, Cpu] {
+            let values = metric.compare(&samples[0], &samples[1]);
+            rows.push(format!("{label} | {} | {values} | ≤ 2", metric.name()));
+        }
+    }
+    let [large, small] = sizes.map(count);
+    let heading = format!("Revision | Measure | {large} keys | {small} keys | Ratio | Goal");
+    Ok([table(&heading, &rows), method(settings)].join("\n"))
+}
