@@ -176,7 +176,8 @@ async fn ttls_users_and_roles_survive_and_only_root_can_save() {
     assert!((780..=900).contains(&keys(restored.address, "GET", "/_h/%ff").number("ttl")));
     ctl.run(&on(&restored, "-u root:secret snapshot save again"));
     let records = decode(&fs::read(ctl.path("again")).expect("saved")).expect("intact");
-    assert_eq!(**records[0].value().expect("a key"), *b"\0\xfe");
+    let first = records.iter().find_map(|record| record.value());
+    assert_eq!(**first.expect("a key"), *b"\0\xfe");
 }
 
 #[test]
@@ -208,7 +209,7 @@ fn restoring_twice_repeats_no_index_and_restored_keys_expire() {
 fn bad_files_flags_and_targets_are_refused_with_nothing_changed() {
     let ctl = Ctl::new();
     let good = encode(sample());
-    let altered = |offset: usize| [&good[..offset], &[2], &good[offset + 1..]].concat();
+    let altered = |offset: usize| [&good[..offset], &[9], &good[offset + 1..]].concat();
     let (mut orphan, mut unsorted) = (sample(), sample());
     orphan.remove(2);
     unsorted.swap(0, 1);
@@ -216,7 +217,7 @@ fn bad_files_flags_and_targets_are_refused_with_nothing_changed() {
     for (file, reason) in [
         (good[..good.len() - 1].to_vec(), "truncated"),
         (altered(400), "checksum mismatch"),
-        (altered(16), "format 2"),
+        (altered(16), "format 9"),
         (altered(0), "not a quorate backup"),
         (good.repeat(2), "data follows"),
         (encode(orphan), "/a/_b"),
