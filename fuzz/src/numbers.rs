@@ -58,7 +58,7 @@ pub(crate) fn near(command: &mut Command) {
         },
         Operation::Configure(settings) => near_settings(settings),
         Operation::Publish(publish) => publish.member.0 %= 4,
-        Operation::Authorize(_) => {}
+        Operation::Authorize(_) | Operation::V3(_) | Operation::Guarded { .. } => {}
     }
 }
 

@@ -17,7 +17,8 @@ use crate::workload::Mix;
 /// The machines that can join a cluster in the `churn` profile.
 const SPARES: usize = 6;
 
-/// Which faults and loads a run prefers. For membership changes, see [`Run::churn`].
+/// Which faults and loads a run prefers. For membership changes, see [`Run::churn`], and
+/// for v3 clients [`Run::with_v3`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
     /// A random half of everything is off, the rest has a strength of its own.
@@ -133,7 +134,10 @@ pub struct Run {
 impl Run {
     /// `churn` runs are the `swarm` seeds with this prefix, since [`Profile`] cannot gain variants.
     const CHURN_PREFIX: u64 = 0xc4 << 56;
-    const CHURN_SEED_MASK: u64 = (1 << 56) - 1;
+    /// The prefixes of mixed v2 and v3 runs, without and with churn.
+    const V3_PREFIX: u64 = 0xc3 << 56;
+    const V3_CHURN_PREFIX: u64 = 0xc7 << 56;
+    const SEED_MASK: u64 = (1 << 56) - 1;
 
     /// The run `churn:<seed>`, which adds, promotes, removes and replaces members under other
     /// faults. Only the low 56 bits of `seed` count.
@@ -141,18 +145,41 @@ impl Run {
     pub const fn churn(seed: u64) -> Self {
         Self {
             profile: Profile::Swarm,
-            seed: Self::CHURN_PREFIX | (seed & Self::CHURN_SEED_MASK),
+            seed: Self::CHURN_PREFIX | (seed & Self::SEED_MASK),
         }
     }
 
+    /// The run `v3-<profile>:<seed>`, in which every second client uses the v3 API. Only the low 56
+    /// bits of the seed count.
+    #[must_use]
+    pub fn with_v3(self) -> Self {
+        let prefix = if self.is_churn() {
+            Self::V3_CHURN_PREFIX
+        } else {
+            Self::V3_PREFIX
+        };
+        Self {
+            seed: prefix | (self.seed & Self::SEED_MASK),
+            ..self
+        }
+    }
+
+    pub(crate) fn has_v3(self) -> bool {
+        self == self.with_v3()
+    }
+
     fn is_churn(self) -> bool {
-        self == Self::churn(self.seed)
+        self.profile == Profile::Swarm
+            && matches!(
+                self.seed & !Self::SEED_MASK,
+                Self::CHURN_PREFIX | Self::V3_CHURN_PREFIX
+            )
     }
 
     /// The seed as it appears in the run's name.
     pub(crate) fn number(self) -> u64 {
-        if self.is_churn() {
-            self.seed & Self::CHURN_SEED_MASK
+        if self.is_churn() || self.has_v3() {
+            self.seed & Self::SEED_MASK
         } else {
             self.seed
         }
@@ -166,7 +193,8 @@ impl fmt::Display for Run {
         } else {
             self.profile.name()
         };
-        write!(f, "{profile}:{}", self.number())
+        let prefix = if self.has_v3() { "v3-" } else { "" };
+        write!(f, "{prefix}{profile}:{}", self.number())
     }
 }
 
@@ -189,6 +217,9 @@ impl FromStr for Run {
 
     /// `<profile>:<seed>`, or a seed of the swarm.
     fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(base) = text.strip_prefix("v3-") {
+            return base.parse().map(Self::with_v3);
+        }
         let (profile, seed) = text.split_once(':').unwrap_or(("swarm", text));
         let seed = seed
             .parse()
@@ -291,9 +322,10 @@ impl Options {
             options.dials.set(kind.fault, 0);
         }
         options.direct(&mut draw(6));
-        options
-            .dials
-            .set(Fault::P9, upgrades(run.profile, &mut draw(10)));
+        options.dials.set(Fault::P9, upgrades(run, &mut draw(10)));
+        if run.has_v3() {
+            options.clients = options.clients.max(2);
+        }
         if options.members == 1 && options.dials.on(Fault::D12) {
             // Who is alone with a full disk has nobody to hand over to: it refuses as soon as its
             // log needs a segment, which it should do before there is room again.
@@ -312,6 +344,16 @@ impl Options {
     /// Whether the members change during the run.
     pub(crate) fn has_churn(&self) -> bool {
         self.run.is_churn()
+    }
+
+    /// Whether a client uses the v3 API. The extra client that probes the cluster never does.
+    pub(crate) fn speaks_v3(&self, client: usize) -> bool {
+        self.run.has_v3() && client < self.clients && client.is_multiple_of(2)
+    }
+
+    /// Whether this is a mixed run that stays within the replicated history limits.
+    pub(crate) fn keeps_history(&self) -> bool {
+        self.run.has_v3() && self.settings.history_bytes == Settings::default().history_bytes
     }
 
     /// The longest election timeout, E.
@@ -493,12 +535,15 @@ impl Options {
     }
 }
 
-/// The intensity of P9. One run in four starts in cluster format 1, and at the lowest intensity
-/// usually stays there.
-fn upgrades(profile: Profile, draw: &mut Draw) -> u64 {
+/// The intensity of P9. One run in four starts in an old format, and at the lowest intensity
+/// usually stays there. Mixed runs upgrade quickly, since their v3 clients must wait for that.
+fn upgrades(run: Run, draw: &mut Draw) -> u64 {
     // The bound of T4 leaves no time for additional restarts.
-    if profile == Profile::LeaderKiller || !draw.one_in(4) {
+    if run.profile == Profile::LeaderKiller || !draw.one_in(4) {
         return 0;
+    }
+    if run.has_v3() {
+        return 100;
     }
     *draw.pick(&[1, 30, 60, 100])
 }
@@ -637,6 +682,8 @@ mod tests {
         for profile in Profile::ALL {
             let run = Run { profile, seed: 7 };
             assert_eq!(run.to_string().parse(), Ok(run));
+            assert_eq!(run.with_v3().to_string(), format!("v3-{run}"));
+            assert_eq!(format!("v3-{run}").parse(), Ok(run.with_v3()));
         }
         assert_eq!(
             "12".parse(),

@@ -11,7 +11,7 @@ use quorate_sim::faults::kind::Fault;
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::run::{Instrumentation, Report, planned, run, run_plan, run_with};
-use quorate_sim::search::sweep::explained;
+use quorate_sim::search::sweep::{default_run, explained};
 use quorate_sim::trace::coverage::{Marks, Reach};
 use quorate_sim::trace::timeline::Span;
 
@@ -61,6 +61,19 @@ fn twice(run_of: Run) -> Result<(), String> {
         .map_err(|violation| format!("{run_of}: {violation}"))
 }
 
+/// Runs a seed, then replays its plan with the checks off and compares the traces.
+fn replayed(name: Run) -> Result<Report, String> {
+    let (report, plan) = planned(Options::new(name), Instrumentation::default());
+    held(&report, |look| run(name, look))?;
+    let unchecked = Instrumentation {
+        checks: false,
+        ..Instrumentation::default()
+    };
+    let again = run_plan(&Plan::parse(&plan.to_string())?, unchecked);
+    determinism::equal(report.hash, again.hash).map_err(|error| format!("{name}: {error}"))?;
+    Ok(report)
+}
+
 fn swarm(seeds: std::ops::Range<u64>) -> Vec<Run> {
     let profile = Profile::Swarm;
     seeds.map(|seed| Run { profile, seed }).collect()
@@ -106,16 +119,23 @@ fn churn_passes_and_replays_from_its_plan_with_checks_off() {
     let runs: Vec<Run> = (0..30).map(Run::churn).collect();
     assert_eq!(runs[7].to_string(), "churn:7");
     assert_eq!("churn:7".parse(), Ok(runs[7]));
+    each(&runs, |name| replayed(name).map(drop));
+}
+
+#[test]
+fn mixed_v2_and_v3_runs_pass_and_reach_every_v3_mark() {
+    let runs: Vec<Run> = (0..75).map(|seed| default_run(seed).with_v3()).collect();
+    assert_eq!(runs[3].to_string(), "v3-churn:3");
+    let marks = Mutex::new(Marks::default());
     each(&runs, |name| {
-        let (report, plan) = planned(Options::new(name), Instrumentation::default());
-        held(&report, |look| run(name, look))?;
-        let unchecked = Instrumentation {
-            checks: false,
-            ..Instrumentation::default()
-        };
-        let replayed = run_plan(&Plan::parse(&plan.to_string())?, unchecked);
-        determinism::equal(report.hash, replayed.hash).map_err(|error| format!("{name}: {error}"))
+        let report = replayed(name)?;
+        marks.lock().expect("no panic").merge(&report.marks);
+        Ok(())
     });
+    assert_eq!(
+        marks.into_inner().expect("no panic").missing_v3(),
+        [] as [&str; 0]
+    );
 }
 
 #[test]
@@ -170,7 +190,9 @@ fn an_optimised_build_runs_alike() {
         cargo
     };
     assert!(cargo("build").status().expect("cargo runs").success());
-    each(&swarm(1..65), |name| alike(cargo("run").arg("--"), name));
+    each(&Vec::from_iter((1..65).map(default_run)), |name| {
+        alike(cargo("run").arg("--"), name)
+    });
 }
 
 /// X3: neither the process nor the directory nor the environment make a difference.

@@ -196,9 +196,11 @@ fn events_are_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     // What is below the floor already was applied and dropped in one step.
     let first = before.next().max(store.oldest());
     for index in first.0..=counter.0 {
-        let event = store.event(Revision(index));
+        let event = store.event(Revision(index)).map(Event::to_v2);
         let (ledger, model) = (&checks.ledger, &checks.model);
-        checks.events.shows(seat, index, event, ledger, model)?;
+        checks
+            .events
+            .shows(seat, index, event.as_ref(), ledger, model)?;
         if let Some(event) = event
             && event.action == Action::Expire
             && event.node.is_directory()

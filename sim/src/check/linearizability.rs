@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_core::raft::Payload;
+use quorate_core::store::v3::Request;
 use quorate_core::store::{
     Body, ClientRequest, Command, Consistency, Content, Header, Operation, Query, Refusal,
     Response, Scope, StoreError,
@@ -15,6 +16,7 @@ use quorate_core::{Index, RequestError};
 
 use super::forwarding::drawn;
 use super::rule::{Commit, Rules};
+use super::v3::request::{Access, is_internal};
 use super::{Checks, Verdict, Violation, ensure};
 use crate::check::ledger::Ledger;
 use crate::check::model::{Answer, Model};
@@ -27,7 +29,7 @@ pub(super) const RULES: Rules = Rules {
 /// What a client asks for.
 #[derive(Clone, Debug)]
 pub enum Asked {
-    /// A change.
+    /// A v2 write, or any v3 call.
     Write(Arc<Command>),
     /// An answer.
     Read(Query),
@@ -176,16 +178,12 @@ impl Witness {
         let Some(index) = self.holds(operation, seat, &open, result, ledger, model)? else {
             return Ok(());
         };
-        match &open.asked {
-            Asked::Write(_) => {
-                self.acknowledged = self.acknowledged.max(index);
-                self.shown = self.shown.max(index);
-            }
-            Asked::Read(query) => {
-                if query.consistency == Consistency::Linearizable {
-                    self.shown = self.shown.max(index);
-                }
-            }
+        let access = Access::of(&open.asked);
+        if !access.is_read() {
+            self.acknowledged = self.acknowledged.max(index);
+        }
+        if access != Access::LocalRead {
+            self.shown = self.shown.max(index);
         }
         Ok(())
     }
@@ -243,14 +241,26 @@ impl Witness {
         ensure(index <= ledger.last(), "L6", &[seat], || {
             format!("n{seat} responds at uncommitted index {index}: {result:?}")
         })?;
+        // The content of a v3 response is checked when the member produces it (A1).
+        let access = Access::of(asked);
         match asked {
+            Asked::Write(command) if access.is_read() => {
+                ensure(
+                    index >= floor || access == Access::LocalRead,
+                    "R17",
+                    &[seat],
+                    || format!("n{seat} serves {command:?} at {index} after {floor} was visible"),
+                )?;
+            }
             Asked::Write(command) => {
                 ensure(index > floor, "L3", &[seat], || {
                     format!(
                         "{command:?} is at {index}, but {floor} was visible before its invocation"
                     )
                 })?;
-                self.write(operation, seat, command, header, outcome, ledger, model)?;
+                if access == Access::Write {
+                    self.write(operation, seat, command, header, outcome, ledger, model)?;
+                }
             }
             Asked::Read(query) => read(seat, query, floor, header, outcome, model)?,
         }
@@ -285,7 +295,7 @@ impl Witness {
             format!("{command:?} has no sequence number but was rejected as expired")
         })?;
         let own = ledger.get(index).is_some_and(|entry| match &entry.payload {
-            Payload::Command(committed) => as_asked(committed) == **command,
+            Payload::Command(committed) => encoded(&as_asked(committed)) == encoded(command),
             Payload::Empty
             | Payload::Expire { .. }
             | Payload::Configuration(_)
@@ -346,7 +356,11 @@ const fn concerns_directory(operation: &Operation) -> bool {
         Operation::Put(put) => matches!(put.content, Content::Directory),
         Operation::Append(_) => true,
         Operation::Delete(delete) => matches!(delete.scope, Scope::EmptyDirectory | Scope::Tree),
-        Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => false,
+        Operation::Configure(_)
+        | Operation::Publish(_)
+        | Operation::Authorize(_)
+        | Operation::V3(_)
+        | Operation::Guarded { .. } => false,
     }
 }
 
@@ -423,8 +437,15 @@ fn place(number: u64) -> usize {
     usize::try_from(number).expect("runs are short")
 }
 
+/// Identifies a command, apart from what the receiving member fills in.
 fn encoded(command: &Command) -> Vec<u8> {
-    postcard::to_allocvec(command).expect("a command encodes")
+    let mut command = command.clone();
+    if let Operation::V3(call) = &mut command.operation
+        && let Request::Grant { id, ttl } = &mut call.request
+    {
+        (*id, *ttl) = (0, 0);
+    }
+    postcard::to_allocvec(&command).expect("a command encodes")
 }
 
 fn commands_were_asked_for(checks: &mut Checks, commit: &Commit) -> Verdict {
@@ -436,6 +457,9 @@ fn commands_were_asked_for(checks: &mut Checks, commit: &Commit) -> Verdict {
         return ensure(change.index == 1 || change.removes(), "L5", &[], || {
             format!("{change:?} shifts the indexes of a cluster that is not new")
         });
+    }
+    if matches!(payload, Payload::Command(command) if is_internal(command)) {
+        return Ok(());
     }
     let done = checks.model.is_done(commit.index);
     checks.witness.commits(payload, done)?;

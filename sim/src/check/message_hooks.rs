@@ -10,6 +10,7 @@ use super::election::{self, Election, Untouched};
 use super::linearizability::Asked;
 use super::rule::{Sent, enforce};
 use super::traffic::{self, Quiet, Traffic};
+use super::v3::marks::V3Mark;
 use super::{Checks, Verdict, integrity, queues, quota, watch};
 use crate::env::clock::Time;
 
@@ -260,6 +261,9 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
+        let change = self.model.change_at(event.id.index().0);
+        let is_from_v3 = change.is_some_and(|it| self.model.v3_response(it.by).is_some());
+        self.model.marks.add_if(is_from_v3, V3Mark::SeenByV2Watch);
         let original = self.events.get(event.id.index().0);
         self.streams.delivers(watch, event, original, &self.model)
     }

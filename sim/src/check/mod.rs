@@ -45,6 +45,7 @@ pub mod state;
 mod storage_hooks;
 pub mod traffic;
 pub mod ttl;
+pub(crate) mod v3;
 mod violation;
 pub mod watch;
 
@@ -111,6 +112,7 @@ pub struct Checks {
     questions: ReadRounds,
     /// Watches.
     pub streams: Streams,
+    v3: v3::State,
     election: Election,
     logs: Logs,
     durability: Durability,
@@ -203,6 +205,7 @@ struct Seat {
     full: bool,
     /// A snapshot is taking the place of its tables.
     switching: bool,
+    v3: v3::Member,
 }
 
 impl Seat {
@@ -260,6 +263,7 @@ impl Checks {
             names: Forwarding::default(),
             questions: ReadRounds::new(seats),
             streams: Streams::default(),
+            v3: v3::State::default(),
             election: Election::new(seats),
             logs: Logs::new(seats),
             durability: Durability::new(seats),
@@ -380,7 +384,11 @@ impl Checks {
                 self.streams.credits(*watch, *credit, counter);
                 self.streams.joins(*watch, open);
             }
-            Input::Credit { watch, events } => self.streams.credits(*watch, *events, counter),
+            Input::Credit { watch, events } => {
+                self.streams.credits(*watch, *events, counter);
+                state.v3.watches.add_credit(*watch, *events);
+            }
+            Input::Unwatch { watch } => state.v3.watches.close(*watch),
             Input::Checkpointed { applied } => {
                 state.needless = Some(applied.index);
                 state.upkeep.saved();
@@ -429,7 +437,6 @@ impl Checks {
             | Input::Read { .. }
             | Input::Cancel { .. }
             | Input::Progress { .. }
-            | Input::Unwatch { .. }
             | Input::Persisted { .. }
             | Input::SnapshotReceived { .. }
             | Input::Transfer { .. } => {}
@@ -453,10 +460,11 @@ impl Checks {
     /// # Errors
     /// E5.
     pub fn holds_everything(&self, seat: usize, replica: &Replica) -> Verdict {
-        if !self.on {
+        let store = replica.store();
+        if !self.on || store.is_mid_entry() {
             return Ok(());
         }
-        let store = replica.store();
+        self.check_v3_state(seat, store)?;
         for path in self.model.paths() {
             let tree = store.get(path, true).ok();
             States::holds(

@@ -125,7 +125,7 @@ impl Checks {
             step.replica.store().applied().index,
             &mut self.seats[step.seat],
         );
-        if index == state.applied && !state.loaded {
+        if index == state.applied && !state.loaded || step.replica.store().is_mid_entry() {
             return Ok(());
         }
         let origin = match (state.installed, state.loaded) {
@@ -157,7 +157,7 @@ impl Checks {
 /// The replica as it will be once its history has caught up with the entries that it has applied.
 pub(crate) fn without_backlog(replica: &Replica) -> Cow<'_, Replica> {
     let mut replica = Cow::Borrowed(replica);
-    while replica.store().has_backlog() {
+    while replica.store().has_backlog() && !replica.store().is_mid_entry() {
         replica.to_mut().work_off_backlog();
     }
     replica

@@ -5,6 +5,7 @@ use quorate_core::store::{Operation, Settings};
 use quorate_core::{Config, Index, Queues};
 
 use super::rule::{Apply, Rest, Rules, Step};
+use super::v3::request::{adds_data, call_in};
 use super::{Checks, Verdict, ensure};
 
 pub(super) const RULES: Rules = Rules {
@@ -116,10 +117,18 @@ pub fn took_in(seat: usize, free: bool) -> Verdict {
 /// `seat` leads, was told that its disk is full, and has put this into its log since.
 ///
 /// # Errors
-/// D12: a write other than a delete or a member announcement.
+/// D12: a write that adds data, other than a member announcement.
 pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
-    let is_write = matches!(&entry.payload, Payload::Command(command)
-        if !matches!(command.operation, Operation::Delete(_) | Operation::Publish(_)));
+    let Payload::Command(command) = &entry.payload else {
+        return Ok(());
+    };
+    let is_write = match call_in(command) {
+        Some(call) => adds_data(&call.request),
+        None => !matches!(
+            command.operation,
+            Operation::Delete(_) | Operation::Publish(_)
+        ),
+    };
     ensure(!is_write, "D12", &[seat], || {
         format!("leader n{seat} accepts {} with a full disk", entry.id)
     })

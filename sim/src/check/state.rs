@@ -404,7 +404,16 @@ fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
             state.kept = Kept::default();
         }
         let kept = Kept::of(apply.replica.store());
-        kept.is_due(apply.seat, &state.kept, model.settings(), (by_count, seen))?;
+        // The slice with the newest v3 revision outlives the limits, hidden from v2.
+        let newest = model.v3.revision_at(apply.index);
+        let is_pinned = kept.slices.first().is_some_and(|first| {
+            first.last_index < kept.oldest
+                && newest > 0
+                && model.v3.revision_at_v2_index(first.last_index.0) == newest
+        });
+        if !is_pinned {
+            kept.is_due(apply.seat, &state.kept, model.settings(), (by_count, seen))?;
+        }
         state.kept = kept;
     }
     Ok(())

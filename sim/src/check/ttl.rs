@@ -335,7 +335,7 @@ pub fn together(
 /// # Errors
 /// T2: something should have gone.
 pub fn overdue(model: &Model, now: Time, working: Working) -> Verdict {
-    for (path, _, lease) in model.leased() {
+    for (path, lease) in model.timers() {
         let left = lease.deadline.since(working.clock);
         let due = working.since + slowest(left) + working.slack;
         ensure(now <= due, "T2", &[], || {
@@ -354,7 +354,7 @@ pub fn overdue(model: &Model, now: Time, working: Working) -> Verdict {
 /// # Errors
 /// T4.
 pub fn churned(model: &Model, ledger: &Ledger, now: Time, least: Duration) -> Verdict {
-    for (path, _, lease) in model.leased() {
+    for (path, lease) in model.timers() {
         let granting = ledger.get(lease.by).expect("granted by a committed entry");
         let lived = now.since(granting.stamped);
         ensure(
@@ -418,10 +418,7 @@ fn scale(span: Duration, times: u128, by: u128) -> Duration {
 
 /// All that has a time to live.
 pub(super) fn leases(model: &Model) -> BTreeMap<Path, Lease> {
-    model
-        .leased()
-        .map(|(path, _, lease)| (path.clone(), lease))
-        .collect()
+    model.timers().collect()
 }
 
 fn snapshots_set_the_clock(checks: &mut Checks, step: &Step<'_>) -> Verdict {
@@ -471,22 +468,27 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
         // Looser than core, so that a harmless change raises no alarm.
         let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.grain);
         together(checks.expired, (entry.id, entry.stamp), interval)?;
-        let gone = checks.model.changes().len() - commit.changes;
+        let gone = checks.model.expired;
         checks.expired = (entry.id, entry.stamp, gone >= limit as usize);
     }
     Ok(())
 }
 
 fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
-    if checks.drifts {
-        return Ok(());
-    }
     let (ledger, grain, window) = (&checks.ledger, checks.grain, checks.window);
     let entry = commit.entry(ledger);
-    let changes = checks.model.changes()[commit.changes..].iter();
-    for change in changes.filter(|change| change.action == Action::Expire) {
-        let lease = change.previous.as_ref().and_then(|node| node.lease);
-        let lease = lease.expect("only what has a lease expires in the model");
+    if checks.drifts || !matches!(entry.payload, Payload::Expire { .. }) {
+        return Ok(());
+    }
+    let changes = checks.model.changes()[commit.changes..]
+        .iter()
+        .filter(|change| change.action == Action::Expire);
+    let ttls = changes.filter_map(|it| Some((it.path.clone(), it.previous.as_ref()?.ttl()?)));
+    let v3 = &checks.model.v3;
+    let leases = v3
+        .leases(Index(commit.index.0 - 1))
+        .filter(|&(id, _)| v3.lease(commit.index, id).is_none());
+    for (path, lease) in ttls.chain(leases.map(|(id, lease)| (Lease::label(id), lease))) {
         let told = |begun: &Committed| {
             let leader = checks.election.leader(begun.id.term)?;
             // C5: a leader whose clock stood still took longer than it knows.
@@ -494,7 +496,7 @@ fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
             let told = checks.answers.elsewhere(lease.by, leader);
             told.filter(|_| is_known)
         };
-        expired(&change.path, lease, ledger, entry, told, grain, window)?;
+        expired(&path, lease, ledger, entry, told, grain, window)?;
     }
     Ok(())
 }

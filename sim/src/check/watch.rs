@@ -161,7 +161,7 @@ impl Streams {
         };
         let seat = of.seat;
         let index = event.id.index().0;
-        let Some(change) = change_at(model, index) else {
+        let Some(change) = model.change_at(index) else {
             let what = format!("{watch} receives uncommitted {event:?}");
             return Err(Violation::new("W2", &[seat], what));
         };
@@ -440,11 +440,6 @@ fn gap(
 ) -> Violation {
     let what = format!("{watch} of {filter:?} skipped {missed:?} between {from} and {to}");
     Violation::new(id, &[of.seat], what)
-}
-
-fn change_at(model: &Model, index: u64) -> Option<&Change> {
-    let place = usize::try_from(index.checked_sub(1)?).ok()?;
-    model.changes().get(place)
 }
 
 fn streams_cross_snapshots(checks: &mut Checks, step: &Step<'_>) -> Verdict {

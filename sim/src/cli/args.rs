@@ -99,6 +99,7 @@ pub(crate) enum Command {
         #[arg(long)]
         fail_fast: bool,
         /// Use only this profile [default: 70% swarm, 10% churn, the other profiles in turn].
+        /// `v3-PROFILE` adds v3 clients to one profile, and `v3` to all of the default mix.
         #[arg(long)]
         profile: Option<String>,
     },

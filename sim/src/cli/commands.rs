@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::check::determinism;
 
-use quorate_sim::options::{Options, Run};
+use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::report::diagram;
 use quorate_sim::run::{
@@ -339,6 +339,13 @@ fn run_many(
     fail_fast: bool,
 ) -> io::Result<bool> {
     let (profile, from) = match profile {
+        Some(name) if name == "v3" => {
+            let first = Run {
+                profile: Profile::Swarm,
+                seed: from,
+            };
+            (None, first.with_v3().seed)
+        }
         Some(name) => {
             let first: Run = format!("{name}:{from}").parse().map_err(io::Error::other)?;
             (Some(first.profile), first.seed)

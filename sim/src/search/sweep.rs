@@ -64,7 +64,11 @@ impl Totals {
         if self.passed + self.failed < SEEDS {
             return Vec::new();
         }
-        let marks = self.marks.missing(Reach::Due).into_iter();
+        let marks = self
+            .marks
+            .missing(Reach::Due)
+            .into_iter()
+            .chain(self.marks.missing_v3());
         let faults = kinds().filter(|kind| self.counters.of(kind.fault) == 0);
         let faults = faults.map(|kind| kind.fault.to_string());
         marks.map(str::to_owned).chain(faults).collect()
@@ -84,9 +88,9 @@ impl Totals {
     }
 }
 
-/// Runs the seeds `from..from + seeds` of `profile` on all processors. Without a profile, one seed
-/// in ten is a `churn` run and [`usual`] picks the others. Calls `failed` for each failure and
-/// `told` after each seed. With `fail_fast`, stops at the first failure.
+/// Runs the seeds `from..from + seeds` of `profile` on all processors. Without a profile,
+/// [`default_run`] picks each run. Calls `failed` for each failure and `told` after each seed. With
+/// `fail_fast`, stops at the first failure.
 pub fn sweep(
     profile: Option<Profile>,
     from: u64,
@@ -109,11 +113,7 @@ pub fn sweep(
                     };
                     let seed = from + taken;
                     let name = match profile {
-                        None if seed % 10 == 3 => Run::churn(seed),
-                        None => Run {
-                            profile: usual(seed),
-                            seed,
-                        },
+                        None => default_run(seed),
                         Some(profile) => Run { profile, seed },
                     };
                     let begun = Instant::now();
@@ -158,6 +158,29 @@ pub fn explained(failure: &Failure, again: impl FnOnce(Instrumentation) -> Repor
     })
 }
 
+/// The run of a seed where no profile is named. One in ten has churn, and two in seven have v3
+/// clients, as does every seed from [`Run::with_v3`].
+#[must_use]
+pub fn default_run(seed: u64) -> Run {
+    let given = Run {
+        profile: Profile::Swarm,
+        seed,
+    };
+    let seed = given.number();
+    let run = match seed % 10 {
+        3 => Run::churn(seed),
+        _ => Run {
+            profile: usual(seed),
+            seed,
+        },
+    };
+    if given.has_v3() || seed % 7 < 2 {
+        run.with_v3()
+    } else {
+        run
+    }
+}
+
 /// The profile of a seed where none is named.
 #[must_use]
 pub fn usual(seed: u64) -> Profile {
@@ -188,6 +211,7 @@ mod tests {
         }
         assert_eq!(totals.lacking(), [] as [&str; 0], "too few to tell");
         totals.failed = 1;
-        assert_eq!(totals.lacking(), ["two-leaders", "D10"]);
+        let v3 = crate::check::v3::marks::NAMES;
+        assert_eq!(totals.lacking(), [&["two-leaders"], v3, &["D10"]].concat());
     }
 }

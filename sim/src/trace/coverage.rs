@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::check::v3::marks::{NAMES as V3_NAMES, Reached};
+
 /// Whether a sweep can be asked for a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
@@ -135,8 +137,8 @@ impl FromStr for Mark {
     }
 }
 
-/// How many there are.
-const COUNT: usize = TABLE.len();
+/// The number of marks: those of [`TABLE`], then those of v3.
+const COUNT: usize = TABLE.len() + V3_NAMES.len();
 
 /// Whether each was reached in a run; in how many of them, in a sweep.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,6 +159,30 @@ impl Marks {
     /// It is reached, where `is_so`.
     pub const fn add_if(&mut self, is_so: bool, mark: Mark) {
         self.0[mark as usize] |= is_so as u64;
+    }
+
+    pub(crate) fn add_v3(&mut self, reached: &Reached) {
+        for mark in reached.iter() {
+            self.0[TABLE.len() + mark as usize] = 1;
+        }
+    }
+
+    /// The names of the v3 marks that were not reached. All of them are due.
+    #[must_use]
+    pub fn missing_v3(&self) -> Vec<&'static str> {
+        self.counts()
+            .skip(TABLE.len())
+            .filter(|it| it.1 == 0)
+            .map(|it| it.0)
+            .collect()
+    }
+
+    fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        TABLE
+            .iter()
+            .map(|row| row.name)
+            .chain(V3_NAMES.iter().copied())
+            .zip(self.0)
     }
 
     /// In how many runs it was.
@@ -198,15 +224,17 @@ impl fmt::Display for Marks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "marks reached: {} of {COUNT}", self.reached())?;
         let mut mark = ":";
-        for row in TABLE.iter().filter(|row| self.contains(row.mark)) {
-            write!(f, "{mark} {}={}", row.name, self.of(row.mark))?;
+        for (name, runs) in self.counts().filter(|it| it.1 > 0) {
+            write!(f, "{mark} {name}={runs}")?;
             mark = "";
         }
-        for (reach, title) in [
-            (Reach::Due, "not reached"),
-            (Reach::NotYet, "cannot be reached yet"),
+        for (missing, title) in [
+            (
+                [self.missing(Reach::Due), self.missing_v3()].concat(),
+                "not reached",
+            ),
+            (self.missing(Reach::NotYet), "cannot be reached yet"),
         ] {
-            let missing = self.missing(reach);
             if !missing.is_empty() {
                 write!(f, "\n  {title}: {}", missing.join(" "))?;
             }
@@ -224,7 +252,7 @@ mod tests {
     #[test]
     fn every_mark_has_a_place_and_a_name_of_its_own() {
         let names: BTreeSet<_> = TABLE.iter().map(|row| row.name).collect();
-        assert_eq!(names.len(), COUNT);
+        assert_eq!(names.len(), TABLE.len());
         for (place, row) in TABLE.iter().enumerate() {
             assert_eq!(row.mark as usize, place);
             assert_eq!(row.name.parse(), Ok(row.mark));

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use quorate_core::raft::{Entry, Payload};
+use quorate_core::store::v3::WatchUpdate;
 use quorate_core::store::{
     Body, Command, Compare, Consistency, Content, Event, Filter, Operation, Query, Response, Scope,
     Tree, When,
@@ -10,6 +11,7 @@ use quorate_core::store::{
 use quorate_core::{LogId, RequestError, Revision};
 
 use crate::check::linearizability::Asked;
+use crate::check::v3::request::Access;
 
 /// The longest text; the rest of it is cut off.
 const LONGEST: usize = 240;
@@ -20,7 +22,7 @@ pub fn asked(asked: &Asked) -> (String, String, bool) {
     match asked {
         Asked::Write(command) => {
             let (what, key) = self::command(command);
-            (what, key, true)
+            (what, key, !Access::of(asked).is_read())
         }
         Asked::Read(query) => (question(query), query.path.to_string(), false),
     }
@@ -66,6 +68,8 @@ pub fn command(command: &Command) -> (String, String) {
             };
             (what, path)
         }
+        Operation::V3(call) => return (cut(format!("v3 {:?}", call.request)), String::new()),
+        Operation::Guarded { .. } => return ("guarded write".to_owned(), String::new()),
         Operation::Configure(_) => return ("settings".to_owned(), String::new()),
         Operation::Publish(publish) => return (format!("publish {}", publish.name), String::new()),
         Operation::Authorize(edits) => return (cut(format!("authorize {edits:?}")), String::new()),
@@ -155,6 +159,22 @@ pub fn event(event: &Event) -> String {
     let value = value.map_or(String::new(), |value| format!(" = {value}"));
     let (action, path) = (event.action, &event.path);
     cut(format!("{action} {path}{value} at {}", event.id.index()))
+}
+
+/// An update of a v3 watch.
+pub(crate) fn v3_update(update: &WatchUpdate) -> String {
+    let WatchUpdate::Events(batch) = update else {
+        return format!("{update:?}");
+    };
+    let events = batch.events().map(|event| {
+        let action = if event.is_delete { "delete" } else { "put" };
+        format!(
+            "{action} {} at {}",
+            event.kv.key.escape_ascii(),
+            event.kv.mod_revision
+        )
+    });
+    cut(Vec::from_iter(events).join(", "))
 }
 
 /// What a watcher wants.

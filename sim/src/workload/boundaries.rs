@@ -44,7 +44,10 @@ pub(super) fn apply(wish: &mut Wish, draw: &mut Draw) {
             settings.history_age = duration(draw);
             settings.requests_max = number(draw);
         }
-        Operation::Publish(_) | Operation::Authorize(_) => {}
+        Operation::Publish(_)
+        | Operation::Authorize(_)
+        | Operation::V3(_)
+        | Operation::Guarded { .. } => {}
     }
 }
 

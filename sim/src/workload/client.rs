@@ -4,18 +4,22 @@
 //! Clients react only to responses, never to checker state.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::store::{Body, ClientRequest, Consistency, Event, Filter, Path, Response, Value};
+use quorate_core::store::{
+    Body, ClientRequest, Consistency, Event, Filter, Operation, Path, Response, Value,
+};
 use quorate_core::{EndReason, NodeId, RequestError, Revision, WatchId};
 use serde::{Deserialize, Serialize};
 
 use crate::check::linearizability::Asked;
+use crate::check::v3::request::Access;
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::FaultSite;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
-use crate::workload::{Memory, Wish, wish};
+use crate::workload::{Memory, Wish, contend, v3, wish};
 
 /// Open watches of one client; one more closes the oldest.
 const STREAMS_MAX: usize = 4;
@@ -39,6 +43,7 @@ pub struct Client {
     pub streams: BTreeMap<u64, Stream>,
     /// What it has seen.
     pub memory: Memory,
+    pub(crate) v3: v3::Memory,
     /// Of its numbered requests: the last one.
     sequence: u64,
     /// K4: so often it died.
@@ -146,6 +151,7 @@ impl Client {
             pending: None,
             streams: BTreeMap::new(),
             memory: Memory::default(),
+            v3: v3::Memory::default(),
             sequence: 0,
             lives: 0,
             favourite: number % options.members,
@@ -165,17 +171,52 @@ impl Client {
         let client = self.number as u64;
         let mut draw = seed.draw(Purpose::Workload, client, number);
         let name = self.name(options, number, &mut draw);
-        let mix = &options.mix;
-        let mut wish = wish(mix, paths, client, number, &self.memory, name, &mut draw);
         let mut apart = seed.draw(Purpose::Wish, client, number);
-        if apart.percent(dials.scale(Fault::K8, 20)) {
-            wish.swell(apart.place(4_000));
-        }
-        let text = format!("{client}.{number}");
-        wish.vary(&self.memory, &text, &options.settings, &mut apart);
-        if apart.one_in(30) {
-            super::boundaries::apply(&mut wish, &mut apart);
-        }
+        let padding = apart
+            .percent(dials.scale(Fault::K8, 20))
+            .then(|| apart.place(4_000));
+        let tag = format!("{client}.{number}");
+        let wish = if options.speaks_v3(self.number) {
+            let mut generator = v3::Generator {
+                paths,
+                memory: &mut self.v3,
+                tag,
+                padding: padding.unwrap_or(0),
+                keeps_history: options.keeps_history(),
+                draw: &mut draw,
+            };
+            generator.wish(
+                &mut seed.draw(Purpose::Workload, u64::MAX, 0),
+                name,
+                self.memory.authorized,
+            )
+        } else if options.run.has_v3() && apart.percent(15) {
+            contend(&self.memory, &tag, name, &mut draw)
+        } else {
+            let mut wish = wish(
+                &options.mix,
+                paths,
+                client,
+                number,
+                &self.memory,
+                name,
+                &mut draw,
+            );
+            if let Some(bytes) = padding {
+                wish.swell(bytes);
+            }
+            wish.vary(&self.memory, &tag, &options.settings, &mut apart);
+            if apart.one_in(30) {
+                super::boundaries::apply(&mut wish, &mut apart);
+            }
+            if options.keeps_history()
+                && let Wish::Write(command) = &mut wish
+                && let Operation::Configure(settings) = &mut Arc::make_mut(command).operation
+            {
+                settings.clone_from(&options.settings);
+            }
+            wish
+        };
         let (mut seat, mut pace) = (self.favourite, (1_000, Duration::ZERO));
         let mut early = 0;
         match &wish {
@@ -315,8 +356,10 @@ impl Client {
         self.favourite = draw.place(options.members);
         let persists = self.is_persistent;
         let repeatable = match &pending.asked {
-            Asked::Write(command) => command.client.is_some() && (persists || draw.percent(80)),
-            Asked::Read(_) => draw.percent(50),
+            Asked::Write(command) if Access::of(&pending.asked) == Access::Write => {
+                command.client.is_some() && (persists || draw.percent(80))
+            }
+            Asked::Write(_) | Asked::Read(_) => draw.percent(50),
         };
         let is_elsewhere = |draw: &mut Draw| draw.percent(here.dials().scale(Fault::K2, 100));
         if pending.is_named() && options.members > 1 {
@@ -343,6 +386,7 @@ impl Client {
     pub fn dies(&mut self) {
         self.pending = None;
         self.memory = Memory::default();
+        self.v3 = v3::Memory::default();
         self.sequence = 0;
         self.lives += 1;
     }

@@ -301,7 +301,11 @@ impl Wish {
                     delete.path = Path::root();
                 }
             }
-            Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => {}
+            Operation::Configure(_)
+            | Operation::Publish(_)
+            | Operation::Authorize(_)
+            | Operation::V3(_)
+            | Operation::Guarded { .. } => {}
         }
         if draw.one_in(80) {
             command.operation = Operation::Authorize(edits(name, draw));
@@ -334,7 +338,9 @@ fn value_of(operation: &mut Operation) -> Option<&mut Value> {
         | Operation::Delete(_)
         | Operation::Configure(_)
         | Operation::Publish(_)
-        | Operation::Authorize(_) => None,
+        | Operation::Authorize(_)
+        | Operation::V3(_)
+        | Operation::Guarded { .. } => None,
     }
 }
 
@@ -549,6 +555,40 @@ pub fn wish(
     }))
 }
 
+/// The key for which the clients of a mixed run compete by compare-and-swap.
+pub(super) fn contended_key() -> Path {
+    Path::root().child(b"lock")
+}
+
+/// Reads [`contended_key`], or swaps the value that was last seen there for `value`.
+pub(super) fn contend(
+    memory: &Memory,
+    value: &str,
+    client: Option<ClientRequest>,
+    draw: &mut Draw,
+) -> Wish {
+    let path = contended_key();
+    if draw.percent(50) {
+        return Wish::Read(Query {
+            path,
+            recursive: false,
+            consistency: Consistency::Linearizable,
+        });
+    }
+    let when = When::Matches(memory.compare(&path));
+    let operation = Operation::Put(Put {
+        path,
+        content: Content::Value(value.into()),
+        when,
+        ttl: None,
+    });
+    Wish::Write(Arc::new(Command {
+        client,
+        admitted: None,
+        operation,
+    }))
+}
+
 fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) -> Wish {
     let recursive = draw.percent(50);
     let path = match draw.below(4) {
@@ -571,7 +611,7 @@ fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) 
 }
 
 /// One of the paths, the first ones more often: the n-th about once in n times.
-fn choose(paths: &[Path], draw: &mut Draw) -> Path {
+pub(super) fn choose(paths: &[Path], draw: &mut Draw) -> Path {
     let end = draw.place(paths.len());
     let skewed = draw.place(end + 1);
     paths[skewed].clone()

@@ -3,5 +3,6 @@
 mod boundaries;
 pub mod client;
 mod generator;
+pub(crate) mod v3;
 
 pub use generator::*;

@@ -277,7 +277,7 @@ impl World {
         let fails = draw.percent(self.fates.dials.scale(Fault::D10, 30));
         let place = Place::Node(seat);
         let events = if self.fates.strikes(Fault::D10, place, count, fails) {
-            self.checks.streams.unreadable(seat);
+            self.checks.history_unreadable(seat);
             Err(HistoryLost)
         } else {
             read_slice(&SimFiles::new(self.nodes[seat].disk.clone()), slice)

@@ -188,6 +188,7 @@ impl World {
                 return Ok(());
             }
         }
+        self.drain_v3_updates(seat)?;
         if let Some(process) = self.nodes[seat].process() {
             let jobs = (process.received.len(), process.reading.len());
             self.checks.rests(self.now, seat, &process.replica, jobs)?;
@@ -207,8 +208,11 @@ impl World {
         };
         let writes = process.requests.values().filter(|it| it.handed.is_some());
         let writes = writes.count();
-        let reads = process.requests.len() - writes;
+        let reads = process.pending_reads();
         queues::waiting(seat, (writes, reads), &self.options.config)?;
+        if process.replica.store().is_mid_entry() {
+            return Ok(());
+        }
         let has = process.replica.store().revision();
         for caller in process.requests.values() {
             if let Asked::Read(query) = &caller.letter.asked

@@ -23,6 +23,7 @@ mod snapshots;
 mod timeline;
 mod unknown_peers;
 mod upgrade;
+mod v3;
 mod watchdog;
 mod watches;
 
@@ -211,7 +212,8 @@ impl World {
                 options.config.clone(),
             ),
             fates,
-            history: History::new(checks, &options.settings),
+            // The black-box checker knows only v2.
+            history: History::new(checks && !options.run.has_v3(), &options.settings),
             tally: Tally::default(),
             issued: 0,
             watches: 0,

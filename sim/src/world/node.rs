@@ -13,6 +13,7 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::check::v3::request::Access;
 use crate::env::clock::{Clock, Time};
 use crate::env::disk::{Disk, Job, LatencyModel, SimFiles};
 use crate::env::snapshot::{Incoming, SnapshotData};
@@ -381,6 +382,14 @@ impl Process {
             requests: BTreeMap::new(),
             watches: BTreeMap::new(),
         }
+    }
+
+    /// The number of unanswered reads of either API.
+    pub(super) fn pending_reads(&self) -> usize {
+        self.requests
+            .values()
+            .filter(|it| it.handed.is_none() && Access::of(&it.letter.asked).is_read())
+            .count()
     }
 
     /// Whether it reads history back, or may ask for some in the turn that it is about to take.

@@ -6,7 +6,7 @@
 use std::num::NonZeroUsize;
 
 use quorate_core::store::{Body, Event, Response, slices_to_evict};
-use quorate_core::{Input, Policy, RequestError, RequestId, WatchId};
+use quorate_core::{AutoCompaction, Input, Policy, RequestError, RequestId, WatchId};
 
 use super::World;
 use crate::rng::{Draw, Purpose};
@@ -35,6 +35,9 @@ impl World {
             policy.full_disk_allowance = *draw.pick(&[0, 200, 1_000]);
             policy.lazy_listings = true;
             policy.reserve_first_indexes = true;
+            if self.options.run.has_v3() && draw.one_in(4) {
+                policy.auto_compaction = Some(AutoCompaction::Periodic(self.options.unit() * 5));
+            }
         }
         policy
     }

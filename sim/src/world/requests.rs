@@ -9,6 +9,7 @@ use quorate_core::{Input, NodeId, RequestError, RequestId};
 
 use super::World;
 use crate::check::linearizability::{Asked, is_refusal};
+use crate::check::v3::request::Access;
 use crate::check::{Checks, Verdict, Violation, quota};
 use crate::env::clock::{Time, nanos};
 use crate::faults::kind::Fault;
@@ -238,8 +239,10 @@ impl World {
         process.taken += 1;
         let request = RequestId(process.taken);
         let handed = match asked {
-            Asked::Write(command) => Some(self.checks.witness.hands_in(command)),
-            Asked::Read(_) => None,
+            Asked::Write(command) if Access::of(asked) == Access::Write => {
+                Some(self.checks.witness.hands_in(command))
+            }
+            Asked::Write(_) | Asked::Read(_) => None,
         };
         let caller = Caller {
             letter: letter.clone(),
@@ -259,7 +262,13 @@ impl World {
             Asked::Write(command) => {
                 let command = (**command).clone();
                 self.set_quota(letter);
-                self.input(seat, Input::Propose { request, command })?;
+                match asked.v3() {
+                    // Only a proposal can carry a request ID.
+                    Some(call) if command.client.is_none() => {
+                        self.submit_v3(seat, request, &command, call)?
+                    }
+                    Some(_) | None => self.input(seat, Input::Propose { request, command })?,
+                }
                 self.got_to_do(seat)
             }
             Asked::Read(query) => {
@@ -282,12 +291,19 @@ impl World {
             return Err(Violation::new("L3", &[seat], what));
         };
         let (operation, attempt) = (letter.operation, letter.attempt);
-        let is_busy = handed.is_none() && result == Err(RequestError::Busy);
-        let questions = process.requests.values().filter(|c| c.handed.is_none());
-        let open = is_busy.then(|| questions.count());
-        let now = self.now;
-        self.checks.replies(now, seat, request, &result, open)?;
-        if quota::is_exceeded(&result) {
+        let is_read = Access::of(&letter.asked).is_read();
+        let open = (is_read && result == Err(RequestError::Busy)).then(|| process.pending_reads());
+        let (mut is_capable, mut is_v3_read) = (true, false);
+        if let (Some(call), Ok(response)) = (letter.asked.v3(), &result) {
+            is_capable = self.complete_v3(seat, letter.client, request, call, response.header)?;
+            is_v3_read = is_read;
+        }
+        // Those two replies look like the acknowledgement of a write, but are none.
+        if is_capable && !is_v3_read {
+            self.checks
+                .replies(self.now, seat, request, &result, open)?;
+        }
+        if !is_capable || quota::is_exceeded(&result) {
             // From here on it counts like any write that was refused before reaching the log.
             result = Err(RequestError::Busy);
         }

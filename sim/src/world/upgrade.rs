@@ -1,6 +1,6 @@
 //! Software versions, the peer handshake that announces them, and rolling upgrades (P9).
 //!
-//! The old version is the current replica limited to cluster format 1.
+//! The old version is the current replica limited to cluster format 1 or 2.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use quorate_core::{Input, Opening};
 
 use super::World;
 use super::node::disk_id;
+use crate::check::v3::request::call_in;
 use crate::check::{Verdict, Violation, ensure};
 use crate::faults::kind::Fault;
 use crate::options::Options;
-use crate::rng::Draw;
+use crate::rng::{Draw, Purpose, Seed};
 
 /// The highest cluster format that a node's software supports.
 #[derive(Clone, Copy, Debug)]
@@ -29,9 +30,9 @@ pub(super) struct Version {
 }
 
 impl Version {
-    pub(super) const fn initial(options: &Options, seat: usize) -> Self {
+    pub(super) fn initial(options: &Options, seat: usize) -> Self {
         let format = match options.dials.on(Fault::P9) && seat < options.members {
-            true => ClusterFormat::V1,
+            true => old_format(options),
             false => ClusterFormat::LATEST,
         };
         Self {
@@ -41,8 +42,9 @@ impl Version {
         }
     }
 
+    /// Whether it predates membership changes, policies and message lanes.
     pub(super) fn is_old(self) -> bool {
-        self.running < ClusterFormat::LATEST
+        self.running == ClusterFormat::V1
     }
 }
 
@@ -53,9 +55,10 @@ impl World {
             .in_service()
             .into_iter()
             .find(|&it| self.versions[it].installed < ClusterFormat::LATEST);
+        let previous = old_format(&self.options);
         let (seat, format) = match old {
             Some(old) if draw.percent(85) => (old, ClusterFormat::LATEST),
-            _ if self.roster.committed.format() == ClusterFormat::V1 => (seat, ClusterFormat::V1),
+            _ if self.roster.committed.format() <= previous => (seat, previous),
             _ => return Ok(()),
         };
         self.versions[seat].installed = format;
@@ -72,7 +75,9 @@ impl World {
 
     fn force_upgrade(&mut self, seat: usize) {
         self.versions[seat].installed = ClusterFormat::LATEST;
-        if self.versions[seat].is_old() && self.nodes[seat].process().is_some() {
+        if self.versions[seat].running < ClusterFormat::LATEST
+            && self.nodes[seat].process().is_some()
+        {
             self.crash(seat, Some(Duration::from_millis(1)));
         }
     }
@@ -140,14 +145,15 @@ impl World {
         if !self.handshake(from, to) {
             return Ok(false);
         }
-        if self.versions[to].is_old() && needs_format_2(body) {
+        let needed = format_of(body);
+        if self.versions[to].running < needed {
             // A rollback can race with activation. That member must then be upgraded again.
-            let was_upgraded = self.versions[to].highest > ClusterFormat::V1;
+            let was_upgraded = self.versions[to].highest >= needed;
             ensure(
                 was_upgraded || self.is_removed(to),
                 "P9",
                 &[from, to],
-                || format!("n{to} only supports format 1, but n{from} sends it {body:?}"),
+                || format!("n{to} does not support format {needed}, but n{from} sends it {body:?}"),
             )?;
             self.force_upgrade(to);
             return Ok(false);
@@ -168,16 +174,34 @@ impl World {
     }
 }
 
-fn needs_format_2(body: &MessageBody) -> bool {
+/// The format from which a run upgrades.
+fn old_format(options: &Options) -> ClusterFormat {
+    let mut draw = Seed::new(options.run.number()).draw(Purpose::Options, u64::MAX, 0);
+    *draw.pick(&[ClusterFormat::V1, ClusterFormat::V2])
+}
+
+/// The lowest format whose software understands `body`.
+fn format_of(body: &MessageBody) -> ClusterFormat {
     if let MessageBody::Append { entries, .. } = body {
-        return entries
-            .iter()
-            .any(|entry| matches!(entry.payload, Payload::Membership(_)));
+        let formats = entries.iter().filter_map(|entry| match &entry.payload {
+            Payload::Membership(membership) => Some(membership.format()),
+            Payload::Command(command) => call_in(command).map(|_| ClusterFormat::V3),
+            Payload::Empty
+            | Payload::Expire { .. }
+            | Payload::Configuration(_)
+            | Payload::Renew { .. } => None,
+        });
+        return formats.max().unwrap_or(ClusterFormat::V1);
     }
-    matches!(
+    let is_new = matches!(
         body,
         MessageBody::Heartbeat { .. }
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::Membership(_)
-    )
+    );
+    if is_new {
+        ClusterFormat::V2
+    } else {
+        ClusterFormat::V1
+    }
 }

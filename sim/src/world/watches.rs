@@ -39,13 +39,21 @@ impl World {
         let seat = seat.unwrap_or_else(|| draw.place(self.nodes.len()));
         let (filter, since, credit) = (state.filter.clone(), state.next, state.pace.0);
         let once = state.once;
-        self.mark_watch(seat, since);
-        let Some(process) = self.nodes[seat].process_mut() else {
+        let is_v3 = self.options.speaks_v3(client);
+        self.mark_watch(seat, since.filter(|_| !is_v3));
+        // The server opens no v3 watch before activation.
+        let Some(process) = self.nodes[seat]
+            .process_mut()
+            .filter(|it| !is_v3 || it.replica.store().v3_revision() > 0)
+        else {
             let at = self.now + Duration::from_millis(draw.between(20, 500));
             self.queue.push(at, Event::Open { client, stream });
             return Ok(());
         };
         process.watches.insert(watch, (client, stream));
+        if is_v3 {
+            return self.open_v3_watch(seat, client, stream, watch);
+        }
         self.see_watch(seat, watch, || labels::watch(&filter, since));
         self.checks
             .streams
@@ -127,6 +135,9 @@ impl World {
     pub(super) fn ask_mark(&mut self, client: usize, stream: u64, watch: WatchId) -> Verdict {
         let state = self.clients[client].streams.get(&stream);
         match state.and_then(|state| state.open) {
+            Some((open, seat)) if open == watch && self.options.speaks_v3(client) => {
+                self.request_v3_progress(seat, client, watch)
+            }
             Some((open, seat)) if open == watch => self.input(seat, Input::Progress { watch }),
             _ => Ok(()),
         }
@@ -154,8 +165,12 @@ impl World {
         if open != watch {
             return Ok(());
         }
-        state.credit += state.pace.0;
-        let events = state.pace.0;
+        let events = if self.options.speaks_v3(client) {
+            std::mem::take(&mut state.credit)
+        } else {
+            state.credit += state.pace.0;
+            state.pace.0
+        };
         self.input(seat, Input::Credit { watch, events })
     }
 

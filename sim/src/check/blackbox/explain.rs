@@ -176,7 +176,11 @@ fn is_wide(record: &Record) -> bool {
             Operation::Delete(delete) => {
                 matches!(delete.scope, Scope::Tree | Scope::EmptyDirectory)
             }
-            Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => false,
+            Operation::Configure(_)
+            | Operation::Publish(_)
+            | Operation::Authorize(_)
+            | Operation::V3(_)
+            | Operation::Guarded { .. } => false,
         },
     }
 }

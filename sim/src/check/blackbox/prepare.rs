@@ -252,7 +252,11 @@ impl Binder<'_> {
                 append.value.as_ref()
             }
             Operation::Delete(_) => None,
-            Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => return,
+            Operation::Configure(_)
+            | Operation::Publish(_)
+            | Operation::Authorize(_)
+            | Operation::V3(_)
+            | Operation::Guarded { .. } => return,
         };
         if let Some(value) = value.filter(|value| !value.is_empty()) {
             let value = self.names.value(value);
@@ -307,7 +311,11 @@ impl Binder<'_> {
                     store::Scope::Matches(compare) => Scope::Matches(self.compare(compare)),
                 },
             },
-            Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => {
+            Operation::Configure(_)
+            | Operation::Publish(_)
+            | Operation::Authorize(_)
+            | Operation::V3(_)
+            | Operation::Guarded { .. } => {
                 return None;
             }
         })
@@ -574,7 +582,9 @@ impl Binder<'_> {
             Operation::Delete(_)
             | Operation::Configure(_)
             | Operation::Publish(_)
-            | Operation::Authorize(_) => Vec::new(),
+            | Operation::Authorize(_)
+            | Operation::V3(_)
+            | Operation::Guarded { .. } => Vec::new(),
         };
         let seen_first = seen.iter().map(|sighting| sighting.at).min();
         // Of several it may be any that was seen, of an answered write the answered one.

@@ -2,22 +2,30 @@
 //!
 //! It keeps every version of every path, so a response can be checked at any past index.
 
+mod mirror;
+mod mvcc;
 mod node;
 mod requests;
 mod tally;
+mod v3;
 mod weight;
 mod write;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::raft::Payload;
 use quorate_core::store::{Path, Publish, Refusal, Role, Settings, User};
 use quorate_core::{ClusterTime, Index, NodeId};
 
+pub(crate) use mvcc::{KeyEvent, Mvcc};
 pub use node::{Change, Found, Lease, Node};
 use requests::Requests;
 pub use tally::Tally;
+pub(crate) use v3::{V3Response, returns_keys};
+
+use super::v3::marks::Reached;
 
 /// What a command is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +69,19 @@ pub struct Model {
     members: BTreeMap<NodeId, Vec<(Index, Publish)>>,
     /// Users and roles, from each change on.
     users: Vec<Users>,
+    /// The nodes that were below each removed directory, by the v2 index of the removal.
+    removed_below: BTreeMap<u64, Vec<Path>>,
+    /// The number of TTLs and leases that the last expiry entry ended.
+    pub(crate) expired: usize,
+    pub(crate) v3: Mvcc,
+    v3_responses: BTreeMap<Index, V3Response>,
+    /// The revisions that v2 commands made.
+    pub(crate) v2_revisions: BTreeSet<i64>,
+    /// The keys that v2 does not show, because a directory has their path.
+    shadowed: BTreeMap<Path, Node>,
+    /// The directories that v3 created and v2 has not written to or into.
+    transient: BTreeSet<Path>,
+    pub(crate) marks: Reached,
 }
 
 /// Users and roles.
@@ -101,6 +122,14 @@ impl Model {
             kept: vec![0],
             members: BTreeMap::new(),
             users: vec![Users::default()],
+            removed_below: BTreeMap::new(),
+            expired: 0,
+            v3: Mvcc::default(),
+            v3_responses: BTreeMap::new(),
+            v2_revisions: BTreeSet::new(),
+            shadowed: BTreeMap::new(),
+            transient: BTreeSet::new(),
+            marks: Reached::default(),
         }
     }
 
@@ -111,17 +140,26 @@ impl Model {
         self.revisions.push(self.revision());
         self.tallies.push(*self.tallies.last().expect("one more"));
         self.done.push(true);
+        self.v3.begin();
         let answer = match payload {
+            Payload::Membership(membership)
+                if membership.format() >= ClusterFormat::V3 && self.v3.revision == 0 =>
+            {
+                self.activate_v3();
+                None
+            }
             Payload::Empty | Payload::Configuration(_) | Payload::Membership(_) => None,
             Payload::Expire { limit, until } => {
-                let before = self.revision();
-                self.expire(*until, *limit);
-                let expired = self.revision() - before;
-                self.tallied().expires(expired);
+                let (until, limit) = (stamp.min(*until), *limit as usize);
+                let nodes = self.expire(until, limit);
+                let expired = nodes + self.expire_leases(until, limit - nodes);
+                self.tallied().expires(expired as u64);
+                self.expired = expired;
                 None
             }
             Payload::Renew { since } => {
                 self.renew(*since);
+                self.restart_leases(*since);
                 None
             }
             Payload::Command(command) => Some(self.command(command)),
@@ -137,6 +175,9 @@ impl Model {
         };
         self.counted.push(before.max(by_count));
         self.answers.push(answer);
+        self.v3
+            .revisions
+            .set(self.applied(), Some(self.v3.revision));
     }
 
     fn tallied(&mut self) -> &mut Tally {
@@ -191,6 +232,12 @@ impl Model {
     #[must_use]
     pub fn changes(&self) -> &[Change] {
         &self.changes
+    }
+
+    /// The v2 event with this index.
+    pub(crate) fn change_at(&self, index: u64) -> Option<&Change> {
+        self.changes
+            .get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
     /// Cluster time now.
@@ -262,12 +309,26 @@ impl Model {
         paths.filter(move |other| self.node_at(at, other).is_none())
     }
 
-    /// All that lives for a limited time now.
+    /// The nodes that have a v2 TTL now, including shadowed keys.
     pub fn leased(&self) -> impl Iterator<Item = (&Path, &Node, Lease)> {
-        self.versions.iter().filter_map(|(path, versions)| {
-            let node = versions.last()?.1.as_ref()?;
-            Some((path, node, node.lease?))
-        })
+        let visible = self
+            .versions
+            .iter()
+            .filter_map(|(path, it)| Some((path, it.last()?.1.as_ref()?)));
+        visible
+            .chain(&self.shadowed)
+            .filter_map(|(path, node)| Some((path, node, node.ttl()?)))
+    }
+
+    /// The v2 TTLs and v3 leases that run now, each with a path to name it in reports.
+    pub(crate) fn timers(&self) -> impl Iterator<Item = (Path, Lease)> {
+        let leases = self
+            .v3
+            .leases(self.applied())
+            .map(|(id, lease)| (Lease::label(id), lease));
+        self.leased()
+            .map(|(path, _, lease)| (path.clone(), lease))
+            .chain(leases)
     }
 
     /// The answer to a question at `at`.
@@ -298,22 +359,10 @@ impl Model {
                     .split(|&b| b == b'/')
                     .any(|name| name.starts_with(b"_"));
         }
-        // Whoever watches something that went away with its directory is told.
-        let went_along = change.removes() && below(path, &change.path).is_some();
-        went_along && self.was_there(change, path)
-    }
-
-    /// Whether `path` went away with the removal `change`.
-    fn was_there(&self, change: &Change, path: &Path) -> bool {
-        // Of several removals by one entry, each took only what those before it had left; a path
-        // below two of them is below both, and the outer one comes later or takes all.
-        let before = Index(change.by.0 - 1);
-        let taken_earlier = self.changes[..place(change.index - 1)]
-            .iter()
-            .rev()
-            .take_while(|earlier| earlier.by == change.by)
-            .any(|earlier| earlier.path == *path || below(path, &earlier.path).is_some());
-        self.node_at(before, path).is_some() && !taken_earlier
+        // Removing a directory also notifies the watchers of the nodes in it.
+        self.removed_below
+            .get(&change.index)
+            .is_some_and(|removed| removed.contains(path))
     }
 
     /// The entry being applied.

@@ -25,7 +25,7 @@ pub struct Lease {
     pub granted: Duration,
     /// When it is over.
     pub deadline: ClusterTime,
-    /// The entry that granted it.
+    /// The entry that granted it; zero where a node only shows its key's v3 lease.
     pub by: Index,
 }
 
@@ -59,7 +59,31 @@ pub struct Found {
     pub children: Vec<Self>,
 }
 
+impl Lease {
+    /// A v3 lease as v2 shows it on an attached key.
+    pub(super) const fn mirrored(self) -> Self {
+        Self {
+            by: Index::ZERO,
+            ..self
+        }
+    }
+
+    pub(super) fn is_mirrored(&self) -> bool {
+        self.by == Index::ZERO
+    }
+
+    /// The path that stands for a v3 lease in reports.
+    pub(crate) fn label(id: i64) -> Path {
+        Path::root().child(format!("<lease {id}>").as_bytes())
+    }
+}
+
 impl Node {
+    /// Its own v2 TTL, as opposed to a v3 lease.
+    pub(crate) fn ttl(&self) -> Option<Lease> {
+        self.lease.filter(|lease| !lease.is_mirrored())
+    }
+
     /// Whether the store shows the same. Ids of leases are the store's own business.
     #[must_use]
     pub fn agrees(&self, real: &NodeState) -> bool {
@@ -89,9 +113,13 @@ impl Change {
         } else {
             Audience::Nobody
         };
+        if self.path.is_root() {
+            // A key that v2 cannot name only takes an index.
+            return self.index == real.id.index().0 && audience == real.audience.v2();
+        }
         self.index == real.id.index().0
             && self.action == real.action
-            && audience == real.audience
+            && audience == real.audience.v2()
             && self.path == real.path
             && self.node.agrees(&real.node)
             && match (&self.previous, &real.previous) {

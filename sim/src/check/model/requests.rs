@@ -17,6 +17,8 @@ pub(super) struct Kept {
     pub(super) since: ClusterTime,
     pub(super) request: ClientRequest,
     pub(super) answer: Answer,
+    /// The entry that carried the request out.
+    pub(super) origin: Index,
     /// In bytes.
     pub(super) weight: u64,
 }
@@ -33,6 +35,14 @@ pub(super) struct Requests {
 }
 
 impl Requests {
+    /// The entry whose response is kept for `request`.
+    pub(super) fn origin(&self, request: &ClientRequest) -> Option<Index> {
+        self.kept
+            .iter()
+            .find(|kept| same_request(request, &kept.request))
+            .map(|kept| kept.origin)
+    }
+
     /// The answer of an earlier request of this name; `Some(None)` if it is no longer kept. The
     /// entry at `at`, stamped `now`, asks for it.
     pub(super) fn earlier(

@@ -72,7 +72,11 @@ impl Tally {
                 Scope::Key | Scope::EmptyDirectory | Scope::Tree => 4,
                 Scope::Matches(_) => 5,
             },
-            Operation::Configure(_) | Operation::Publish(_) | Operation::Authorize(_) => return,
+            Operation::Configure(_)
+            | Operation::Publish(_)
+            | Operation::Authorize(_)
+            | Operation::V3(_)
+            | Operation::Guarded { .. } => return,
         };
         let counts = if refused {
             &mut self.refused

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use quorate_core::store::v3::Error;
 use quorate_core::store::{ClientRequest, Refusal};
 use quorate_core::{ClusterTime, Index, LeaseId};
 
-use super::{Answer, Change, Lease, Node};
+use super::{Answer, Change, Lease, Node, V3Response, returns_keys};
 
 /// Which of several, or whether there is anything.
 const CHOICE: u64 = 1;
@@ -35,6 +36,17 @@ pub(super) fn of_answer(
         Answer::Refused(refusal, revision) => CHOICE + of_refusal(refusal) + number(*revision),
     };
     of_name(request) + of_arrival(at, stamp) + number(revision) + outcome
+}
+
+/// What a v3 response adds to [`Answer::Done`]. It is stored as the value of a blank event.
+pub(super) fn of_v3((revision, reply): &V3Response) -> u64 {
+    const BLANK_EVENT: u64 = 14;
+    let kept = if returns_keys(reply) {
+        &Err(Error::ResultLost)
+    } else {
+        reply
+    };
+    BLANK_EVENT + bytes(&postcard::to_allocvec(&(revision, kept)).expect("a response encodes"))
 }
 
 /// Of that, the entry that asked for it last, and its stamp.
@@ -69,8 +81,12 @@ fn of_node(node: &Node) -> u64 {
 }
 
 fn of_lease(lease: Lease) -> u64 {
-    // Names of v2 count from there on.
-    number(LeaseId::PRIVATE.0) + span(lease.granted) + number(lease.deadline.0)
+    let id = if lease.is_mirrored() {
+        0
+    } else {
+        LeaseId::PRIVATE.0
+    };
+    number(id) + span(lease.granted) + number(lease.deadline.0)
 }
 
 /// The place of an event in history: no command of v2 makes a second one.

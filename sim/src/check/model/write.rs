@@ -10,6 +10,7 @@ use quorate_core::{ClusterTime, Index};
 
 use super::requests::Kept;
 use super::{Answer, Change, Lease, Model, Node, Versions, place, weight};
+use crate::check::v3::marks::V3Mark;
 
 impl Model {
     pub(super) fn command(&mut self, command: &Command) -> Answer {
@@ -20,6 +21,13 @@ impl Model {
                     .earlier(client, self.here(), now, self.settings.request_age)
         {
             *self.done.last_mut().expect("of this entry") = false;
+            if let Some(first) = self
+                .requests
+                .origin(client)
+                .and_then(|at| self.v3_response(at))
+            {
+                self.v3_responses.insert(self.here(), first.clone());
+            }
             return match answer {
                 Some(answer) => answer,
                 None => Answer::Refused(Refusal::Expired, self.revision()),
@@ -51,7 +59,19 @@ impl Model {
                 self.authorize(edits);
                 Ok(Answer::Done)
             }
+            Operation::V3(call) => {
+                let reply = self.v3_request(&call.request);
+                self.v3_responses
+                    .insert(self.here(), (self.v3.revision, reply));
+                Ok(Answer::Done)
+            }
+            Operation::Guarded { .. } => unreachable!("simulated clients have no permissions"),
         };
+        if matches!(answer, Ok(Answer::Changed(_)))
+            && self.v3.revision > self.v3.revision_at(self.applied())
+        {
+            self.v2_revisions.insert(self.v3.revision);
+        }
         self.tallied().counts(&command.operation, answer.is_err());
         let answer = answer.unwrap_or_else(|refusal| Answer::Refused(refusal, self.revision()));
         if let Some(request) = &command.client {
@@ -60,9 +80,11 @@ impl Model {
                 Answer::Done | Answer::Refused(..) => None,
             };
             let (at, revision) = ((self.here(), now), self.revision());
-            let weight = weight::of_answer(request, at, revision, &answer, change);
+            let weight = weight::of_answer(request, at, revision, &answer, change)
+                + self.v3_response(at.0).map_or(0, weight::of_v3);
             self.requests.kept.push(Kept {
                 at: at.0,
+                origin: at.0,
                 since: now,
                 request: request.clone(),
                 answer: answer.clone(),
@@ -110,7 +132,12 @@ impl Model {
             When::Exists => Action::Update,
             When::Matches(_) if is_directory => return Err(Refusal::NotAKey(Some(path.clone()))),
             When::Matches(compare) => {
-                check_compare(compare, old.as_ref().expect("needed and there"))?;
+                let compared = check_compare(compare, old.as_ref().expect("needed and there"));
+                if let Some(expected) = &compare.value {
+                    self.marks
+                        .swap(expected, compared.is_ok(), V3Mark::SwapWonByV2);
+                }
+                compared?;
                 Action::CompareAndSwap
             }
         };
@@ -151,6 +178,7 @@ impl Model {
         }
         self.write(path, Some(kept));
         let visible = put.content != Content::Kept || action == Action::Create;
+        self.mirror_put_to_v3(path, !visible);
         self.change(action, visible, path, node, old);
         Ok(Answer::Changed(next))
     }
@@ -170,6 +198,7 @@ impl Model {
         };
         self.make_parents(&path, next);
         self.write(&path, Some(node.clone()));
+        self.mirror_put_to_v3(&path, false);
         self.change(Action::Create, true, &path, node, None);
         Ok(Answer::Changed(next))
     }
@@ -208,21 +237,25 @@ impl Model {
         Ok(Answer::Changed(next))
     }
 
-    pub(super) fn expire(&mut self, until: ClusterTime, limit: u32) {
-        let mut due: Vec<_> = self
-            .leased()
-            .filter(|(_, _, lease)| lease.deadline <= until.min(self.clock))
-            .map(|(path, node, lease)| (lease.deadline, node.created, path.clone()))
-            .collect();
-        due.sort();
-        let mut left = limit;
-        for (_, _, path) in due {
-            // It may have gone with its directory.
-            if left > 0 && self.node(&path).is_some() {
-                self.remove(&path, Action::Expire);
-                left -= 1;
+    /// Expires up to `limit` v2 TTLs, each in its own revision, and returns their number.
+    pub(super) fn expire(&mut self, until: ClusterTime, limit: usize) -> usize {
+        for expired in 0..limit {
+            let due = self
+                .leased()
+                .filter(|(_, _, lease)| lease.deadline <= until);
+            let Some((path, node, _)) =
+                due.min_by_key(|&(path, node, lease)| (lease.deadline, node.created, path))
+            else {
+                return expired;
+            };
+            let (path, is_key) = (path.clone(), node.value.is_some());
+            self.v3.begin();
+            match is_key {
+                true => self.delete_key(path.as_key(), Action::Expire),
+                false => self.remove(&path, Action::Expire),
             }
         }
+        limit
     }
 
     /// What was granted since then is granted anew.
@@ -243,26 +276,44 @@ impl Model {
             })
             .collect();
         for (path, node) in renewed {
-            self.write(&path, Some(node));
+            match node.value {
+                Some(_) => self.write_key(&path, node),
+                None => self.write(&path, Some(node)),
+            }
         }
     }
 
-    fn remove(&mut self, path: &Path, action: Action) {
-        let old = self.node(path).cloned().expect("only what is there goes");
-        for below in self.subtree(path) {
-            self.write(&below, None);
+    /// Removes a visible node and everything below it, under both APIs.
+    pub(super) fn remove(&mut self, path: &Path, action: Action) {
+        let old = self.node(path).cloned().expect("the node exists");
+        if old.value.is_some() {
+            self.v3.delete(path.as_key());
         }
+        let subtree = self.subtree(path);
+        for below in &subtree {
+            self.write(below, None);
+            self.shadowed.remove(below);
+            self.transient.remove(below);
+            self.v3.delete(below.as_key());
+        }
+        self.removed_below.insert(self.revision() + 1, subtree);
         self.write(path, None);
+        self.removal(action, true, path, old);
+        self.vacate(path);
+    }
+
+    /// Records the v2 event for the removal of `old`.
+    pub(super) fn removal(&mut self, action: Action, visible: bool, path: &Path, old: Node) {
         let node = Node {
             value: old.value.as_ref().map(|_| Value::default()),
             created: old.created,
             modified: self.revision() + 1,
             lease: None,
         };
-        self.change(action, true, path, node, Some(old));
+        self.change(action, visible, path, node, Some(old));
     }
 
-    fn change(
+    pub(super) fn change(
         &mut self,
         action: Action,
         visible: bool,
@@ -272,6 +323,7 @@ impl Model {
     ) {
         let counter = self.revisions.last_mut().expect("one more than entries");
         *counter += 1;
+        self.v3.by_v2_index.set(*counter, Some(self.v3.revision));
         self.changes.push(Change {
             index: *counter,
             by: Index(self.answers.len() as u64 + 1),
@@ -283,7 +335,7 @@ impl Model {
         });
     }
 
-    fn make_parents(&mut self, path: &Path, index: u64) {
+    pub(super) fn make_parents(&mut self, path: &Path, index: u64) {
         let missing: Vec<_> = path
             .ancestors()
             .filter(|parent| self.node(parent).is_none())
@@ -299,7 +351,7 @@ impl Model {
         }
     }
 
-    fn write(&mut self, path: &Path, node: Option<Node>) {
+    pub(super) fn write(&mut self, path: &Path, node: Option<Node>) {
         let by = self.here();
         let versions = self.versions.entry(path.clone()).or_default();
         match versions.last_mut() {
@@ -317,7 +369,7 @@ impl Model {
     }
 
     /// What is below `path` now.
-    fn subtree(&self, path: &Path) -> Vec<Path> {
+    pub(super) fn subtree(&self, path: &Path) -> Vec<Path> {
         let is_there =
             |versions: &Versions| versions.last().is_some_and(|(_, node)| node.is_some());
         let there = self.inside(path).filter(|(_, versions)| is_there(versions));

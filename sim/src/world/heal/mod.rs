@@ -439,7 +439,7 @@ impl World {
     fn tells_time(&self, heal: &Heal) -> Verdict {
         let (ledger, model) = (&self.checks.ledger, &self.checks.model);
         let last = ledger.get(ledger.last());
-        match last.filter(|_| self.checks.are_on() && model.leased().next().is_some()) {
+        match last.filter(|_| self.checks.are_on() && model.timers().next().is_some()) {
             Some(last) => {
                 let rest = self.options.config.seal_after.saturating_mul(4);
                 let most = (self.options.unit() * 3).saturating_add(rest);

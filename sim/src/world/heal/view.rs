@@ -106,7 +106,9 @@ impl World {
             let applied = process.replica.store().applied().index;
             applied.min(process.replica.raft().persisted_index()).0
         });
-        let leases = replicas().map(|process| process.replica.store().lease_count() as u64);
+        let leases = replicas()
+            .map(|process| process.replica.store())
+            .map(|store| (store.lease_count() + store.v3_lease_count()) as u64);
         let entries = last.max().unwrap_or(0) - behind.min().unwrap_or(0);
         let steps = entries + leases.max().unwrap_or(0);
         Duration::from_millis(20) * u32::try_from(steps).unwrap_or(u32::MAX) + self.travel(core)

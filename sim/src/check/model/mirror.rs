@@ -1,0 +1,143 @@
+//! Carries each change over to the other API. Unlike the real store, the model keeps the v2 tree
+//! and the v3 keys apart.
+
+use quorate_core::store::{Action, Path, Value};
+
+use super::{Lease, Model, Node};
+use crate::check::v3::marks::V3Mark;
+
+impl Model {
+    /// Follows a v2 write of the node at `path`.
+    pub(super) fn mirror_put_to_v3(&mut self, path: &Path, is_refresh: bool) {
+        if self.v3.revision == 0 {
+            return;
+        }
+        for written in path.ancestors().chain([path.clone()]) {
+            self.transient.remove(&written);
+        }
+        let key = path.as_key();
+        let is_leased = self.v3.get(key).is_some_and(|kv| kv.lease != 0);
+        match self.node(path).and_then(|node| node.value.clone()) {
+            Some(value) if is_leased || !is_refresh => {
+                self.marks.add_if(is_leased, V3Mark::DetachedByV2);
+                self.v3.put(key, value, 0);
+            }
+            // A directory may have replaced a key.
+            None if !self.shadowed.contains_key(path) => self.v3.delete(key),
+            Some(_) | None => {}
+        }
+    }
+
+    /// Follows a v3 put of `key`.
+    pub(super) fn mirror_put_to_v2(&mut self, key: &Value, keeps_ttl: bool) {
+        let Some(path) = path_of(key) else {
+            return self.skip_index();
+        };
+        for parent in path.ancestors() {
+            if let Some(node) = self.node(&parent).filter(|it| it.value.is_some()).cloned() {
+                self.marks.add(V3Mark::Shadowed);
+                self.write(&parent, None);
+                self.shadowed.insert(parent.clone(), node.clone());
+                self.removal(Action::Delete, true, &parent, node);
+            }
+            if self.node(&parent).is_none() {
+                self.transient.insert(parent);
+            }
+        }
+        let index = self.revision() + 1;
+        self.make_parents(&path, index);
+        let (kv, old) = (
+            self.v3.get(key).expect("just written"),
+            self.key_node(&path),
+        );
+        let mut node = Node {
+            value: Some(kv.value.clone()),
+            created: index,
+            modified: index,
+            lease: self.v3.lease(self.here(), kv.lease).map(Lease::mirrored),
+        };
+        if let Some(old) = &old
+            && keeps_ttl
+            && old.ttl().is_some()
+        {
+            (node.created, node.lease) = (old.created, old.lease);
+        }
+        self.write_key(&path, node.clone());
+        self.change(Action::Set, !self.is_directory(&path), &path, node, old);
+    }
+
+    /// Follows a renewal of the lease of `key`.
+    pub(super) fn mirror_lease_to_v2(&mut self, key: &Value, lease: Lease) {
+        if let Some(path) = path_of(key)
+            && let Some(node) = self.key_node(&path)
+        {
+            self.write_key(
+                &path,
+                Node {
+                    lease: Some(lease.mirrored()),
+                    ..node
+                },
+            );
+        }
+    }
+
+    /// Deletes an existing key under both APIs, whether or not v2 shows it.
+    pub(super) fn delete_key(&mut self, key: &Value, action: Action) {
+        self.v3.delete(key);
+        let Some(path) = path_of(key) else {
+            return self.skip_index();
+        };
+        match self.shadowed.remove(&path) {
+            Some(node) => self.removal(action, false, &path, node),
+            None => self.remove(&path, action),
+        }
+    }
+
+    /// After `path` left the v2 tree: reveals the key that it shadowed, or else drops the parents
+    /// that existed only for it.
+    pub(super) fn vacate(&mut self, path: &Path) {
+        self.transient.remove(path);
+        if let Some(mut node) = self.shadowed.remove(path) {
+            self.marks.add(V3Mark::Revealed);
+            node.modified = self.revision() + 1;
+            self.write(path, Some(node.clone()));
+            self.change(Action::Set, true, path, node, None);
+        } else if let Some(parent) = path.parent()
+            && self.transient.contains(&parent)
+            && self.subtree(&parent).is_empty()
+        {
+            self.write(&parent, None);
+            self.vacate(&parent);
+        }
+    }
+
+    /// Stores the v2 fields of a key, in the tree unless a directory shadows it.
+    pub(super) fn write_key(&mut self, path: &Path, node: Node) {
+        if self.is_directory(path) {
+            self.shadowed.insert(path.clone(), node);
+        } else {
+            self.write(path, Some(node));
+        }
+    }
+
+    fn key_node(&self, path: &Path) -> Option<Node> {
+        self.node(path)
+            .filter(|it| it.value.is_some())
+            .or(self.shadowed.get(path))
+            .cloned()
+    }
+
+    fn is_directory(&self, path: &Path) -> bool {
+        self.node(path).is_some_and(|node| node.value.is_none())
+    }
+
+    /// Takes a v2 index for a key that v2 cannot name. The root stands in for its path.
+    fn skip_index(&mut self) {
+        let root = self.node(&Path::root()).cloned().expect("the root exists");
+        self.change(Action::Set, false, &Path::root(), root, None);
+    }
+}
+
+fn path_of(key: &Value) -> Option<Path> {
+    Path::new(key).filter(|path| !path.is_root())
+}

@@ -1,0 +1,225 @@
+//! Applies v3 requests, lease expiries and the activation of cluster format 3 to the model.
+
+use std::time::Duration;
+
+use quorate_core::store::Action;
+use quorate_core::store::v3::{
+    Error, KeyValue, Op, OpResult, Put, Relation, Reply, Request, Target,
+};
+use quorate_core::{ClusterTime, Index};
+
+use super::{Lease, Model};
+use crate::check::v3::marks::V3Mark;
+
+/// The revision in a response's header, and the response.
+pub(crate) type V3Response = (i64, Result<Reply, Error>);
+
+impl Model {
+    /// The response to the v3 command at `index`. A retry has that of the first attempt.
+    pub(crate) fn v3_response(&self, index: Index) -> Option<&V3Response> {
+        self.v3_responses.get(&index)
+    }
+
+    /// Gives each existing key the revisions that follow from its v2 indexes.
+    pub(super) fn activate_v3(&mut self) {
+        let keys = self.paths().filter_map(|path| {
+            let node = self.node(path)?;
+            let since_creation = self.changes.iter().filter(|it| it.index >= node.created);
+            Some(KeyValue {
+                key: path.as_key().clone(),
+                value: node.value.clone()?,
+                create_revision: node.created.cast_signed() + 1,
+                mod_revision: node.modified.cast_signed() + 1,
+                version: since_creation.filter(|it| it.path == *path).count() as i64,
+                lease: 0,
+            })
+        });
+        let keys: Vec<_> = keys.collect();
+        self.marks.add_if(keys.len() > 2, V3Mark::ActivatedWithKeys);
+        // A new cluster uses up two indexes, and still starts at revision 1.
+        let is_new = keys.is_empty() && self.revision() <= 2;
+        let last = if is_new {
+            0
+        } else {
+            self.revision().cast_signed()
+        };
+        self.v3.restart(self.here(), last + 1);
+        keys.into_iter().for_each(|kv| self.v3.insert(kv));
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other requests never enter the log"
+    )]
+    pub(super) fn v3_request(&mut self, request: &Request) -> Result<Reply, Error> {
+        let at = self.applied();
+        match *request {
+            _ if self.v3.revision == 0 => Err(Error::NotCapable),
+            Request::Kv(ref op) => {
+                self.v3.check(at, op)?;
+                Ok(Reply::Kv(self.execute(op)))
+            }
+            Request::Compact(revision) if revision <= self.v3.compacted(at) => {
+                Err(Error::Compacted)
+            }
+            Request::Compact(revision) if revision > self.v3.revision => Err(Error::FutureRevision),
+            Request::Compact(revision) => {
+                self.v3.compactions.set(at.next(), Some(revision));
+                Ok(Reply::Done)
+            }
+            Request::Grant { id, .. } if self.v3.lease(at, id).is_some() => Err(Error::LeaseExists),
+            Request::Grant { id, ttl } => {
+                self.start_lease(id, Duration::from_secs(ttl.cast_unsigned()), self.here());
+                Ok(Reply::Lease { id, ttl })
+            }
+            Request::Revoke(id) => {
+                self.v3.lease(at, id).ok_or(Error::LeaseNotFound)?;
+                self.end_lease(id, Action::Delete);
+                Ok(Reply::Done)
+            }
+            Request::Renew(ref ids) => {
+                self.marks.add_if(ids.len() > 1, V3Mark::KeepalivesBatched);
+                Ok(Reply::Renewed(
+                    ids.iter().map(|&id| Ok(self.keep_alive(id))).collect(),
+                ))
+            }
+            Request::Import { revision, ref kvs } => {
+                if kvs
+                    .iter()
+                    .any(|kv| kv.lease != 0 && self.v3.lease(at, kv.lease).is_none())
+                {
+                    return Err(Error::LeaseNotFound);
+                }
+                self.v3
+                    .restart(at.next(), (self.v3.revision + 2).max(revision + 1));
+                for kv in kvs {
+                    self.v3.insert(kv.clone());
+                    self.mirror_put_to_v2(&kv.key, false);
+                }
+                Ok(Reply::Done)
+            }
+            _ => panic!("{request:?} must not be in the log"),
+        }
+    }
+
+    fn execute(&mut self, op: &Op) -> OpResult {
+        match op {
+            Op::Range(range) => self.v3.range(self.v3.revision, range),
+            Op::Put(put) => self.put_key(put),
+            Op::Delete(delete) => {
+                let found = self.v3.scan(self.v3.revision, &delete.keys);
+                for kv in &found {
+                    self.delete_key(&kv.key, Action::Delete);
+                }
+                OpResult::Delete {
+                    revision: self.v3.revision,
+                    deleted: found.len() as i64,
+                    prev_kvs: if delete.prev_kv { found } else { Vec::new() },
+                }
+            }
+            Op::Txn(txn) => {
+                let (succeeded, ops) = self.v3.branch(self.v3.revision_at(self.applied()), txn);
+                if let ([compare], [Op::Put(put)]) = (&txn.compare[..], &txn.success[..])
+                    && let (Relation::Equal, Target::Value(old)) =
+                        (compare.relation, &compare.target)
+                    && put.key == compare.keys.key
+                {
+                    self.marks.swap(old, succeeded, V3Mark::SwapWonByV3);
+                }
+                OpResult::Txn {
+                    succeeded,
+                    results: ops.iter().map(|op| self.execute(op)).collect(),
+                }
+            }
+        }
+    }
+
+    fn put_key(&mut self, put: &Put) -> OpResult {
+        let old = self.v3.get(&put.key).cloned();
+        let kept = |is_kept| old.as_ref().filter(|_| is_kept);
+        let value = kept(put.ignore_value).map_or(&put.value, |old| &old.value);
+        let lease = kept(put.ignore_lease).map_or(put.lease, |old| old.lease);
+        self.v3.put(&put.key, value.clone(), lease);
+        self.mirror_put_to_v2(&put.key, put.ignore_lease);
+        OpResult::Put {
+            revision: self.v3.revision,
+            prev_kv: old.filter(|_| put.prev_kv),
+        }
+    }
+
+    /// Returns the TTL, or 0 for an unknown lease.
+    fn keep_alive(&mut self, id: i64) -> i64 {
+        let Some(lease) = self.v3.lease(self.here(), id) else {
+            return 0;
+        };
+        self.marks
+            .add_if(lease.deadline < self.clock, V3Mark::OverdueLeaseRenewed);
+        self.start_lease(id, lease.granted, self.here());
+        lease.granted.as_secs().cast_signed()
+    }
+
+    /// Restarts the leases whose last grant or keepalive the previous leader may not have answered.
+    pub(super) fn restart_leases(&mut self, since: ClusterTime) {
+        for (id, lease) in Vec::from_iter(self.v3.leases(self.here())) {
+            if lease.deadline >= since + lease.granted {
+                self.start_lease(id, lease.granted, lease.by);
+            }
+        }
+    }
+
+    fn start_lease(&mut self, id: i64, granted: Duration, by: Index) {
+        let (at, lease) = (
+            self.here(),
+            Lease {
+                granted,
+                deadline: self.clock + granted,
+                by,
+            },
+        );
+        self.v3.leases.entry(id).or_default().set(at, Some(lease));
+        for key in self.v3.attached(self.v3.revision, id) {
+            self.mirror_lease_to_v2(&key, lease);
+        }
+    }
+
+    /// Expires up to `limit` leases, each in its own revision, and returns their number.
+    pub(super) fn expire_leases(&mut self, until: ClusterTime, limit: usize) -> usize {
+        let mut due = Vec::from_iter(
+            self.v3
+                .leases(self.here())
+                .filter(|it| it.1.deadline <= until),
+        );
+        due.sort_by_key(|&(id, lease)| (lease.deadline, id));
+        due.truncate(limit);
+        for &(id, _) in &due {
+            self.v3.begin();
+            self.end_lease(id, Action::Expire);
+        }
+        due.len()
+    }
+
+    fn end_lease(&mut self, id: i64, action: Action) {
+        let (at, keys) = (self.here(), self.v3.attached(self.v3.revision, id));
+        self.marks.add_if(
+            action == Action::Expire && keys.len() > 1,
+            V3Mark::SharedLeaseExpired,
+        );
+        for key in keys {
+            self.delete_key(&key, action);
+        }
+        self.v3.leases.entry(id).or_default().set(at, None);
+    }
+}
+
+/// Whether a response is too large to be kept for retries: it has a range or previous keys.
+pub(crate) fn returns_keys(reply: &Result<Reply, Error>) -> bool {
+    fn visit(result: &OpResult) -> bool {
+        match result {
+            OpResult::Range { .. } => true,
+            OpResult::Put { prev_kv, .. } => prev_kv.is_some(),
+            OpResult::Delete { prev_kvs, .. } => !prev_kvs.is_empty(),
+            OpResult::Txn { results, .. } => results.iter().any(visit),
+        }
+    }
+    matches!(reply, Ok(Reply::Kv(result)) if visit(result))
+}

@@ -1,0 +1,129 @@
+//! A1 to A7: the v3 API. This file checks each member's state (A2) and history (A3).
+//!
+//! Real-time order, retries and lease timing are checked as for v2, in [`super::linearizability`]
+//! and [`super::ttl`].
+
+pub(crate) mod marks;
+pub(crate) mod request;
+mod response;
+mod watch;
+
+use std::collections::BTreeMap;
+
+use quorate_core::Index;
+use quorate_core::store::v3::{KeyRange, Op, Request};
+use quorate_core::store::{HistoryLost, Store};
+
+use self::marks::V3Mark;
+use self::watch::Watches;
+use super::rule::{Apply, Rest, Rules, Step};
+use super::{Checks, Verdict, ensure};
+
+pub(super) const RULES: Rules = Rules {
+    step: &[track_member],
+    apply: &[revision_matches, floor_is_justified],
+    audit: &[|checks, apply| checks.check_v3_state(apply.seat, apply.replica.store())],
+    rest: &[watches_catch_up],
+    ..Rules::NONE
+};
+
+/// What the v3 checkers keep between steps.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct State {
+    /// The first result of HashKV for each revision.
+    hashes: BTreeMap<i64, u32>,
+}
+
+/// What they keep about one process.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Member {
+    /// Its highest floor so far. A response may be older than the snapshot that lowered it.
+    floor: i64,
+    pub(super) watches: Watches,
+}
+
+impl Checks {
+    /// A2: the store has the model's keys and leases.
+    pub(super) fn check_v3_state(&self, seat: usize, store: &Store) -> Verdict {
+        let at = store.applied().index;
+        let leases = self
+            .model
+            .v3
+            .leases(at)
+            .map(|(id, _)| Request::TimeToLive { id, keys: true });
+        let listings = [
+            Request::Kv(Op::Range(KeyRange::all().into())),
+            Request::Leases,
+        ];
+        for request in listings.into_iter().chain(leases) {
+            let expected = self.expected_read(at, store.clock(), &request);
+            let (found, _) = store
+                .read_v3(&request.into())
+                .evaluate(|_| Err(HistoryLost));
+            ensure(found == expected, "A2", &[seat], || {
+                format!("at index {at}, n{seat} has {found:?}; expected {expected:?}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (member, store) = (&mut checks.seats[step.seat].v3, step.replica.store());
+    member.floor = member.floor.max(store.v3_floor());
+    if step.installs {
+        member.watches.snapshot_installed();
+    }
+    checks
+        .model
+        .marks
+        .add_if(store.is_mid_entry(), V3Mark::PartlyApplied);
+    Ok(())
+}
+
+fn revision_matches(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (seat, at) = (apply.seat, apply.index);
+    let (found, expected) = (
+        apply.replica.store().v3_revision(),
+        checks.model.v3.revision_at(at),
+    );
+    ensure(found == expected, "A2", &[seat], || {
+        format!("at index {at}, n{seat} has revision {found}; expected {expected}")
+    })
+}
+
+/// A3: a revision becomes unavailable only by compaction, or along with its v2 events, whose
+/// retention W6 checks. The newest one stays, unless later rows or a lack of space displace it.
+fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (seat, store, model) = (apply.seat, apply.replica.store(), &checks.model);
+    let last_dropped = store.oldest_available().0.saturating_sub(1);
+    let lowest = model.v3.floor(apply.index).max(1);
+    let mut highest = lowest.max(model.v3.revision_at_v2_index(last_dropped) + 1);
+    // The revision of an activation or import may have no v2 event.
+    highest = highest.max(model.v3.revision_at_v2_index(last_dropped + 1));
+    let last_change = model.change_at(store.revision().0);
+    let is_newest_last = last_change
+        .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());
+    // In the simulator, only members with a policy evict history.
+    if is_newest_last && apply.replica.policy().removal_step.is_none() {
+        highest = highest.min(store.v3_revision());
+    }
+    let floor = store.v3_floor().max(1);
+    ensure((lowest..=highest).contains(&floor), "A3", &[seat], || {
+        format!(
+            "at index {}, n{seat} serves revisions from {floor}; expected {lowest} to {highest}",
+            apply.index
+        )
+    })
+}
+
+fn watches_catch_up(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    let store = rest.replica.store();
+    if rest.reading > 0 || rest.replica.watches().has_work() || store.has_backlog() {
+        return Ok(());
+    }
+    checks.seats[rest.seat]
+        .v3
+        .watches
+        .check_idle(rest.seat, store.v3_revision(), &checks.model.v3)
+}

@@ -1,0 +1,142 @@
+//! A1: a v3 response equals the model's at the log index at which the member produced it.
+
+use quorate_core::raft::Payload;
+use quorate_core::store::Header;
+use quorate_core::store::v3::{Error, Reply, Request};
+use quorate_core::{ClusterTime, Index};
+
+use super::marks::V3Mark;
+use super::request::{Access, call_in, reads_below};
+use crate::check::model::{V3Response, returns_keys};
+use crate::check::{Checks, Verdict, ensure};
+
+impl Checks {
+    pub(crate) fn check_v3_response(
+        &mut self,
+        seat: usize,
+        request: &Request,
+        header: Header,
+        response: &V3Response,
+    ) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        let (at, reply) = (header.index(), &response.1);
+        let revision = self.model.v3.revision_at(at);
+        if let (&Request::HashKv(wanted), &Ok(Reply::Hash { hash, .. })) = (request, reply) {
+            self.v3
+                .hashes
+                .entry(if wanted > 0 { wanted } else { revision })
+                .or_insert(hash);
+        }
+        let is_write = revision > 0 && !Access::of_v3(request).is_read();
+        let expected = match is_write {
+            true => self.expected_write(at, request),
+            false => Some((revision, self.expected_read(at, header.now, request))),
+        };
+
+        let member = &self.seats[seat];
+        let is_retry = is_write && !self.model.is_done(at);
+        // The model has no history limits, so A3 checks the member's floor instead.
+        let is_dropped = reads_below(request, member.v3.floor.min(revision));
+        let may_lose_keys = is_write && (is_dropped || is_retry || member.replaced);
+        let agrees = expected.as_ref().is_some_and(|(revision, expected)| {
+            let is_excused = match reply {
+                Err(Error::Compacted) => is_dropped,
+                Err(Error::ResultLost) => may_lose_keys && returns_keys(expected),
+                Ok(_) | Err(_) => false,
+            };
+            response.0 == *revision && (reply == expected || is_excused)
+        });
+
+        let marks = &mut self.model.marks;
+        marks.add_if(revision == 0, V3Mark::NotCapable);
+        marks.add_if(is_retry && reply.is_ok(), V3Mark::Replayed);
+        marks.add_if(
+            is_write && member.full && reply.is_ok(),
+            V3Mark::WriteOnFullDisk,
+        );
+        marks.add_if(
+            !is_write && *reply == Err(Error::Compacted),
+            V3Mark::ReadCompacted,
+        );
+        ensure(agrees, "A1", &[seat], || {
+            format!(
+                "at index {at}, n{seat} responds to {request:?} with {response:?}; expected {expected:?}"
+            )
+        })
+    }
+
+    /// The response to `request`, or `None` if the entry at `at` does not carry it out.
+    fn expected_write(&self, at: Index, request: &Request) -> Option<V3Response> {
+        let Payload::Command(command) = &self.ledger.get(at)?.payload else {
+            return None;
+        };
+        let response = self.model.v3_response(at)?;
+        let is_own = match (request, &call_in(command)?.request, &response.1) {
+            (&Request::KeepAlive(id), Request::Renew(ids), Ok(Reply::Renewed(ttls))) => {
+                let ttl = ttls[ids.iter().position(|&other| other == id)?];
+                return Some((response.0, ttl.map(|ttl| Reply::Lease { id, ttl })));
+            }
+            (
+                &Request::Grant { id, ttl },
+                &Request::Grant {
+                    id: chosen,
+                    ttl: granted,
+                },
+                _,
+            ) => {
+                let shortest = (self.config.election_timeout * 3 / 2)
+                    .as_nanos()
+                    .div_ceil(1_000_000_000);
+                let has_id = if id == 0 { chosen > 0 } else { chosen == id };
+                has_id && granted == ttl.max(shortest.try_into().ok()?)
+            }
+            (request, committed, _) => request == committed,
+        };
+        is_own.then(|| response.clone())
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other requests are writes"
+    )]
+    pub(super) fn expected_read(
+        &self,
+        at: Index,
+        now: ClusterTime,
+        request: &Request,
+    ) -> Result<Reply, Error> {
+        let model = &self.model.v3;
+        let revision = model.revision_at(at);
+        Ok(match *request {
+            _ if revision == 0 => return Err(Error::NotCapable),
+            Request::Kv(ref op) => Reply::Kv(model.read(at, op)?),
+            Request::Leases => Reply::Leases(model.leases(at).map(|(id, _)| id).collect()),
+            Request::TimeToLive { id, keys } => {
+                let lease = model.lease(at, id);
+                Reply::TimeToLive {
+                    ttl: lease.map_or(-1, |it| it.deadline.since(now).as_secs().cast_signed()),
+                    granted: lease.map_or(0, |it| it.granted.as_secs().cast_signed()),
+                    keys: if keys {
+                        model.attached(revision, id)
+                    } else {
+                        Vec::new()
+                    },
+                }
+            }
+            Request::HashKv(wanted) => {
+                model.check_revision(at, wanted)?;
+                let first = self
+                    .v3
+                    .hashes
+                    .get(if wanted > 0 { &wanted } else { &revision });
+                Reply::Hash {
+                    hash: first.copied().unwrap_or(0),
+                    compact_revision: model.compacted(at),
+                }
+            }
+            _ => unreachable!("{request:?} is a write"),
+        })
+    }
+}

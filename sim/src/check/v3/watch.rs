@@ -1,0 +1,354 @@
+//! A4 to A7: v3 watches deliver whole revisions in order, keep their progress promises, end only
+//! for a reason, and catch up.
+
+use std::collections::BTreeMap;
+
+use quorate_core::store::v3::{Notification, Watch, WatchEvent, WatchUpdate};
+use quorate_core::{EndReason, Replica, WatchId};
+
+use super::marks::V3Mark;
+use crate::check::model::{KeyEvent, Mvcc};
+use crate::check::{Checks, Verdict, ensure, queues};
+
+/// The v3 watches of one process.
+#[derive(Clone, Debug, Default)]
+pub(in crate::check) struct Watches {
+    open: BTreeMap<WatchId, Cursor>,
+    /// The streams that await progress, each with the member's revision at the last request.
+    requested: BTreeMap<u64, i64>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Cursor {
+    stream: u64,
+    filter: Watch,
+    /// The member's revision when the watch was opened.
+    opened_at: i64,
+    /// The number of other watches then.
+    others: usize,
+    /// Whether it starts at a revision that was already compacted.
+    starts_compacted: bool,
+    is_created: bool,
+    /// The first revision that has been neither delivered nor promised.
+    next: i64,
+    /// No event through this revision is outstanding.
+    checked: i64,
+    credit: i64,
+    crossed_snapshot: bool,
+    /// D10: a history slice was unreadable while it was open.
+    may_lose_history: bool,
+}
+
+impl Cursor {
+    /// A4: a batch holds exactly the events through `revision` that were not yet delivered.
+    fn deliver(
+        &mut self,
+        seat: usize,
+        events: &[KeyEvent],
+        revision: i64,
+        model: &Mvcc,
+    ) -> Verdict {
+        let expected = || model.events(&self.filter, self.next, revision);
+        let is_next = self.is_created && (self.next..=model.revision).contains(&revision);
+        ensure(is_next && expected().eq(events), "A4", &[seat], || {
+            let expected = Vec::from_iter(expected());
+            format!(
+                "{self:?} receives {events:?} through revision {revision}; expected {expected:?}"
+            )
+        })?;
+        self.advance(seat, revision)
+    }
+
+    /// A5: all events through `revision` were delivered, and none after it.
+    fn promise(&mut self, seat: usize, revision: i64, model: &Mvcc) -> Verdict {
+        let missed = model.events(&self.filter, self.next, revision).next();
+        let is_next = self.is_created && (self.next - 1..=model.revision).contains(&revision);
+        ensure(is_next && missed.is_none(), "A5", &[seat], || {
+            format!("{self:?} receives progress {revision}; the first missing event is {missed:?}")
+        })?;
+        self.advance(seat, revision)
+    }
+
+    fn advance(&mut self, seat: usize, revision: i64) -> Verdict {
+        self.next = revision + 1;
+        ensure(!self.starts_compacted, "A6", &[seat], || {
+            format!("{self:?} was not canceled")
+        })
+    }
+}
+
+impl Watches {
+    pub(in crate::check) fn add_credit(&mut self, watch: WatchId, bytes: u32) {
+        if let Some(cursor) = self.open.get_mut(&watch) {
+            cursor.credit += i64::from(bytes);
+        }
+    }
+
+    pub(in crate::check) fn close(&mut self, watch: WatchId) {
+        self.open.remove(&watch);
+    }
+
+    pub(super) fn snapshot_installed(&mut self) {
+        self.open
+            .values_mut()
+            .for_each(|cursor| cursor.crossed_snapshot = true);
+    }
+
+    /// A7: an idle member at `revision` owes no event and no progress, except for lack of credit.
+    pub(super) fn check_idle(&mut self, seat: usize, revision: i64, model: &Mvcc) -> Verdict {
+        for cursor in self
+            .open
+            .values_mut()
+            .filter(|it| it.credit > 0 && it.checked < revision)
+        {
+            let first = cursor.next.max(cursor.checked + 1);
+            let missed = model.events(&cursor.filter, first, revision).next();
+            ensure(missed.is_none() && cursor.is_created, "A7", &[seat], || {
+                format!("n{seat} is idle, but {cursor:?} lacks {missed:?}")
+            })?;
+            cursor.checked = revision;
+        }
+        for &stream in self.requested.keys() {
+            let mut cursors = self.open.values().filter(|it| it.stream == stream);
+            ensure(
+                cursors.any(|it| it.credit <= 0 || it.next > revision + 1),
+                "A7",
+                &[seat],
+                || {
+                    format!(
+                        "n{seat} is idle, but has not answered the progress request of stream {stream}"
+                    )
+                },
+            )?;
+        }
+        Ok(())
+    }
+
+    fn stream_progress(
+        &mut self,
+        seat: usize,
+        stream: u64,
+        revision: i64,
+        model: &Mvcc,
+    ) -> Verdict {
+        let requested = self.requested.remove(&stream);
+        ensure(
+            requested.is_some_and(|at| at <= revision),
+            "A5",
+            &[seat],
+            || {
+                format!(
+                    "stream {stream} receives progress {revision} for a request at {requested:?}"
+                )
+            },
+        )?;
+        let mut cursors = self.open.values_mut().filter(|it| it.stream == stream);
+        cursors.try_for_each(|cursor| cursor.promise(seat, revision, model))
+    }
+}
+
+impl Checks {
+    /// `replica` is about to open a v3 watch.
+    pub(crate) fn v3_watch_opens(
+        &mut self,
+        seat: usize,
+        stream: u64,
+        watch: WatchId,
+        filter: &Watch,
+        credit: u32,
+        replica: &Replica,
+    ) {
+        let store = replica.store();
+        let next = match filter.start_revision {
+            0 => store.v3_revision() + 1,
+            start => start,
+        };
+        let cursor = Cursor {
+            stream,
+            filter: filter.clone(),
+            opened_at: store.v3_revision(),
+            others: replica.watches().len(),
+            starts_compacted: next < self.model.v3.floor(store.applied().index),
+            next,
+            credit: credit.into(),
+            ..Cursor::default()
+        };
+        self.seats[seat].v3.watches.open.insert(watch, cursor);
+    }
+
+    pub(crate) fn v3_progress_requested(&mut self, seat: usize, stream: u64, revision: i64) {
+        self.seats[seat]
+            .v3
+            .watches
+            .requested
+            .insert(stream, revision);
+    }
+
+    /// D10: `seat` fails to read a history slice.
+    pub(crate) fn history_unreadable(&mut self, seat: usize) {
+        self.streams.unreadable(seat);
+        let cursors = self.seats[seat].v3.watches.open.values_mut();
+        cursors.for_each(|cursor| cursor.may_lose_history = true);
+    }
+
+    pub(crate) fn check_v3_update(&mut self, seat: usize, notification: &Notification) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        let Notification {
+            stream,
+            watch,
+            update,
+            ..
+        } = notification;
+        let (member, model) = (&mut self.seats[seat].v3, &mut self.model);
+        let watches = &mut member.watches;
+        if let (None, &WatchUpdate::Progress { revision }) = (watch, update) {
+            return watches.stream_progress(seat, *stream, revision, &model.v3);
+        }
+        let watch = watch.expect("only progress concerns a whole stream");
+        // Updates may have been queued before the client closed the watch.
+        let Some(cursor) = watches.open.get_mut(&watch) else {
+            return Ok(());
+        };
+        let may_end = match *update {
+            WatchUpdate::Created { revision } => {
+                let is_first = !std::mem::replace(&mut cursor.is_created, true);
+                return ensure(
+                    is_first && revision == cursor.opened_at,
+                    "A4",
+                    &[seat],
+                    || format!("{cursor:?} is created at revision {revision}"),
+                );
+            }
+            WatchUpdate::Events(ref batch) => {
+                ensure(cursor.credit > 0, "W11", &[seat], || {
+                    format!("{cursor:?} receives events without credit")
+                })?;
+                cursor.credit -= i64::from(batch.credit());
+                let convert = |WatchEvent {
+                                   is_delete,
+                                   kv,
+                                   prev_kv,
+                                   ..
+                               }| KeyEvent {
+                    is_delete,
+                    kv,
+                    prev_kv,
+                };
+                let events: Vec<_> = batch.events().map(convert).collect();
+                let is_large = events
+                    .windows(2)
+                    .any(|it| it[0].kv.mod_revision == it[1].kv.mod_revision);
+                let is_from_v2 = events
+                    .iter()
+                    .any(|it| model.v2_revisions.contains(&it.kv.mod_revision));
+                let is_awaited = watches
+                    .requested
+                    .get(stream)
+                    .is_some_and(|&at| batch.revision() <= at);
+                model.marks.add_if(is_large, V3Mark::LargeRevision);
+                model.marks.add_if(is_from_v2, V3Mark::WatchSeesV2);
+                model.marks.add_if(is_awaited, V3Mark::ProgressDelayed);
+                model
+                    .marks
+                    .add_if(cursor.crossed_snapshot, V3Mark::WatchAcrossSnapshot);
+                return cursor.deliver(seat, &events, batch.revision(), &model.v3);
+            }
+            WatchUpdate::Progress { revision } => return cursor.promise(seat, revision, &model.v3),
+            WatchUpdate::Compacted { compact_revision } => {
+                model.marks.add(V3Mark::WatchCompacted);
+                let needed = cursor.next.max(cursor.checked + 1);
+                cursor.is_created && needed < compact_revision && compact_revision <= member.floor
+            }
+            WatchUpdate::Ended(EndReason::Busy) => {
+                queues::refused(seat, "watches", cursor.others, self.config.watches_max)?;
+                !cursor.is_created
+            }
+            WatchUpdate::Ended(EndReason::HistoryLost) => cursor.may_lose_history,
+            WatchUpdate::Ended(EndReason::Stopping) => true,
+            WatchUpdate::Ended(EndReason::Cleared { .. }) => false,
+        };
+        let cursor = watches.open.remove(&watch);
+        ensure(may_end, "A6", &[seat], || {
+            format!(
+                "{cursor:?} ends with {update:?}; the floor is {}",
+                member.floor
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::store::v3::KeyRange;
+
+    use super::*;
+    use crate::check::id_of;
+
+    /// Revision 2 writes `a` and `b`, revision 3 writes `z`, and the watch covers `[a, c)`.
+    fn fixture() -> (Mvcc, Cursor) {
+        let mut model = Mvcc::default();
+        model.revision = 1;
+        for keys in [&["a", "b"][..], &["z"]] {
+            model.begin();
+            keys.iter()
+                .for_each(|&key| model.put(&key.into(), "v".into(), 0));
+        }
+        let filter = Watch {
+            keys: KeyRange::new(b"a", b"c"),
+            ..Watch::default()
+        };
+        (
+            model,
+            Cursor {
+                filter,
+                is_created: true,
+                next: 2,
+                credit: 1,
+                ..Cursor::default()
+            },
+        )
+    }
+
+    #[test]
+    fn a4_a5_split_or_repeated_revisions_and_early_progress() {
+        let (model, mut cursor) = fixture();
+        let events: Vec<_> = model.events(&cursor.filter, 1, 3).cloned().collect();
+        assert_eq!(cursor.promise(0, 1, &model), Ok(()));
+        assert_eq!(id_of(&cursor.promise(0, 2, &model)), "A5");
+        assert_eq!(id_of(&cursor.deliver(0, &events[..1], 2, &model)), "A4");
+        assert_eq!(cursor.deliver(0, &events, 2, &model), Ok(()));
+        assert_eq!(id_of(&cursor.deliver(0, &events, 2, &model)), "A4");
+        assert_eq!(id_of(&cursor.promise(0, 4, &model)), "A5");
+        assert_eq!(cursor.promise(0, 3, &model), Ok(()));
+    }
+
+    #[test]
+    fn a6_a7_compacted_or_stuck_watches() {
+        let (model, cursor) = fixture();
+        let mut compacted = Cursor {
+            starts_compacted: true,
+            ..cursor.clone()
+        };
+        assert_eq!(id_of(&compacted.promise(0, 1, &model)), "A6");
+        let mut watches = Watches::default();
+        watches.open.insert(
+            WatchId(1),
+            Cursor {
+                credit: 0,
+                ..cursor
+            },
+        );
+        watches.requested.insert(0, 3);
+        assert_eq!(watches.check_idle(0, 3, &model), Ok(()));
+        watches.add_credit(WatchId(1), 1);
+        assert_eq!(id_of(&watches.check_idle(0, 3, &model)), "A7");
+        watches.close(WatchId(1));
+        assert_eq!(
+            id_of(&watches.check_idle(0, 3, &model)),
+            "A7",
+            "progress is due"
+        );
+    }
+}

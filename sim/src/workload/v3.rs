@@ -1,0 +1,443 @@
+//! Generates v3 requests on the keys that the v2 clients use, and on a few that v2 cannot name.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::store::v3::{
+    Call, Compare, Delete, KeyRange, KeyValue, Op, OpResult, Put, Range, Relation, Reply, Request,
+    SortBy, TTL_MAX, Target, Txn, Watch,
+};
+use quorate_core::store::{ClientRequest, Command, Filter, Operation, Path, Value};
+use quorate_core::{Index, Revision};
+
+use super::{Wish, choose, contended_key};
+use crate::check::model::V3Response;
+use crate::check::v3::request::Access;
+use crate::rng::Draw;
+
+/// Keys that are not paths. Those with a leading zero resemble the store's internal rows.
+const NON_PATHS: [&[u8]; 7] = [
+    b"/",
+    b"foo",
+    b"\0",
+    b"\0v3",
+    b"\0\0lease",
+    b"\xff\xff",
+    b"/a/../b",
+];
+/// Lease IDs that all clients share.
+const LEASES: [i64; 8] = [1, 1, 1, 1, 2, -1, i64::MIN, i64::MAX];
+const TXN_OPS_MAX: usize = 128;
+
+/// What a v3 client remembers of its responses.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Memory {
+    revision: i64,
+    keys: BTreeMap<Value, KeyValue>,
+    /// The last lease that it granted or renewed.
+    lease: Option<i64>,
+    /// The next page of its last listing.
+    next_page: Option<Range>,
+}
+
+impl Memory {
+    pub(crate) fn learn(&mut self, request: &Request, (revision, reply): &V3Response) {
+        self.revision = self.revision.max(*revision);
+        if let Ok(Reply::Lease { id, ttl }) = *reply {
+            self.lease = (ttl > 0).then_some(id);
+        }
+        let Ok(Reply::Kv(result)) = reply else { return };
+        self.learn_keys(result);
+        if let (
+            Request::Kv(Op::Range(range)),
+            OpResult::Range {
+                kvs, more: true, ..
+            },
+        ) = (request, result)
+            && let Some(last) = kvs.last()
+        {
+            let mut page = range.clone();
+            page.keys.key = suffixed(&last.key, b"\0");
+            page.revision = if range.revision > 0 {
+                range.revision
+            } else {
+                *revision
+            };
+            self.next_page = Some(page);
+        }
+    }
+
+    fn learn_keys(&mut self, result: &OpResult) {
+        match result {
+            OpResult::Range { kvs, .. } => self
+                .keys
+                .extend(kvs.iter().map(|kv| (kv.key.clone(), kv.clone()))),
+            OpResult::Txn { results, .. } => results.iter().for_each(|it| self.learn_keys(it)),
+            OpResult::Put { .. } | OpResult::Delete { .. } => {}
+        }
+    }
+}
+
+/// Draws one operation of one client.
+pub(super) struct Generator<'a> {
+    pub paths: &'a [Path],
+    pub memory: &'a mut Memory,
+    /// Unique to this operation.
+    pub tag: String,
+    /// K8: the extra bytes of the first value.
+    pub padding: usize,
+    /// Whether no history limit is reached in this run.
+    pub keeps_history: bool,
+    pub draw: &'a mut Draw,
+}
+
+type Kind = fn(&mut Generator<'_>) -> Request;
+
+/// The kinds of request and their base weights.
+const KINDS: [(u64, Kind); 16] = [
+    (36, |it| Request::Kv(it.put())),
+    (36, |it| Request::Kv(it.swap())),
+    (8, |it| Request::Kv(it.delete())),
+    (16, |it| Request::Kv(it.write_txn(3))),
+    (3, |it| Request::Kv(it.bulk_put())),
+    (30, |it| Request::Kv(Op::Range(it.range(true)))),
+    (4, |it| Request::Kv(Op::Txn(it.read_txn()))),
+    (3, |it| Request::Kv(it.logged_read())),
+    (12, |it| it.grant()),
+    (16, |it| Request::KeepAlive(it.lease())),
+    (2, |it| Request::Revoke(it.lease())),
+    (4, |it| Request::TimeToLive {
+        id: it.lease(),
+        keys: it.draw.percent(70),
+    }),
+    (1, |_| Request::Leases),
+    (3, |it| Request::Compact(it.revision())),
+    // Rounded, so that several members hash the same revision.
+    (4, |it| Request::HashKv(it.revision() / 16 * 16)),
+    (1, |it| it.import()),
+];
+
+impl Generator<'_> {
+    /// `mix` gives the same numbers throughout a run, and scales or disables each kind of request.
+    pub(super) fn wish(
+        &mut self,
+        mix: &mut Draw,
+        id: Option<ClientRequest>,
+        authorized: Index,
+    ) -> Wish {
+        if self.draw.percent(*mix.pick(&[2, 8, 20])) {
+            let filter = Filter {
+                path: self.path(),
+                recursive: self.draw.percent(70),
+            };
+            let since = self
+                .draw
+                .percent(70)
+                .then(|| Revision(self.revision().max(1).cast_unsigned()));
+            return Wish::Watch {
+                filter,
+                since,
+                once: false,
+            };
+        }
+        let mut weights = KINDS.map(|(weight, _)| weight * mix.below(4));
+        weights[0] += 10;
+        let keepalives = *mix.pick(&[0, 0, 0, 0, 40]);
+        let request = loop {
+            let request = match self.memory.next_page.take_if(|_| self.draw.percent(40)) {
+                Some(page) => Request::Kv(Op::Range(page)),
+                None if self.draw.percent(keepalives) => Request::KeepAlive(self.lease()),
+                None => KINDS[self.draw.weighted(&weights)].1(self),
+            };
+            if request.validate(TXN_OPS_MAX).is_ok() {
+                break request;
+            }
+        };
+        let is_grant = matches!(request, Request::Grant { .. });
+        let is_write = Access::of_v3(&request) == Access::Write;
+        // The store ignores the user of these two. It identifies them in the log, where grants are
+        // rewritten and compactions may be automatic.
+        let user = (is_grant || matches!(request, Request::Compact(_))).then(|| self.tag.clone());
+        Wish::Write(Arc::new(Command {
+            client: id.filter(|_| is_write && !is_grant),
+            admitted: (is_write && self.draw.one_in(4)).then_some(authorized),
+            operation: Operation::V3(Box::new(Call { user, request })),
+        }))
+    }
+
+    /// A v2 client's key, or now and then its parent or a child, which causes shadowing.
+    fn path(&mut self) -> Path {
+        let path = choose(self.paths, self.draw);
+        match self.draw.below(12) {
+            0 => path.parent().unwrap_or(path),
+            1 => path.child(b"a"),
+            _ => path,
+        }
+    }
+
+    fn key(&mut self) -> Value {
+        let path = self.path();
+        match self.draw.below(24) {
+            0 | 1 => Value::new(NON_PATHS[self.draw.place(NON_PATHS.len())]),
+            2 => suffixed(&path, b"//x"),
+            _ => path.as_key().clone(),
+        }
+    }
+
+    /// A single key, or a range `percent` times in a hundred.
+    fn keys(&mut self, percent: u64) -> KeyRange {
+        let key = self.key();
+        if !self.draw.percent(percent) {
+            KeyRange::new(&key, b"")
+        } else if self.draw.one_in(4) {
+            // Half of these are inverted.
+            KeyRange {
+                key,
+                end: self.key(),
+            }
+        } else {
+            range_around(&key, self.draw)
+        }
+    }
+
+    fn value(&mut self) -> Value {
+        let padding = "x".repeat(std::mem::take(&mut self.padding));
+        Value::from(format!("{}.{}{padding}", self.tag, self.draw.below(100)).as_str())
+    }
+
+    fn lease(&mut self) -> i64 {
+        let own = self.memory.lease.filter(|_| self.draw.percent(70));
+        own.unwrap_or_else(|| *self.draw.pick(&LEASES))
+    }
+
+    fn revision(&mut self) -> i64 {
+        let known = self.memory.revision;
+        match self.draw.below(20) {
+            0 => *self.draw.pick(&[i64::MIN, -1, 0, 1, 1 << 32, i64::MAX]),
+            1 | 2 => known + self.number(10),
+            3..8 => self.number(known + 1),
+            _ => known - self.number(12),
+        }
+    }
+
+    fn number(&mut self, bound: i64) -> i64 {
+        self.draw.below(bound.cast_unsigned()).cast_signed()
+    }
+
+    fn put(&mut self) -> Op {
+        let (ignore_value, ignore_lease) = (self.draw.one_in(16), self.draw.one_in(10));
+        let is_leased = self
+            .draw
+            .percent(if self.memory.lease.is_some() { 40 } else { 10 });
+        Op::Put(Put {
+            key: self.key(),
+            value: if ignore_value {
+                Value::default()
+            } else {
+                self.value()
+            },
+            lease: if is_leased && !ignore_lease {
+                self.lease()
+            } else {
+                0
+            },
+            prev_kv: self.draw.one_in(4),
+            ignore_value,
+            ignore_lease,
+        })
+    }
+
+    /// Enough keys that ranges and deletes leave the store's paths for small requests.
+    fn bulk_put(&mut self) -> Op {
+        let (parent, lease) = (self.path(), self.memory.lease.unwrap_or(0));
+        let success = (0..*self.draw.pick(&[3, 3, 8, 36])).map(|number: u8| {
+            let key = parent.child(number.to_string().as_bytes()).as_key().clone();
+            Op::Put(Put {
+                key,
+                value: self.tag.as_str().into(),
+                lease,
+                ..Put::default()
+            })
+        });
+        Op::Txn(Txn {
+            success: success.collect(),
+            ..Txn::default()
+        })
+    }
+
+    fn delete(&mut self) -> Op {
+        Op::Delete(Delete {
+            keys: self.keys(30),
+            prev_kv: self.draw.one_in(3),
+        })
+    }
+
+    fn range(&mut self, may_be_past: bool) -> Range {
+        let mut range = Range::from(self.keys(70));
+        range.limit = *self.draw.pick(&[0, 0, 0, 1, 2, 5, -1, i64::MAX]);
+        range.serializable = self.draw.one_in(4);
+        range.keys_only = self.draw.one_in(10);
+        range.count_only = self.draw.one_in(12);
+        range.descending = self.draw.one_in(5);
+        if may_be_past && self.draw.percent(40) {
+            range.revision = self.revision();
+        }
+        if self.draw.one_in(4) {
+            range.sort_by =
+                *self
+                    .draw
+                    .pick(&[SortBy::Version, SortBy::Create, SortBy::Mod, SortBy::Value]);
+        }
+        for bound in [
+            &mut range.min_mod_revision,
+            &mut range.max_mod_revision,
+            &mut range.min_create_revision,
+            &mut range.max_create_revision,
+        ] {
+            if self.draw.one_in(16) {
+                *bound = self.revision();
+            }
+        }
+        range
+    }
+
+    /// Compares with what the client last saw of the first key.
+    fn compare(&mut self, keys: KeyRange, relation: Relation) -> Compare {
+        let seen = self.memory.keys.get(&keys.key).cloned().unwrap_or_default();
+        let target = match self.draw.below(8) {
+            0 => Target::Version(seen.version),
+            1 => Target::Create(seen.create_revision),
+            2 => Target::Lease(seen.lease),
+            3 | 4 => Target::Mod(seen.mod_revision),
+            _ => Target::Value(seen.value),
+        };
+        Compare {
+            keys,
+            relation,
+            target,
+        }
+    }
+
+    /// A compare-and-swap that returns the current state if it fails, as in Kubernetes.
+    fn swap(&mut self) -> Op {
+        let key = if self.draw.percent(60) {
+            contended_key().as_key().clone()
+        } else {
+            self.key()
+        };
+        let put = Put {
+            key,
+            value: self.value(),
+            ..Put::default()
+        };
+        let keys = KeyRange::new(&put.key, b"");
+        Op::Txn(Txn {
+            compare: vec![self.compare(keys.clone(), Relation::Equal)],
+            success: vec![Op::Put(put)],
+            failure: vec![Op::Range(keys.into())],
+        })
+    }
+
+    fn txn(&mut self, op: impl Fn(&mut Self) -> Op) -> Txn {
+        let relations = [
+            Relation::Equal,
+            Relation::NotEqual,
+            Relation::Less,
+            Relation::Greater,
+        ];
+        let compare = (0..self.draw.below(3)).map(|_| {
+            let (keys, relation) = (self.keys(25), *self.draw.pick(&relations));
+            self.compare(keys, relation)
+        });
+        Txn {
+            compare: compare.collect(),
+            success: (0..self.draw.below(5)).map(|_| op(self)).collect(),
+            failure: (0..self.draw.below(4)).map(|_| op(self)).collect(),
+        }
+    }
+
+    fn write_txn(&mut self, levels: u8) -> Op {
+        Op::Txn(self.txn(|it| match it.draw.below(8) {
+            0 if levels > 1 => it.write_txn(levels - 1),
+            1 => it.delete(),
+            // The model cannot predict whether a history limit fails the transaction.
+            2 | 3 => Op::Range(it.range(it.keeps_history)),
+            _ => it.put(),
+        }))
+    }
+
+    fn read_txn(&mut self) -> Txn {
+        self.txn(|it| Op::Range(it.range(true)))
+    }
+
+    /// A transaction that goes through the log but changes nothing, so it can read any revision.
+    fn logged_read(&mut self) -> Op {
+        let mut txn = self.read_txn();
+        txn.success.push(Op::Delete(Delete {
+            keys: KeyRange::new(b"unused", b""),
+            prev_kv: false,
+        }));
+        Op::Txn(txn)
+    }
+
+    fn grant(&mut self) -> Request {
+        Request::Grant {
+            id: if self.draw.one_in(3) {
+                0
+            } else {
+                *self.draw.pick(&LEASES)
+            },
+            ttl: *self
+                .draw
+                .pick(&[i64::MIN, 0, 1, 1, 2, 2, 3, 3, 5, 10, 20, TTL_MAX]),
+        }
+    }
+
+    fn import(&mut self) -> Request {
+        let revision = 1 + self.number(self.memory.revision + 20);
+        let kvs = (0..self.draw.below(4)).map(|_| KeyValue {
+            key: self.key(),
+            value: self.value(),
+            create_revision: 1 + self.number(revision),
+            mod_revision: revision,
+            version: 1 + self.number(5),
+            lease: self.memory.lease.unwrap_or(0),
+        });
+        Request::Import {
+            revision,
+            kvs: kvs.collect(),
+        }
+    }
+}
+
+/// The v3 watch that a v3 client's [`Wish::Watch`] stands for. `draw` must be the same each time
+/// that the watch is reopened.
+pub(crate) fn watch(filter: &Filter, next: Option<Revision>, draw: &mut Draw) -> Watch {
+    Watch {
+        keys: match filter.recursive {
+            true => range_around(&filter.path, draw),
+            false => KeyRange::new(&filter.path, b""),
+        },
+        start_revision: next.map_or(0, |next| i64::try_from(next.0).unwrap_or(i64::MAX)),
+        no_put: draw.one_in(10),
+        no_delete: draw.one_in(10),
+    }
+}
+
+fn range_around(key: &[u8], draw: &mut Draw) -> KeyRange {
+    let prefix = &key[..=draw.place(key.len())];
+    match draw.below(7) {
+        0 => KeyRange::all(),
+        1 => KeyRange::new(key, b"\0"),
+        2 => KeyRange::new(b"\0", key),
+        3 => KeyRange {
+            key: suffixed(key, b"/"),
+            end: suffixed(key, b"0"),
+        },
+        _ => KeyRange::new(prefix, &suffixed(prefix, b"\xff")),
+    }
+}
+
+fn suffixed(key: &[u8], suffix: &[u8]) -> Value {
+    Value::new(&[key, suffix].concat())
+}

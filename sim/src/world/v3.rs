@@ -1,0 +1,235 @@
+//! Drives the replica's v3 interface as the runtime does. Timeouts, retries and reconnects are
+//! shared with v2. Each v3 client has one watch stream per member, numbered like the client.
+
+use std::time::Duration;
+
+use quorate_core::store::v3::{Call, Error, Notification, WatchUpdate};
+use quorate_core::store::{Command, Header};
+use quorate_core::{EndReason, Input, RequestId, Revision, WatchId};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::World;
+use super::event::Event;
+use crate::check::v3::marks::V3Mark;
+use crate::check::v3::request::Access;
+use crate::check::{Verdict, Violation};
+use crate::env::disk::SimFiles;
+use crate::env::tables::read_slice;
+use crate::rng::Purpose;
+use crate::trace::{self, labels};
+use crate::workload::v3;
+
+/// Converts a watcher's pace from events to bytes of credit.
+const EVENT_BYTES: u32 = 250;
+
+impl World {
+    pub(super) fn submit_v3(
+        &mut self,
+        seat: usize,
+        request: RequestId,
+        command: &Command,
+        call: &Call,
+    ) -> Verdict {
+        self.allow_activation(seat);
+        let local = self.nodes[seat].clock.read(self.now);
+        let replica = &mut self.nodes[seat]
+            .process_mut()
+            .expect("it took the request")
+            .replica;
+        self.log.line(self.now, self.trace.steps(), &[seat], || {
+            format!("n{seat} < {request} {call:?}")
+        });
+        if Access::of_v3(&call.request) == Access::Write {
+            let input = Input::Propose {
+                request,
+                command: command.clone(),
+            };
+            self.checks.absorbs(self.now, seat, &input, replica);
+        }
+        replica.submit_v3(local, request, call.clone(), command.admitted);
+        self.take_turn(seat)
+    }
+
+    /// Evaluates and checks the outcome behind a successful reply. Returns whether v3 was active.
+    pub(super) fn complete_v3(
+        &mut self,
+        seat: usize,
+        client: usize,
+        request: RequestId,
+        call: &Call,
+        header: Header,
+    ) -> Result<bool, Violation> {
+        let node = &mut self.nodes[seat];
+        let (local, files) = (node.clock.read(self.now), SimFiles::new(node.disk.clone()));
+        let replica = &mut node.process_mut().expect("it just replied").replica;
+        let Some(outcome) = replica.take_v3(request) else {
+            return Err(Violation::new(
+                "A1",
+                &[seat],
+                format!("n{seat} has no outcome for {call:?}"),
+            ));
+        };
+        let revision = outcome.revision();
+        let (reply, view) = outcome.evaluate(|slice| {
+            self.checks.model.marks.add(V3Mark::ColdRead);
+            read_slice(&files, slice)
+        });
+        if let Some(view) = view {
+            replica.cache_v3(local, view);
+        }
+        let response = (revision, reply);
+        let encoded = postcard::to_allocvec(&response).expect("a response encodes");
+        self.trace
+            .event(self.now, trace::ANSWERS, seat as u64, xxh3_64(&encoded));
+        self.log.line(self.now, self.trace.steps(), &[seat], || {
+            labels::cut(format!("n{seat} > {request} {response:?}"))
+        });
+        self.checks
+            .check_v3_response(seat, &call.request, header, &response)?;
+        self.clients[client].v3.learn(&call.request, &response);
+        Ok(response.1 != Err(Error::NotCapable))
+    }
+
+    pub(super) fn open_v3_watch(
+        &mut self,
+        seat: usize,
+        client: usize,
+        stream: u64,
+        watch: WatchId,
+    ) -> Verdict {
+        let state = self.clients[client]
+            .streams
+            .get_mut(&stream)
+            .expect("it is being opened");
+        // For a v3 watch, `credit` counts the bytes that the client has yet to give back.
+        (state.open, state.credit) = (Some((watch, seat)), 0);
+        let filter = v3::watch(
+            &state.filter,
+            state.next,
+            &mut self.seed.draw(Purpose::Watcher, stream, 0),
+        );
+        let credit = state.pace.0.saturating_mul(EVENT_BYTES);
+        self.see_watch(seat, watch, || labels::cut(format!("v3 {filter:?}")));
+        self.log.line(self.now, self.trace.steps(), &[seat], || {
+            format!("n{seat} < {watch} {filter:?}")
+        });
+        let replica = &mut self.nodes[seat]
+            .process_mut()
+            .expect("it took the watch")
+            .replica;
+        self.checks
+            .v3_watch_opens(seat, client as u64, watch, &filter, credit, replica);
+        replica.watch_v3(client as u64, watch, filter, credit);
+        self.plan_mark(seat, watch);
+        self.take_turn(seat)
+    }
+
+    /// Requests progress for one watch or for its whole stream. Neither need be answered soon.
+    pub(super) fn request_v3_progress(
+        &mut self,
+        seat: usize,
+        client: usize,
+        watch: WatchId,
+    ) -> Verdict {
+        self.plan_mark(seat, watch);
+        if self
+            .seed
+            .draw(Purpose::Watcher, watch.0, self.now.0)
+            .percent(50)
+        {
+            return self.input(seat, Input::Progress { watch });
+        }
+        let replica = &mut self.nodes[seat]
+            .process_mut()
+            .expect("the watch is open")
+            .replica;
+        self.checks
+            .v3_progress_requested(seat, client as u64, replica.store().v3_revision());
+        replica.request_progress_v3(client as u64);
+        self.take_turn(seat)
+    }
+
+    pub(super) fn drain_v3_updates(&mut self, seat: usize) -> Verdict {
+        while let Some(process) = self.nodes[seat].process_mut()
+            && let Some(notification) = process.replica.poll_v3()
+        {
+            let Notification {
+                stream,
+                watch,
+                ref update,
+                ..
+            } = notification;
+            let watches = process.watches.iter().filter(|&(&id, &(client, _))| {
+                client as u64 == stream && watch.is_none_or(|watch| watch == id)
+            });
+            let watches: Vec<_> = watches.map(|(&id, _)| id).collect();
+            self.log.line(self.now, self.trace.steps(), &[seat], || {
+                format!(
+                    "n{seat} > stream {stream} {watch:?} {}",
+                    labels::v3_update(update)
+                )
+            });
+            self.checks.check_v3_update(seat, &notification)?;
+            for watch in watches {
+                self.see_watch(seat, watch, || labels::v3_update(update));
+                self.receive_v3_update(seat, watch, update);
+            }
+        }
+        Ok(())
+    }
+
+    /// Tracks where the client would resume, as clientv3 does.
+    fn receive_v3_update(&mut self, seat: usize, watch: WatchId, update: &WatchUpdate) {
+        let (client, stream) = self.watcher(seat, watch).expect("the watch is open");
+        let streams = &mut self.clients[client].streams;
+        let state = streams
+            .get_mut(&stream)
+            .expect("an open watch has a stream");
+        let after = |revision: i64| Some(Revision(revision.cast_unsigned() + 1));
+        match *update {
+            WatchUpdate::Created { revision } => state.next = state.next.or(after(revision)),
+            WatchUpdate::Progress { revision } => state.next = after(revision),
+            WatchUpdate::Events(ref batch) => {
+                self.checks
+                    .model
+                    .marks
+                    .add_if(state.opened > 1, V3Mark::WatchResumed);
+                state.next = after(batch.revision());
+                if state.credit == 0 {
+                    let pause = self.chaos_ended.map_or(state.pace.1, |_| Duration::ZERO);
+                    self.queue.push(
+                        self.now + pause,
+                        Event::Credit {
+                            client,
+                            stream,
+                            watch,
+                        },
+                    );
+                }
+                state.credit += batch.credit();
+            }
+            WatchUpdate::Compacted { compact_revision } => {
+                (state.open, state.next) = (None, after(compact_revision - 1));
+            }
+            WatchUpdate::Ended(_) => state.open = None,
+        }
+        self.trace.event(
+            self.now,
+            trace::NOTIFIES,
+            seat as u64,
+            state.next.unwrap_or_default().0,
+        );
+        if state.open.is_none() {
+            let process = self.nodes[seat].process_mut().expect("it sent the update");
+            process.watches.remove(&watch);
+            if matches!(update, WatchUpdate::Ended(EndReason::Busy)) {
+                streams.remove(&stream);
+            } else {
+                self.queue.push(
+                    self.now + Duration::from_millis(20),
+                    Event::Open { client, stream },
+                );
+            }
+        }
+    }
+}
