@@ -217,6 +217,8 @@ impl Saved {
             self.cluster = ClusterRow::decode(row)?;
         } else if name == reserved::REVISIONS {
             self.revisions = codec::take(&row.value).ok()?;
+            // The hash covers this row as it is rebuilt, so it would miss a corrupt wrapper.
+            matches!(self.revisions.row().1, Row::Key(rebuilt) if rebuilt == *row).then_some(())?;
         } else if let Some(id) = name.strip_prefix(reserved::LEASE) {
             let id = i64::from_be_bytes(id.try_into().ok()?);
             let lease: SharedLease = codec::take(&row.value).ok()?;
