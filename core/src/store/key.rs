@@ -84,10 +84,17 @@ impl Key {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (row, rest): (KeyRow, _) = postcard::take_from_bytes(bytes).ok()?;
+        // The hash covers the key as it is encoded again, so it would miss a corrupt unused field.
+        if row.changed.created().sub != 0 || row.changed.modified().sub != 0 {
+            return None;
+        }
         if rest.is_empty() {
             return Some(Self::legacy(row));
         }
         let (create_revision, mod_revision, lease, by_v2) = codec::take(rest).ok()?;
+        if row.lease.is_some() && lease != 0 {
+            return None;
+        }
         let version = row.version.cast_signed();
         Some(Self::new(
             row,
