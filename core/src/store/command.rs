@@ -166,6 +166,7 @@ impl ClientRequest {
 /// A change to make. Variants are only ever appended: their numbers are in every log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+// `arbitrary` skips the newer variants, so that the saved fuzz corpora keep their meaning.
 pub enum Operation {
     /// Write a key or a directory.
     Put(Put),
@@ -180,9 +181,11 @@ pub enum Operation {
     /// Change users and roles: all of it or nothing.
     Authorize(Vec<AuthEdit>),
     /// A v3 write. Needs cluster format 3.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     V3(Box<Call>),
     /// A v2 write by a user who may change only one kind of node at its path. It is refused with
     /// `NotAKey` or `NotADirectory` if the other kind is there. Needs cluster format 3.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Guarded {
         /// Whether the permitted kind is a directory.
         directory: bool,
