@@ -26,7 +26,7 @@ pub(super) fn must_refuse(command: &Command, replica: &Replica, model: &Model) -
         // Such a put cannot add data, so it does not matter which error it gets.
         None if targets_shadowed_key(&command.operation, at, model) => return None,
         None => growth(&command.operation, at, model),
-        Some(request) if model.v3.revision_at(at) == 0 || !adds_data(request) => 0,
+        Some(request) if !adds_data(request) => 0,
         Some(Request::Grant { .. }) => LEASE_BYTES,
         // The store may overestimate a transaction, whose branch is not yet known.
         Some(_) => return None,
