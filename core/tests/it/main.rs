@@ -24,4 +24,5 @@ mod store;
 mod store_against_model;
 mod structure;
 mod tidy;
+mod v3;
 mod wal;

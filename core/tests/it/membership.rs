@@ -51,12 +51,13 @@ fn assert_voters(cluster: &mut ReplicaSet, voters: &[NodeId]) {
 }
 
 #[test]
-fn a_new_cluster_activates_format_2_with_its_second_entry() {
+fn a_new_cluster_activates_the_latest_format_with_its_second_entry() {
     for count in [1, 3] {
         let mut cluster = ReplicaSet::new(count);
         for id in cluster.running() {
             let store = cluster.replica(id).store();
-            assert_eq!(store.cluster_format(), ClusterFormat::V2);
+            assert_eq!(store.cluster_format(), ClusterFormat::V3);
+            assert_eq!(store.v3_revision(), 1);
             assert_eq!(store.applied().index, Index(2));
         }
     }
@@ -364,10 +365,10 @@ fn a_detached_store_starts_a_new_cluster_that_can_grow() {
     store.detach_from_cluster();
     assert_eq!(
         (store.membership(), store.cluster_format()),
-        (None, ClusterFormat::V2)
+        (None, ClusterFormat::V3)
     );
 
-    let mut cluster = ReplicaSet::with(1, ClusterFormat::V2, Config::default(), &store);
+    let mut cluster = ReplicaSet::with(1, ClusterFormat::V3, Config::default(), &store);
     let voters = [cluster.leader(), cluster.join(9, false)];
     assert_voters(&mut cluster, &voters);
     assert_eq!(cluster.replica(voters[1]).store().key_count(), 2);

@@ -347,7 +347,7 @@ impl ReplicaSet {
         })
     }
 
-    fn next_request(&mut self) -> RequestId {
+    pub(crate) fn next_request(&mut self) -> RequestId {
         self.counter += 1;
         RequestId(self.counter)
     }

@@ -342,7 +342,7 @@ async fn an_interrupted_force_is_finished_by_the_next_start() {
 }
 
 #[tokio::test]
-async fn directories_keep_format_3_until_every_member_offers_cluster_format_2() {
+async fn directories_keep_their_format_until_every_member_offers_a_higher_one() {
     let [mut a, mut b] = ["a", "b"].map(Host::new);
     a.options.cluster.extend(b.options.cluster.clone());
     b.options.cluster = a.options.cluster.clone();
@@ -354,15 +354,15 @@ async fn directories_keep_format_3_until_every_member_offers_cluster_format_2() 
         assert_eq!(host.directory_format(), [3]);
     }
     // After activation the limit has no effect.
-    for limit in [None, Some(ClusterFormat::V1)] {
+    for (limit, active, directory) in [(Some(2), 2, 4), (None, 3, 5), (Some(1), 3, 5)] {
         b.kill().await;
-        b.extended.cluster_format = limit;
+        b.extended.cluster_format = limit.map(ClusterFormat);
         b.start().await;
         for host in [&a, &b] {
-            let is_active = || host.node().membership().format() == ClusterFormat::V2;
+            let is_active = || host.node().membership().format() == ClusterFormat(active);
             eventually("activation", async || is_active().then_some(())).await;
             host.write("/new").await;
-            assert_eq!(host.directory_format(), [4]);
+            assert_eq!(host.directory_format(), [directory]);
         }
     }
 }

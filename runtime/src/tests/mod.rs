@@ -7,6 +7,7 @@ mod disk_full;
 mod member;
 mod membership;
 mod space;
+mod v3;
 
 use std::collections::BTreeMap;
 use std::path::Path as FilePath;
