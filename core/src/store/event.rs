@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bytes::Value;
 use super::path::Path;
-use super::tag::{RevisionTag, Visibility};
+use super::tag::RevisionTag;
 use crate::ids::{ChangeId, LeaseId};
 use crate::time::{ClusterTime, Duration};
 
@@ -48,7 +48,10 @@ impl TryFrom<Unchecked> for Event {
     type Error = &'static str;
 
     fn try_from(row: Unchecked) -> Result<Self, Self::Error> {
-        let is_v3_only = matches!(row.audience, Audience::Versioned(tag) if tag.visibility == Visibility::Nobody);
+        let is_v3_only = matches!(
+            (row.audience, row.audience.v2()),
+            (Audience::Versioned(_), Audience::Nobody)
+        );
         let path = match is_v3_only && !row.path.is_empty() {
             true => Path::unchecked(row.path),
             false => Path::from_key(row.path).ok_or("not a clean path")?,

@@ -8,7 +8,8 @@ use crate::store::key::Keys;
 use crate::time::{Duration, Instant};
 
 const VIEWS_MAX: usize = 256;
-/// The most memory that only cached views keep alive.
+/// The most memory that only cached views keep alive, besides the keys that the largest one has
+/// restored. Without that exception, every page from before a large delete would undo it again.
 const BYTES_MAX: u64 = 128 << 20;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -91,7 +92,8 @@ impl ViewCache {
 
     fn measure(&mut self) {
         let views = self.views.iter().map(|(_, view)| view);
-        let own: u64 = views.clone().map(|view| view.own_bytes).sum();
+        let own = views.clone().map(|view| view.own_bytes);
+        let own = own.clone().sum::<u64>() - own.max().unwrap_or(0);
         let oldest = views.map(|view| view.taken_at).min().unwrap_or(0);
         self.valid_until = (oldest + BYTES_MAX).saturating_sub(own);
     }

@@ -204,3 +204,25 @@ fn automatic_compaction_keeps_what_it_promises() {
         }
     }
 }
+
+#[test]
+fn one_view_may_exceed_the_cache_limit() {
+    let mut cluster = ReplicaSet::new(1);
+    let [leader] = cluster.roles();
+    let (now, mut db) = (cluster.now, Fixture::new());
+    let value = v2::Value::from(vec![0; 2 << 20]);
+    db.run(txn((0..70).map(|key| {
+        Op::Put(Put {
+            key: vec![key].into(),
+            value: value.clone(),
+            ..Put::default()
+        })
+    })))
+    .unwrap();
+    db.run(delete("\0", "\0")).unwrap();
+    let (_, view) = in_memory(db.store.read_v3(&Request::Kv(all_at(2)).into()));
+    (0..2).for_each(|_| cluster.fill(leader, ""));
+    cluster.replica(leader).cache_v3(now, view.unwrap());
+    let request = cluster.submit(leader, Request::Kv(all_at(2)));
+    assert!(cluster.outcome(leader, request).is_cheap());
+}
