@@ -248,7 +248,7 @@ impl Watches {
                 .then(|| store.place(next))
                 .flatten();
             let Some(Place::Hot(rows)) = place else {
-                self.replaced(store);
+                self.rescan(store);
                 return;
             };
             for change in changes(rows) {
@@ -269,7 +269,16 @@ impl Watches {
     /// Another state took the store's place, a snapshot for example: every watch has to look for
     /// itself what the history of that one holds for it.
     pub fn replaced(&mut self, store: &Store) {
-        for cursor in self.cursors.values_mut() {
+        self.cold.clear();
+        self.rescan(store);
+    }
+
+    /// Makes every watch scan history from its cursor. Slice reads in flight keep their slots.
+    fn rescan(&mut self, store: &Store) {
+        for (&watch, cursor) in &mut self.cursors {
+            if let Some(slice) = cursor.slice {
+                self.cold.leave(slice, watch);
+            }
             let unseen = match cursor.filter.is_v3() {
                 true => position(self.ranges.seen + 1),
                 false => self.seen.next(),
@@ -283,7 +292,6 @@ impl Watches {
         self.ranges.live = Default::default();
         self.ranges.seen = store.recorded_v3_revision();
         self.lagging.clear();
-        self.cold.clear();
         self.seen = store.recorded_revision();
         let watches: Vec<_> = self.cursors.keys().copied().collect();
         for watch in watches {

@@ -145,7 +145,7 @@ impl Watches {
             // Compaction does not concern a live watch, as long as history has the rows.
             let (Place::Hot(rows), true) = (store.place_v3(next), next >= store.history.v3_floor)
             else {
-                return self.replaced(store);
+                return self.rescan(store);
             };
             revisions(rows).for_each(|rows| self.offer_revision(rows));
             self.ranges.seen = rows.last().map_or(recorded, |row| row.v3_revision());
