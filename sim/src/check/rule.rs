@@ -42,7 +42,8 @@ impl Rules {
 macro_rules! enforce {
     ($checks:expr, $moment:ident, $seen:expr) => {
         enforce!($checks, $moment, $seen;
-            durability election log membership events ttl watch queues state v3 space traffic linearizability liveness read_rounds forwarding maintenance)
+            durability election log membership events ttl watch queues state v3 space traffic
+            linearizability liveness read_rounds forwarding maintenance)
     };
     ($checks:expr, $moment:ident, $seen:expr; $($family:ident)*) => {{
         let seen = $seen;

@@ -153,7 +153,11 @@ impl World {
         let way = Duration::from_micros(draw.between(50, 1_000));
         let at = self.now + after + way;
         let arrive = Event::Arrive { letter };
-        self.queue.push(at, arrive.clone());
+        // Some keepalives come in bursts, which the member batches.
+        let is_burst = Access::of(&pending.asked) == Access::KeepAlive && draw.one_in(4);
+        for _ in 0..if is_burst { 3 } else { 1 } {
+            self.queue.push(at, arrive.clone());
+        }
         let mut draw = self.seed.draw(Purpose::Request, operation, attempt);
         let comes_twice = draw.percent(self.fates.dials.scale(Fault::K3, 40));
         let place = Place::Request(operation);

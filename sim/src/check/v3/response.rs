@@ -61,9 +61,7 @@ impl Checks {
             V3Mark::ReadCompacted,
         );
         ensure(agrees, "A1", &[seat], || {
-            format!(
-                "at index {at}, n{seat} responds to {request:?} with {response:?}; expected {expected:?}"
-            )
+            format!("{request:?} at index {at} returned {response:?}; expected {expected:?}")
         })
     }
 

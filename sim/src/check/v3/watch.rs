@@ -114,11 +114,7 @@ impl Watches {
                 cursors.any(|it| it.credit <= 0 || it.next > revision + 1),
                 "A7",
                 &[seat],
-                || {
-                    format!(
-                        "n{seat} is idle, but has not answered the progress request of stream {stream}"
-                    )
-                },
+                || format!("n{seat} is idle, but owes progress to stream {stream}"),
             )?;
         }
         Ok(())
