@@ -17,6 +17,8 @@ import * as v2 from './v2.js';
 /** @typedef {{text: Bytes, isPrefix: boolean}} Query */
 
 const PAGE_ENTRIES = 100;
+/** Each large subdirectory costs one round trip, so a page of them ends early. */
+const PAGE_REQUESTS_MAX = 25;
 const V2_LISTING_KEYS_MAX = 2000;
 const SEARCH_BATCH = 2000;
 const SEARCH_KEYS_MAX = 200_000;
@@ -29,33 +31,36 @@ const nextRange = (prefix, start) =>
   intersect(readableParts(prefixRange(prefix)), { start, end: UNBOUNDED }).at(0);
 
 /**
- * Returns over a page of children, if there are that many, by seeking past each subdirectory.
+ * Finds children by seeking past each subdirectory. `rest` is where the scan stopped early.
  * @param {Bytes} prefix @param {Bytes} start
  */
 async function scanChildren(prefix, start) {
   /** @type {Map<Bytes, Entry>} */
   const found = new Map();
   let limit = PAGE_ENTRIES + 1;
-  for (let range = nextRange(prefix, start); range && found.size <= PAGE_ENTRIES;) {
+  let range = nextRange(prefix, start);
+  for (let sent = 0; range && found.size <= PAGE_ENTRIES && sent < PAGE_REQUESTS_MAX; sent++) {
     const { kvs, more } = await read(range, { limit, keys_only: true });
     const sizeBefore = found.size;
     let cursor = range.end;
     for (const kv of kvs) {
       const directory = kv.key.slice(0, kv.key.indexOf('/', prefix.length) + 1);
       found.set(directory || kv.key, directory ? { key: directory } : { key: kv.key, kv });
-      if (more) cursor = directory ? prefixRange(directory).end : `${kv.key}\0`;
+      cursor = directory ? prefixRange(directory).end : `${kv.key}\0`;
     }
+    if (!more && cursor < range.end) cursor = range.end;
     // Among large subdirectories, most of a full batch would be wasted.
     limit = found.size - sizeBefore > 1 ? PAGE_ENTRIES + 1 : 16;
     range = nextRange(prefix, cursor);
   }
-  return found;
+  return { found, rest: range?.start };
 }
 
 /** @param {Bytes} prefix @param {Bytes} start @returns {Promise<Page>} */
 export async function listDirectory(prefix, start) {
-  const [found, count] = await Promise.all([scanChildren(prefix, start), countKeys(prefix)]);
-  const isSmall = count <= V2_LISTING_KEYS_MAX || (!start && found.size <= PAGE_ENTRIES);
+  const [{ found, rest }, count] =
+    await Promise.all([scanChildren(prefix, start), countKeys(prefix)]);
+  const isSmall = count <= V2_LISTING_KEYS_MAX || (!start && !rest);
   if (!prefix) {
     const mayHaveDirectories = start <= '/' && !found.has('/') && canRead(prefixRange('/'));
     if (mayHaveDirectories && (await v2.children('/')).length) found.set('/', { key: '/' });
@@ -67,7 +72,9 @@ export async function listDirectory(prefix, start) {
       found.set(key, { key, deadline: node.ttl && performance.now() + node.ttl * 1000 });
     }
   }
-  return { ...firstPage([...found.values()].sort((a, b) => (a.key < b.key ? -1 : 1))), count };
+  const scanned = [...found.values()].filter(entry => !rest || entry.key < rest);
+  const { entries, next = rest } = firstPage(scanned.sort((a, b) => (a.key < b.key ? -1 : 1)));
+  return { entries, next, count };
 }
 
 /** @param {Entry[]} entries */

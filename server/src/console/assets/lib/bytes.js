@@ -59,10 +59,22 @@ export function unescapeBytes(text) {
     digits ? String.fromCharCode(parseInt(digits, 16)) : '\\');
 }
 
-/** Escapes a key for display, omitting the middle of a long one. @param {Bytes} key */
-export function label(key, max = 160) {
-  if (key.length <= max) return escapeBytes(key);
-  return `${escapeBytes(key.slice(0, max / 2))}…${escapeBytes(key.slice(-max / 2))}`;
+/**
+ * Moves an offset out of a UTF-8 sequence, by at most three bytes.
+ * @param {Bytes} bytes @param {number} offset @param {1 | -1} step
+ */
+export function boundary(bytes, offset, step) {
+  let at = offset;
+  while (at > 0 && at !== offset + 3 * step && (bytes.charCodeAt(at) & 0xc0) === 0x80) at += step;
+  return at;
+}
+
+/** Like `escapeBytes`, but omits the middle beyond `max` bytes. @param {Bytes} bytes */
+export function label(bytes, max = 160, keep = '') {
+  if (bytes.length <= max) return escapeBytes(bytes, keep);
+  const head = bytes.slice(0, boundary(bytes, max / 2, -1));
+  const tail = bytes.slice(boundary(bytes, bytes.length - max / 2, 1));
+  return `${escapeBytes(head, keep)}…${escapeBytes(tail, keep)}`;
 }
 
 /** @param {Bytes} bytes */

@@ -4,7 +4,7 @@ import { canWrite } from '../api/access.js';
 import { countKeys, get } from '../api/kv.js';
 import { label } from '../lib/bytes.js';
 import { badge, button, emptyState, fact, fill, h, notice, patch } from '../lib/dom.js';
-import { message, number } from '../lib/format.js';
+import { message, plural } from '../lib/format.js';
 import { keyRange, prefixRange } from '../lib/ranges.js';
 import { link } from '../lib/route.js';
 import { repeat } from '../lib/tasks.js';
@@ -21,7 +21,7 @@ function panel(key, actions, load, signal) {
   /** @param {unknown} error */
   const report = error => patch(errors, notice('warn', message(error)));
   const refresh = repeat(() => load(body).then(() => patch(errors), report), 5000, signal);
-  const header = h('header', {}, h('h2', 'mono', label(key, 300)), ...actions);
+  const header = h('header', {}, h('h2', 'mono', label(key)), ...actions);
   return { children: [header, h('div', 'scroll padded stack', errors, body)], refresh, report };
 }
 
@@ -65,8 +65,8 @@ export function directoryDetails(prefix, onDeleted, signal) {
   const mayDelete = prefix !== '/' && prefix.endsWith('/') && canWrite(prefixRange(prefix));
   const actions = [mayDelete && button('Delete directory', remove, 'danger')];
   const details = panel(prefix, actions, async body => {
-    const count = number(await countKeys(prefix));
-    patch(body, h('dl', {}, fact('Keys, including subdirectories', count)));
+    const count = plural(await countKeys(prefix), 'key');
+    patch(body, emptyState(count, 'In this directory and its subdirectories.'));
   }, signal);
   return details;
 }

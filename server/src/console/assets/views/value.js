@@ -1,6 +1,6 @@
 // Renders values and their differences, within size limits that keep the page responsive.
 
-import { FORMATS, detectFormat, escapeBytes, toArray } from '../lib/bytes.js';
+import { FORMATS, boundary, detectFormat, label, toArray } from '../lib/bytes.js';
 import { commonEnds, diff } from '../lib/diff.js';
 import { button, h } from '../lib/dom.js';
 import { plural, size } from '../lib/format.js';
@@ -20,7 +20,7 @@ export function valueBlock(value) {
     h('header', {},
       h('span', 'muted', `${format.name} · ${size(value.length)}${cut}`),
       button('Download', () => download(value), 'quiet')),
-    h('pre', { tabIndex: 0 }, format.show(value.slice(0, PREVIEW_BYTES))));
+    h('pre', { tabIndex: 0 }, format.show(value.slice(0, boundary(value, PREVIEW_BYTES, -1)))));
 }
 
 /** @param {Bytes} value */
@@ -72,21 +72,5 @@ function highlight(line, other) {
   return [clip(line.slice(0, start)), changed, clip(line.slice(end))];
 }
 
-/**
- * Moves an offset out of a UTF-8 sequence.
- * @param {Bytes} bytes @param {number} at @param {1 | -1} step
- */
-function boundary(bytes, at, step) {
-  while (at > 0 && (bytes.charCodeAt(at) & 0xc0) === 0x80) at += step;
-  return at;
-}
-
 /** @param {Bytes} bytes */
-function clip(bytes) {
-  const half = SPAN_LENGTH_MAX / 2;
-  const parts = bytes.length <= SPAN_LENGTH_MAX ? [bytes] : [
-    bytes.slice(0, boundary(bytes, half, -1)),
-    bytes.slice(boundary(bytes, bytes.length - half, 1)),
-  ];
-  return parts.map(part => escapeBytes(part, '\t\\')).join(' … ');
-}
+const clip = bytes => label(bytes, SPAN_LENGTH_MAX, '\t\\');
