@@ -1,0 +1,22 @@
+# shellcheck shell=bash
+# Gates for JavaScript and the web console. They need Node.js 20.11 or later.
+
+# Installs the packages in package-lock.json, once per run.
+need_node_modules() {
+    [ ! -e "${scratch:?}/npm-installed" ] || return 0
+    need npm npm
+    npm ci --ignore-scripts --no-audit --no-fund --loglevel error
+    touch "$scratch/npm-installed"
+}
+
+gate_lint_javascript() {
+    need_node_modules
+    npm run --silent lint
+}
+
+gate_console() {
+    need chromium chromium
+    need python3 python3
+    need_node_modules
+    QUORATE_BINARY=${quorate:?} timeout 600 npm test --silent
+}

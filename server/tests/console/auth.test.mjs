@@ -1,0 +1,103 @@
+// Signing in, restricted users and token expiry.
+
+import assert from 'node:assert/strict';
+import { base64, eventually } from './cluster.mjs';
+import { assertValue, scenario } from './fixture.mjs';
+
+const password = 'pä:ss';
+
+async function enableAuth(db, grants) {
+  for (const name of ['root', 'alice']) {
+    await db.v3('auth/user/add', { name, password });
+    await db.v3('auth/role/add', { name });
+    await db.v3('auth/user/grant', { user: name, role: name });
+  }
+  for (const [permType, key, end] of grants) {
+    const perm = { permType, key: base64(key), range_end: base64(end) };
+    await db.v3('auth/role/grant', { name: 'alice', perm });
+  }
+  await db.v3('auth/enable');
+  db.token = (await db.v3('auth/authenticate', { name: 'root', password })).token;
+}
+
+async function signIn(ui, name, secret = password) {
+  await ui.field('User name').fill(name);
+  await ui.field('Password').fill(secret);
+  await ui.choose('Sign in');
+}
+
+scenario('a restricted user has exactly the granted access', async ({ page, db, ui }) => {
+  for (const key of ['/app/own', 'a', 'b', 'c', 'd', 'one', 'one2']) await db.put(key, 'old');
+  await db.put('/secret/key', 'secret');
+  await enableAuth(db, [['READWRITE', '/app/', '/app0'], ['READ', 'b', 'd'], ['READ', 'one', '']]);
+  await ui.open('keys?key=b');
+  await signIn(ui, 'nobody');
+  await ui.sees('Wrong user name or password');
+  await signIn(ui, 'alice');
+  await eventually(async () => assert.deepEqual(await ui.rows(), ['/', 'app/', 'b', 'c', 'one']));
+  await ui.sees('old');
+  assert.equal(await ui.button('Edit').or(ui.button('Delete')).count(), 0);
+  await ui.open('keys?key=/secret/key');
+  await ui.sees('Permission denied');
+  await ui.button('New key').click();
+  await ui.choose('Create');
+  await ui.sees('Permission denied', ui.dialog);
+  await ui.submit('Cancel');
+
+  await ui.open('history');
+  await db.put('/secret/key', 'secret');
+  await db.put('c', 'visible');
+  await ui.sees('visible');
+  assert.doesNotMatch(await page.innerText('body'), /secret/);
+
+  // A password change ends the session, but keeps the draft.
+  await ui.open('keys?key=/app/own');
+  await ui.button('Edit').click();
+  await ui.field('Value').fill('draft');
+  await db.v3('auth/user/changepw', { name: 'alice', password: 'new' });
+  await signIn(ui, 'alice', 'new');
+  await ui.submit('Save');
+  await assertValue(db, '/app/own', 'draft');
+
+  assert.equal(await page.evaluate(() => localStorage.length + sessionStorage.length), 0);
+  await ui.button('Sign out').click();
+  await ui.sees('Sign in to quorate');
+  assert.deepEqual(await ui.rows(), []);
+});
+
+scenario('a user with v2 patterns sees those keys and their TTLs', async ({ db, ui }) => {
+  await db.v2('PUT', '/app/session?value=x&ttl=7000');
+  await db.v2('PUT', '/other?value=x');
+  for (const [path, body] of Object.entries({
+    'roles/app': { role: 'app', permissions: { kv: { read: ['/app/*'], write: [] } } },
+    'users/root': { user: 'root', password },
+    'users/alice': { user: 'alice', password, roles: ['app'] },
+    'enable': {},
+  })) {
+    const request = { method: 'PUT', body: JSON.stringify(body) };
+    assert.ok((await fetch(`${db.url}/v2/auth/${path}`, request)).ok);
+  }
+  await ui.open('keys?dir=/app/');
+  await signIn(ui, 'alice');
+  await ui.sees(/^1h 5\dm$/, ui.row('session'));
+  assert.deepEqual(await ui.rows(), ['/', 'app/', 'session']);
+  await ui.button('Sign out').click();
+  await signIn(ui, 'root');
+  await ui.row('other').waitFor();
+  await ui.open('cluster');
+  await ui.sees('v2 clients can write keys without signing in');
+});
+
+scenario('renews an expired token without asking', async ({ page, db, ui }) => {
+  await db.put('/key', 'old');
+  await enableAuth(db, []);
+  await ui.open('keys?key=/key');
+  const login = page.waitForResponse('**/auth/authenticate');
+  await signIn(ui, 'root');
+  db.token = (await (await login).json()).token;
+  await ui.button('Edit').click();
+  await ui.field('Value').fill('renewed');
+  await eventually(() => assert.rejects(db.get('/key'), /invalid auth token/));
+  await ui.submit('Save');
+  await ui.sees('renewed', ui.region('Details'));
+}, { flags: ['--auth-token-ttl', '3'] });

@@ -1,0 +1,12 @@
+// Launches the Chromium that is on PATH, or the one that CHROMIUM names.
+
+import { existsSync } from 'node:fs';
+import { delimiter, join } from 'node:path';
+import { chromium } from 'playwright-core';
+
+export function launchBrowser() {
+  const candidates = (process.env.PATH ?? '').split(delimiter).map(it => join(it, 'chromium'));
+  const executablePath = process.env.CHROMIUM ?? candidates.find(existsSync);
+  if (!executablePath) throw new Error('chromium is not on PATH; install it or set CHROMIUM');
+  return chromium.launch({ executablePath, args: ['--disable-gpu', '--disable-quic'] });
+}

@@ -1,0 +1,63 @@
+// Gives each test its own cluster and page. Every test also fails on an uncaught exception, a
+// violation of the content security policy or a request to another origin.
+
+import assert from 'node:assert/strict';
+import { after, test } from 'node:test';
+import { launchBrowser } from './browser.mjs';
+import { base64, startCluster } from './cluster.mjs';
+
+const browser = await launchBrowser();
+after(() => browser.close());
+
+export function scenario(name, body, { size = 1, flags = [] } = {}) {
+  test(name, async t => {
+    const { members, stop } = await startCluster(size, flags);
+    t.after(stop);
+    const page = await browser.newPage();
+    page.setDefaultTimeout(30_000);
+    const problems = [];
+    page.on('pageerror', error => problems.push(error.stack));
+    page.on('console', entry => {
+      if (/Content Security Policy|Trusted/.test(entry.text())) problems.push(entry.text());
+    });
+    page.on('request', request => {
+      const { origin } = new URL(request.url());
+      if (!members.some(member => member.url === origin)) problems.push(request.url());
+    });
+    try {
+      await body({ page, members, db: members[0], ui: controls(page, members[0]) });
+    } catch (error) {
+      t.diagnostic([...problems, (await page.innerText('body')).slice(0, 1500)].join('\n'));
+      throw error;
+    } finally {
+      await page.close();
+    }
+    assert.deepEqual(problems, []);
+  });
+}
+
+function controls(page, first) {
+  const role = (kind, name, scope = page) => scope.getByRole(kind, { name, exact: true });
+  const dialog = page.getByRole('dialog').last();
+  return {
+    dialog,
+    open: (fragment, member = first) => page.goto(`${member.url}/ui/#${fragment}`),
+    row: name => role('treeitem', name),
+    rows: () => page.locator('[role=treeitem] .name').allTextContents(),
+    region: name => role('region', name),
+    button: name => role('button', name),
+    field: name => dialog.getByLabel(name, { exact: true }),
+    sees: (text, scope = page) => scope.getByText(text).filter({ visible: true }).first().waitFor(),
+    /** Clicks a button in the topmost dialog. */
+    choose: name => role('button', name, dialog).click(),
+    /** Also waits until the dialog has closed. */
+    async submit(name) {
+      await this.choose(name);
+      await page.locator('dialog').first().waitFor({ state: 'detached' });
+    },
+  };
+}
+
+export async function assertValue(db, key, expected) {
+  assert.equal((await db.get(key))?.value, base64(expected));
+}

@@ -1,0 +1,61 @@
+// The console's pure functions, mostly checked on every short input over a small alphabet.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import * as bytes from '../../src/console/assets/lib/bytes.js';
+import { diff } from '../../src/console/assets/lib/diff.js';
+import { Metrics, traffic } from '../../src/console/assets/lib/metrics.js';
+import { covers, keyRange, merge, prefixRange } from '../../src/console/assets/lib/ranges.js';
+
+function words(alphabet, length) {
+  if (!length) return [''];
+  return ['', ...words(alphabet, length - 1).flatMap(word => [...alphabet].map(it => word + it))];
+}
+
+test('bytes survive text fields and URLs', () => {
+  const alphabet = [...'\\%\r\n\0\xc2\xa0\xed\x80', 'x41', '41', '\xef\xbb\xbf', '\xf0\x9f\x98'];
+  for (const value of words(alphabet, 3)) {
+    const { show, parse } = bytes.FORMATS[bytes.detectFormat(value)];
+    assert.equal(parse(show(value).replace(/\r\n?/g, '\n')), value);
+    assert.equal(bytes.unescapeBytes(bytes.escapeBytes(value).replace(/[\r\n]/g, '')), value);
+    assert.equal(bytes.percentDecode(bytes.percentEncode(value)), value);
+  }
+  assert.equal(bytes.label(bytes.fromText('é\u202e')), 'é\\xe2\\x80\\xae');
+  assert.equal(bytes.label(bytes.fromText('ééééé'), 6), 'é…é');
+});
+
+test('merged prefix ranges cover exactly the keys with those prefixes', () => {
+  const prefixes = words('\0\xfe\xff', 2);
+  for (const pair of prefixes.flatMap(a => prefixes.map(b => [a, b]))) {
+    const ranges = merge(pair.map(prefixRange));
+    for (const key of words('\0\xfe\xff', 3).filter(Boolean)) {
+      assert.equal(covers(ranges, keyRange(key)), pair.some(prefix => key.startsWith(prefix)));
+    }
+  }
+});
+
+test('a diff reproduces both sides and keeps common lines', () => {
+  const texts = words('abc', 4);
+  const large = ['ab'.repeat(5000), 'ba'.repeat(5000)];
+  for (const [a, b] of [large, ...texts.flatMap(a => texts.map(b => [a, b]))]) {
+    const hunks = diff([...a], [...b]);
+    assert.equal(hunks.flatMap(it => [...it.same, ...it.removed]).join(''), a);
+    assert.equal(hunks.flatMap(it => [...it.same, ...it.added]).join(''), b);
+  }
+  assert.deepEqual(diff([...'xabyc'], [...'abzcw']).flatMap(it => it.same), [...'abc']);
+});
+
+test('traffic combines both APIs and ignores a counter reset', () => {
+  const scrape = count => new Metrics([
+    `etcd_http_received_total{method="GET"} ${count}`,
+    `etcd_http_successful_duration_seconds_bucket{le="0.002"} ${count}`,
+    `etcd_http_successful_duration_seconds_bucket{le="+Inf"} ${count}`,
+    `grpc_server_handled_total{grpc_service="etcdserverpb.KV"} ${count}`,
+    `grpc_server_handled_total{grpc_service="etcdserverpb.Watch"} ${count}`,
+    'grpc_server_handling_seconds_bucket{le="0.1",grpc_service="etcdserverpb.KV"} 0',
+    `grpc_server_handling_seconds_bucket{le="0.2",grpc_service="etcdserverpb.KV"} ${count}`,
+    `grpc_server_handling_seconds_bucket{le="+Inf",grpc_service="etcdserverpb.KV"} ${count}`,
+  ].join('\n'));
+  assert.deepEqual(traffic(scrape(50), scrape(150), 2), { v2: 50, v3: 50, p50: 2, p99: 198 });
+  assert.deepEqual(traffic(scrape(150), scrape(50), 2), { v2: NaN, v3: NaN, p50: NaN, p99: NaN });
+});

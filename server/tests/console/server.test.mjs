@@ -1,0 +1,77 @@
+// The Cluster view, outages, and the flags that affect the console.
+
+import assert from 'node:assert/strict';
+import { eventually } from './cluster.mjs';
+import { assertValue, scenario } from './fixture.mjs';
+
+const leaderOf = members => eventually(async () => {
+  const { name } = await (await fetch(`${members[0].url}/v2/members/leader`)).json();
+  return members.find(member => member.name === name) ?? assert.fail('no leader');
+});
+
+scenario('follows a leader change and the loss of quorum', async ({ page, members, ui }) => {
+  const old = await leaderOf(members);
+  const [own, other] = members.filter(member => member !== old);
+  const row = ({ name }) => page.getByRole('row', { name });
+  await own.put('/key', 'stored');
+  await ui.open('cluster', old);
+  await ui.sees(/^0$/, row(own));
+  await ui.open('cluster', own);
+  await ui.sees('Leader', row(old));
+  await old.kill();
+  await ui.sees((await leaderOf([own, other])).name, ui.region('Leader'));
+  await other.kill();
+  await ui.sees('No quorum');
+  await ui.sees('Unreachable', row(old));
+
+  await ui.open('keys?key=/key', own);
+  await page.reload();
+  await ui.sees('stored');
+  await ui.button('Edit').click();
+  await ui.field('Value').fill('draft');
+  await ui.choose('Save');
+  await ui.sees('has no leader', ui.dialog);
+  await other.start();
+  await page.locator('.banner .notice').waitFor({ state: 'detached' });
+  await ui.submit('Save');
+  await assertValue(other, '/key', 'draft');
+}, { size: 3 });
+
+scenario('shows members, traffic and keys without the v2 API', async ({ page, db, ui }) => {
+  await ui.open('cluster');
+  const { members: [{ ID }] } = await db.v3('cluster/member/list');
+  await ui.sees(BigInt(ID).toString(16), page.getByRole('row', { name: 'Leader' }));
+  await eventually(async () => {
+    await db.put('/dir/key', 'stored');
+    assert.match(await ui.region('Request rate').innerText(), /v3 [1-9]/);
+    assert.match(await ui.region('Latency').innerText(), /p99 [\d.,]+ ms/);
+  });
+  await ui.open('keys?dir=/dir/');
+  await ui.row('key').waitFor();
+  await ui.button('Delete directory').click();
+  await ui.submit('Delete');
+  await ui.sees('No keys');
+}, { flags: ['--enable-v2=false'] });
+
+scenario('shows keys once v3 becomes active', async ({ db, ui }) => {
+  await db.v2('PUT', '/key?value=stored');
+  await ui.open('cluster');
+  await ui.sees(db.name, ui.region('Leader'));
+  await ui.open('keys?key=/key');
+  await ui.sees('The v3 API is not active yet');
+  await db.kill();
+  await db.start();
+  await ui.sees('stored');
+}, { flags: ['--cluster-format', '2'] });
+
+scenario('serves its files under a strict policy, unless disabled', async ({ db }) => {
+  const { url, headers } = await fetch(`${db.url}/ui`);
+  assert.equal(url, `${db.url}/ui/`);
+  assert.match(headers.get('Content-Security-Policy'), /default-src 'none'.*require-trusted-types/);
+  assert.doesNotMatch(headers.get('Content-Security-Policy'), /unsafe|\*/);
+  assert.equal((await fetch(`${url}missing.js`)).status, 404);
+  assert.equal((await fetch(url, { method: 'POST' })).status, 405);
+  await db.kill();
+  await db.start(['--enable-ui=false']);
+  for (const file of ['', 'main.js']) assert.equal((await fetch(url + file)).status, 404);
+});
