@@ -28,7 +28,7 @@ export function* warnings(snapshot) {
     } else if (!isConnected) {
       const cause = status?.peers.find(peer => peer.id === id)?.error;
       const fix = 'Check that it is running and that its peer port allows UDP.';
-      yield [`${name} is unreachable.`, cause ? `${fix} Last error: ${cause}` : fix];
+      yield [`${name} is unreachable.`, cause ?? fix];
     } else if (lag > LAG_MAX) {
       yield [`${name} is ${number(lag)} log entries behind.`, 'Check its disk and network.'];
     }
