@@ -7,6 +7,7 @@
 
 mod permissions;
 mod ranges;
+mod requests;
 mod v3_state;
 
 use alloc::collections::BTreeMap;

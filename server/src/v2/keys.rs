@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
+use quorate_core::RequestError;
 use quorate_core::store::{
     Access, Action, Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete,
     Event, NodeKinds, Operation, Path, Put, Query, Response, Scope, Value, When,
@@ -89,7 +90,7 @@ where
     answered
 }
 
-/// Does a write, and looks again at who asks where users or roles change meanwhile.
+/// Proposes a write, and authorizes it again if users or roles change before it is applied.
 async fn write(
     app: &App,
     head: &Parts,
@@ -99,18 +100,26 @@ async fn write(
     progress: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     loop {
-        let permit = app.admit(head, access).await?;
+        let restricted =
+            |kinds: NodeKinds| kinds.restrict(operation(&head.method, path.clone(), params));
+        let suffice = |kinds| kinds == NodeKinds::ALL || restricted(kinds).is_some();
+        let permit = app.authorizer().admit_kinds(head, access, suffice).await?;
         let client = client_request(head)?;
         let is_named = client.is_some();
         let command = Command {
             client,
             admitted: Some(permit.at()),
-            operation: operation(&head.method, path.clone(), params),
+            operation: restricted(permit.kinds).ok_or(Denied::Credentials)?,
         };
         let result = app.node.propose(command).await;
         progress.answered();
         match result {
             Err(error) if authorize::is_outdated(&error) => {}
+            Err(RequestError::Store { error, .. })
+                if permit.kinds.is_denial(&error.reason, path) =>
+            {
+                return Err(Denied::Credentials.into());
+            }
             answered => {
                 if is_named {
                     // It may be the answer to what came before: for whoever is here as the same

@@ -3,13 +3,12 @@
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 
 use super::{Auth, AuthEdit, Grant, record};
 use crate::codec;
-use crate::ids::ChangeId;
 use crate::store::ledger::Ledger;
-use crate::store::{Changed, KeyRow, Row, RowKey, Value};
+use crate::store::reserved::row;
+use crate::store::{KeyRow, Row, RowKey, Value};
 
 const GRANTS_PREFIX: &[u8] = b"\0auth/grants/";
 const NO_GUESTS: &[u8] = b"\0auth/no-guests";
@@ -43,7 +42,7 @@ impl V3State {
 
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         let items = self.0.iter();
-        items.map(|(name, edit)| (RowKey::Key(name.clone()), row(edit)))
+        items.map(|(name, edit)| (RowKey::Key(name.clone()), row(&**edit)))
     }
 
     fn get(&self, name: &[u8]) -> Option<&AuthEdit> {
@@ -97,15 +96,4 @@ fn target(edit: &AuthEdit) -> Option<(Value, bool)> {
 
 fn grants_name(role: &str) -> Value {
     [GRANTS_PREFIX, role.as_bytes()].concat().into()
-}
-
-fn row(edit: &AuthEdit) -> Row {
-    let mut bytes = Vec::new();
-    codec::put(&mut bytes, edit);
-    Row::Key(KeyRow {
-        changed: Changed::new(ChangeId::ZERO, ChangeId::ZERO),
-        version: 1,
-        lease: None,
-        value: bytes.into(),
-    })
 }
