@@ -11,6 +11,7 @@
 //! | `load` | The load generator of `quoratectl bench` and the benchmarks |
 //! | `client` | Retries and watch resumption, for the proxy and quoratectl (`ctl/`) |
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
+//! | `backup_stream` | Sends a backup for either front end |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
 //! | `backup` | Backup files, JSON exports and etcd's data directory |
@@ -31,6 +32,7 @@ pub mod admin;
 pub mod auth;
 #[doc(hidden)]
 pub mod backup;
+mod backup_stream;
 pub mod bootstrap;
 pub mod calendar;
 #[doc(hidden)]

@@ -47,6 +47,9 @@ impl Driver {
         metrics.v3_floor.set(store.v3_floor());
         metrics.v3_leases.set(gauge(store.v3_lease_count()));
         let was_live = metrics.live_bytes.set(gauge(store.live_bytes()));
+        if metrics.live_bytes.get() < metrics.refused_at_bytes.get() {
+            metrics.refused_at_bytes.set(0);
+        }
         // The count restarts when a received snapshot displaces the whole store.
         let displaced = store.displaced_bytes().checked_sub(self.displaced_bytes);
         metrics
@@ -64,7 +67,11 @@ impl Driver {
         if let Err(RequestError::Store { error, .. }) = result
             && let Refusal::QuotaExceeded { needed, quota } = error.reason
         {
-            self.shared.metrics.space.quota_refusals.inc();
+            let metrics = &self.shared.metrics.space;
+            metrics.quota_refusals.inc();
+            metrics
+                .refused_at_bytes
+                .set(gauge(self.replica.store().live_bytes()));
             if let Some(suppressed) = self.quota_log.admit(Instant::now()) {
                 warn!(
                     needed,

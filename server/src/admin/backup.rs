@@ -8,14 +8,10 @@ use quorate_core::membership::ClusterFormat;
 use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::{Command, Operation};
 use quorate_core::{RequestError, Revision};
-use quorate_runtime::Node;
 use serde::Deserialize;
-use time::OffsetDateTime;
-use tracing::info;
 
-use crate::backup::format::{self, Header};
+use crate::backup_stream;
 use crate::http::reply::{self, Failure, Reply};
-use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
 
 /// `GET /admin/backup`: the state at one index, including every write acknowledged before.
@@ -30,22 +26,8 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
     app.admit_root(head).await?;
 
     let index = snapshot.revision().0;
-    let header = Header {
-        cluster_id: app.node.cluster_id(),
-        index,
-        taken_at: OffsetDateTime::now_utc().unix_timestamp(),
-        keys: snapshot.key_count() as u64,
-    };
-    let source = Source {
-        node: app.node.clone(),
-        displaced_at_start: app.node.displaced_bytes(),
-        snapshot_bytes: snapshot.live_bytes(),
-        chunks: format::encode(header, snapshot.into_backup()),
-        unsent: Bytes::new(),
-    };
-    let reply = app.intake.streamer.respond(source).await;
+    let reply = backup_stream::respond(app, snapshot).await;
     let mut reply = reply.ok_or_else(|| Failure::busy("too many large responses in progress"))?;
-    info!(index, keys = header.keys, "sending a backup");
     let headers = reply.headers_mut();
     headers.insert(
         header::CONTENT_TYPE,
@@ -112,34 +94,4 @@ where
 
 fn unavailable(error: RequestError) -> Failure {
     Failure::busy(error.to_string())
-}
-
-struct Source<I> {
-    chunks: I,
-    /// The rest of a chunk that a large value made too long.
-    unsent: Bytes,
-    node: Node,
-    snapshot_bytes: u64,
-    displaced_at_start: u64,
-}
-
-impl<I: Iterator<Item = Vec<u8>> + Send + 'static> ChunkSource for Source<I> {
-    fn length(&self) -> Option<u64> {
-        None
-    }
-
-    fn next_chunk(&mut self) -> Option<Bytes> {
-        if self.unsent.is_empty() {
-            self.unsent = self.chunks.next()?.into();
-        }
-        Some(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)))
-    }
-
-    fn snapshot_bytes(&self) -> u64 {
-        self.snapshot_bytes
-    }
-
-    fn stale_bytes(&self) -> u64 {
-        self.node.displaced_bytes() - self.displaced_at_start
-    }
 }

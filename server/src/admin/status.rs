@@ -4,10 +4,10 @@
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
-use quorate_core::store::Auth;
 use quorate_runtime::Node;
 use serde::{Deserialize, Serialize};
 
+use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -48,6 +48,10 @@ pub struct MemberStatus {
     pub guest_read: Vec<String>,
     /// The paths that the guest role may write.
     pub guest_write: Vec<String>,
+    /// The number of v3 ranges granted to guests.
+    pub guest_ranges: usize,
+    /// Whether the member runs with `--enable-v2=false`, and so has no guests.
+    pub v2_disabled: bool,
     /// The connections to the other started members.
     pub peers: Vec<PeerLink>,
     /// Recent applied indexes with their state hashes, oldest first.
@@ -71,14 +75,14 @@ pub struct PeerLink {
     pub error: Option<String>,
 }
 
-pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
+pub(crate) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Reply {
     if head.method != Method::GET {
         return reply::not_allowed("GET");
     }
     if let Err(denied) = app.admit_root(head).await {
         return Failure::from(denied).reply();
     }
-    match collect(&app.node).await {
+    match collect(&app.node, serves_v2).await {
         Ok(status) => {
             let document = serde_json::to_string(&status).expect("strings and numbers");
             reply::json(StatusCode::OK, document + "\n")
@@ -87,12 +91,16 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
     }
 }
 
-async fn collect(node: &Node) -> Result<MemberStatus, RequestError> {
+async fn collect(node: &Node, serves_v2: bool) -> Result<MemberStatus, RequestError> {
     let view = node.view().await?;
     let diagnostics = node.diagnostics().await?;
     let (raft, disk) = (&view.status, &diagnostics.disk);
     let auth = node.auth();
-    let guest = auth.roles().get(Auth::GUEST);
+    let guest = if serves_v2 {
+        GuestRights::of(&auth)
+    } else {
+        GuestRights::default()
+    };
     let peers = diagnostics.peers.iter().map(|(id, peer)| PeerLink {
         id: id.to_string(),
         connected: peer.is_connected,
@@ -119,10 +127,10 @@ async fn collect(node: &Node) -> Result<MemberStatus, RequestError> {
         disk_total_bytes: disk.total_bytes,
         disk_full: disk.is_full,
         auth_enabled: auth.is_enabled(),
-        guest_read: guest.and_then(|role| role.read.clone()).unwrap_or_default(),
-        guest_write: guest
-            .and_then(|role| role.write.clone())
-            .unwrap_or_default(),
+        guest_read: guest.read,
+        guest_write: guest.write,
+        guest_ranges: guest.ranges,
+        v2_disabled: !serves_v2,
         peers: peers.collect(),
         state_hashes: hashes
             .map(|(index, hash)| (index.0, format!("{hash:032x}")))

@@ -125,11 +125,6 @@ impl Admission {
     pub(crate) fn user(&self) -> Option<&str> {
         self.user.as_deref()
     }
-
-    /// Whether users and roles are unchanged since the check.
-    pub(crate) fn is_current(&self, node: &Node) -> bool {
-        self.at() == node.auth().changed()
-    }
 }
 
 impl From<AuthError> for Status {

@@ -26,9 +26,9 @@ impl GuestRights {
     }
 }
 
-/// Logs the rights of guests at startup and whenever they change. Returns at shutdown.
-pub(crate) async fn warn_about_guests(node: Node) {
-    let (mut changes, mut members) = (node.auth_changes(), node.member_changes());
+/// Logs the rights of guests at startup and whenever they change.
+pub(crate) async fn warn_about_guests(node: &Node) {
+    let mut changes = node.auth_changes();
     let mut logged = GuestRights::default();
     loop {
         let rights = GuestRights::of(&node.auth());
@@ -42,12 +42,7 @@ pub(crate) async fn warn_about_guests(node: Node) {
             );
         }
         logged = rights;
-        // Only the second channel closes at shutdown.
-        let changed = tokio::select! {
-            changed = changes.changed() => changed,
-            changed = members.changed() => changed,
-        };
-        if changed.is_err() {
+        if changes.changed().await.is_err() {
             return;
         }
     }

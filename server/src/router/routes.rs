@@ -120,7 +120,7 @@ impl App {
             b"/version" => version::serve_for(&head.method, version::is_v3_active(&self.node)),
             b"/health" => self.probe(head).await,
             b"/metrics" => metrics::serve(self).await,
-            b"/admin/status" => status::serve(self, head).await,
+            b"/admin/status" => status::serve(self, head, enabled.v2).await,
             b"/admin/backup" => backup::download(self, head)
                 .await
                 .unwrap_or_else(|it| it.reply()),

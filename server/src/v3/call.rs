@@ -12,8 +12,8 @@ use quorate_runtime::{Node, V3Header};
 use tonic::Status;
 
 use super::api::Api;
-use super::{grpc, json};
-use crate::auth::caller::Caller;
+use super::{error, grpc, json};
+use crate::auth::caller::{Admission, Caller};
 use crate::http::Connection;
 use crate::http::budget::Charge;
 use crate::proto as pb;
@@ -26,7 +26,7 @@ pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
 pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
 /// One call of a v3 method.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) api: Arc<Api>,
     /// The request's headers, which hold the metadata.
@@ -68,6 +68,17 @@ impl Call {
             revision: header.revision,
             raft_term: header.term,
         })
+    }
+
+    /// A header with the revision that this member has applied.
+    pub(super) fn local_header(&self) -> Option<pb::ResponseHeader> {
+        self.header(self.node().v3_header())
+    }
+
+    /// Admits only root, by the cluster's current users and roles even if this member lags.
+    pub(super) async fn authorize_root_with_quorum(&self) -> Result<Admission, Status> {
+        self.node().catch_up().await.map_err(error::from_request)?;
+        Ok(self.caller.check(self.node(), |user| user.is_root())?)
     }
 
     /// Whether the client prefers an error to waiting for a leader.

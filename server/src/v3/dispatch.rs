@@ -30,7 +30,7 @@ pub(crate) fn start(app: Arc<App>, options: &Options) -> Arc<Api> {
         .metrics()
         .register(|registry| Metrics::new(registry, methods));
     let api = Arc::new(Api::new(app, options, metrics));
-    tokio::spawn(tasks::run(Arc::clone(&api)));
+    tokio::spawn(tasks::run(Arc::clone(&api), options.extended().enable_v2));
     api
 }
 

@@ -14,6 +14,10 @@ pub(super) fn invalid(message: &str) -> Status {
     etcd(Code::InvalidArgument, message)
 }
 
+pub(super) fn precondition(message: &str) -> Status {
+    etcd(Code::FailedPrecondition, message)
+}
+
 pub(super) fn no_leader() -> Status {
     etcd(Code::Unavailable, "no leader")
 }

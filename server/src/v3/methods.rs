@@ -9,8 +9,9 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tonic::Status;
 
+use super::auth::{self, roles, users};
 use super::call::{Call, Encoded, Messages};
-use super::{health, kv, lease, watch};
+use super::{cluster, election, health, kv, lease, lock, maintenance, watch};
 use crate::proto::DESCRIPTORS;
 use crate::proto::request_op::Request;
 
@@ -95,6 +96,50 @@ pub(super) static METHODS: &[Method] = &[
     unary!("/etcdserverpb.Lease/LeaseTimeToLive", ["lease/timetolive", "kv/lease/timetolive"],
         lease::time_to_live),
     unary!("/etcdserverpb.Lease/LeaseLeases", ["lease/leases", "kv/lease/leases"], lease::list),
+
+    unary!("/etcdserverpb.Cluster/MemberList", ["cluster/member/list"], cluster::list),
+    unary!("/etcdserverpb.Cluster/MemberAdd", ["cluster/member/add"], cluster::add),
+    unary!("/etcdserverpb.Cluster/MemberRemove", ["cluster/member/remove"], cluster::remove),
+    unary!("/etcdserverpb.Cluster/MemberUpdate", ["cluster/member/update"], cluster::update),
+    unary!("/etcdserverpb.Cluster/MemberPromote", ["cluster/member/promote"], cluster::promote),
+
+    unary!("/etcdserverpb.Maintenance/Status", ["maintenance/status"], maintenance::status),
+    unary!("/etcdserverpb.Maintenance/Alarm", ["maintenance/alarm"], maintenance::alarm),
+    unary!("/etcdserverpb.Maintenance/Defragment", ["maintenance/defragment"],
+        maintenance::defragment),
+    unary!("/etcdserverpb.Maintenance/Hash", ["maintenance/hash"], maintenance::hash),
+    server_stream!("/etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"],
+        maintenance::snapshot),
+    unary!("/etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"], maintenance::hash_kv),
+    unary!("/etcdserverpb.Maintenance/MoveLeader", ["maintenance/transfer-leadership"],
+        maintenance::move_leader),
+
+    unary!("/etcdserverpb.Auth/Authenticate", ["auth/authenticate"], auth::authenticate),
+    unary!("/etcdserverpb.Auth/AuthEnable", ["auth/enable"], auth::enable),
+    unary!("/etcdserverpb.Auth/AuthDisable", ["auth/disable"], auth::disable),
+    unary!("/etcdserverpb.Auth/AuthStatus", ["auth/status"], auth::status),
+    unary!("/etcdserverpb.Auth/UserAdd", ["auth/user/add"], users::add),
+    unary!("/etcdserverpb.Auth/UserGet", ["auth/user/get"], users::get),
+    unary!("/etcdserverpb.Auth/UserList", ["auth/user/list"], users::list),
+    unary!("/etcdserverpb.Auth/UserDelete", ["auth/user/delete"], users::delete),
+    unary!("/etcdserverpb.Auth/RoleAdd", ["auth/role/add"], roles::add),
+    unary!("/etcdserverpb.Auth/RoleGet", ["auth/role/get"], roles::get),
+    unary!("/etcdserverpb.Auth/RoleList", ["auth/role/list"], roles::list),
+    unary!("/etcdserverpb.Auth/RoleDelete", ["auth/role/delete"], roles::delete),
+    unary!("/etcdserverpb.Auth/UserChangePassword", ["auth/user/changepw"], users::change_password),
+    unary!("/etcdserverpb.Auth/UserGrantRole", ["auth/user/grant"], users::grant_role),
+    unary!("/etcdserverpb.Auth/UserRevokeRole", ["auth/user/revoke"], users::revoke_role),
+    unary!("/etcdserverpb.Auth/RoleGrantPermission", ["auth/role/grant"], roles::grant),
+    unary!("/etcdserverpb.Auth/RoleRevokePermission", ["auth/role/revoke"], roles::revoke),
+
+    unary!("/v3lockpb.Lock/Lock", ["lock/lock"], lock::lock),
+    unary!("/v3lockpb.Lock/Unlock", ["lock/unlock"], lock::unlock),
+
+    unary!("/v3electionpb.Election/Campaign", ["election/campaign"], election::campaign),
+    unary!("/v3electionpb.Election/Proclaim", ["election/proclaim"], election::proclaim),
+    unary!("/v3electionpb.Election/Leader", ["election/leader"], election::leader),
+    server_stream!("/v3electionpb.Election/Observe", ["election/observe"], election::observe),
+    unary!("/v3electionpb.Election/Resign", ["election/resign"], election::resign),
 
     unary!("/grpc.health.v1.Health/Check", [], health::check),
     server_stream!("/grpc.health.v1.Health/Watch", [], health::watch),

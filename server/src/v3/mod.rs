@@ -6,9 +6,12 @@
 //! This module is public only for the fuzz targets. It is not a stable API.
 
 mod api;
+mod auth;
 mod call;
+mod cluster;
 mod convert;
 mod dispatch;
+mod election;
 mod error;
 mod execute;
 mod grpc;
@@ -17,11 +20,14 @@ mod history_monitor;
 mod json;
 mod kv;
 mod lease;
+mod lock;
+mod maintenance;
 mod methods;
 mod metrics;
 mod requests;
 mod response;
 mod tasks;
+mod waiters;
 mod watch;
 
 pub(crate) use api::Api;

@@ -6,12 +6,19 @@ use tokio::time::timeout;
 
 use super::api::{Api, Availability};
 use super::history_monitor;
+use crate::auth::guests::warn_about_guests;
 
-pub(super) async fn run(api: Arc<Api>) {
+pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
     let mut changes = api.app.node.member_changes();
     let shutdown = async { while changes.changed().await.is_ok() {} };
+    let guests = async {
+        if serves_v2 {
+            warn_about_guests(&api.app.node).await;
+        }
+    };
     let work = async {
         tokio::join!(
+            guests,
             track_leader(&api),
             api.budget.enforce(),
             history_monitor::run(&api)

@@ -22,12 +22,15 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     findings.extend(survey.0.iter().filter_map(|report| peers(survey, report)));
     findings.extend(state_hashes(survey));
     if let Some((_, newest)) = survey.running().max_by_key(|(_, status)| status.applied) {
-        findings.extend([
-            leader(survey),
-            cluster_format(survey, newest),
-            guest_access(newest),
-        ]);
+        findings.extend([leader(survey), cluster_format(survey, newest)]);
     }
+    // Guests can use any member that serves v2.
+    let statuses = survey.running().map(|(_, status)| status);
+    findings.extend(
+        statuses
+            .max_by_key(|status| (!status.v2_disabled, status.applied))
+            .map(guest_access),
+    );
     findings
 }
 
@@ -186,10 +189,15 @@ fn cluster_format(survey: &Survey, newest: &MemberStatus) -> Finding {
 
 fn guest_access(status: &MemberStatus) -> Finding {
     if !status.auth_enabled {
+        let tool = if status.v2_disabled {
+            "etcdctl"
+        } else {
+            "quoratectl"
+        };
         return Finding::warning(
             "access",
             "authentication is off: every client that can connect may change keys and members",
-            "run `quoratectl user add root` and `quoratectl auth enable`",
+            format!("run `{tool} user add root` and `{tool} auth enable`"),
         );
     }
     let (mut grants, mut commands) = (Vec::new(), Vec::new());
@@ -202,10 +210,17 @@ fn guest_access(status: &MemberStatus) -> Finding {
             ));
         }
     }
+    if status.guest_ranges > 0 {
+        grants.push(format!("use {} v3 ranges", status.guest_ranges));
+        commands.push("etcdctl auth enable".to_owned());
+    }
     if grants.is_empty() {
         return Finding::ok("access", "authentication is on, and guests have no access");
     }
-    let cause = format!("guests without credentials may {}", grants.join(", "));
+    let cause = format!(
+        "guests without credentials may {}, including keys written through v3",
+        grants.join(", ")
+    );
     Finding::warning("access", cause, commands.join("; "))
 }
 

@@ -1,0 +1,173 @@
+//! The Auth service: the switch and login here, users and roles in the submodules.
+
+pub(super) mod roles;
+pub(super) mod users;
+
+use quorate_core::store::{Auth, AuthEdit, Command, Operation};
+use tonic::{Code, Status};
+
+use super::call::Call;
+use super::error::{etcd, from_request, invalid, precondition};
+use crate::auth::authorize::is_outdated;
+use crate::auth::caller::{Admission, AuthError, try_catch_up};
+use crate::auth::passwords::PasswordError;
+use crate::auth::{LIST_BYTES_MAX, LIST_MAX, token};
+use crate::proto as pb;
+
+const NO_PASSWORD_USER: &str =
+    "auth: authentication failed, password was given for no password user";
+
+/// Also turns guest access off, even if authentication is already on.
+pub(super) async fn enable(
+    call: &Call,
+    _: pb::AuthEnableRequest,
+) -> Result<pb::AuthEnableResponse, Status> {
+    let header = change(call, &|auth| {
+        if !auth.users().contains_key(Auth::ROOT) {
+            return Err(precondition("root user does not exist"));
+        }
+        if !users::roles_of(auth, Auth::ROOT).contains(Auth::ROOT) {
+            return Err(precondition("root user does not have root role"));
+        }
+        let mut edits = vec![AuthEdit::Enabled(true), AuthEdit::GuestAccess(false)];
+        edits.extend(auth.token_secret().is_none().then(token::new_secret));
+        Ok(edits)
+    })
+    .await?;
+    Ok(pb::AuthEnableResponse { header })
+}
+
+pub(super) async fn disable(
+    call: &Call,
+    _: pb::AuthDisableRequest,
+) -> Result<pb::AuthDisableResponse, Status> {
+    let header = change(call, &|_| Ok(vec![AuthEdit::Enabled(false)])).await?;
+    Ok(pb::AuthDisableResponse { header })
+}
+
+pub(super) async fn status(
+    call: &Call,
+    _: pb::AuthStatusRequest,
+) -> Result<pb::AuthStatusResponse, Status> {
+    let auth = read(call, |_, _| false).await?.auth;
+    Ok(pb::AuthStatusResponse {
+        header: call.local_header(),
+        enabled: auth.is_enabled(),
+        auth_revision: auth.changed().0.max(1),
+    })
+}
+
+/// Works without a quorum, so that operators can request Status. That is safe, because members
+/// that know a newer password reject the token.
+pub(super) async fn authenticate(
+    call: &Call,
+    request: pb::AuthenticateRequest,
+) -> Result<pb::AuthenticateResponse, Status> {
+    try_catch_up(call.node()).await;
+    loop {
+        let auth = call.node().auth();
+        if !auth.is_enabled() {
+            return Err(precondition("authentication is not enabled"));
+        }
+        let hash = auth.users().get(&request.name).map(|user| &*user.password);
+        if hash == Some("") {
+            return Err(Status::unknown(NO_PASSWORD_USER));
+        }
+        let check = call
+            .app()
+            .passwords
+            .is_right(&request.name, request.password.as_bytes(), hash);
+        if !check.await.map_err(from_password)? || hash.is_none() {
+            return Err(invalid(
+                "authentication failed, invalid user ID or password",
+            ));
+        }
+        if let Some(token) = token::issue(&auth, &request.name, call.api.options.token_ttl) {
+            return Ok(pb::AuthenticateResponse {
+                header: call.local_header(),
+                token,
+            });
+        }
+        // There is no secret yet after a restore, or if authentication was enabled through v2.
+        propose(call, &auth, vec![token::new_secret()]).await?;
+    }
+}
+
+/// Admits root, and other users if `is_own` says that they are reading about themselves.
+async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Admission, Status> {
+    try_catch_up(call.node()).await;
+    let admission = call.caller.check(call.node(), |_| true)?;
+    match admission.user() {
+        Some(user) if !is_own(&admission.auth, user) => Err(AuthError::PermissionDenied.into()),
+        _ => Ok(admission),
+    }
+}
+
+type Edits = Result<Vec<AuthEdit>, Status>;
+
+/// Computes a change from the current users and roles, again if another change overtakes it.
+async fn change(
+    call: &Call,
+    decide: &(dyn Fn(&Auth) -> Edits + Sync),
+) -> Result<Option<pb::ResponseHeader>, Status> {
+    loop {
+        let auth = call.authorize_root_with_quorum().await?.auth;
+        if propose(call, &auth, decide(&auth)?).await? {
+            return Ok(call.local_header());
+        }
+    }
+}
+
+/// Returns false, and changes nothing, if `auth` is outdated.
+async fn propose(call: &Call, auth: &Auth, edits: Vec<AuthEdit>) -> Result<bool, Status> {
+    let command = Command {
+        client: None,
+        admitted: Some(auth.changed()),
+        operation: Operation::Authorize(edits),
+    };
+    if command.weight() > 2 * LIST_BYTES_MAX {
+        return Err(invalid(
+            "the change affects too many users; revoke the role from some first",
+        ));
+    }
+    match call.node().propose(command).await {
+        Ok(_) => Ok(true),
+        Err(error) if is_outdated(&error) => Ok(false),
+        Err(error) => Err(from_request(error)),
+    }
+}
+
+fn check_name(kind: &str, name: &str) -> Result<(), Status> {
+    match name.len() {
+        0 => Err(invalid(&format!("{kind} name is empty"))),
+        1..=Auth::NAME_BYTES_MAX => Ok(()),
+        _ => Err(invalid(&format!(
+            "{kind} name is longer than {} bytes",
+            Auth::NAME_BYTES_MAX
+        ))),
+    }
+}
+
+fn check_list(items: &str, sizes: impl ExactSizeIterator<Item = usize>) -> Result<(), Status> {
+    if sizes.len() > LIST_MAX || sizes.sum::<usize>() > LIST_BYTES_MAX {
+        return Err(invalid(&format!(
+            "{items} are limited to {LIST_MAX} entries and {LIST_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses to remove the root user or role while authentication is on.
+fn protect_root(auth: &Auth, name: &str) -> Result<(), Status> {
+    if auth.is_enabled() && name == Auth::ROOT {
+        return Err(invalid("invalid auth management"));
+    }
+    Ok(())
+}
+
+fn from_password(error: PasswordError) -> Status {
+    match error {
+        PasswordError::Busy => etcd(Code::ResourceExhausted, "too many requests"),
+        PasswordError::Unfit => Status::invalid_argument(error.to_string()),
+    }
+}

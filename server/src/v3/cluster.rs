@@ -1,0 +1,160 @@
+//! The Cluster service: lists and changes members.
+
+use http::Uri;
+use quorate_core::membership::{MembershipChange, MembershipError};
+use quorate_core::store::Refusal;
+use quorate_core::{NodeId, RequestError};
+use quorate_runtime::{Node, View};
+use tonic::{Code, Status};
+use tracing::warn;
+
+use super::call::Call;
+use super::error::{etcd, from_request, invalid, precondition};
+use crate::proto as pb;
+
+pub(super) async fn list(
+    call: &Call,
+    request: pb::MemberListRequest,
+) -> Result<pb::MemberListResponse, Status> {
+    let node = call.node();
+    if request.linearizable {
+        node.catch_up().await.map_err(from_request)?;
+    }
+    call.caller.authenticate(node).await?;
+    let members = members(node, &node.view().await.map_err(from_request)?);
+    Ok(pb::MemberListResponse {
+        header: call.local_header(),
+        members,
+    })
+}
+
+pub(super) async fn add(
+    call: &Call,
+    request: pb::MemberAddRequest,
+) -> Result<pb::MemberAddResponse, Status> {
+    let (node, urls) = (call.node(), peer_urls(&request.peer_ur_ls)?);
+    call.authorize_root_with_quorum().await?;
+    let id = node
+        .add_member(urls, request.is_learner)
+        .await
+        .map_err(from_change)?;
+    let members = members(node, &node.view().await.map_err(from_request)?);
+    Ok(pb::MemberAddResponse {
+        header: call.local_header(),
+        member: members.iter().find(|member| member.id == id.0).cloned(),
+        members,
+    })
+}
+
+pub(super) async fn remove(
+    call: &Call,
+    request: pb::MemberRemoveRequest,
+) -> Result<pb::MemberRemoveResponse, Status> {
+    let id = NodeId(request.id);
+    let mut members = change(call, MembershipChange::Remove { id }).await?;
+    // A member that removes itself may stop before it applies the final membership.
+    members.retain(|member| member.id != request.id);
+    Ok(pb::MemberRemoveResponse {
+        header: call.local_header(),
+        members,
+    })
+}
+
+pub(super) async fn update(
+    call: &Call,
+    request: pb::MemberUpdateRequest,
+) -> Result<pb::MemberUpdateResponse, Status> {
+    let (id, peer_urls) = (NodeId(request.id), peer_urls(&request.peer_ur_ls)?);
+    let members = change(call, MembershipChange::UpdateUrls { id, peer_urls }).await?;
+    Ok(pb::MemberUpdateResponse {
+        header: call.local_header(),
+        members,
+    })
+}
+
+pub(super) async fn promote(
+    call: &Call,
+    request: pb::MemberPromoteRequest,
+) -> Result<pb::MemberPromoteResponse, Status> {
+    let id = NodeId(request.id);
+    let members = change(call, MembershipChange::Promote { id }).await?;
+    Ok(pb::MemberPromoteResponse {
+        header: call.local_header(),
+        members,
+    })
+}
+
+/// Makes a change, and returns the resulting members.
+async fn change(call: &Call, change: MembershipChange) -> Result<Vec<pb::Member>, Status> {
+    let node = call.node();
+    call.authorize_root_with_quorum().await?;
+    // Read the names first, because a member stops when it removes itself.
+    let view = node.view().await.map_err(from_request)?;
+    node.change_membership(change).await.map_err(from_change)?;
+    Ok(members(node, &view))
+}
+
+/// The current members, with the names and client URLs in `view`.
+fn members(node: &Node, view: &View) -> Vec<pb::Member> {
+    let membership = node.membership();
+    let members = membership.members().iter().map(|(id, info)| {
+        let published = view.members.get(id);
+        let is_unstarted_voter = info.auto_promote && info.identity.is_none();
+        pb::Member {
+            id: id.0,
+            name: published.map(|it| it.name.clone()).unwrap_or_default(),
+            peer_ur_ls: info.peer_urls.clone(),
+            client_ur_ls: published
+                .map(|it| it.client_urls.clone())
+                .unwrap_or_default(),
+            is_learner: membership.is_learner(*id) && !is_unstarted_voter,
+        }
+    });
+    members.collect()
+}
+
+/// Accepts only `http[s]://HOST:PORT`.
+fn peer_urls(urls: &[String]) -> Result<Vec<String>, Status> {
+    let parse = |url: &String| {
+        let uri: Uri = url.trim().parse().ok()?;
+        let scheme = uri
+            .scheme_str()
+            .filter(|scheme| matches!(*scheme, "http" | "https"))?;
+        Some(format!("{scheme}://{}:{}", uri.host()?, uri.port()?)).filter(|it| it == url.trim())
+    };
+    let urls: Option<Vec<_>> = urls.iter().map(parse).collect();
+    urls.filter(|urls| !urls.is_empty())
+        .ok_or_else(|| invalid("given member URLs are invalid"))
+}
+
+/// Returns etcd's error for a refused change, and logs the more precise reason.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "etcd has no text for the other refusals"
+)]
+fn from_change(error: RequestError) -> Status {
+    let RequestError::Store { error: refused, .. } = &error else {
+        return from_request(error);
+    };
+    let Refusal::Membership(reason) = &refused.reason else {
+        return from_request(error);
+    };
+    warn!(%reason, "membership request failed");
+    match reason {
+        MembershipError::NotFound(_) | MembershipError::Removed(_) => {
+            etcd(Code::NotFound, "member not found")
+        }
+        MembershipError::PeerUrlExists(_) => precondition("Peer URLs already exists"),
+        MembershipError::InvalidMember => invalid("given member URLs are invalid"),
+        MembershipError::NotALearner(_) => precondition("can only promote a learner member"),
+        MembershipError::LearnerNotReady(_) => {
+            precondition("can only promote a learner member which is in sync with leader")
+        }
+        MembershipError::UnstartedMember(_) | MembershipError::LastVoter => etcd(
+            Code::Unknown,
+            "re-configuration failed due to not enough started members",
+        ),
+        MembershipError::QuorumAtRisk { .. } => etcd(Code::Unavailable, "unhealthy cluster"),
+        other => precondition(&other.to_string()),
+    }
+}

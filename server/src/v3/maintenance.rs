@@ -1,0 +1,185 @@
+//! The Maintenance service: status, alarms, hashes, snapshots and leadership transfer.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use http_body_util::BodyExt as _;
+use quorate_core::store::v3::{Reply, Request};
+use quorate_core::{NodeId, RequestError};
+use quorate_runtime::{Diagnostics, Node};
+use tonic::{Code, Status};
+use tracing::warn;
+
+use super::call::{Call, Messages};
+use super::error::{etcd, from_request, invalid, precondition};
+use super::execute::execute;
+use crate::backup_stream;
+use crate::config::ETCD_VERSION;
+use crate::proto as pb;
+use crate::proto::alarm_request::AlarmAction;
+
+pub(super) async fn status(
+    call: &Call,
+    _: pb::StatusRequest,
+) -> Result<pb::StatusResponse, Status> {
+    let node = call.node();
+    call.caller.authenticate(node).await?;
+    let raft = node.view().await.map_err(from_request)?.status;
+    let diagnostics = node.diagnostics().await.map_err(from_request)?;
+    let mut errors = Vec::new();
+    if raft.leader.is_none() {
+        errors.push("etcdserver: no leader".to_owned());
+    }
+    if is_out_of_space(node, &diagnostics) {
+        errors.push(format!("memberID:{} alarm:NOSPACE ", raft.id.0));
+    }
+    // Tools compare the size with the quota, and defragment if the size in use is smaller.
+    let size = i64::try_from(node.live_bytes()).unwrap_or(i64::MAX);
+    Ok(pb::StatusResponse {
+        header: call.local_header(),
+        version: ETCD_VERSION.to_owned(),
+        db_size: size,
+        db_size_in_use: size,
+        leader: raft.leader.map_or(0, |leader| leader.0),
+        raft_index: raft.committed.0,
+        raft_term: raft.term.0,
+        raft_applied_index: raft.applied.index.0,
+        errors,
+        is_learner: diagnostics.membership.is_learner(raft.id),
+    })
+}
+
+/// An alarm reports this member's condition. Unlike in etcd, it does not block writes itself.
+pub(super) async fn alarm(
+    call: &Call,
+    request: pb::AlarmRequest,
+) -> Result<pb::AlarmResponse, Status> {
+    let node = call.node();
+    let action =
+        AlarmAction::try_from(request.action).map_err(|_| invalid("unknown alarm action"))?;
+    call.caller
+        .authorize(node, |_| action == AlarmAction::Get)
+        .await?;
+    let diagnostics = node.diagnostics().await.map_err(from_request)?;
+    let own = pb::AlarmMember {
+        member_id: node.id().0,
+        alarm: pb::AlarmType::Nospace.into(),
+    };
+    let is_raised = is_out_of_space(node, &diagnostics);
+    let is_listed = match action {
+        AlarmAction::Get => is_raised && request.alarm() != pb::AlarmType::Corrupt,
+        AlarmAction::Activate => {
+            return Err(etcd(
+                Code::Unimplemented,
+                "alarms cannot be raised manually",
+            ));
+        }
+        AlarmAction::Deactivate => {
+            if (request.member_id, request.alarm) == (own.member_id, own.alarm) {
+                node.clear_quota_refusal();
+            }
+            is_raised && !is_out_of_space(node, &diagnostics)
+        }
+    };
+    Ok(pb::AlarmResponse {
+        header: call.local_header(),
+        alarms: Vec::from_iter(is_listed.then_some(own)),
+    })
+}
+
+fn is_out_of_space(node: &Node, diagnostics: &Diagnostics) -> bool {
+    diagnostics.disk.is_full || diagnostics.is_quorum_full || node.is_quota_exceeded()
+}
+
+/// Does nothing, because the tables reclaim space in the background.
+pub(super) async fn defragment(
+    call: &Call,
+    _: pb::DefragmentRequest,
+) -> Result<pb::DefragmentResponse, Status> {
+    call.caller.authorize_root(call.node()).await?;
+    Ok(pb::DefragmentResponse {
+        header: call.local_header(),
+    })
+}
+
+pub(super) async fn hash(call: &Call, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
+    let pb::HashKvResponse { header, hash, .. } = hash_kv(call, Default::default()).await?;
+    Ok(pb::HashResponse { header, hash })
+}
+
+pub(super) async fn hash_kv(
+    call: &Call,
+    request: pb::HashKvRequest,
+) -> Result<pb::HashKvResponse, Status> {
+    let response = execute(call, Request::HashKv(request.revision)).await?;
+    let Reply::Hash {
+        hash,
+        compact_revision,
+    } = response.reply
+    else {
+        return Err(Status::internal("unexpected reply to HashKV"));
+    };
+    Ok(pb::HashKvResponse {
+        header: call.header(response.header),
+        hash,
+        compact_revision,
+    })
+}
+
+/// Streams a backup file. Its size is not known in advance, so `remaining_bytes` counts only the
+/// next message. It is zero exactly in the last one.
+pub(super) async fn snapshot(
+    call: Arc<Call>,
+    _: pb::SnapshotRequest,
+) -> Result<Messages<pb::SnapshotResponse>, Status> {
+    call.authorize_root_with_quorum().await?;
+    let snapshot = call.node().snapshot().await.map_err(from_request)?;
+    // Users or roles may have changed before the snapshot was taken.
+    call.caller.authorize_root(call.node()).await?;
+    let revision = snapshot.v3_revision();
+    let header = call
+        .local_header()
+        .map(|header| pb::ResponseHeader { revision, ..header });
+    let reply = backup_stream::respond(call.app(), snapshot).await;
+    let chunks = reply
+        .ok_or_else(|| from_request(RequestError::Busy))?
+        .into_body()
+        .into_data_stream();
+    let messages = stream::unfold(chunks.peekable(), move |mut chunks| async move {
+        let blob = chunks.next().await?;
+        let next = Pin::new(&mut chunks).peek().await.cloned().transpose();
+        let message = match (blob, next) {
+            (Ok(blob), Ok(next)) => Ok(pb::SnapshotResponse {
+                header,
+                remaining_bytes: next.map_or(0, |next| next.len() as u64),
+                blob,
+            }),
+            _ => Err(etcd(Code::Unavailable, "the snapshot was read too slowly")),
+        };
+        Some((message, chunks))
+    });
+    Ok(messages.boxed())
+}
+
+pub(super) async fn move_leader(
+    call: &Call,
+    request: pb::MoveLeaderRequest,
+) -> Result<pb::MoveLeaderResponse, Status> {
+    call.authorize_root_with_quorum().await?;
+    match call
+        .node()
+        .transfer_leadership(NodeId(request.target_id))
+        .await
+    {
+        Ok(()) => Ok(pb::MoveLeaderResponse {
+            header: call.local_header(),
+        }),
+        Err(RequestError::NotLeader { .. }) => Err(precondition("not leader")),
+        Err(RequestError::Store { error, .. }) => {
+            warn!(reason = %error, "leadership transfer refused");
+            Err(precondition("bad leader transferee"))
+        }
+        Err(error) => Err(from_request(error)),
+    }
+}
