@@ -80,3 +80,34 @@ async fn a_learner_is_added_promoted_and_removed() {
     ctl.ok(&format!("member remove {id}")).await;
     assert_eq!(cluster.ended(1).await, Some(0));
 }
+
+#[tokio::test]
+async fn operator_commands_work_without_v2() {
+    let mut cluster = Cluster::new(1, &["--election-timeout=1500", "--enable-v2=false"]);
+    cluster.run(0);
+    cluster.serves(0).await;
+    assert_eq!(cluster.ask(0, "GET", "/v2/members", "").await.status, 404);
+    let ctl = Ctl::new(&cluster.addresses());
+    let new = cluster.allocate();
+    let added = ctl
+        .json(&format!("member add m1 {}", cluster.peer_url(new)))
+        .await;
+    let id = added["added"]["id"].as_str().expect("an ID");
+    cluster.set_joining(new);
+    cluster.run(new);
+    voters(&cluster, &ctl, 2).await;
+    ctl.ok("move-leader m1").await;
+    assert_eq!(ctl.json("status").await["leader"], id);
+    assert!(
+        ctl.ok("doctor --min-free-disk=1")
+            .await
+            .contains("etcdctl auth enable")
+    );
+    ctl.ok(&format!(
+        "snapshot save {}",
+        cluster.path("backup").display()
+    ))
+    .await;
+    ctl.ok(&format!("--no-sync member remove {id}")).await;
+    assert_eq!(cluster.ended(new).await, Some(0));
+}

@@ -1,10 +1,15 @@
 //! Tests of the v3 API over gRPC and JSON, and the helpers that they share.
 
+mod admin;
+mod auth;
 mod codegen;
 mod flags;
 mod gateway;
 mod kv;
+mod locks;
 mod mixed;
+mod permissions;
+mod session;
 mod transport;
 mod watch;
 

@@ -1,0 +1,235 @@
+//! Tokens, certificates, guests, and roles that both APIs edit.
+
+use std::fs;
+use std::time::Duration;
+
+use quorate::client::GrpcClient;
+use quorate::config::Trust;
+use serde_json::json;
+use tonic::Code;
+
+use super::session::{Session, expand};
+use super::{b64, range_request};
+use crate::authority::Authority;
+use crate::client::Client;
+use crate::cluster::Cluster;
+use crate::harness::{Scratch, Served};
+
+const KEY: &str = r#"{"key":"</a>"}"#;
+
+#[tokio::test]
+async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled() {
+    let mut cluster = Cluster::start(3, &["--election-timeout=1500"]).await;
+    let root = Session::anonymous(cluster.addresses()[0])
+        .enable_auth()
+        .await;
+    root.add_user("user", &[["READ", "/a", ""]]).await;
+    let user = root.login("user").await;
+    cluster.stop(2).await;
+    cluster.run(2);
+    cluster.serves(2).await;
+    cluster.leader().await;
+    for address in cluster.addresses() {
+        let user = Session {
+            address,
+            ..user.clone()
+        };
+        user.ok("kv/range", KEY).await;
+        user.fails("kv/put", KEY, "permission denied").await;
+    }
+    for (session, status) in [(&root, 200), (&user, 401)] {
+        let headers = [("Authorization", &*session.token)];
+        let mut client = cluster.client(1).await;
+        assert_eq!(
+            client.open_with("/admin/status", &headers).await.status,
+            status
+        );
+    }
+
+    // Both users have the same password hash.
+    let other_name = user.token.replacen("dXNlcg", "cm9vdA", 1);
+    let later_expiry = user.token.replacen('.', ".9", 1);
+    for token in [other_name, later_expiry] {
+        Session {
+            token,
+            ..user.clone()
+        }
+        .fails("kv/range", KEY, "invalid auth token")
+        .await;
+    }
+    root.ok("auth/disable", "{}").await;
+    user.ok("auth/enable", "{}").await;
+    user.fails("kv/range", KEY, "invalid auth token").await;
+}
+
+#[tokio::test]
+async fn streams_outlive_their_token_but_not_their_permission() {
+    let server = Served::start(&["--auth-token-ttl=3"]).await;
+    let guest = Session::anonymous(server.address);
+    guest.add_user("user", &[["READ", "/a/", "/a0"]]).await;
+    let root = guest.enable_auth().await;
+    root.v2_ok("PUT", "keys/a/b", "value=first").await;
+    let user = guest.login("user").await;
+    let mut streams = vec![
+        user.send("watch", r#"{"create_request":{"key":"</a/b>"}}"#)
+            .await,
+        user.send("election/observe", r#"{"name":"</a>"}"#).await,
+    ];
+    for stream in &mut streams {
+        assert_eq!(stream.head().await.status, 200);
+        stream.piece().await;
+    }
+    let mut v2 = Client::connect(server.address).await;
+    v2.open_with(
+        "/v2/keys/a?wait=true&recursive=true&stream=true",
+        &[("Authorization", &user.basic)],
+    )
+    .await;
+
+    tokio::time::sleep(Duration::from_millis(3100)).await;
+    user.fails("lease/leases", "{}", "invalid auth token").await;
+    root.v2_ok("PUT", "auth/roles/other", r#"{"role":"other"}"#)
+        .await;
+    root.v2_ok("PUT", "keys/a/b", "value=second").await;
+    for stream in &mut streams {
+        assert!(
+            stream
+                .piece()
+                .await
+                .expect("an event")
+                .contains(&b64("second"))
+        );
+    }
+    assert!(v2.piece().await.expect("an event").contains("second"));
+
+    root.v2_ok("DELETE", "auth/roles/user", "").await;
+    root.v2_ok("PUT", "keys/a/b", "value=third").await;
+    for stream in &mut streams {
+        assert!(
+            stream
+                .piece()
+                .await
+                .expect("an error")
+                .contains("permission denied")
+        );
+    }
+    assert!(
+        v2.piece()
+            .await
+            .expect("an error")
+            .contains(r#""errorCode":110"#)
+    );
+}
+
+#[tokio::test]
+async fn guests_exist_only_in_v2_and_only_if_v2_enabled_authentication() {
+    let cluster = Cluster::start(1, &[]).await;
+    let guest = Session::anonymous(cluster.addresses()[0]);
+    guest.ok("kv/put", KEY).await;
+    guest
+        .v2_ok(
+            "PUT",
+            "auth/users/root",
+            r#"{"user":"root","password":"secret"}"#,
+        )
+        .await;
+    for _ in 0..2 {
+        guest.v2_ok("PUT", "auth/enable", "").await;
+        cluster.says(0, "v2 guests can access keys").await;
+        guest.v2_ok("GET", "keys/a", "").await;
+        guest.fails("kv/range", KEY, "user name is empty").await;
+        let root = guest.login("root").await;
+        root.ok("auth/enable", "{}").await;
+        assert_eq!(guest.v2("GET", "keys/a", "").await.status, 401);
+        root.ok("auth/disable", "{}").await;
+    }
+
+    guest.v2_ok("DELETE", "auth/roles/guest", "").await;
+    guest.add_user("user", &[["READ", "/a", ""]]).await;
+    guest.v2_ok("PUT", "auth/enable", "").await;
+    assert_eq!(guest.v2("GET", "keys/a", "").await.status, 401);
+}
+
+#[tokio::test]
+async fn editing_one_kind_of_permission_preserves_the_other() {
+    let server = Served::start(&[]).await;
+    let admin = Session::anonymous(server.address);
+    let listed = async || admin.ok("auth/role/get", r#"{"role":"r"}"#).await["perm"].take();
+    admin
+        .add_user("r", &[["READ", "x", ""], ["READ", "y", ""]])
+        .await;
+    admin
+        .v2_ok(
+            "PUT",
+            "auth/roles/r",
+            r#"{"role":"r","grant":{"kv":{"read":["/a*"]}}}"#,
+        )
+        .await;
+    admin
+        .ok("auth/role/revoke", r#"{"role":"r","key":"<y>"}"#)
+        .await;
+    assert_eq!(
+        listed().await,
+        expand(r#"[{"key":"</a>","range_end":"</b>"},{"key":"<x>"}]"#)
+    );
+
+    admin.v2_ok("DELETE", "auth/roles/r", "").await;
+    admin.ok("auth/role/add", r#"{"name":"r"}"#).await;
+    assert!(listed().await.is_null());
+}
+
+#[tokio::test]
+async fn a_user_without_a_password_logs_in_only_by_certificate() {
+    let (scratch, authority) = (Scratch::new(), Authority::new("CA"));
+    let save = |name: &str, pem: String| {
+        fs::write(scratch.join(name), pem).expect("a file");
+        scratch.join(name)
+    };
+    let (cert, key) = authority.sign("app", |_| {});
+    let (ca, cert, key) = (
+        save("ca", authority.pem()),
+        save("cert", cert),
+        save("key", key),
+    );
+    let server = Served::start(&[
+        "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
+        "--client-cert-auth",
+        &format!("--trusted-ca-file={}", ca.display()),
+        &format!("--cert-file={}", cert.display()),
+        &format!("--key-file={}", key.display()),
+    ])
+    .await;
+    let trust = Trust {
+        pair: Some((cert, key)),
+        trusted_ca: Some(ca),
+    };
+    let client = GrpcClient::new(&format!("https://{}", server.address), &trust).expect("TLS");
+    let error = async |client: &GrpcClient| {
+        client
+            .range(range_request("/a", ""))
+            .await
+            .err()
+            .map(|status| status.code())
+    };
+
+    let root = Session::anonymous(server.address).enable_auth().await;
+    assert_eq!(error(&client).await, Some(Code::PermissionDenied));
+    for (name, no_password) in [("app", true), ("empty", false)] {
+        root.ok(
+            "auth/user/add",
+            json!({"name": name, "options": {"no_password": no_password}}),
+        )
+        .await;
+        root.ok("auth/user/grant", json!({"user": name, "role": "root"}))
+            .await;
+        let basic = format!("Basic {}", b64(&format!("{name}:")));
+        let user = Session {
+            basic,
+            ..root.clone()
+        };
+        assert_eq!(user.v2("GET", "keys/", "").await.status, 401);
+    }
+    assert_eq!(error(&client).await, None);
+    let proxied = client.with_metadata("via", "1.1 proxy").expect("metadata");
+    assert_eq!(error(&proxied).await, Some(Code::InvalidArgument));
+}
