@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::access::OverTls;
+use super::authority::LenientAuthority;
 use super::body::{Aborted, Body};
 use super::handle::Connection;
 use super::lenient::LenientStream;
@@ -342,7 +343,7 @@ where
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES)
         .max_send_buf_size(SEND_BYTES)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(LenientAuthority::new(stream)), service);
     let mut connection = pin!(connection);
     tokio::select! {
         served = connection.as_mut() => return served,

@@ -1,6 +1,7 @@
 //! HTTP server and client plumbing, independent of any API.
 
 pub mod access;
+mod authority;
 pub mod body;
 pub mod body_reader;
 pub(crate) mod budget;
