@@ -1,0 +1,129 @@
+# shellcheck shell=bash
+# Gates that run real v3 clients against the binary that `tests` builds.
+
+v3_tests=server/tests/v3
+# Downloads are kept between runs. A tool's directory name includes its version.
+tools=${XDG_CACHE_HOME:-$HOME/.cache}/quorate-ci
+
+# cached NAME INSTALLER ARGUMENT...: runs `INSTALLER DIRECTORY ARGUMENT...` unless it has succeeded
+# before. The directory is $tools/NAME.
+cached() {
+    local directory=$tools/$1
+    mkdir -p "$tools"
+    (
+        flock 9
+        [ ! -e "$directory/.installed" ] || exit 0
+        rm -rf "$directory"
+        "$2" "$directory" "${@:3}"
+        touch "$directory/.installed"
+    ) 9>"$directory.lock"
+}
+
+from_conda() {
+    command -v micromamba >/dev/null || fail "micromamba is needed to install ${*:2}"
+    micromamba create --quiet --yes --override-channels -c conda-forge --no-deps --prefix "$@"
+}
+
+from_pypi() {
+    need python3 python3-venv
+    python3 -m venv "$1"
+    "$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
+}
+
+from_npm() {
+    npm install --silent --ignore-scripts --no-audit --no-fund --prefix "$@"
+}
+
+# Unpacks packages of Debian 13, without changing the system's sources or packages.
+from_trixie() {
+    local state=$scratch/apt mirror package
+    local apt=(apt-get -qq -o "Dir::State::Lists=$state/lists" -o "Dir::Cache=$state/cache")
+    mkdir -p "$1" "$state/lists/partial" "$state/cache"
+    # shellcheck disable=SC2016 # apt expands the field.
+    mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' | grep '/debian/$')
+    echo "deb ${mirror%%$'\n'*} trixie main" >"$scratch/trixie.list"
+    apt+=(-o "Dir::Etc::SourceList=$scratch/trixie.list" -o Dir::Etc::SourceParts=-)
+    "${apt[@]}" update --error-on=any
+    for package in "${@:2}"; do
+        (cd "$state" && "${apt[@]}" download "$package/trixie")
+        dpkg-deb --extract "$state/$package"_*.deb "$1"
+    done
+}
+
+# The next three functions change PATH. Gates declare it local, because others expect etcd 3.4.
+need_etcd_3_5() {
+    cached etcd-3.5 from_trixie etcd-server etcd-client
+    PATH=$tools/etcd-3.5/usr/bin:$PATH
+}
+
+need_kube_apiserver() {
+    need openssl openssl
+    cached kubernetes-1.34 from_conda kubernetes-server=1.34
+    PATH=$tools/kubernetes-1.34/bin:$PATH
+}
+
+need_coredns() {
+    cached coredns-1 from_conda coredns=1
+    PATH=$tools/coredns-1/bin:$PATH
+}
+
+need_clientv3() {
+    need go golang-go
+    # The package has no program for `need` to find.
+    [ -d /usr/share/gocode/src/go.etcd.io/etcd ] || need clientv3 golang-etcd-server-dev
+}
+
+gate_lint_go() {
+    need_clientv3
+    local changes
+    changes=$(gofmt -d "$v3_tests")
+    [ -z "$changes" ] || fail "$changes"
+    GO111MODULE=off GOFLAGS='' GOPATH=/usr/share/gocode go vet "./$v3_tests/..."
+}
+
+gate_kubernetes() {
+    local PATH=$PATH
+    need_kube_apiserver
+    timeout 600 "$v3_tests/kubernetes.py" "$quorate" --short
+}
+
+gate_v3_clients() {
+    local PATH=$PATH
+    need_etcd_3_5
+    need_clientv3
+    need_coredns
+    need npm npm
+    cached patroni-4.1 from_pypi 'patroni[etcd3,psycopg3]==4.1.*'
+    cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
+    timeout 600 "$v3_tests/etcdctl.py" "$quorate" --short
+    NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 600 "$v3_tests/libraries.py" "$quorate"
+    # Patroni depends on dnspython, which the CoreDNS test uses too.
+    PATH=$tools/patroni-4.1/bin:$PATH
+    timeout 600 "$v3_tests/patroni_dcs.py" "$quorate"
+    timeout 600 "$v3_tests/coredns.py" "$quorate"
+}
+
+gate_v3_differential() {
+    local PATH=$PATH
+    need_etcd_3_5
+    need_clientv3
+    timeout 600 "$v3_tests/differential.py" "$quorate" --requests 4000
+}
+
+gate_v3_import() {
+    local PATH=$PATH
+    need_etcd_3_5
+    need openssl openssl
+    timeout 600 "$v3_tests/import_etcd.py" "$quorate" --short
+}
+
+# Not run by default: the full forms of the tests above.
+gate_v3_full() {
+    local PATH=$PATH test
+    need_etcd_3_5
+    need_clientv3
+    need_kube_apiserver
+    for test in kubernetes etcdctl import_etcd differential; do
+        timeout 1800 "$v3_tests/$test.py" "$quorate"
+    done
+}

@@ -1,0 +1,38 @@
+#!/usr/bin/env python3
+"""Sends the same seeded random requests to quorate and to the etcd 3.5 on PATH, and compares.
+
+Needs go and Debian's golang-etcd-server-dev. differential/exceptions.go lists what may differ.
+"""
+
+import os
+import subprocess
+import sys
+
+from cluster import Cluster, argument_parser, build_go, run
+
+
+def main():
+    parser = argument_parser(__doc__)
+    parser.add_argument("--requests", type=int, default=100_000)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--members", type=int, default=1, help="above 1, use a quorate follower")
+    arguments = parser.parse_args()
+    version = run("etcd", "--version").stdout
+    assert "Version: 3.5." in version, f"the reference must be etcd 3.5, not {version}"
+    program = build_go("differential")
+    # Requests are sequential, so more threads would only cost the Go programs CPU time.
+    os.environ |= {"GOMAXPROCS": "1", "GOGC": "400"}
+    with (
+        Cluster("etcd", 1, ["--unsafe-no-fsync", "--log-level=error"]) as etcd,
+        Cluster(arguments.server, arguments.members) as quorate,
+    ):
+        member = quorate.members[0]
+        if arguments.members > 1 and member.is_leader():
+            member = quorate.members[1]
+        flags = [f"-seed={arguments.seed}", f"-requests={arguments.requests}"]
+        if subprocess.call([program, *flags, etcd.endpoints, member.url]):
+            sys.exit(f"the differential test failed with seed {arguments.seed}")
+
+
+if __name__ == "__main__":
+    main()
