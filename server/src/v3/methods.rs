@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::auth::{self, roles, users};
 use super::call::{Call, Encoded, Messages};
-use super::{cluster, election, health, kv, lease, lock, maintenance, watch};
+use super::{cluster, election, health, import, kv, lease, lock, maintenance, watch};
 use crate::proto::DESCRIPTORS;
 use crate::proto::request_op::Request;
 
@@ -143,6 +143,7 @@ pub(super) static METHODS: &[Method] = &[
 
     unary!("/grpc.health.v1.Health/Check", [], health::check),
     server_stream!("/grpc.health.v1.Health/Watch", [], health::watch),
+    unary!("/quoratepb.Migration/Import", [], import::import),
 ];
 
 /// The descriptors of [`METHODS`], in the same order. Only the gateway needs them.

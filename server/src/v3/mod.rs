@@ -17,6 +17,7 @@ mod execute;
 mod grpc;
 mod health;
 mod history_monitor;
+mod import;
 mod json;
 mod kv;
 mod lease;

@@ -101,7 +101,7 @@ fn v3_warning(database: &Path, last_write: u64) -> Option<String> {
         Some(V3Summary { keys: 0, .. }) => return None,
         Some(V3Summary { keys, .. }) => format!("the directory also holds v3 keys ({keys})"),
     };
-    Some(finding + ", which are not imported")
+    Some(finding + "; this file leaves them out, so start etcd and copy them with --from-v3")
 }
 
 /// The files named `<sequence or term>-<log index><suffix>`, oldest first, with their index.

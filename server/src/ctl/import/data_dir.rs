@@ -15,7 +15,7 @@ use crate::snapshot::summary::Summary;
 
 #[derive(Args)]
 #[command(next_help_heading = "With --from-data-dir")]
-#[group(conflicts_with_all = ["file", "from"])]
+#[group(conflicts_with_all = ["file", "from", "from_v3"])]
 pub(super) struct Conversion {
     /// The backup file to write
     #[arg(long, value_name = "FILE", default_value = "etcd.backup")]

@@ -5,6 +5,7 @@ mod follow;
 mod plan;
 mod source;
 mod target;
+mod v3;
 
 use std::io::{self, Read as _};
 use std::path::PathBuf;
@@ -35,22 +36,26 @@ pub(crate) struct Import {
     /// A JSON file from `export`, or a recursive v2 listing; `-` is standard input
     #[arg(group = "source")]
     file: Option<PathBuf>,
-    /// Convert the data directory of a stopped etcd to a backup file; the only complete import
+    /// Convert the complete v2 store in the data directory of a stopped etcd to a backup file
     #[arg(long, group = "source", value_name = "DIR")]
     #[arg(conflicts_with_all = ["prefix", "prune", "keep_index"])]
     from_data_dir: Option<PathBuf>,
-    /// Copy the keys of a running etcd to the cluster at --endpoints
+    /// Copy the v2 keys of a running etcd to the cluster at --endpoints
     #[arg(long, group = "source", value_name = "URLS")]
     from: Option<String>,
+    /// Copy the v3 keys and leases of a running etcd to the cluster at --endpoints
+    #[arg(long, group = "source", value_name = "URLS")]
+    #[arg(conflicts_with_all = ["follow", "hidden", "keep_index"])]
+    from_v3: Option<String>,
     /// Check the source and show what would be done, without writing
     #[arg(long)]
     dry_run: bool,
     /// Replace existing keys that differ, or an existing --to-file
     #[arg(long)]
     overwrite: bool,
-    /// Import only this subtree
-    #[arg(long, value_name = "PATH", value_parser = parse_key)]
-    prefix: Option<Path>,
+    /// Import only this subtree; with --from-v3, the keys that start with this text
+    #[arg(long, value_name = "PATH")]
+    prefix: Option<String>,
     /// Delete the keys below --prefix that the source does not have
     #[arg(long, requires = "prefix")]
     prune: bool,
@@ -65,6 +70,17 @@ pub(crate) struct Import {
 
 impl Import {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        if let Some(urls) = &self.from_v3 {
+            let migration = v3::Migration {
+                prefix: self.prefix.as_deref().unwrap_or_default().as_bytes(),
+                dry_run: self.dry_run,
+                overwrite: self.overwrite,
+                prune: self.prune,
+            };
+            return migration
+                .run(&self.remote.options(urls, options), options)
+                .await;
+        }
         match (&self.file, &self.from, &self.from_data_dir) {
             (Some(file), ..) => self.copy_file(file, options).await,
             (_, Some(urls), _) => self.copy_cluster(urls, options).await,
@@ -79,6 +95,12 @@ impl Import {
         }
     }
 
+    /// `--prefix` as a v2 path.
+    fn subtree(&self) -> Result<Option<Path>> {
+        let path = self.prefix.as_deref().map(parse_key).transpose();
+        path.map_err(|error| Error::new(format!("invalid --prefix: {error}")))
+    }
+
     async fn copy_file(&self, file: &std::path::Path, options: &Options) -> Result<()> {
         let mut text = Vec::new();
         if file.as_os_str() == "-" {
@@ -87,7 +109,7 @@ impl Import {
             text = std::fs::read(file).map_err(in_file(file))?;
         }
         let mut wanted = tree::parse(&text).map_err(in_file(file))?;
-        let root = self.prefix.clone().unwrap_or_else(|| common_root(&wanted));
+        let root = self.subtree()?.unwrap_or_else(|| common_root(&wanted));
         wanted.retain(|path, _| contains(&root, path));
         if wanted.is_empty() && !root.is_root() {
             return Err(in_file(file)(format!("has no keys at {root}")));
@@ -105,14 +127,16 @@ impl Import {
     }
 
     async fn copy_cluster(&self, urls: &str, options: &Options) -> Result<()> {
-        let prefix = self.prefix.clone().unwrap_or_else(Path::root);
+        let subtree = self.subtree()?;
+        let prefix = subtree.clone().unwrap_or_else(Path::root);
         let source = self.remote.connect(urls, prefix, options).await?;
         let client = Client::connect(options).await?;
         source.ensure_distinct(&client).await?;
         errln!(
             "Note: etcd's API does not show hidden keys (names that start with _) unless --hidden \
-             names them, passwords, or bytes that are not UTF-8. Users, roles, v3 keys and the \
-             keys' indexes are not copied. --from-data-dir imports the complete v2 store."
+             names them, passwords, or bytes that are not UTF-8. Users, roles and the keys' \
+             indexes are not copied. --from-data-dir imports the complete v2 store, and --from-v3 \
+             copies v3 keys."
         );
         let target = Target {
             client,
@@ -125,9 +149,9 @@ impl Import {
             (Duration::ZERO, 0)
         };
         let (copied, indexes) = source.read(target.clock, grace).await?;
-        for path in self.prefix.iter().chain(&self.remote.hidden) {
+        for path in subtree.iter().chain(&self.remote.hidden) {
             if !path.is_root() && !copied.contains_key(path) {
-                if self.prune && self.prefix.as_ref() == Some(path) {
+                if self.prune && subtree.as_ref() == Some(path) {
                     return Err(Error::new(format!(
                         "the source has no keys at {path}, so --prune would delete all of it. \
                          Nothing was changed"

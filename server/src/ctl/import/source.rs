@@ -16,13 +16,13 @@ use crate::options::Options;
 use crate::subtree::{self, parse_key};
 
 #[derive(Args)]
-#[command(next_help_heading = "With --from")]
+#[command(next_help_heading = "With --from or --from-v3")]
 #[group(conflicts_with_all = ["file", "from_data_dir"])]
 pub(super) struct SourceOptions {
-    /// Keep copying changes until interrupted, then copy the rest and verify
+    /// Keep copying changes until interrupted, then copy the rest and verify (v2 only)
     #[arg(long)]
     pub(super) follow: bool,
-    /// Also copy this hidden path, which listings omit (repeatable)
+    /// Also copy this hidden path, which listings omit (repeatable, v2 only)
     #[arg(long, value_name = "PATH", value_parser = parse_key)]
     pub(super) hidden: Vec<Path>,
     /// Credentials for the source; prompts for the password if it is left out
@@ -46,19 +46,24 @@ pub(super) struct Source {
 }
 
 impl SourceOptions {
+    /// The global options, with the source's endpoints and credentials.
+    pub(super) fn options(&self, urls: &str, options: &Options) -> Options {
+        let mut options = options.for_cluster(urls);
+        options.username.clone_from(&self.from_username);
+        options.ca_file.clone_from(&self.from_ca_file);
+        options.cert_file.clone_from(&self.from_cert_file);
+        options.key_file.clone_from(&self.from_key_file);
+        options
+    }
+
     pub(super) async fn connect(
         &self,
         urls: &str,
         prefix: Path,
         options: &Options,
     ) -> Result<Source> {
-        let mut options = options.for_cluster(urls);
-        options.username.clone_from(&self.from_username);
-        options.ca_file.clone_from(&self.from_ca_file);
-        options.cert_file.clone_from(&self.from_cert_file);
-        options.key_file.clone_from(&self.from_key_file);
         let mut source = Source {
-            client: Client::connect(&options).await?,
+            client: Client::connect(&self.options(urls, options)).await?,
             roots: Vec::new(),
         };
         let mut paths = [vec![prefix], self.hidden.clone()].concat();

@@ -3,6 +3,7 @@
 mod etcd;
 mod format;
 mod import;
+mod import_v3;
 mod restore;
 
 use std::collections::BTreeMap;

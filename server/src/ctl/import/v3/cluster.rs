@@ -1,0 +1,202 @@
+//! A gRPC connection to the source or the target of an import, with login and failover.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate::client::{Backoff, GrpcClient};
+use quorate::proto as pb;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Status};
+
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::output;
+
+/// With values of 1.5 MiB, a page still fits in the 2 GiB that etcd can send.
+const PAGE_KEYS: i64 = 1000;
+
+/// The shortest time limit of one attempt, because a page can be large.
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+
+pub(super) struct Cluster {
+    /// Names the cluster in messages.
+    label: String,
+    endpoints: Vec<GrpcClient>,
+    credentials: Option<(String, String)>,
+    retry_timeout: Duration,
+    session: Mutex<Session>,
+}
+
+#[derive(Default)]
+struct Session {
+    /// Counts failed sessions, and so selects the endpoint.
+    number: usize,
+    client: Option<GrpcClient>,
+}
+
+impl Cluster {
+    /// May prompt for the password. `role` is "source" or "target".
+    pub(super) async fn new(role: &str, options: &Options) -> Result<Self> {
+        let trust = options
+            .trust()
+            .map_err(|error| Error::new(format!("{role}: {error}")))?;
+        let urls = options.endpoint_urls().await?;
+        let endpoints = urls
+            .iter()
+            .map(|url| GrpcClient::new(url, &trust).map_err(Error::new));
+        let prompt = format!("Password for the {role}: ");
+        let username = options.username.as_ref();
+        Ok(Self {
+            label: format!("{role} {}", urls.join(",")),
+            endpoints: endpoints.collect::<Result<_>>()?,
+            credentials: username
+                .map(|user| options.user_and_password(user, &prompt))
+                .transpose()?,
+            retry_timeout: options.total_timeout,
+            session: Mutex::default(),
+        })
+    }
+
+    /// The cluster's ID and current revision.
+    pub(super) async fn header(&self, prefix: &[u8]) -> Result<pb::ResponseHeader> {
+        let request = pb::RangeRequest {
+            count_only: true,
+            range_end: Bytes::new(),
+            ..prefix_range(prefix)
+        };
+        let response: pb::RangeResponse = self.call(RANGE, request).await?;
+        Ok(response.header.unwrap_or_default())
+    }
+
+    /// Visits the keys with a prefix, all at one revision, and returns that revision.
+    pub(super) async fn scan(
+        &self,
+        activity: &str,
+        prefix: &[u8],
+        mut visit: impl FnMut(pb::KeyValue),
+    ) -> Result<i64> {
+        let mut request = prefix_range(prefix);
+        let mut page: pb::RangeResponse = self.call(RANGE, request.clone()).await?;
+        request.revision = page.header.unwrap_or_default().revision;
+        let progress = output::count_progress(activity, page.count.try_into().ok());
+        loop {
+            let last = page.kvs.last().map(|kv| kv.key.clone());
+            progress.inc(page.kvs.len() as u64);
+            page.kvs.into_iter().for_each(&mut visit);
+            let Some(last) = last.filter(|_| page.more) else {
+                return Ok(request.revision);
+            };
+            request.key = [&*last, b"\0"].concat().into();
+            page = self.call(RANGE, request.clone()).await?;
+        }
+    }
+
+    /// Sends a request that is safe to repeat.
+    pub(super) async fn call<R: Message + Default + 'static>(
+        &self,
+        path: &'static str,
+        request: impl Message + Clone + 'static,
+    ) -> Result<R> {
+        self.retry(path, request)
+            .await
+            .map_err(|status| self.explain(&status))
+    }
+
+    /// Like [`Self::call`], for callers that handle some statuses.
+    pub(super) async fn retry<R: Message + Default + 'static>(
+        &self,
+        path: &'static str,
+        request: impl Message + Clone + 'static,
+    ) -> std::result::Result<R, Status> {
+        let (mut backoff, mut deadline, mut failures) = (Backoff::default(), None, 0);
+        loop {
+            let number = self.session.lock().await.number;
+            let attempt = async { self.client().await?.unary(path, request.clone()).await };
+            let status = match timeout(self.retry_timeout.max(ATTEMPT_TIMEOUT_MIN), attempt).await {
+                Ok(Err(status)) if is_temporary(&status) => status,
+                Ok(result) => return result,
+                Err(_) => Status::unavailable("timed out; raise --total-timeout"),
+            };
+            failures += 1;
+            let deadline = *deadline.get_or_insert(Instant::now() + self.retry_timeout);
+            if failures >= self.endpoints.len() && Instant::now() >= deadline {
+                return Err(status);
+            }
+            backoff.wait().await;
+            // Concurrent calls fail together, and must move on by only one endpoint.
+            let mut session = self.session.lock().await;
+            if session.number == number {
+                *session = Session {
+                    number: number + 1,
+                    client: None,
+                };
+            }
+        }
+    }
+
+    async fn client(&self) -> std::result::Result<GrpcClient, Status> {
+        let mut session = self.session.lock().await;
+        if let Some(client) = &session.client {
+            return Ok(client.clone());
+        }
+        let mut client = self.endpoints[session.number % self.endpoints.len()].clone();
+        if let Some((user, password)) = &self.credentials
+            && let Err(status) = client.authenticate(user, password).await
+            && !status.message().ends_with("authentication is not enabled")
+        {
+            return Err(status);
+        }
+        Ok(session.client.insert(client).clone())
+    }
+
+    pub(super) fn explain(&self, status: &Status) -> Error {
+        let message = output::printable(status.message());
+        let advice = match message.trim_start_matches("etcdserver: ") {
+            "user name is empty" | "permission denied" => {
+                "; --from-username must be able to read the source, and --username must be root \
+                 in the target"
+            }
+            "mvcc: required revision has been compacted" => {
+                "; stop the clients that write or compact, and run the import again"
+            }
+            "not capable" => "; upgrade all members and let the cluster format advance",
+            _ if status.code() == Code::Unimplemented => {
+                "; --from-v3 needs a client URL of etcd 3.3 or later, and --endpoints one of quorate"
+            }
+            _ => "",
+        };
+        let message = format!("{}: {message}{advice}", self.label);
+        if is_temporary(status) {
+            Error::unavailable(message)
+        } else {
+            Error::new(message)
+        }
+    }
+}
+
+/// Whether a pause, another member or a new token may help.
+fn is_temporary(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::Unauthenticated)
+        || matches!(
+            status.message(),
+            "etcdserver: too many requests" | "etcdserver: revision of auth store is old"
+        )
+}
+
+/// The first page of the keys that start with `prefix`.
+fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
+    let end = match prefix.iter().rposition(|&byte| byte < 0xff) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+        None => vec![0],
+    };
+    pb::RangeRequest {
+        key: Bytes::copy_from_slice(prefix.max(b"\0")),
+        range_end: end.into(),
+        limit: PAGE_KEYS,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,28 @@
+//! The Migration service, which stores the keys that `quoratectl import` has read from etcd 3.
+
+use quorate_core::store::{Value, v3};
+use tonic::Status;
+
+use super::call::Call;
+use super::execute::execute;
+use crate::proto as pb;
+
+pub(super) async fn import(
+    call: &Call,
+    request: pb::ImportRequest,
+) -> Result<pb::ImportResponse, Status> {
+    let kvs = request.kvs.into_iter().map(|kv| v3::KeyValue {
+        key: Value::new(&kv.key),
+        value: Value::new(&kv.value),
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
+        version: kv.version,
+        lease: kv.lease,
+    });
+    let request = v3::Request::Import {
+        revision: request.revision,
+        kvs: kvs.collect(),
+    };
+    let header = call.header(execute(call, request).await?.header);
+    Ok(pb::ImportResponse { header })
+}

@@ -1,0 +1,208 @@
+//! `import --from-v3`, with quorate as the source. tests/v3/import_etcd.py uses a real etcd.
+
+use quorate::client::GrpcClient;
+use quorate::proto as pb;
+use serde_json::json;
+use tonic::Code;
+
+use super::{Ctl, keys, on};
+use crate::process::Process;
+use crate::v3::{connect, get, post, put, put_request, range_request};
+
+fn import(source: &Process, target: &Process, flags: &str) -> String {
+    on(
+        target,
+        format!("import --from-v3={} {flags}", source.address).trim_end(),
+    )
+}
+
+/// The revision and all keys.
+async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
+    let response = client
+        .range(range_request("\0", "\0"))
+        .await
+        .expect("a range");
+    (response.header.expect("a header").revision, response.kvs)
+}
+
+async fn grant(client: &GrpcClient, id: i64, ttl: i64) {
+    client
+        .lease_grant(pb::LeaseGrantRequest { id, ttl })
+        .await
+        .expect("a lease");
+}
+
+#[tokio::test]
+async fn keys_keep_their_revisions_and_leases() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let from = connect(source.address);
+    grant(&from, -7, 600).await;
+    grant(&from, 8, 900).await;
+    for key in ["\0", "/a", "/a", "/a/b", "/a/"] {
+        put(&from, key, "\0value").await;
+    }
+    put(&from, "large", &"x".repeat(1_500_000)).await;
+    // More than one page, and more than one batch.
+    for group in 0..11 {
+        let puts = (0..100).map(|n| {
+            let put = put_request(&format!("/many/{n}/{group}"), &"x".repeat(300));
+            let put = pb::PutRequest { lease: -7, ..put };
+            pb::RequestOp {
+                request: Some(pb::request_op::Request::RequestPut(put)),
+            }
+        });
+        from.txn(pb::TxnRequest {
+            success: puts.collect(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    }
+    let (revision, kvs) = contents(&from).await;
+    assert_eq!(
+        ctl.json(&import(&source, &target, "")),
+        json!({"keys": 1105, "leases": 2, "revision": revision})
+    );
+
+    drop(target);
+    let target = ctl.serve("target");
+    let to = connect(target.address);
+    let imported = contents(&to).await;
+    assert!(imported.1 == kvs);
+    assert_eq!(
+        keys(target.address, "GET", "/a/b").field("value"),
+        "\0value"
+    );
+    ctl.run(&import(&source, &target, ""));
+    assert!(
+        contents(&to).await == imported,
+        "a second run changes nothing"
+    );
+
+    let resumed = pb::RangeRequest {
+        revision: revision + 1,
+        ..range_request("/a", "")
+    };
+    assert!(
+        to.range(resumed)
+            .await
+            .unwrap_err()
+            .message()
+            .ends_with("compacted")
+    );
+    assert!(put(&to, "/a", "new").await > revision);
+    assert_eq!(get(&to, "/a").await.unwrap().version, 3);
+    let unused = to.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 8, keys: false });
+    assert_eq!(unused.await.unwrap().granted_ttl, 900);
+    to.lease_revoke(pb::LeaseRevokeRequest { id: -7 })
+        .await
+        .unwrap();
+    assert_eq!(contents(&to).await.1.len(), 5);
+}
+
+#[tokio::test]
+async fn existing_keys_change_only_on_request() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let (from, to) = (connect(source.address), connect(target.address));
+    for key in ["app/both", "app/new", "other"] {
+        put(&from, key, "source").await;
+    }
+    for key in ["app/both", "app/extra", "app0"] {
+        put(&to, key, "target").await;
+    }
+    let before = contents(&to).await;
+    let line = |flags: &str| import(&source, &target, flags);
+    ctl.fails(&line(""), "different contents at app/both;");
+    ctl.fails(&line("--prefix=app0 --prune"), "--prune would delete all");
+    ctl.fails(&import(&target, &target, ""), "the same cluster");
+    grant(&from, 255, 900).await;
+    grant(&to, 255, 600).await;
+    ctl.fails(&line("--overwrite"), "another lease with ID ff");
+    let replace = line("--prefix=app/ --prune --overwrite");
+    let plan = ctl.json(&format!("{replace} --dry-run"));
+    assert_eq!(plan["write"], json!(["app/both", "app/new"]));
+    assert_eq!(plan["delete"], json!(["app/extra"]));
+    assert_eq!(contents(&to).await, before);
+
+    ctl.run(&replace);
+    let expected = [&contents(&from).await.1[..2], &before.1[2..]].concat();
+    assert_eq!(contents(&to).await.1, expected);
+}
+
+#[tokio::test]
+async fn only_root_may_import() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    put(&connect(source.address), "key", "value").await;
+    let everything = json!({"permType": "READWRITE", "key": "AA==", "range_end": "AA=="});
+    for (path, request) in [
+        (
+            "auth/user/add",
+            json!({"name": "root", "password": "secret"}),
+        ),
+        ("auth/user/grant", json!({"user": "root", "role": "root"})),
+        ("auth/role/add", json!({"name": "all"})),
+        (
+            "auth/role/grant",
+            json!({"name": "all", "perm": everything}),
+        ),
+        (
+            "auth/user/add",
+            json!({"name": "app", "password": "secret"}),
+        ),
+        ("auth/user/grant", json!({"user": "app", "role": "all"})),
+        ("auth/enable", json!({})),
+    ] {
+        assert_eq!(
+            post(target.address, path, &[], request).await.0,
+            200,
+            "{path}"
+        );
+    }
+    let line = |flags| import(&source, &target, flags);
+    ctl.fails(&line(""), "user name is empty");
+    ctl.fails(&line("--username=app:secret"), "permission denied");
+    assert_eq!(ctl.json(&line("--username=root:secret"))["keys"], 1);
+}
+
+#[tokio::test]
+async fn the_server_refuses_impossible_keys() {
+    let ctl = Ctl::new();
+    let server = ctl.serve("data");
+    let client = connect(server.address);
+    for (revision, key, create_revision, mod_revision, version, lease) in [
+        (i64::MAX, "a", 2, 3, 2, 0),
+        (-1, "a", 2, 3, 2, 0),
+        (9, "", 2, 3, 2, 0),
+        (9, "a", 0, 3, 2, 0),
+        (9, "a", 4, 3, 2, 0),
+        (9, "a", 2, 10, 2, 0),
+        (9, "a", 2, 3, 0, 0),
+        (9, "a", 2, 3, i64::MAX, 0),
+        (9, "a", 2, 3, 2, 77),
+    ] {
+        let kv = pb::KeyValue {
+            key: key.into(),
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+            ..Default::default()
+        };
+        let request = pb::ImportRequest {
+            revision,
+            kvs: vec![kv],
+        };
+        let result: Result<pb::ImportResponse, _> = client
+            .unary("/quoratepb.Migration/Import", request.clone())
+            .await;
+        let code = result.map_err(|status| status.code());
+        assert!(
+            matches!(code, Err(Code::InvalidArgument | Code::NotFound)),
+            "{request:?}"
+        );
+    }
+    assert_eq!(contents(&client).await, (1, Vec::new()));
+}
