@@ -77,6 +77,10 @@ impl Store {
         kvs.iter().try_for_each(|kv| {
             check_key(&kv.key)?;
             ensure(Meta::of(kv).is_valid_at(revision), Error::InvalidImport)?;
+            ensure(
+                kv.version.cast_unsigned() <= INDEX_MAX,
+                Error::InvalidImport,
+            )?;
             self.check_lease(kv.lease)
         })
     }
