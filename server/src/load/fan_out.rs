@@ -85,25 +85,25 @@ impl FanOut {
 #[derive(Clone, Copy, Default)]
 pub(super) enum EventScanner {
     #[default]
-    BeforeNumber,
+    Searching,
     InNumber(u64),
-    AfterNumber,
+    SkippingLine,
 }
 
 impl EventScanner {
     pub(super) fn scan(&mut self, mut bytes: &[u8], fan_out: &FanOut) {
         while let Some((&byte, rest)) = bytes.split_first() {
             *self = match *self {
-                Self::BeforeNumber if skip_past(&mut bytes, MARKER) => Self::InNumber(0),
-                Self::AfterNumber if skip_past(&mut bytes, b'\n') => Self::BeforeNumber,
-                Self::BeforeNumber | Self::AfterNumber => return,
+                Self::Searching if skip_past(&mut bytes, MARKER) => Self::InNumber(0),
+                Self::SkippingLine if skip_past(&mut bytes, b'\n') => Self::Searching,
+                Self::Searching | Self::SkippingLine => return,
                 Self::InNumber(number) if byte.is_ascii_digit() => {
                     bytes = rest;
                     Self::InNumber(number.wrapping_mul(10).wrapping_add((byte - b'0').into()))
                 }
                 Self::InNumber(number) => {
                     fan_out.deliver(number);
-                    Self::AfterNumber
+                    Self::SkippingLine
                 }
             };
         }
