@@ -45,18 +45,22 @@ impl Raft {
             return None;
         };
         let (round, quorum_full) = (leadership.reads.round(), leadership.quorum_full);
+        let trimmed = self.log.start().index;
         let mut peers = leadership.progress.iter();
-        let (&to, progress) = peers.find(|(_, peer)| peer.is_heartbeat_due(round, quorum_full))?;
+        let (&to, progress) =
+            peers.find(|(_, peer)| peer.is_heartbeat_due(round, quorum_full, trimmed))?;
         let drain = match quorum_full && self.can_drain(progress) {
             true => self.log.last().index,
             false => Index::ZERO,
         };
-        self.progress_mut(to)?.on_heartbeat_sent(round, quorum_full);
+        self.progress_mut(to)?
+            .on_heartbeat_sent(round, quorum_full, trimmed);
         let body = MessageBody::Heartbeat {
             committed: self.committed,
             round,
             quorum_full,
             drain,
+            trimmed,
         };
         Some((to, body))
     }

@@ -113,6 +113,8 @@ pub enum MessageBody {
         quorum_full: bool,
         /// The follower should write the log through here even if its disk is full.
         drain: Index,
+        /// The leader has trimmed its log through here, so the follower may trim as far.
+        trimmed: Index,
     },
     /// The reply to a [`Heartbeat`](Self::Heartbeat). Also sent unprompted to report disk space.
     HeartbeatReply {
@@ -342,6 +344,7 @@ impl fmt::Display for MessageBody {
                 round,
                 quorum_full,
                 drain,
+                trimmed: _,
             } => {
                 write!(f, "ping committed {committed} round {round}")?;
                 match quorum_full {

@@ -175,9 +175,11 @@ impl Raft {
                 round,
                 quorum_full,
                 drain,
+                trimmed,
             } => {
                 if self.observe_term(now, term) {
                     self.on_heartbeat(now, from, committed, round, quorum_full, drain);
+                    self.on_leader_trimmed(from, trimmed);
                 } else {
                     self.refuse_old_leader(from);
                 }

@@ -32,6 +32,8 @@ pub(super) struct Progress {
     control_ping: bool,
     /// What the last `Heartbeat` said about disk space.
     told_quorum_full: bool,
+    /// The start of the leader's log in the last `Heartbeat`.
+    told_trimmed: Index,
     /// The end of the batch sent with the current probe.
     probed: Index,
     pub(super) health: Health,
@@ -94,6 +96,7 @@ impl Progress {
             ping: false,
             control_ping: false,
             told_quorum_full: false,
+            told_trimmed: Index::ZERO,
             probed: Index::ZERO,
             health: Health::new(heard, next),
         }
@@ -166,8 +169,9 @@ impl Progress {
         self.control_ping = true;
     }
 
-    /// Whether to send a `Heartbeat`: an append might wait behind a batch, or disk space is short.
-    pub(super) fn is_heartbeat_due(&self, round: u64, quorum_full: bool) -> bool {
+    /// Whether to send a `Heartbeat`: an append might wait behind a batch, disk space is short, or
+    /// the log was trimmed.
+    pub(super) fn is_heartbeat_due(&self, round: u64, quorum_full: bool, trimmed: Index) -> bool {
         let is_busy = match self.state {
             State::Probe { sent } => sent,
             State::Replicate { in_flight } => in_flight.is_some(),
@@ -176,10 +180,12 @@ impl Progress {
         self.control_ping && (is_busy || quorum_full || self.health.disk_full)
             || is_busy && self.told_round < round
             || self.told_quorum_full != quorum_full
+            || self.control_ping && self.told_trimmed < trimmed
     }
 
-    pub(super) fn on_heartbeat_sent(&mut self, round: u64, quorum_full: bool) {
+    pub(super) fn on_heartbeat_sent(&mut self, round: u64, quorum_full: bool, trimmed: Index) {
         self.control_ping = false;
+        self.told_trimmed = trimmed;
         self.told_round = round;
         self.told_quorum_full = quorum_full;
     }

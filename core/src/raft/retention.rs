@@ -1,6 +1,6 @@
 //! Decides how much of the log to keep in memory.
 
-use crate::ids::Index;
+use crate::ids::{Index, NodeId};
 use crate::raft::Raft;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
@@ -32,6 +32,17 @@ impl Raft {
     pub(crate) fn set_log_bytes_max(&mut self, bytes: usize) {
         self.config.log_bytes_max = bytes;
         self.maybe_trim();
+    }
+
+    /// Trims the entries that the leader no longer keeps for any peer.
+    pub(super) fn on_leader_trimmed(&mut self, leader: NodeId, through: Index) {
+        if let RoleState::Follower(Some(following)) = &mut self.role
+            && following.leader == leader
+            && following.trimmed < through
+        {
+            following.trimmed = through;
+            self.maybe_trim();
+        }
     }
 
     /// Whether there is more to forget: when there is time for that, [`trim`](Self::trim) goes on.
@@ -83,9 +94,9 @@ impl Raft {
         }
     }
 
-    /// The first entry that some peer may need. Also one that was not heard from for long: if it
-    /// comes back within the limit, the log is cheaper than a snapshot. Who does not lead does not
-    /// know, but may lead next.
+    /// The first entry that some peer may need. An unreachable peer counts, because the log is
+    /// cheaper than a snapshot if it returns in time. A follower may lead next, so it keeps what its
+    /// leader keeps.
     fn wanted_by_peers(&self) -> Index {
         let configuration = self.configurations.in_force();
         if configuration.members().all(|node| node == self.id) {
@@ -96,7 +107,8 @@ impl Raft {
                 let lowest = leadership.progress.values().map(Progress::matched).min();
                 lowest.map_or(Index(u64::MAX), Index::next)
             }
-            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
+            RoleState::Follower(Some(following)) => Index(following.trimmed.0.saturating_add(1)),
+            RoleState::Follower(None) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 Index::ZERO
             }
         }

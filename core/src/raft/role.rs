@@ -46,6 +46,8 @@ pub(super) struct Following {
     pub(super) quorum_full_until: Option<Instant>,
     /// The leader wants the log written through here even if the disk is full.
     pub(super) drain: Index,
+    /// The leader has trimmed its log through here.
+    pub(super) trimmed: Index,
     /// On a full disk: the commit index at which this member lags, and since when.
     pub(super) lag: Option<(Index, Instant)>,
 }
@@ -121,6 +123,7 @@ impl Following {
             quorum_full_until: None,
             lag: None,
             drain: Index::ZERO,
+            trimmed: Index::ZERO,
         }
     }
 }

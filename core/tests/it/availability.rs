@@ -1,8 +1,10 @@
-//! Replicas on slow links and full disks.
+//! Replicas on slow links and full disks, and with lagging peers.
 
-use quorate_core::membership::MembershipChange;
-use quorate_core::store::{Command, Consistency, Content, Delete, Operation, Path, Query, Scope};
-use quorate_core::{Duration, Input, NodeId, Policy, RequestError, RequestId, codec};
+use quorate_core::membership::{ClusterFormat, MembershipChange};
+use quorate_core::store::{
+    Command, Consistency, Content, Delete, Operation, Path, Query, Scope, Store,
+};
+use quorate_core::{Config, Duration, Input, NodeId, Policy, RequestError, RequestId, codec};
 
 use crate::peers::set;
 use crate::replica_set::{ReplicaSet, add};
@@ -160,4 +162,31 @@ fn a_full_follower_keeps_up_within_its_allowance_and_then_refuses_at_once() {
         cluster.step(full, Input::DiskFull(false));
         assert_eq!(cluster.write(full, delete_large()), Ok(()));
     }
+}
+
+#[test]
+fn followers_keep_only_the_log_that_some_member_lacks() {
+    let config = Config {
+        checkpoint_bytes: 1,
+        ..Config::default()
+    };
+    let mut cluster = ReplicaSet::with(3, ClusterFormat::LATEST, config, &Store::new());
+    let [leader, follower, lagging] = cluster.roles();
+    let retained = |cluster: &mut ReplicaSet| {
+        cluster.run(Duration::from_millis(500));
+        let raft = cluster.replica(follower).raft();
+        raft.last().index.0 - raft.log_start().index.0
+    };
+    cluster.write(leader, set("/a", None)).unwrap();
+    assert_eq!(retained(&mut cluster), 0);
+
+    cluster.stop(lagging);
+    for _ in 0..20 {
+        cluster.write(leader, set("/a", None)).unwrap();
+    }
+    assert_eq!(retained(&mut cluster), 20, "it may have to lead next");
+
+    cluster.restart(lagging);
+    assert_eq!(retained(&mut cluster), 0);
+    assert_eq!(cluster.snapshots, 0);
 }

@@ -138,6 +138,7 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
                 round,
                 quorum_full: true,
                 drain: Index(9),
+                trimmed: Index(3),
             },
         ),
         (
