@@ -57,10 +57,15 @@ pub(super) fn stamp(frame: &mut [u8], owner: u64, offset: u64) {
 
 /// Appends a whole frame to `file`, the bytes of a file of `owner` from its beginning.
 pub(super) fn append(file: &mut Vec<u8>, owner: u64, body: &[u8]) {
-    let at = begin(file);
-    file.extend_from_slice(body);
-    pad(file, at);
-    stamp(&mut file[at..], owner, at as u64);
+    append_to_piece(file, 0, owner, body);
+}
+
+/// Appends a whole frame to `piece`, the part of a file of `owner` that starts at offset `start`.
+pub(super) fn append_to_piece(piece: &mut Vec<u8>, start: u64, owner: u64, body: &[u8]) {
+    let at = begin(piece);
+    piece.extend_from_slice(body);
+    pad(piece, at);
+    stamp(&mut piece[at..], owner, start + at as u64);
 }
 
 /// The frame at `at` of `file`, if there is a whole one of `owner`.

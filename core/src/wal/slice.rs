@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::error::WalError;
 use super::files::Files;
@@ -21,6 +21,7 @@ pub const BYTES_MAX: usize = 1 << 40;
 
 const VERSION: u16 = 1;
 const PREFIX: &str = "slice.";
+const PIECE_BYTES: usize = 1 << 20;
 
 /// version: u16, nothing: u16, sub: u32, revision: u64, records: u64.
 const HEADER_BYTES: usize = 24;
@@ -52,23 +53,43 @@ pub fn write<F: Files>(
     id: ChangeId,
     records: &[impl AsRef<[u8]>],
 ) -> Result<(), WalError> {
+    let bytes = encode(id, records.iter()).collect::<Vec<_>>().concat();
+    small::replace(files, &file_name(id), &bytes)
+}
+
+/// The file of slice `id` in pieces of about a megabyte, for a caller that writes it without holding
+/// all of it in memory.
+pub fn encode(
+    id: ChangeId,
+    mut records: impl ExactSizeIterator<Item: AsRef<[u8]>>,
+) -> impl Iterator<Item = Vec<u8>> {
     let mut header = [0; HEADER_BYTES];
     header[..2].copy_from_slice(&VERSION.to_le_bytes());
     header[4..8].copy_from_slice(&id.sub.to_le_bytes());
     header[8..16].copy_from_slice(&id.revision.0.to_le_bytes());
     header[16..].copy_from_slice(&(records.len() as u64).to_le_bytes());
+    let mut first = Vec::new();
+    frame::append(&mut first, owner(id), &header);
 
-    let framed = |bytes: usize| bytes + frame::HEADER_BYTES + frame::ALIGNMENT;
-    let records_bytes: usize = records.iter().map(|r| framed(r.as_ref().len())).sum();
-    let mut bytes = Vec::with_capacity(framed(HEADER_BYTES) + records_bytes + framed(16));
-    frame::append(&mut bytes, owner(id), &header);
-    for record in records {
-        frame::append(&mut bytes, owner(id), record.as_ref());
-    }
-    let hash = xxh3_128(&bytes);
-    frame::append(&mut bytes, owner(id), &hash.to_le_bytes());
-    assert!(bytes.len() <= BYTES_MAX, "slice {id} is too long");
-    small::replace(files, &file_name(id), &bytes)
+    let (mut next, mut start, mut hash) = (Some(first), 0, Xxh3Default::new());
+    core::iter::from_fn(move || {
+        let mut piece = next.take()?;
+        while piece.len() < PIECE_BYTES
+            && let Some(record) = records.next()
+        {
+            frame::append_to_piece(&mut piece, start, owner(id), record.as_ref());
+        }
+        hash.update(&piece);
+        if records.len() > 0 {
+            next = Some(Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 16));
+        } else {
+            let footer = hash.digest128().to_le_bytes();
+            frame::append_to_piece(&mut piece, start, owner(id), &footer);
+        }
+        start += piece.len() as u64;
+        assert!(start <= BYTES_MAX as u64, "slice {id} is too long");
+        Some(piece)
+    })
 }
 
 /// Reads slice `id` back, all of it checked.
@@ -167,6 +188,16 @@ mod tests {
         let read = read(&written(), ID).expect("it is whole");
         let records: Vec<&[u8]> = read.iter().collect();
         assert_eq!(records, [b"one".as_slice(), b"", &[7; 100]]);
+    }
+
+    #[test]
+    fn a_slice_of_several_pieces_is_read_back() {
+        let records: Vec<Vec<u8>> = (0..7).map(|n| vec![n; PIECE_BYTES / 3 + 1]).collect();
+        assert_eq!(encode(ID, records.iter()).count(), 3);
+        let mut files = MemoryFiles::new();
+        write(&mut files, ID, &records).expect("there is room");
+        let read = read(&files, ID).expect("it is intact");
+        assert!(read.iter().eq(records.iter().map(Vec::as_slice)));
     }
 
     #[test]

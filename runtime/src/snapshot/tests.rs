@@ -93,7 +93,7 @@ fn apply(store: &mut Store, index: u64, operation: Operation) {
 
 fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     for closed in &changes.closed {
-        history::write(&mut data_dir.history(), closed).expect("written");
+        history::write(&data_dir.history(), closed).expect("written");
     }
     let tables = Tables::open(&data_dir.tables(1)).expect("opens");
     tables.ingest(changes.encode()).expect("ingested");

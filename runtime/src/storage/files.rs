@@ -12,8 +12,9 @@ use quorate_core::wal::{FileError, Files};
 
 use crate::error::is_full;
 
-/// Zeros are written in pieces of this size.
-const BLOCK_BYTES: usize = 1 << 20;
+/// Zeros are written in pieces of this size. Linux sizes page cache folios by the write that
+/// creates them, and every later write and sync walks all blocks of its folio.
+const BLOCK_BYTES: usize = 16 << 10;
 
 /// The mode of files: among them are the member's private key and everything its clients store.
 pub(crate) const OWNER_ONLY: u32 = 0o600;
@@ -121,9 +122,27 @@ impl Directory {
         &self.path
     }
 
-    /// Closes a file that will not be written to again.
-    pub(crate) fn close(&mut self, name: &str) {
-        self.open.remove(name);
+    /// Replaces the file `name` atomically and durably. Each piece is synced on its own, so that
+    /// the WAL's syncs never queue behind a large one.
+    pub(crate) fn replace(
+        &self,
+        name: &str,
+        pieces: impl Iterator<Item = Vec<u8>>,
+    ) -> Result<(), FileError> {
+        let new = self.path.join(format!("{name}.new"));
+        let write = || {
+            let mut file = self.create(&new)?;
+            for piece in pieces {
+                file.write_all(&piece)?;
+                file.sync_data()?;
+            }
+            fs::rename(&new, self.path.join(name))?;
+            sync_directory(&self.path)
+        };
+        write().map_err(|error| {
+            let _ = fs::remove_file(&new);
+            file_error(error)
+        })
     }
 
     fn file(&mut self, name: &str) -> Result<&File, FileError> {
@@ -135,15 +154,19 @@ impl Directory {
         Ok(&self.open[name])
     }
 
-    fn fill(&self, path: &Path, bytes: u64) -> io::Result<File> {
+    fn create(&self, path: &Path) -> io::Result<File> {
         self.space.check()?;
-        let mut file = OpenOptions::new()
+        OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
             .truncate(true)
             .mode(OWNER_ONLY)
-            .open(path)?;
+            .open(path)
+    }
+
+    fn fill(&self, path: &Path, bytes: u64) -> io::Result<File> {
+        let mut file = self.create(path)?;
         // Zero-filled rather than fallocated: overwriting written blocks syncs about a third
         // faster, and cannot run out of space except on a copy-on-write file system.
         let zeros = vec![0; BLOCK_BYTES];

@@ -108,9 +108,9 @@ fn detach(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartE
     }
     store.detach_from_cluster();
     let changes = store.take_changes();
-    let mut slices = data_dir.history();
+    let slices = data_dir.history();
     for closed in &changes.closed {
-        history::write(&mut slices, closed).map_err(|error| wal_error(slices.path(), error))?;
+        history::write(&slices, closed).map_err(|error| wal_error(slices.path(), error))?;
     }
     let ingested = state.tables.ingest(changes.encode());
     ingested.map_err(|error| StartError::Tables {

@@ -22,16 +22,16 @@ const LOST: &str = "Nothing was changed. Restore this file from a backup, or cre
     file with the same name plus .lost to start without this part of the history \
     (no key is lost; watches that need it get an error)";
 
-/// Writes a closed slice, durably. Says how many bytes it has.
-pub(crate) fn write(files: &mut Directory, closed: &ClosedSlice) -> Result<u64, WalError> {
-    let records: Vec<Vec<u8>> = closed
-        .events
-        .iter()
-        .map(|event| Row::Event(Arc::clone(event)).encode())
-        .collect();
-    slice::write(files, closed.info.id, &records)?;
-    files.close(&slice::file_name(closed.info.id));
-    Ok(records.iter().map(|record| record.len() as u64).sum())
+/// Writes a closed slice durably, and returns the size of its records.
+pub(crate) fn write(files: &Directory, closed: &ClosedSlice) -> Result<u64, WalError> {
+    let events = closed.events.iter();
+    let records = events.map(|event| Row::Event(Arc::clone(event)).encode());
+    let name = slice::file_name(closed.info.id);
+    match files.replace(&name, slice::encode(closed.info.id, records)) {
+        Ok(()) => Ok(closed.info.bytes),
+        Err(FileError::Full) => Err(WalError::Full),
+        Err(error) => Err(failed(&name, error)),
+    }
 }
 
 /// Removes slices that are not in `kept`: dropped from history, or never listed by a checkpoint.

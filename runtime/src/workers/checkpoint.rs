@@ -233,7 +233,7 @@ impl Checkpointer {
             }
             metrics
                 .slice_bytes
-                .inc_by(history::write(&mut self.history, closed)?);
+                .inc_by(history::write(&self.history, closed)?);
         }
         // Kept also after an error: it is opened anew then, which wants the old one closed.
         let tables = self.tables()?;
