@@ -235,7 +235,7 @@ fn prepare(
     Ok(begun.map(|(start, peers)| (data_dir, start, peers)))
 }
 
-/// Spawns the workers and runs the driver on this thread.
+/// Spawns the workers, and runs the driver until it stops.
 fn run(
     data_dir: DataDir,
     start: RecoveredState,
@@ -307,7 +307,12 @@ fn run(
             let driver = Driver::new(
                 replica, clock, shared, workers, peers, snapshots, changes, options,
             );
-            if let Some(transport) = driver.run()? {
+            let transport = if extended.drive_on_runtime {
+                run_as_task(driver, runtime)
+            } else {
+                driver.run_blocking()
+            };
+            if let Some(transport) = transport? {
                 close_transport(transport, runtime);
             }
             Ok(())
@@ -341,6 +346,17 @@ fn run(
     }
     info!("stopped");
     result
+}
+
+/// Spawns the driver on `runtime` and waits for it.
+fn run_as_task(driver: Driver, runtime: &Handle) -> Result<Option<Transport>, Fatal> {
+    let joined = runtime.block_on(runtime.spawn(driver.run()));
+    joined.unwrap_or_else(|error| {
+        Err(Fatal::Panic {
+            thread: "driver",
+            message: error.to_string(),
+        })
+    })
 }
 
 /// Lets the last messages leave, and closes the connections.

@@ -14,6 +14,9 @@ use quorate::telemetry::systemd::notify;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let options = match config::parse(std::env::args_os().skip(1), std::env::vars_os()) {
         Ok(Invocation::Serve(options)) => *options,
@@ -49,10 +52,12 @@ fn run(mut options: Options) -> Result<(), ServeError> {
         warn!("{warning}");
     }
     options.connections_max = server::room_for_connections(&options)?;
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if options.worker_threads > 0 {
-        builder.worker_threads(options.worker_threads);
-    }
+    options.worker_threads = worker_threads(&options);
+    let mut builder = match options.worker_threads {
+        1 => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    builder.worker_threads(options.worker_threads);
     let runtime = builder.enable_all().build()?;
     let served = runtime.block_on(async {
         let mut stop = std::pin::pin!(stop_signal()?);
@@ -70,6 +75,17 @@ fn run(mut options: Options) -> Result<(), ServeError> {
     // A file system that hangs keeps what reads it, but not this process.
     runtime.shutdown_background();
     served
+}
+
+/// Resolves `--worker-threads 0`. With two cores, a member is fastest if it leaves one to its
+/// storage threads.
+fn worker_threads(options: &Options) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    match options.worker_threads {
+        0 if cores == 2 && !options.proxy.is_wanted => 1,
+        0 => cores,
+        given => given,
+    }
 }
 
 fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {

@@ -12,6 +12,7 @@ use quorate_core::RequestError;
 use quorate_core::store::{Command, Operation, Publish};
 use quorate_core::wal::WalLimits;
 use quorate_runtime::{Fatal, Node, PeerTls, Running, StartError, View};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
@@ -497,6 +498,8 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.quota_bytes = options.extended().quota_bytes;
     extended.auto_compaction = options.extended().v3.auto_compaction;
     extended.reserve_first_indexes = true;
+    extended.drive_on_runtime = options.worker_threads == 1
+        && Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
     extended
 }
 

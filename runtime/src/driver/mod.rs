@@ -1,6 +1,7 @@
 //! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
 
 mod diagnostics;
+mod event_loop;
 mod membership;
 mod pending;
 mod store;
@@ -25,7 +26,7 @@ use crate::snapshot::Snapshots;
 use crate::status::traffic::Traffic;
 use crate::status::view::View;
 use crate::storage::snapshot_source::SnapshotSource;
-use crate::transport::{Arrival, Transport};
+use crate::transport::Arrival;
 use crate::util::clock::Clock;
 use crate::util::log_throttle::LogThrottle;
 use crate::workers::Workers;
@@ -46,8 +47,7 @@ const STOP_MAX: Duration = Duration::from_secs(120);
 /// Minimum interval between warnings about invalid peer messages.
 const FAULT_PAUSE: Duration = Duration::from_secs(10);
 
-/// Owns the replica. Lives on a thread of its own: an answer then takes one wake-up each at the
-/// driver, the log and the driver again, whatever the async threads are busy with.
+/// Owns the replica, and works in rounds; see [`event_loop`].
 pub(crate) struct Driver {
     replica: Replica,
     clock: Clock,
@@ -63,6 +63,8 @@ pub(crate) struct Driver {
     displaced_bytes: u64,
     /// A round ends after this long even if there are more outputs, so that timers fire on time.
     round_max: Duration,
+    /// Whether the last round ended before the replica ran out of outputs.
+    has_outputs: bool,
     peers: Peers,
     snapshots: Snapshots,
     traffic: Traffic,
@@ -87,7 +89,7 @@ impl Driver {
         member_changes: watch::Sender<()>,
         options: &Options,
     ) -> Self {
-        Self {
+        let mut driver = Self {
             peers,
             snapshots,
             traffic: Traffic::default(),
@@ -107,55 +109,44 @@ impl Driver {
             displaced_bytes: 0,
             checkpoint_patience: options.checkpoint_patience,
             round_max: options.core.heartbeat_interval / 2,
+            has_outputs: true,
             stop: None,
-        }
+        };
+        driver.follow_membership(clock.now());
+        driver.report_row_bytes();
+        driver
     }
 
-    /// Runs until the replica has shut down. Its last messages may still be on their way then: in
-    /// the transport, which is to be closed.
-    ///
-    /// # Errors
-    /// A fatal error. The replica is dropped with its remaining outputs.
-    pub(crate) fn run(mut self) -> Result<Option<Transport>, Fatal> {
-        let mut batch = Vec::new();
-        let mut more = true;
-        self.follow_membership(self.clock.now());
-        self.report_row_bytes();
-        loop {
-            let until = if more {
-                Some(self.clock.now())
-            } else {
-                self.deadline()
-            };
-            let until = until.and_then(|at| self.clock.moment(at));
-            self.shared.inbox.receive(&mut batch, until);
-
-            let now = self.clock.now();
-            for mail in batch.drain(..) {
-                self.take(now, mail)?;
-            }
-            if self.replica.deadline().is_some_and(|at| at <= now) {
-                self.replica.step(now, Input::Deadline);
-            }
-            for request in self.pending.time_out(now) {
-                self.replica.step(now, Input::Cancel { request });
-            }
-            more = self.handle_outputs(now);
-            self.notify_v3();
-            self.check_membership();
-            self.record_hash();
-            self.watch_leader(now);
-            self.watch_checkpoint(now);
-            self.tend_store();
-            self.shared.metrics.paused(self.clock.now().since(now));
-            if self.is_over(now)? {
-                return Ok(self.peers.into_transport());
-            }
+    /// Steps the replica with a batch of mail and its due timers, then dispatches its outputs.
+    /// Returns whether shutdown is complete.
+    fn round(&mut self, batch: &mut Vec<Mail>) -> Result<bool, Fatal> {
+        let now = self.clock.now();
+        for mail in batch.drain(..) {
+            self.take(now, mail)?;
         }
+        if self.replica.deadline().is_some_and(|at| at <= now) {
+            self.replica.step(now, Input::Deadline);
+        }
+        for request in self.pending.time_out(now) {
+            self.replica.step(now, Input::Cancel { request });
+        }
+        self.has_outputs = self.handle_outputs(now);
+        self.streams.deliver(now);
+        self.notify_v3();
+        self.check_membership();
+        self.record_hash();
+        self.watch_leader(now);
+        self.watch_checkpoint(now);
+        self.tend_store();
+        self.shared.metrics.paused(self.clock.now().since(now));
+        self.is_over(now)
     }
 
     /// When to wake up even if no mail arrives.
     fn deadline(&self) -> Option<Instant> {
+        if self.has_outputs {
+            return Some(Instant::default());
+        }
         let checkpoint = self.checkpoint.map(|(_, complain)| complain);
         let stop = self.stop.map(|since| since + STOP_MAX);
         let replica = self.replica.deadline();
@@ -163,6 +154,7 @@ impl Driver {
             replica,
             self.pending.deadline(),
             self.peers.deadline(),
+            self.streams.deadline(),
             checkpoint,
             stop,
         ]

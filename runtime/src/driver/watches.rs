@@ -1,28 +1,60 @@
-//! The sending ends of open watches.
+//! The sending ends of open v2 watches.
+//!
+//! Waking a watcher costs a socket write, however many events it finds. After a delivery to many
+//! watchers, the next one therefore waits about as long as their writes take. Requests get their
+//! turn meanwhile, and the events that they cause share one write per watcher.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::store::{Event, Header};
-use quorate_core::{Revision, WatchId};
+use quorate_core::{Duration, Instant, Revision, WatchId};
 use tokio::sync::mpsc;
 
 use crate::mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
 use crate::mailbox::{Shared, Started};
+
+/// The pause after a delivery, for each watcher that it woke.
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(10);
+/// Shorter pauses are skipped, because timers are not that precise.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Open watches by id. Looked up, never walked.
 pub(crate) struct WatchStreams {
     shared: Arc<Shared>,
     open: HashMap<WatchId, Stream>,
     last: WatchId,
+    /// The watches that have queued items.
+    waiting: Vec<WatchId>,
+    paused_until: Instant,
 }
 
 /// A watch that core knows of.
 enum Stream {
     /// Core has not said yet whether it stands.
     Asked { credit: u32, started: Started },
-    /// It stands. The channel has room for the credit, a mark and an end.
-    Standing(mpsc::Sender<WatchItem>),
+    /// It has started.
+    Standing(Outbox),
+}
+
+/// The items on their way to one watcher, which its credit bounds.
+struct Outbox {
+    queued: Vec<WatchItem>,
+    /// Has capacity for the credit, a progress report and the end.
+    channel: mpsc::Sender<WatchItem>,
+}
+
+impl Outbox {
+    fn deliver(&mut self, watch: WatchId) {
+        for item in self.queued.drain(..) {
+            if let Err(mpsc::error::TrySendError::Full(WatchItem::Event(_))) =
+                self.channel.try_send(item)
+            {
+                panic!("{watch} got an event beyond its credit");
+            }
+        }
+    }
 }
 
 impl WatchStreams {
@@ -31,6 +63,8 @@ impl WatchStreams {
             shared,
             open: HashMap::new(),
             last: WatchId::ZERO,
+            waiting: Vec::new(),
+            paused_until: Instant::default(),
         }
     }
 
@@ -48,44 +82,71 @@ impl WatchStreams {
             return;
         };
         let room = usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
-        let (events, receiver) = mpsc::channel(room.min(mpsc_max()));
-        self.open.insert(watch, Stream::Standing(events));
+        let (channel, receiver) = mpsc::channel(room.min(mpsc_max()));
+        let queued = Vec::new();
+        self.open
+            .insert(watch, Stream::Standing(Outbox { queued, channel }));
         let watcher = Watcher::new(watch, receiver, Arc::clone(&self.shared), credit);
         // A client that is gone drops the watcher here, which then says so to the driver.
         let _ = started.send(Ok((header, watcher)));
     }
 
-    /// An event for all of `watches`, shared.
-    pub(crate) fn notify(&self, watches: &[WatchId], event: Arc<Event>) {
+    /// Queues an event, which all of `watches` share.
+    pub(crate) fn notify(&mut self, watches: &[WatchId], event: Arc<Event>) {
         let notice = Arc::new(Notice::new(event));
-        for watch in watches {
-            if let Some(Stream::Standing(events)) = self.open.get(watch)
-                && let Err(mpsc::error::TrySendError::Full(_)) =
-                    events.try_send(WatchItem::Event(Arc::clone(&notice)))
-            {
-                panic!("{watch} got an event beyond its credit");
-            }
+        for &watch in watches {
+            self.queue(watch, WatchItem::Event(Arc::clone(&notice)));
         }
     }
 
-    /// The watch has been told of all that concerns it below `next`.
-    pub(crate) fn mark(&self, watch: WatchId, next: Revision) {
-        if let Some(Stream::Standing(events)) = self.open.get(&watch) {
-            // Watchers ask for one at a time.
-            let _ = events.try_send(WatchItem::Progress(next));
-        }
+    /// Queues the report that a watch has received all its events below `next`.
+    pub(crate) fn mark(&mut self, watch: WatchId, next: Revision) {
+        self.queue(watch, WatchItem::Progress(next));
     }
 
-    /// The watch is over, begun or not.
+    /// Ends a watch at once, after its queued items.
     pub(crate) fn end(&mut self, watch: WatchId, end: WatchEnd) {
         match self.open.remove(&watch) {
             Some(Stream::Asked { started, .. }) => {
                 let _ = started.send(Err(end));
             }
-            Some(Stream::Standing(events)) => {
-                let _ = events.try_send(WatchItem::End(end));
+            Some(Stream::Standing(mut outbox)) => {
+                outbox.queued.push(WatchItem::End(end));
+                outbox.deliver(watch);
             }
             None => {}
+        }
+    }
+
+    /// Passes the queued items to their watchers, unless the pause after the last delivery is still
+    /// running.
+    pub(crate) fn deliver(&mut self, now: Instant) {
+        if self.deadline().is_none_or(|at| now < at) {
+            return;
+        }
+        let watchers = u32::try_from(self.waiting.len()).unwrap_or(u32::MAX);
+        let pause = (PAUSE_PER_WATCHER * watchers).min(PAUSE_MAX);
+        if pause >= PAUSE_MIN {
+            self.paused_until = now + pause;
+        }
+        for watch in self.waiting.drain(..) {
+            if let Some(Stream::Standing(outbox)) = self.open.get_mut(&watch) {
+                outbox.deliver(watch);
+            }
+        }
+    }
+
+    /// When [`WatchStreams::deliver`] has work.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        (!self.waiting.is_empty()).then_some(self.paused_until)
+    }
+
+    fn queue(&mut self, watch: WatchId, item: WatchItem) {
+        if let Some(Stream::Standing(outbox)) = self.open.get_mut(&watch) {
+            if outbox.queued.is_empty() {
+                self.waiting.push(watch);
+            }
+            outbox.queued.push(item);
         }
     }
 

@@ -3,12 +3,13 @@
 use std::fmt;
 use std::mem;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 /// The most payload bytes that clients can have waiting. A larger item is accepted on its own.
 const BYTES_MAX: usize = 64 << 20;
 
-/// A queue into one thread.
+/// A queue into one thread or task.
 ///
 /// The reader takes everything at once by swapping buffers, so a busy queue costs one lock and at
 /// most one wake-up for each batch, not for each item.
@@ -25,8 +26,10 @@ struct State<T> {
     items: Vec<T>,
     /// The payload of the offered items.
     bytes: usize,
-    /// The reader sleeps: whoever adds the first item wakes it.
+    /// The reader is a thread that waits on `arrived`.
     asleep: bool,
+    /// The reader is a task that waits for this waker.
+    waker: Option<Waker>,
     closed: bool,
 }
 
@@ -48,6 +51,7 @@ impl<T> Inbox<T> {
                 items: Vec::new(),
                 bytes: 0,
                 asleep: false,
+                waker: None,
                 closed: false,
             }),
             arrived: Condvar::new(),
@@ -85,14 +89,23 @@ impl<T> Inbox<T> {
                 }
             };
         }
-        state.asleep = false;
-        state.bytes = 0;
-        if into.is_empty() {
-            mem::swap(into, &mut state.items);
-        } else {
-            into.append(&mut state.items);
-        }
+        state.take(into);
         !into.is_empty() || !state.closed
+    }
+
+    /// Moves all items to the end of `into`, without waiting.
+    pub(crate) fn take(&self, into: &mut Vec<T>) {
+        self.lock().take(into);
+    }
+
+    /// Ready once there is an item. Closing the queue does not wake the task.
+    pub(crate) fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
+        let mut state = self.lock();
+        if !state.items.is_empty() {
+            return Poll::Ready(());
+        }
+        state.waker = Some(context.waker().clone());
+        Poll::Pending
     }
 
     /// Takes nothing more. What waits is still read.
@@ -130,10 +143,13 @@ impl<T> Inbox<T> {
         }
         state.bytes += bytes;
         state.items.push(item);
-        let wake = mem::take(&mut state.asleep);
+        let (is_asleep, waker) = (mem::take(&mut state.asleep), state.waker.take());
         drop(state);
-        if wake {
+        if is_asleep {
             self.arrived.notify_one();
+        }
+        if let Some(waker) = waker {
+            waker.wake();
         }
         Ok(())
     }
@@ -141,6 +157,19 @@ impl<T> Inbox<T> {
     /// A panic elsewhere leaves a list that is whole: nothing under this lock can stop half-way.
     fn lock(&self) -> MutexGuard<'_, State<T>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<T> State<T> {
+    fn take(&mut self, into: &mut Vec<T>) {
+        self.asleep = false;
+        self.waker = None;
+        self.bytes = 0;
+        if into.is_empty() {
+            mem::swap(into, &mut self.items);
+        } else {
+            into.append(&mut self.items);
+        }
     }
 }
 
@@ -199,6 +228,24 @@ mod tests {
         let until = Instant::now() + Duration::from_millis(5);
         assert!(inbox.receive(&mut Vec::new(), Some(until)));
         assert!(Instant::now() >= until);
+    }
+
+    #[tokio::test]
+    async fn a_waiting_task_is_woken() {
+        let inbox = Arc::new(Inbox::new(1));
+        let reader = tokio::spawn({
+            let inbox = Arc::clone(&inbox);
+            async move {
+                std::future::poll_fn(|context| inbox.poll_ready(context)).await;
+                let mut batch = Vec::new();
+                inbox.take(&mut batch);
+                batch
+            }
+        });
+        tokio::task::yield_now().await;
+        assert!(!reader.is_finished());
+        inbox.offer(7, 0).expect("room");
+        assert_eq!(reader.await.expect("the reader ends"), [7]);
     }
 
     #[test]

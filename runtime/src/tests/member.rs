@@ -186,3 +186,42 @@ async fn the_view_and_the_metrics_tell_who_leads() {
         );
     }
 }
+
+#[tokio::test]
+async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
+    const WRITES: u64 = 200;
+    let scratch = Scratch::new();
+    let extended = ExtendedOptions {
+        drive_on_runtime: true,
+        ..ExtendedOptions::default()
+    };
+    let started = start_in(options(scratch.path()), extended, DiskSpace::default()).await;
+    let (node, running) = started.expect("it starts");
+    put(&node, "/a", "first").await.expect("it leads");
+    let mut readers = tokio::task::JoinSet::new();
+    // Enough of them that deliveries are paced.
+    for _ in 0..300 {
+        let filter = Filter {
+            path: path("/a"),
+            recursive: false,
+        };
+        let (header, mut watcher) = node.watch(filter, None).await.expect("it starts");
+        readers.spawn(async move {
+            for offset in 1..=WRITES {
+                let Some(WatchItem::Event(notice)) = watcher.next().await else {
+                    panic!("the watch ended before event {offset}");
+                };
+                assert_eq!(notice.event.id.index().0, header.revision.0 + offset);
+            }
+            watcher
+        });
+    }
+    for _ in 0..WRITES {
+        put(&node, "/a", "next").await.expect("it leads");
+    }
+    let watchers = readers.join_all().await;
+    running.stop().await.expect("a graceful shutdown");
+    for mut watcher in watchers {
+        assert!(matches!(watcher.next().await, Some(WatchItem::End(_))));
+    }
+}

@@ -83,7 +83,7 @@ pub struct Options {
     pub reserve_bytes: u64,
     /// Client connections open at once.
     pub connections_max: usize,
-    /// Threads that serve clients; 0 is one for each core.
+    /// Threads that serve clients; 0 chooses by the number of cores.
     pub worker_threads: usize,
     /// Whether `/metrics` has more than it must.
     pub extensive_metrics: bool,

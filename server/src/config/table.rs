@@ -140,7 +140,8 @@ const MEMBER: &[Flag] = &[
     flag(Own, "max-connections", "COUNT", "16384",
         "Maximum number of client connections; further ones wait."),
     flag(Own, "worker-threads", "COUNT", "0",
-        "Number of threads serving clients; 0 means one per core."),
+        "Number of threads serving clients; 0 means one per core, or 1 on a member with two \
+         cores. With 1, that thread also runs Raft, which saves thread switches."),
     ignored("wal-dir", "DIR"),
     ignored("snapshot-count", "COUNT"),
     ignored("initial-election-tick-advance", ""),
@@ -271,7 +272,7 @@ const STORAGE: &[Flag] = &[
     flag(Own, "history-bytes", "BYTES", "512MiB", "Maximum size of the watch history."),
     flag(Own, "history-events", "COUNT", "0",
         "Maximum number of events in the watch history; 0 means no limit (etcd keeps 1000)."),
-    flag(Own, "checkpoint-bytes", "BYTES", "32MiB",
+    flag(Own, "checkpoint-bytes", "BYTES", "16MiB",
         "Log growth that triggers a checkpoint."),
     flag(Own, "checkpoint-interval", "TIME", "5m",
         "Maximum time between a write and its checkpoint."),

@@ -1,0 +1,62 @@
+//! Runs the driver's rounds, on a dedicated thread or as a tokio task.
+//!
+//! A dedicated thread works in parallel with the threads that serve clients. With few cores, waking
+//! it costs more than that gains, and a task on the thread of clients and peers is faster.
+
+use std::future::{Future as _, poll_fn};
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep};
+
+use super::Driver;
+use crate::error::Fatal;
+use crate::transport::Transport;
+
+/// The longest sleep of the task. It stands in for a missing or very distant deadline.
+const SLEEP_MAX: Duration = Duration::from_secs(3600);
+
+impl Driver {
+    /// Blocks until the replica has shut down. Returns the transport, which may still hold the last
+    /// messages and must be closed.
+    ///
+    /// # Errors
+    /// A fatal error. The replica is dropped with its remaining outputs.
+    pub(crate) fn run_blocking(mut self) -> Result<Option<Transport>, Fatal> {
+        let mut batch = Vec::new();
+        while !self.round(&mut batch)? {
+            let until = self.deadline().and_then(|at| self.clock.moment(at));
+            self.shared.inbox.receive(&mut batch, until);
+        }
+        Ok(self.peers.into_transport())
+    }
+
+    /// Like [`Driver::run_blocking`], but lets other tasks run between rounds.
+    pub(crate) async fn run(mut self) -> Result<Option<Transport>, Fatal> {
+        let mut batch = Vec::new();
+        let mut timer = pin!(sleep(Duration::ZERO));
+        while !self.round(&mut batch)? {
+            let now = self.clock.now();
+            let wait = self.deadline().map_or(SLEEP_MAX, |at| at.since(now));
+            let inbox = &self.shared.inbox;
+            if wait.is_zero() || inbox.len() > 0 {
+                yield_now().await;
+            } else {
+                // Moving the timer later is unnecessary: an early round is harmless.
+                let at = Instant::now() + wait.min(SLEEP_MAX);
+                if timer.is_elapsed() || at < timer.deadline() {
+                    timer.as_mut().reset(at);
+                }
+                poll_fn(|context| match inbox.poll_ready(context) {
+                    Poll::Ready(()) => Poll::Ready(()),
+                    Poll::Pending => timer.as_mut().poll(context),
+                })
+                .await;
+            }
+            inbox.take(&mut batch);
+        }
+        Ok(self.peers.into_transport())
+    }
+}
