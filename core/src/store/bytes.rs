@@ -71,11 +71,13 @@ impl fmt::Debug for Value {
 
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match str::from_utf8(&self.0) {
-            // Where people read it: the plans of the simulator.
-            Ok(text) if serializer.is_human_readable() => serializer.serialize_str(text),
-            Ok(_) | Err(_) => serializer.serialize_bytes(&self.0),
+        // Only the simulator's JSON plans are human-readable; other formats skip the validation.
+        if serializer.is_human_readable()
+            && let Ok(text) = str::from_utf8(&self.0)
+        {
+            return serializer.serialize_str(text);
         }
+        serializer.serialize_bytes(&self.0)
     }
 }
 

@@ -13,6 +13,13 @@ pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// As [`string`], without the quotes.
 pub(crate) fn string_content(out: &mut Vec<u8>, bytes: &[u8]) {
+    // Without an early exit, the compiler vectorizes this check.
+    let is_plain = bytes.iter().fold(true, |is_plain, &byte| {
+        is_plain & byte.is_ascii() & !is_escaped(byte)
+    });
+    if is_plain {
+        return out.extend_from_slice(bytes);
+    }
     for chunk in bytes.utf8_chunks() {
         text(out, chunk.valid().as_bytes());
         for _ in chunk.invalid() {
@@ -21,11 +28,16 @@ pub(crate) fn string_content(out: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
+/// Writes a number.
+pub(crate) fn number(out: &mut Vec<u8>, number: u64) {
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+}
+
 /// Writes valid UTF-8, copying what needs no escape in runs as long as possible.
 fn text(out: &mut Vec<u8>, mut rest: &[u8]) {
     let mut run = 0;
     while let Some(&byte) = rest.get(run) {
-        if ESCAPED[usize::from(byte)] {
+        if is_escaped(byte) {
             out.extend_from_slice(&rest[..run]);
             escape(out, byte);
             rest = &rest[run + 1..];
@@ -55,21 +67,15 @@ fn escape(out: &mut Vec<u8>, byte: u8) {
     }
 }
 
-/// The bytes that never stand in a string as they are.
-const ESCAPED: [bool; 256] = {
-    let mut escaped = [false; 256];
-    let mut byte = 0;
-    while byte < 0x20 {
-        escaped[byte] = true;
-        byte += 1;
-    }
-    escaped[b'"' as usize] = true;
-    escaped[b'\\' as usize] = true;
-    escaped[b'<' as usize] = true;
-    escaped[b'>' as usize] = true;
-    escaped[b'&' as usize] = true;
-    escaped
-};
+/// Whether a byte needs an escape wherever it occurs.
+const fn is_escaped(byte: u8) -> bool {
+    (byte < 0x20)
+        | (byte == b'"')
+        | (byte == b'\\')
+        | (byte == b'<')
+        | (byte == b'>')
+        | (byte == b'&')
+}
 
 #[cfg(test)]
 mod tests {

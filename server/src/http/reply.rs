@@ -21,6 +21,8 @@ pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-
 pub fn full(status: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Reply {
     let mut reply = Reply::new(Body::Full(body.into()));
     *reply.status_mut() = status;
+    // A key response has six headers, and the map grows before it is full.
+    reply.headers_mut().reserve(8);
     reply.headers_mut().insert(header::CONTENT_TYPE, kind);
     reply
 }

@@ -117,6 +117,13 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // Copying a small response is cheaper than `writev`, which goes through the file layer.
+        let mut buffer = [0; 2048];
+        let length: usize = slices.iter().map(|slice| slice.len()).sum();
+        if let Some(flat) = buffer.get_mut(..length) {
+            io::Write::write_vectored(&mut &mut *flat, slices)?;
+            return self.poll_write(context, flat);
+        }
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write_vectored(context, slices),
             Self::Unix(stream) => Pin::new(stream).poll_write_vectored(context, slices),

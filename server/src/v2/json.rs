@@ -8,7 +8,21 @@ use quorate_core::time::until_certain;
 use quorate_core::{ClusterTime, Revision};
 
 use crate::calendar::Calendar;
+use crate::http::json::number;
 pub use crate::http::json::string;
+
+/// A buffer that usually holds a document with these nodes without growing.
+pub(super) fn buffer<'a>(path: &[u8], nodes: impl IntoIterator<Item = &'a NodeState>) -> Vec<u8> {
+    /// Field names, indexes and a TTL.
+    const FIXED_BYTES: usize = 192;
+    /// A longer value may be streamed instead.
+    const VALUE_BYTES_MAX: usize = 4 << 10;
+    let bytes = nodes.into_iter().map(|node| {
+        let value = node.value.as_ref().map_or(0, |value| value.len());
+        FIXED_BYTES + path.len() + value.min(VALUE_BYTES_MAX)
+    });
+    Vec::with_capacity(bytes.sum())
+}
 
 /// Writes the document of an event: the answer to a write, and what watchers see.
 ///
@@ -130,7 +144,7 @@ pub(super) fn expiration(
         let seconds = seconds_left(&lease, now);
         if seconds > 0 {
             name(out, "ttl");
-            let _ = write!(out, "{seconds}");
+            number(out, seconds);
         }
     }
 }
@@ -155,9 +169,9 @@ pub(super) fn indexes(out: &mut Vec<u8>, node: &NodeState) {
     if node.created.index() > Revision::ZERO {
         let (modified, created) = (node.modified.index(), node.created.index());
         name(out, "modifiedIndex");
-        let _ = write!(out, "{modified}");
+        number(out, modified.0);
         name(out, "createdIndex");
-        let _ = write!(out, "{created}");
+        number(out, created.0);
     }
 }
 

@@ -309,7 +309,7 @@ fn written(app: &App, params: &Params, response: &Response) -> Reply {
         Body::Changed(event) => event,
         Body::Done | Body::Found(_) => unreachable!("a write of a key is an event"),
     };
-    let mut document = Vec::with_capacity(256);
+    let mut document = json::buffer(&event.path, event.previous.iter().chain([&event.node]));
     if params.no_value_on_success && !event.action.removes() {
         json::bare(&mut document, json::action(event.action));
     } else {

@@ -30,7 +30,7 @@ pub(super) async fn respond(
     now: ClusterTime,
 ) -> Result<Reply, Error> {
     let mut encoder = Encoder::new(top.clone(), listing.clone(), now);
-    let mut document = Vec::with_capacity(256);
+    let mut document = json::buffer(&top.path, [&top.node]);
     encoder.encode(&mut document, CHUNK_BYTES, &app.calendar);
     if encoder.is_done() {
         return Ok(reply::json(StatusCode::OK, document));

@@ -171,17 +171,21 @@ impl<'a> Fields<'a> {
         Ok(fields)
     }
 
-    /// Takes in one source. All of it is looked at, as Go does: a semicolon counts for more than an
-    /// earlier bad escape.
+    /// Parses a form or query to its end, because Go reports a semicolon in preference to an earlier
+    /// bad escape.
     fn add(&mut self, source: &'a [u8]) -> Result<(), String> {
         let mut failure = None;
-        for pair in source.split(|&b| b == b'&').filter(|pair| !pair.is_empty()) {
-            if pair.contains(&b';') {
+        let mut start = 0;
+        for end in memchr::memchr_iter(b'&', source).chain([source.len()]) {
+            let pair = &source[start..end];
+            start = end + 1;
+            if memchr::memchr(b';', pair).is_some() {
                 failure = Some("invalid semicolon separator in query".to_owned());
                 continue;
             }
-            let end = pair.iter().position(|&b| b == b'=');
-            let (name, value) = end.map_or((pair, &b""[..]), |at| (&pair[..at], &pair[at + 1..]));
+            let equals = pair.iter().position(|&b| b == b'=');
+            let (name, value) =
+                equals.map_or((pair, &b""[..]), |at| (&pair[..at], &pair[at + 1..]));
             match (path::decode_form(name), path::decode_form(value)) {
                 (Ok(name), Ok(value)) => {
                     let known = NAMES

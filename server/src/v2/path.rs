@@ -29,8 +29,8 @@ pub fn decode_form(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
 }
 
 fn unescape(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, BadEscape> {
-    let special = |&b: &u8| b == b'%' || (plus_is_space && b == b'+');
-    let Some(first) = raw.iter().position(special) else {
+    let plus = if plus_is_space { b'+' } else { b'%' };
+    let Some(first) = memchr::memchr2(b'%', plus, raw) else {
         return Ok(Cow::Borrowed(raw));
     };
     let mut decoded = Vec::with_capacity(raw.len());
