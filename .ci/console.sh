@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Gates for JavaScript and the web console. They need Node.js 20.11 or later.
+# Gates for JavaScript, the web console and HTTP/3. The first two need Node.js 20.11 or later.
 
 # Installs the packages in package-lock.json, once per run.
 need_node_modules() {
@@ -19,4 +19,9 @@ gate_console() {
     need python3 python3
     need_node_modules
     QUORATE_BINARY=${quorate:?} timeout 600 npm test --silent
+}
+
+gate_http3() {
+    need_python 'aioquic>=1.2,<2'
+    timeout 300 python3 server/tests/http3.py "${quorate:?}"
 }

@@ -4,9 +4,15 @@ import { existsSync } from 'node:fs';
 import { delimiter, join } from 'node:path';
 import { chromium } from 'playwright-core';
 
+/** Keeps Chromium from contacting anything but the servers under test. */
+const OFFLINE = [
+  '--disable-background-networking', '--disable-component-update', '--disable-sync',
+  '--no-first-run', '--disable-quic',
+];
+
 export function launchBrowser() {
   const candidates = (process.env.PATH ?? '').split(delimiter).map(it => join(it, 'chromium'));
   const executablePath = process.env.CHROMIUM ?? candidates.find(existsSync);
   if (!executablePath) throw new Error('chromium is not on PATH; install it or set CHROMIUM');
-  return chromium.launch({ executablePath, args: ['--disable-gpu', '--disable-quic'] });
+  return chromium.launch({ executablePath, args: ['--disable-gpu', ...OFFLINE] });
 }
