@@ -94,18 +94,32 @@ class Member {
   }
 }
 
+/** @param {number} count */
+const freeUrls = count =>
+  execFileSync('python3', [join(root, '.ci/cluster.py'), 'urls', `${count}`])
+    .toString().trim().split(' ');
+
 /** @param {number} size @param {string[]} flags */
 export async function startCluster(size, flags = []) {
   const directory = mkdtempSync(join(tmpdir(), 'quorate-console-'));
-  const urls = execFileSync('python3', [join(root, '.ci/cluster.py'), 'urls', `${2 * size}`])
-    .toString().trim().split(' ');
+  const urls = freeUrls(2 * size);
   const names = Array.from({ length: size }, (_, at) => `node-${at + 1}`);
+  const peers = ['--initial-cluster', names.map((name, at) => `${name}=${urls[at]}`).join()];
   const members = names.map((name, at) => new Member(name, urls[size + at], [
     '--name', name, '--data-dir', join(directory, name),
     '--listen-client-urls', urls[size + at], '--advertise-client-urls', urls[size + at],
-    '--listen-peer-urls', urls[at], '--initial-advertise-peer-urls', urls[at],
-    '--initial-cluster', names.map((peer, index) => `${peer}=${urls[index]}`).join(),
+    '--listen-peer-urls', urls[at], '--initial-advertise-peer-urls', urls[at], ...peers,
   ]));
+  /** Adds a proxy to `members`. @param {'on' | 'readonly'} mode */
+  async function startProxy(mode) {
+    const [url] = freeUrls(1);
+    const proxy = new Member('proxy', url, [
+      '--proxy', mode, '--data-dir', join(directory, mode), '--listen-client-urls', url, ...peers,
+    ]);
+    members.push(proxy);
+    await proxy.start();
+    return proxy;
+  }
   async function stop() {
     await Promise.all(members.map(member => member.kill()));
     rmSync(directory, { recursive: true, force: true });
@@ -116,5 +130,5 @@ export async function startCluster(size, flags = []) {
     await stop();
     throw error;
   }
-  return { members, stop };
+  return { members, startProxy, stop };
 }

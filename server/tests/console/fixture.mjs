@@ -11,7 +11,7 @@ after(() => browser.close());
 
 export function scenario(name, body, { size = 1, flags = [] } = {}) {
   test(name, async t => {
-    const { members, stop } = await startCluster(size, flags);
+    const { members, startProxy, stop } = await startCluster(size, flags);
     t.after(stop);
     const page = await browser.newPage();
     page.setDefaultTimeout(30_000);
@@ -25,7 +25,7 @@ export function scenario(name, body, { size = 1, flags = [] } = {}) {
       if (!members.some(member => member.url === origin)) problems.push(request.url());
     });
     try {
-      await body({ page, members, db: members[0], ui: controls(page, members[0]) });
+      await body({ page, members, startProxy, db: members[0], ui: controls(page, members[0]) });
     } catch (error) {
       t.diagnostic([...problems, (await page.innerText('body')).slice(0, 1500)].join('\n'));
       throw error;

@@ -75,3 +75,33 @@ scenario('serves its files under a strict policy, unless disabled', async ({ db 
   await db.start(['--enable-ui=false']);
   for (const file of ['', 'main.js']) assert.equal((await fetch(url + file)).status, 404);
 });
+
+scenario('explains that keys need the JSON gateway', async ({ db, ui }) => {
+  await ui.open('keys');
+  await ui.sees('Remove --enable-grpc-gateway=false');
+  await ui.open('cluster');
+  await ui.sees(db.name, ui.region('Leader'));
+}, { flags: ['--enable-grpc-gateway=false'] });
+
+scenario('works through a proxy, without claiming health', async ({ page, db, startProxy, ui }) => {
+  await ui.open('cluster', await startProxy('readonly'));
+  await ui.sees('A proxy hides the members’ metrics');
+  await ui.sees('Unknown', page.getByRole('row', { name: 'Leader' }));
+  assert.doesNotMatch(await page.innerText('body'), /Healthy|No quota|Request rate/);
+  async function create() {
+    await page.getByRole('link', { name: 'Keys' }).click();
+    await ui.button('New key').click();
+    await ui.field('Key').fill('/key');
+    await ui.choose('Create');
+  }
+  await create();
+  await ui.sees(/^This proxy is read-only\. Open the console on a member\.$/);
+
+  const proxy = await startProxy('on');
+  await ui.open('cluster', proxy);
+  await create();
+  await ui.row('key').waitFor();
+  await ui.open('history', proxy);
+  await db.put('/key', 'live');
+  await ui.sees('live', page.locator('.feed'));
+});

@@ -12,7 +12,8 @@ import { plainRequest } from './gateway.js';
  * @property {string | null} leader
  * @property {string} version
  * @property {Member[]} members
- * @property {Metrics} metrics
+ * @property {Metrics} metrics Empty unless `hasMetrics`.
+ * @property {boolean} hasMetrics False behind a proxy, which serves its own metrics or none.
  * @property {AdminStatus} [status] Only for root.
  */
 /** @typedef {ReturnType<typeof traffic> & {time: number}} Point */
@@ -39,9 +40,10 @@ async function takeSnapshot() {
   ]);
   if (!variables?.quorate.raft) throw new Error('The member is starting or stopping.');
   const { raft: { id, leader }, version } = variables.quorate;
-  const metrics = new Metrics(text);
+  const hasMetrics = /^etcd_server_id\b/m.test(text);
+  const metrics = new Metrics(hasMetrics ? text : '');
   const members = list?.members ?? [];
-  return { time: performance.now(), id, leader, version, members, metrics, status };
+  return { time: performance.now(), id, leader, version, members, metrics, hasMetrics, status };
 }
 
 /** Emits `change` after each poll. */

@@ -4,6 +4,7 @@ import { fromText } from '../lib/bytes.js';
 
 /** The gRPC status of a request that may or may not have been applied. */
 export const UNAVAILABLE = 14;
+const UNKNOWN = 2;
 
 /** Longer than the server's own request timeout with default flags. */
 const TIMEOUT_MS = 20_000;
@@ -12,6 +13,9 @@ const TIMEOUT_MS = 20_000;
 const EXPLANATIONS = [
   [/not capable/, 'The v3 API is not active yet. Upgrade every member and remove '
     + '--cluster-format to browse keys here.'],
+  [/returned status 404/, 'The v3 JSON gateway is off. Remove --enable-grpc-gateway=false to '
+    + 'browse keys here.'],
+  [/returned status 501/, 'This proxy is read-only. Open the console on a member.'],
   [/no leader/, 'The cluster has no leader. Try again when a majority of members is connected.'],
   [/user name is empty|invalid auth token/, 'Sign in to continue.'],
   [/authentication failed/, 'Wrong user name or password.'],
@@ -97,8 +101,9 @@ async function post(path, messages, { token, needsLeader, signal }) {
   const response = await send(`v3/${path}`, { method: 'POST', headers, body, signal });
   if (response.ok) return response;
   const failure = await response.json().catch(() => ({}));
+  const wasRefused = response.status < 500 || response.status === 501;
   throw new ApiError(
-    failure.code ?? failure.error?.grpc_code ?? UNAVAILABLE,
+    failure.code ?? failure.error?.grpc_code ?? (wasRefused ? UNKNOWN : UNAVAILABLE),
     failure.message ?? failure.error?.message ?? `the server returned status ${response.status}`,
   );
 }

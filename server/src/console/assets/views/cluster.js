@@ -28,10 +28,12 @@ export function clusterView(monitor, signal) {
     patch(footer, memberNote(snapshot));
     element.classList.toggle('outdated', !monitor.isReachable);
     patch(element,
-      summary(snapshot),
+      snapshot.hasMetrics ? summary(snapshot) : notice('info',
+        h('strong', {}, 'A proxy hides the members’ metrics.'),
+        ' For lag, disk space and charts, open a member’s client URL below.'),
       ...[...warnings(snapshot)].map(([problem, fix]) =>
         notice('warn', h('strong', {}, problem), ` ${fix}`)),
-      h('div', 'charts',
+      snapshot.hasMetrics && h('div', 'charts',
         chart('Request rate', '/s', points, ['v2', 'v3']),
         chart('Latency', ' ms', points, ['p50', 'p99'])),
       members);
@@ -72,6 +74,7 @@ function memberRow(snapshot, { id, name, clientURLs, isLearner }) {
   if (isLearner) role = 'Learner';
   let connection = badge(id === snapshot.id ? 'This member' : 'Connected', 'good');
   if (!isConnected) connection = badge('Unreachable', 'bad');
+  if (!snapshot.hasMetrics) connection = badge('Unknown');
   if (!name) connection = badge('Not started', 'warn');
   return h('tr', {},
     h('th', { scope: 'row' }, name || '–'),
@@ -87,9 +90,9 @@ const consoleLink = (url, text) =>
   (/^https?:\/\//.test(url) ? h('a', { href: `${url}/ui/` }, text) : text);
 
 /** @param {Snapshot} snapshot */
-function memberNote({ id, leader, members }) {
+function memberNote({ id, leader, members, hasMetrics }) {
   if (!members.length) return h('footer', {}, 'The member list is unavailable.');
   const url = members.find(member => member.id === leader)?.clientURLs?.[0] ?? '';
-  return leader !== null && leader !== id && h('footer', {},
+  return hasMetrics && leader !== null && leader !== id && h('footer', {},
     'Only the leader measures lag. ', consoleLink(url, 'Open the leader’s console'));
 }

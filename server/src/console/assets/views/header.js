@@ -56,7 +56,7 @@ function health({ snapshot, isReachable }) {
   }
   const count = [...warnings(snapshot)].length;
   if (count) return { text: plural(count, 'warning'), tone: 'warn' };
-  return { text: 'Healthy', tone: 'good' };
+  return snapshot.hasMetrics ? { text: 'Healthy', tone: 'good' } : { text: 'Through a proxy' };
 }
 
 function themeButton() {
