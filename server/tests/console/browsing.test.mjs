@@ -54,6 +54,20 @@ scenario('pages and searches a large directory without loading it', async ({ pag
   await eventually(async () => assert.equal((await ui.rows()).length, 10));
 });
 
+scenario('shows a linked key that is beyond the first page', async ({ page, db, ui }) => {
+  await db.fill('/big/', 300);
+  await db.fill('/big/sub/', 260);
+  const selected = page.getByRole('treeitem', { selected: true });
+  for (const key of ['sub/000250', '000150', '000007']) {
+    await ui.open(`keys?key=/big/${key}`);
+    await ui.sees(key.slice(-6), selected);
+  }
+  await ui.open('keys?key=/big/000299');
+  await ui.row('000299').waitFor();
+  await ui.row('First page').first().click();
+  await ui.row('000001').waitFor();
+});
+
 scenario('pages through large and empty subdirectories exactly once', async ({ db, ui }) => {
   const names = Array.from({ length: 60 }, (_, at) => `${10 + at}/`);
   for (const [at, name] of names.entries()) {

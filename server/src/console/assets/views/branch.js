@@ -10,6 +10,8 @@ export class Branch {
   page;
   /** The first keys of the pages visited; the last is the current page. */
   starts = [''];
+  /** The start of a page that was reached by skipping others. */
+  skippedTo = '';
   error = '';
   isStale = false;
   isLoading = false;
@@ -45,6 +47,15 @@ export class Branch {
       page => ({ page, starts, error: '' }),
       error => ({ error: message(error), isStale: true }));
     if (load === this.#loads) Object.assign(this, outcome, { isLoading: false });
+  }
+
+  /** Moves to a page that covers `key`. @param {string} key */
+  async reveal(key) {
+    const starts = this.starts.filter(start => start <= key);
+    if (!this.page || starts.length < this.starts.length) await this.load(starts);
+    if (!this.page?.next || key < this.page.next) return;
+    this.skippedTo = key;
+    await this.load(['', key]);
   }
 
   /**

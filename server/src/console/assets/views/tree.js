@@ -75,11 +75,22 @@ export class Tree {
     const id = link('keys', key, isDirectory);
     const wasClicked = id === this.#selected && !this.#results;
     this.#selected = id;
-    const slashes = wasClicked ? [] : [...key.matchAll(/\//g)].slice(0, REVEAL_DEPTH_MAX);
-    for (const prefix of slashes.map(slash => key.slice(0, slash.index + 1))) {
-      if (!this.#open.has(prefix)) this.#open.set(prefix, Branch.directory(prefix));
-    }
+    if (key && !wasClicked) this.#reveal(key);
     this.#render();
+  }
+
+  /** @param {string} key */
+  #reveal(key) {
+    const slashes = [...key.matchAll(/\//g)].slice(0, REVEAL_DEPTH_MAX);
+    const prefixes = slashes.map(slash => key.slice(0, slash.index + 1));
+    const branches = prefixes.map(prefix => {
+      const branch = this.#open.get(prefix) ?? Branch.directory(prefix);
+      this.#open.set(prefix, branch);
+      return branch;
+    });
+    for (const [at, branch] of [this.#root, ...branches].entries()) {
+      branch.reveal(prefixes[at] ?? key).then(() => this.#render());
+    }
   }
 
   /** @param {number} index */
@@ -109,7 +120,8 @@ export class Tree {
         this.focus(this.#rows.findIndex(row => row.entry && row.entry === branch.page?.entries[0]));
       },
     });
-    if (starts.length > 1) yield pager('Previous page', starts.slice(0, -1));
+    const back = starts.at(-1) === branch.skippedTo ? 'First page' : 'Previous page';
+    if (starts.length > 1) yield pager(back, starts.slice(0, -1));
     for (const entry of page?.entries ?? []) {
       const id = link('keys', entry.key, !entry.kv);
       const activate = () => {
