@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { eventually } from './cluster.mjs';
 import { assertValue, scenario } from './fixture.mjs';
 
-scenario('browses keys of both APIs by keyboard', async ({ page, db, ui }) => {
+scenario('browses keys of both APIs by keyboard', async ({ db, ui }) => {
   await db.v2('PUT', '/app/name?value=shop');
   await db.v2('PUT', '/app/empty?dir=true&ttl=7000');
   await db.v2('PUT', '/app/_session?value=x&ttl=600');
@@ -12,17 +12,14 @@ scenario('browses keys of both APIs by keyboard', async ({ page, db, ui }) => {
   await ui.open('keys');
   await ui.row('app/').waitFor();
   assert.deepEqual(await ui.rows(), ['/', 'app', 'app/', 'plain', '\\xff\\x00']);
-  async function press(keys) {
-    for (const key of keys.split(' ')) await page.keyboard.press(key);
-  }
-  await press('/ ArrowDown ArrowDown ArrowDown ArrowRight');
+  await ui.press('/ ArrowDown ArrowDown ArrowDown ArrowRight');
   await ui.sees(/^1h 5\dm$/, ui.row('empty/'));
   await ui.sees(/^9m \d+s$/, ui.row('_session'));
   const countdown = await ui.row('_session').innerText();
   await eventually(async () => assert.notEqual(await ui.row('_session').innerText(), countdown));
-  await press('End ArrowUp ArrowUp Enter');
+  await ui.press('End ArrowUp ArrowUp Enter');
   await ui.sees('shop', ui.region('Details'));
-  await press('Tab Enter End s Control+Enter');
+  await ui.press('Tab Enter End s Control+Enter');
   await ui.sees('shops', ui.region('Details'));
   await assertValue(db, '/app/name', 'shops');
 });

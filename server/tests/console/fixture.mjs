@@ -48,6 +48,9 @@ function controls(page, first) {
     button: name => role('button', name),
     field: name => dialog.getByLabel(name, { exact: true }),
     sees: (text, scope = page) => scope.getByText(text).filter({ visible: true }).first().waitFor(),
+    async press(keys) {
+      for (const key of keys.split(' ')) await page.keyboard.press(key);
+    },
     /** Clicks a button in the topmost dialog. */
     choose: name => role('button', name, dialog).click(),
     /** Also waits until the dialog has closed. */

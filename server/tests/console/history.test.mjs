@@ -59,3 +59,20 @@ scenario('the feed resumes, reports gaps and stays bounded', async ({ page, db, 
   await page.getByLabel('Filter by prefix').fill('/key');
   await eventually(async () => assert.deepEqual(await values(), ['third']));
 });
+
+scenario('restores a value by keyboard from a full feed', async ({ page, db, ui }) => {
+  await db.fill('/many/', 200);
+  await db.put('/key', 'old');
+  await db.put('/key', 'new');
+  await db.put('/other', 'x');
+  await ui.open('history');
+  await ui.sees('/other');
+  await ui.press('/ Tab End Home ArrowDown Enter');
+  await ui.button('Restore').waitFor();
+  // Key, Show history, Open key, the differences, Full value, Restore.
+  await ui.press('Tab Tab Tab Tab Tab Tab Enter');
+  await ui.dialog.waitFor();
+  await ui.press('Control+Enter');
+  await page.locator('dialog').waitFor({ state: 'detached' });
+  await assertValue(db, '/key', 'old');
+});

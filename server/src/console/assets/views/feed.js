@@ -18,11 +18,13 @@ export function eventFeed(signal) {
   let events = [];
   let isPaused = false;
   const list = h('ol', 'feed');
+  const updateTabStop = arrowNavigation(list);
   const [errors, gap, placeholder] = [h('div'), h('div'), h('div')];
   const state = h('span', { role: 'status' });
   const render = repeat(() => {
     if (isPaused) return;
     arrange(list, events.map(event => (event.row ??= eventRow(event))));
+    updateTabStop();
     patch(placeholder, !events.length && emptyState('No events', 'Changes will appear here.'));
   }, 1000, signal);
   const pause = button('Pause', () => setPaused(!isPaused));
@@ -76,6 +78,35 @@ export function eventFeed(signal) {
     h('header', {}, h('h2', {}, 'Events'), state, pause),
     h('div', 'toolbar', filter),
     h('div', 'scroll', errors, gap, placeholder, list));
+}
+
+/**
+ * Makes a list of links one tab stop, in which the arrow keys move. Call the result after the
+ * list has changed.
+ * @param {HTMLElement} list
+ */
+function arrowNavigation(list) {
+  /** @type {EventTarget | null} */
+  let lastFocused = null;
+  const links = () => [...list.querySelectorAll('a')];
+  function updateTabStop() {
+    const all = links();
+    const stop = all.find(it => it === lastFocused) ?? all[0];
+    for (const it of all) it.tabIndex = it === stop ? 0 : -1;
+  }
+  list.addEventListener('focusin', event => {
+    lastFocused = event.target;
+    updateTabStop();
+  });
+  list.onkeydown = event => {
+    const all = links();
+    const at = all.findIndex(it => it === event.target);
+    const to = { ArrowUp: at - 1, ArrowDown: at + 1, Home: 0, End: all.length - 1 }[event.key];
+    if (to === undefined || event.altKey || event.ctrlKey || event.metaKey) return;
+    event.preventDefault();
+    all[to]?.focus();
+  };
+  return updateTabStop;
 }
 
 /** @param {bigint} version A key's version after the change; 0 for a deletion. */
