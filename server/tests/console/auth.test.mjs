@@ -39,6 +39,7 @@ scenario('a restricted user has exactly the granted access', async ({ page, db, 
   assert.equal(await ui.button('Edit').or(ui.button('Delete')).count(), 0);
   await ui.open('keys?key=/secret/key');
   await ui.sees('Permission denied');
+  assert.doesNotMatch(await ui.region('Details').innerText(), /Read-only|History/);
   await ui.button('New key').click();
   await ui.choose('Create');
   await ui.sees('Permission denied', ui.dialog);
@@ -101,3 +102,17 @@ scenario('renews an expired token without asking', async ({ page, db, ui }) => {
   await ui.submit('Save');
   await ui.sees('renewed', ui.region('Details'));
 }, { flags: ['--auth-token-ttl', '3'] });
+
+scenario('guides a user who is identified without signing in', async ({ page, db, ui }) => {
+  await db.put('/app/key', 'stored');
+  await enableAuth(db, [['READ', '/app/', '/app0']]);
+  // To the page, a header that the browser adds looks like a client certificate.
+  const { token } = await db.v3('auth/authenticate', { name: 'alice', password });
+  await page.setExtraHTTPHeaders({ Authorization: token });
+  await ui.open('keys');
+  await ui.sees('cannot look up which keys your client certificate may read');
+  await page.getByLabel('Search mode').selectOption('Starts with');
+  await page.getByLabel('Search keys').fill('/app/');
+  await ui.row('/app/key').click();
+  await ui.sees('stored');
+});

@@ -1,6 +1,6 @@
 // The panel for the selected key or directory.
 
-import { canWrite } from '../api/access.js';
+import { canRead, canWrite } from '../api/access.js';
 import { countKeys, get } from '../api/kv.js';
 import { label } from '../lib/bytes.js';
 import { badge, button, emptyState, fact, fill, h, notice, patch } from '../lib/dom.js';
@@ -37,7 +37,8 @@ export function keyDetails(key, countdowns, signal) {
   edit.hidden = remove.hidden = true;
   const ttl = h('span', { role: 'timer' }, '–');
   const history = h('a', { className: 'button', href: link('history', key) }, 'History');
-  const actions = canWrite(keyRange(key)) ? [edit, history, remove] : [badge('Read-only'), history];
+  const readOnly = canRead(keyRange(key)) ? [badge('Read-only'), history] : [];
+  const actions = canWrite(keyRange(key)) ? [edit, history, remove] : readOnly;
   return panel(key, actions, async body => {
     if (kv && (await get(key, { keys_only: true }))?.revision === kv.revision) return;
     kv = await get(key);
