@@ -5,6 +5,7 @@ import { assertValue, scenario } from './fixture.mjs';
 
 scenario('an edit conflict keeps both values', async ({ page, db, ui }) => {
   await db.put('/key', 'original');
+  await page.setViewportSize({ width: 1000, height: 520 });
   await ui.open('keys?key=/key');
   await ui.button('Edit').click();
   await ui.field('Value').fill('mine');
@@ -13,6 +14,9 @@ scenario('an edit conflict keeps both values', async ({ page, db, ui }) => {
   await ui.button('Save').dblclick({ delay: 100 });
   await ui.sees('Another client changed this key');
   assert.equal(await page.textContent('del'), 'theirs');
+  const [added, footer] =
+    await Promise.all(['ins', 'footer'].map(it => ui.dialog.locator(it).boundingBox()));
+  assert.ok(added.y + added.height <= footer.y, 'the buttons cover the differences');
   await assertValue(db, '/key', 'theirs');
 
   await page.keyboard.press('Escape');

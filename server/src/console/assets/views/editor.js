@@ -53,7 +53,7 @@ export function openEditor(initialKey, original) {
       const alert = notice('bad', h('strong', {}, error.message), ` ${advice}`);
       fill(conflict, alert, preview);
       renderPreview();
-      alert.scrollIntoView({ block: 'nearest' });
+      conflict.scrollIntoView({ block: 'nearest' });
       return false;
     }
   }
