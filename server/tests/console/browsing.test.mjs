@@ -8,10 +8,10 @@ scenario('browses keys of both APIs by keyboard', async ({ db, ui }) => {
   await db.v2('PUT', '/app/name?value=shop');
   await db.v2('PUT', '/app/empty?dir=true&ttl=7000');
   await db.v2('PUT', '/app/_session?value=x&ttl=600');
-  for (const key of ['/app', '/app/', 'plain', Buffer.from([255, 0])]) await db.put(key, 'v3');
+  for (const key of ['/app', '/app/', 'plain ', Buffer.from([255, 0])]) await db.put(key, 'v3');
   await ui.open('keys');
   await ui.row('app/').waitFor();
-  assert.deepEqual(await ui.rows(), ['/', 'app', 'app/', 'plain', '\\xff\\x00']);
+  assert.deepEqual(await ui.rows(), ['/', 'app', 'app/', 'plain\\x20', '\\xff\\x00']);
   await ui.press('/ ArrowDown ArrowDown ArrowDown ArrowRight');
   await ui.sees(/^1h 5\dm$/, ui.row('empty/'));
   await ui.sees(/^9m \d+s$/, ui.row('_session'));

@@ -77,6 +77,9 @@ export function label(bytes, max = 160, keep = '') {
   return `${escapeBytes(head, keep)}…${escapeBytes(tail, keep)}`;
 }
 
+/** Like `label`, but also shows a final space. @param {Bytes} key */
+export const keyLabel = key => label(key).replace(/ $/, '\\x20');
+
 /** @param {Bytes} bytes */
 export const percentEncode = bytes => bytes.replace(/[^\w/.~-]/g, byte => `%${hex(byte)}`);
 

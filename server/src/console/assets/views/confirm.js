@@ -3,7 +3,7 @@
 
 import { Conflict, get, put, read, remove, removePrefix } from '../api/kv.js';
 import { removeDirectory, shadowedBy } from '../api/v2.js';
-import { label } from '../lib/bytes.js';
+import { keyLabel } from '../lib/bytes.js';
 import { fill, h, notice } from '../lib/dom.js';
 import { plural } from '../lib/format.js';
 import { prefixRange } from '../lib/ranges.js';
@@ -17,7 +17,7 @@ export function confirmDelete(kv) {
   const preview = h('div', {}, valueBlock(kv.value));
   return openDialog({
     title: 'Delete this key?',
-    body: [h('code', {}, label(kv.key)), preview],
+    body: [h('code', {}, keyLabel(kv.key)), preview],
     action: 'Delete', isDangerous: true,
     onSubmit: () => remove(kv).catch(error => {
       if (error instanceof Conflict) {
@@ -41,7 +41,7 @@ export async function confirmDeleteDirectory(prefix) {
   let revision = await recount();
   return openDialog({
     title: 'Delete this directory?',
-    body: [h('p', {}, 'This deletes ', h('code', {}, label(prefix)), ' and its ', summary, '.')],
+    body: [h('p', {}, 'This deletes ', h('code', {}, keyLabel(prefix)), ' and its ', summary, '.')],
     action: 'Delete', isDangerous: true,
     async onSubmit() {
       if (await removePrefix(prefix, revision)) return removeDirectory(prefix);
@@ -65,7 +65,7 @@ export async function confirmRestore(old) {
   render();
   return openDialog({
     title: `Restore revision ${old.revision}?`,
-    body: [h('code', {}, label(old.key)), preview],
+    body: [h('code', {}, keyLabel(old.key)), preview],
     action: 'Restore', isWide: true,
     onSubmit: () => put(old.key, old.value, current, 'keep').catch(error => {
       if (error instanceof Conflict) {

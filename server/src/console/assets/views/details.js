@@ -2,7 +2,7 @@
 
 import { canRead, canWrite } from '../api/access.js';
 import { countKeys, get } from '../api/kv.js';
-import { label } from '../lib/bytes.js';
+import { keyLabel } from '../lib/bytes.js';
 import { badge, button, emptyState, fact, fill, h, notice, patch } from '../lib/dom.js';
 import { message, plural } from '../lib/format.js';
 import { keyRange, prefixRange } from '../lib/ranges.js';
@@ -21,7 +21,7 @@ function panel(key, actions, load, signal) {
   /** @param {unknown} error */
   const report = error => patch(errors, notice('warn', message(error)));
   const refresh = repeat(() => load(body).then(() => patch(errors), report), 5000, signal);
-  const header = h('header', {}, h('h2', 'mono', label(key)), ...actions);
+  const header = h('header', {}, h('h2', 'mono', keyLabel(key)), ...actions);
   return { children: [header, h('div', 'scroll padded stack', errors, body)], refresh, report };
 }
 

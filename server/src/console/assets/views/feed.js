@@ -1,7 +1,7 @@
 // The live event feed. It keeps only the newest events, and only the start of each value.
 
 import { follow } from '../api/watch.js';
-import { escapeBytes, label, unescapeBytes } from '../lib/bytes.js';
+import { escapeBytes, keyLabel, unescapeBytes } from '../lib/bytes.js';
 import { arrange, badge, button, emptyState, h, notice, patch } from '../lib/dom.js';
 import { message } from '../lib/format.js';
 import { link } from '../lib/route.js';
@@ -117,7 +117,7 @@ export function changeBadge(version) {
 
 /** @param {Change} change */
 function eventRow({ key, value, version, revision }) {
-  return h('li', {}, h('a', { href: link('history', key), title: label(key) },
-    changeBadge(version), h('span', 'name', label(key)), h('span', 'muted', `${revision}`),
+  return h('li', {}, h('a', { href: link('history', key), title: keyLabel(key) },
+    changeBadge(version), h('span', 'name', keyLabel(key)), h('span', 'muted', `${revision}`),
     value && h('span', 'name preview muted', escapeBytes(value, '\n\t\\'))));
 }

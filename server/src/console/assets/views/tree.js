@@ -1,6 +1,6 @@
 // The key tree, with the keyboard behavior of the WAI-ARIA tree pattern.
 
-import { label } from '../lib/bytes.js';
+import { keyLabel } from '../lib/bytes.js';
 import { arrange, emptyState, h, notice, patch } from '../lib/dom.js';
 import { number } from '../lib/format.js';
 import { link } from '../lib/route.js';
@@ -130,7 +130,7 @@ export class Tree {
         location.hash = this.#selected = id;
         if (toggles) this.#toggle(entry.key);
       };
-      const text = label(entry.key.slice(prefix.length)) || '(empty name)';
+      const text = keyLabel(entry.key.slice(prefix.length)) || '(empty name)';
       yield { id, text, level, entry, activate };
       const child = !entry.kv && this.#open.get(entry.key);
       if (child) yield* this.#flatten(child, entry.key, level + 1);
