@@ -110,6 +110,11 @@ async def put_get_and_compare_and_swap(client):
     assert (await client.call("GET", "/v2/keys/a"))["node"]["value"] == "2"
 
 
+async def head(client):
+    for path, status in [("/v2/keys/a", 200), ("/v2/keys/missing", 404), ("/ui/", 200)]:
+        assert await client.call("HEAD", path, status=status) is None
+
+
 async def v3_gateway(client):
     request = json.dumps({"key": base64.b64encode(b"/a").decode()})
     (pair,) = (await client.call("POST", "/v3/kv/range", request))["kvs"]
@@ -155,6 +160,7 @@ async def check(port, certificate):
     async with dial(port, certificate, session_ticket_handler=tickets.append) as client:
         for step in (
             put_get_and_compare_and_swap,
+            head,
             v3_gateway,
             stream_and_cancel,
             concurrent_long_polls,

@@ -73,9 +73,6 @@ async fn send(
     // RFC 9114 §4.2 forbids these.
     head.headers.remove(CONNECTION);
     head.headers.remove(TRANSFER_ENCODING);
-    if let Some(length @ 1..) = body.size_hint().exact() {
-        head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
-    }
     if is_head
         || matches!(
             head.status,
@@ -83,6 +80,11 @@ async fn send(
         )
     {
         body = Body::Empty;
+        // A length is allowed here, but aioquic closes the connection if no such body follows.
+        head.headers.remove(CONTENT_LENGTH);
+    }
+    if let Some(length @ 1..) = body.size_hint().exact() {
+        head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
     }
     output.send_response(Response::from_parts(head, ())).await?;
     while let Some(frame) = body.frame().await {
