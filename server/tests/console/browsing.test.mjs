@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { eventually } from './cluster.mjs';
 import { assertValue, scenario } from './fixture.mjs';
 
-scenario('browses keys of both APIs by keyboard', async ({ db, ui }) => {
+scenario('browses keys of both APIs by keyboard', async ({ page, db, ui }) => {
   await db.v2('PUT', '/app/name?value=shop');
   await db.v2('PUT', '/app/empty?dir=true&ttl=7000');
   await db.v2('PUT', '/app/_session?value=x&ttl=600');
@@ -22,6 +22,9 @@ scenario('browses keys of both APIs by keyboard', async ({ db, ui }) => {
   await ui.press('Tab Enter End s Control+Enter');
   await ui.sees('shops', ui.region('Details'));
   await assertValue(db, '/app/name', 'shops');
+  await ui.press('Tab Tab Enter Tab Enter');
+  await ui.row('name').waitFor({ state: 'detached' });
+  await ui.row('plain\\x20').and(page.locator(':focus')).waitFor();
 });
 
 scenario('pages and searches a large directory without loading it', async ({ page, db, ui }) => {

@@ -27,13 +27,15 @@ function panel(key, actions, load, signal) {
 
 /**
  * @param {string} key @param {import('./countdown.js').Countdowns} countdowns
- * @param {AbortSignal} signal
+ * @param {() => void} onDeleted @param {AbortSignal} signal
  */
-export function keyDetails(key, countdowns, signal) {
+export function keyDetails(key, countdowns, onDeleted, signal) {
   /** @type {import('../api/kv.js').Kv | undefined} */
   let kv;
   const edit = button('Edit', () => openEditor(key, kv));
-  const remove = button('Delete', () => kv && confirmDelete(kv), 'danger');
+  const remove = button('Delete', async () => {
+    if (kv && await confirmDelete(kv)) onDeleted();
+  }, 'danger');
   edit.hidden = remove.hidden = true;
   const ttl = h('span', { role: 'timer' }, '–');
   const history = h('a', { className: 'button', href: link('history', key) }, 'History');

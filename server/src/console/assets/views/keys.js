@@ -34,8 +34,11 @@ export function keysView(signal) {
   }, signal);
 
   const create = () => openEditor(selected.slice(0, selected.lastIndexOf('/') + 1) || '/');
-  const onDeleted = () => {
+  // The button that had the focus disappears with its key or directory.
+  const onKeyDeleted = () => tree.focus();
+  const onDirectoryDeleted = () => {
     location.hash = '#keys';
+    tree.focus();
     tree.reload();
   };
   return {
@@ -54,8 +57,8 @@ export function keysView(signal) {
         return fill(panel, emptyState('No key selected', hint));
       }
       const details = target.isDirectory
-        ? directoryDetails(selected, onDeleted, shown)
-        : keyDetails(selected, countdowns, shown);
+        ? directoryDetails(selected, onDirectoryDeleted, shown)
+        : keyDetails(selected, countdowns, onKeyDeleted, shown);
       refreshPanel = details.refresh;
       fill(panel, ...details.children);
     },

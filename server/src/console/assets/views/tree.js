@@ -93,8 +93,8 @@ export class Tree {
     }
   }
 
-  /** @param {number} index */
-  focus(index) {
+  /** Without an index, returns to the row that had the focus last. */
+  focus(index = this.#rows.findIndex(row => row.id === this.#focused)) {
     this.#elements.get(this.#rows[index]?.id)?.focus();
   }
 
