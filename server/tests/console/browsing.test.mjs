@@ -30,16 +30,16 @@ scenario('browses keys of both APIs by keyboard', async ({ page, db, ui }) => {
 scenario('pages and searches a large directory without loading it', async ({ page, db, ui }) => {
   await db.fill('/big/', 2500);
   await db.put('/last/Ünique', 'x');
-  const sizes = [];
+  const responses = [];
   page.on('response', response => {
     if (!/kv\/range|v2\/keys/.test(response.url())) return;
-    sizes.push(response.text().then(text => text.split('"key"').length - 1, () => 0));
+    responses.push(response.text().catch(() => ''));
   });
   await ui.open('keys?dir=/big/');
   await ui.sees('2,500', ui.row('big/'));
   await ui.row('last/').waitFor();
-  const loaded = (await Promise.all(sizes)).reduce((sum, count) => sum + count);
-  assert.ok(loaded > 100 && loaded < 2000, `${loaded} keys were loaded`);
+  const loaded = new Set((await Promise.all(responses)).join().match(/"key":"[^"]*"/g)).size;
+  assert.ok(loaded > 100 && loaded < 250, `${loaded} keys were loaded`);
   await ui.row('Next page').click();
   await ui.row('000100').waitFor();
   assert.equal(await ui.row('000099').count(), 0);

@@ -4,6 +4,9 @@ import assert from 'node:assert/strict';
 import { eventually } from './cluster.mjs';
 import { assertValue, scenario } from './fixture.mjs';
 
+/** With the default timeout, a busy machine can cause elections of its own. */
+const SLOW_ELECTIONS = ['--election-timeout', '3000'];
+
 const leaderOf = members => eventually(async () => {
   const { name } = await (await fetch(`${members[0].url}/v2/members/leader`)).json();
   return members.find(member => member.name === name) ?? assert.fail('no leader');
@@ -35,7 +38,7 @@ scenario('follows a leader change and the loss of quorum', async ({ page, member
   await page.locator('.banner .notice').waitFor({ state: 'detached' });
   await ui.submit('Save');
   await assertValue(other, '/key', 'draft');
-}, { size: 3 });
+}, { size: 3, flags: SLOW_ELECTIONS });
 
 scenario('shows members, traffic and keys without the v2 API', async ({ page, db, ui }) => {
   await ui.open('cluster');
