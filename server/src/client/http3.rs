@@ -1,16 +1,17 @@
 //! An HTTP/3 client that keeps one connection per endpoint.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
-use std::{fmt, io};
+use std::time::{Duration, Instant};
+use std::{fmt, io, mem, thread};
 
 use bytes::{Buf as _, Bytes};
 use futures_util::future::select_ok;
 use h3::client::{RequestStream, SendRequest};
+use h3::error::Code;
 use http::header::CONTENT_LENGTH;
 use http::{Request, Response, Uri};
 use http_body::Frame;
@@ -22,19 +23,22 @@ use tokio::time::timeout;
 
 use super::{AttemptError, ResponseBody, tls_config};
 use crate::config::Trust;
-use crate::http::http3::transport_config;
+use crate::http::http3::{transport_config, varint};
+
+/// How long dropping the client waits for its last packets to be sent.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Http3Client {
     config: ClientConfig,
     dial_timeout: Duration,
     /// By host and port.
-    connections: Mutex<HashMap<String, Connection>>,
+    connections: Mutex<BTreeMap<String, Connection>>,
 }
 
 /// The connection closes when the last clone is dropped.
 #[derive(Clone)]
 struct Connection {
-    quic: quinn::Connection,
+    quic: Arc<quinn::Connection>,
     requests: SendRequest<h3_quinn::OpenStreams, Bytes>,
 }
 
@@ -112,6 +116,7 @@ impl Http3Client {
         let started = h3::client::new(h3_quinn::Connection::new(quic.clone())).await;
         let (mut driver, requests) = started.map_err(io::Error::other)?;
         tokio::spawn(async move { driver.wait_idle().await });
+        let quic = Arc::new(quic);
         let connection = Connection { quic, requests };
         self.connections()
             .insert(address.to_owned(), connection.clone());
@@ -133,10 +138,29 @@ impl Http3Client {
         Ok(connecting.map_err(io::Error::other)?.await)
     }
 
-    fn connections(&self) -> MutexGuard<'_, HashMap<String, Connection>> {
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<String, Connection>> {
         self.connections
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Http3Client {
+    /// Closes the idle connections, and blocks until the runtime's other threads have sent that.
+    /// Otherwise quoratectl could exit first, and the server would wait for it to time out.
+    fn drop(&mut self) {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        let connections = mem::take(&mut *self.connections());
+        for Connection { quic, requests } in connections.into_values() {
+            let idle = Arc::into_inner(quic).filter(|quic| quic.close_reason().is_none());
+            let Some(quic) = idle else { continue };
+            let sent = quic.stats().udp_tx.datagrams;
+            quic.close(varint(Code::H3_NO_ERROR), b"");
+            drop(requests);
+            while quic.stats().udp_tx.datagrams == sent && Instant::now() < deadline {
+                thread::sleep(Duration::from_millis(1));
+            }
+        }
     }
 }
 

@@ -317,6 +317,20 @@ async fn watches_end_with_their_request_their_connection_or_the_server() {
 }
 
 #[tokio::test]
+async fn quoratectl_closes_its_connection_before_it_exits() {
+    let site = Site::new();
+    let server = site.start("--http3");
+    for _ in 0..20 {
+        site.ctl(&server, "--http3 set /a 1")
+            .await
+            .expect("a write");
+    }
+    let (status, log) = server.end("-TERM");
+    assert_eq!(status, Some(0), "{log}");
+    assert!(!log.contains("grace period expired"), "{log}");
+}
+
+#[tokio::test]
 async fn certificates_identify_users_until_they_are_revoked() {
     let site = Site::new();
     site.revoke(99);

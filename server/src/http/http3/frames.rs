@@ -88,6 +88,6 @@ impl Drop for FrameReader {
 }
 
 /// An HTTP/3 error code in quinn's form.
-pub(super) fn varint(code: impl Into<u64>) -> VarInt {
+pub(crate) fn varint(code: impl Into<u64>) -> VarInt {
     VarInt::from_u64(code.into()).unwrap_or(VarInt::MAX)
 }

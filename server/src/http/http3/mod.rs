@@ -25,7 +25,7 @@ use tracing::{debug, warn};
 use super::connection::{
     HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Service, Session, until_shutdown,
 };
-use frames::varint;
+pub(crate) use frames::varint;
 use transport::Transport;
 
 /// QUIC has no counterpart of the TCP reset that follows a killed process. Only silence tells.
