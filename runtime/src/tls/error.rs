@@ -40,8 +40,8 @@ pub(super) fn from_webpki(error: webpki::Error) -> Error {
         E::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose.into(),
         E::UnsupportedCriticalExtension => CertificateError::UnhandledCriticalExtension.into(),
         E::CaUsedAsEndEntity => reject(
-            "the certificate is a CA certificate and is not itself trusted; reissue it with \
-             CA:FALSE, or add it to the trusted CA file",
+            "the certificate is a self-signed CA certificate and is not itself trusted; add it to \
+             the trusted CA file, or use one that a trusted CA issued",
         ),
         E::EndEntityUsedAsCa => reject("the certificate's issuer is not a CA"),
         E::UnsupportedCertVersion => {

@@ -14,7 +14,7 @@ mod x509;
 pub use compat::{Checked, Renewed, Whose};
 pub use crypto::provider;
 pub use error::explain;
-pub use names::{NameRule, common_name, verify_host};
+pub use names::{NameRule, common_name, is_allowed_name, verify_host};
 pub use pem::PemFile;
 pub use reload::{Reloader, Source};
 pub use verify::Verifier;

@@ -14,7 +14,7 @@ use super::x509::parse;
 pub enum NameRule {
     /// Any name.
     Anybodys,
-    /// This common name: `--peer-cert-allowed-cn`.
+    /// This common name, or one in this comma-separated list: `--peer-cert-allowed-cn`.
     CommonName(String),
     /// A subject alternative name that matches this host.
     Host(ServerName<'static>),
@@ -25,7 +25,7 @@ impl NameRule {
         match self {
             Self::Anybodys => Ok(()),
             Self::CommonName(wanted) => match common_name(cert) {
-                Some(found) if found == *wanted => Ok(()),
+                Some(found) if is_allowed_name(wanted, &found) => Ok(()),
                 found => Err(reject(format!(
                     "found {:?}, but --peer-cert-allowed-cn is {wanted:?}",
                     found.unwrap_or_default()
@@ -34,6 +34,13 @@ impl NameRule {
             Self::Host(host) => verify_host(cert, &host.to_str()),
         }
     }
+}
+
+/// Whether `--peer-cert-allowed-cn` admits `name`. etcd 3.4 takes the value as one name, which may
+/// contain commas, and etcd 3.5 as a list.
+#[must_use]
+pub fn is_allowed_name(allowed: &str, name: &str) -> bool {
+    allowed == name || !name.is_empty() && allowed.split(',').any(|listed| listed == name)
 }
 
 /// The common name of a certificate. Of several, the last one counts, as in etcd.

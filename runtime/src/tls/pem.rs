@@ -22,6 +22,9 @@ const SYSTEM_CAS: [&str; 5] = [
     "/etc/ssl/cert.pem",
 ];
 
+const UNSUPPORTED_KEY: &str = "malformed or unsupported private key; use RSA (2048, 3072 or 4096 \
+    bits), Ed25519, or ECDSA (P-256, P-384, P-521) with the uncompressed public key included";
+
 /// A file as it was read. All errors are one line that names it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PemFile {
@@ -36,9 +39,11 @@ impl PemFile {
     /// It cannot be read.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
+        // A byte order mark would hide the first PEM section.
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
         Ok(Self {
             path: path.to_owned(),
-            text,
+            text: text.to_vec(),
         })
     }
 
@@ -86,11 +91,7 @@ impl PemFile {
         let signer = provider()
             .key_provider
             .load_private_key(key.key()?)
-            .map_err(|_| {
-                key.wrong(
-"malformed or unsupported private key; use RSA (2048 to 4096 bits), ECDSA (P-256, P-384, P-521) \
- or Ed25519")
-            })?;
+            .map_err(|_| key.wrong(UNSUPPORTED_KEY))?;
         // rustls would make this comparison too, but only for version 3 certificates.
         let public_key = x509::parse(&chain[0]).map(|cert| cert.public_key().raw.to_vec());
         let public_key = public_key.map_err(|_| self.wrong("malformed certificate"))?;

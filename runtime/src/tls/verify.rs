@@ -15,7 +15,7 @@ use rustls::pki_types::{
 };
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
-use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage, VerifiedPath};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
@@ -46,6 +46,25 @@ pub struct Verifier {
 enum Role {
     Client,
     Server,
+}
+
+impl ExtendedKeyUsageValidator for Role {
+    /// Applies webpki's rule, but also accepts `anyExtendedKeyUsage`, as etcd does.
+    fn validate(&self, purposes: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        const ANY: [usize; 5] = [2, 5, 29, 37, 0];
+        let usage = match self {
+            Self::Client => KeyUsage::client_auth(),
+            Self::Server => KeyUsage::server_auth(),
+        };
+        match usage.validate(purposes) {
+            Err(webpki::Error::RequiredEkuNotFoundContext(found))
+                if found.present.iter().any(|purpose| *purpose == ANY) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
+    }
 }
 
 impl Verifier {
@@ -120,10 +139,6 @@ impl Verifier {
             let adapted = leaf.algorithms();
             let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
                 adapted.iter().map(|algorithm| algorithm as _).collect();
-            let usage = match role {
-                Role::Client => KeyUsage::client_auth(),
-                Role::Server => KeyUsage::server_auth(),
-            };
             // webpki's errors cannot say that the CA is at fault.
             let ca_error: Cell<Option<Error>> = Cell::new(None);
             let check = |path: &VerifiedPath<'_>| -> Result<(), webpki::Error> {
@@ -139,7 +154,7 @@ impl Verifier {
                     &self.anchors,
                     intermediates,
                     now,
-                    usage,
+                    role,
                     None,
                     Some(&check),
                 )

@@ -1,8 +1,8 @@
-//! Certificate parsing, and an adapter that lets webpki validate X.509 version 1 certificates.
+//! Certificate parsing, and an adapter for end-entity certificates that etcd accepts and webpki
+//! does not: version 1, `CA:TRUE`, or critical certificate policies.
 //!
-//! webpki parses only version 3. A version 1 certificate differs from a version 3 certificate
-//! without extensions only by lacking the version field. [`Leaf`] inserts that field, and has the
-//! issuer's signature verified over the original bytes. All path validation thus stays in webpki.
+//! [`Leaf`] inserts the version field or removes those extensions, and has the issuer's signature
+//! verified over the original bytes. All path validation thus stays in webpki.
 //! Intermediates are never adapted, so a version 1 certificate cannot act as one.
 
 use rustls::pki_types::{
@@ -11,12 +11,20 @@ use rustls::pki_types::{
 use rustls::{CertificateError, Error};
 use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::oid_registry::OID_X509_EXT_CERTIFICATE_POLICIES;
 use x509_parser::x509::X509Version;
 
 use super::crypto::ALGORITHMS;
 
 /// The DER encoding of `version [0] EXPLICIT INTEGER 2`, which means version 3.
 const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
+
+/// The first byte of the field `extensions [3] EXPLICIT`.
+const EXTENSIONS_TAG: u8 = 0xa3;
+
+/// The encoded IDs of the basic constraints and certificate policies extensions. Neither limits
+/// what an end entity may do here, because no policy is ever required.
+const IGNORED_EXTENSIONS: [&[u8]; 2] = [&[6, 3, 0x55, 0x1d, 0x13], &[6, 3, 0x55, 0x1d, 0x20]];
 
 /// Parses a certificate of any version.
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
@@ -39,6 +47,49 @@ pub(super) fn sequence(parts: &[&[u8]]) -> Vec<u8> {
     })
 }
 
+/// Splits concatenated DER values, keeping their headers.
+fn values(mut der: &[u8]) -> Result<Vec<&[u8]>, Error> {
+    let mut values = Vec::new();
+    while !der.is_empty() {
+        let (value, rest) = der.split_at(der.len() - split(der)?.1.len());
+        values.push(value);
+        der = rest;
+    }
+    Ok(values)
+}
+
+/// Whether webpki would refuse an end entity for one of [`IGNORED_EXTENSIONS`]. A self-signed CA
+/// keeps that refusal, whose message suggests pinning it.
+fn has_ignored_extension(cert: &X509Certificate<'_>) -> bool {
+    let mut extensions = cert.iter_extensions();
+    cert.is_ca() && cert.subject() != cert.issuer()
+        || extensions.any(|it| it.critical && it.oid == OID_X509_EXT_CERTIFICATE_POLICIES)
+}
+
+/// Encodes the to-be-signed `fields` without [`IGNORED_EXTENSIONS`].
+fn without_ignored_extensions(fields: &[u8]) -> Result<Vec<u8>, Error> {
+    let mut fields = values(fields)?;
+    let Some(list @ [EXTENSIONS_TAG, ..]) = fields.pop() else {
+        return Err(CertificateError::BadEncoding.into());
+    };
+    let mut kept = Vec::new();
+    for extension in values(split(split(list)?.0)?.0)? {
+        let (contents, _) = split(extension)?;
+        if !IGNORED_EXTENSIONS.iter().any(|id| contents.starts_with(id)) {
+            kept.push(extension);
+        }
+    }
+    let list = yasna::construct_der(|writer| {
+        writer.write_tagged(yasna::Tag::context(3), |writer| {
+            writer.write_der(&sequence(&kept));
+        });
+    });
+    if !kept.is_empty() {
+        fields.push(&list);
+    }
+    Ok(sequence(&fields))
+}
+
 /// An end-entity certificate in a form that webpki parses.
 #[derive(Debug)]
 pub(super) struct Leaf<'a> {
@@ -56,13 +107,19 @@ impl<'a> Leaf<'a> {
             der: original.into(),
             adapted_tbs: None,
         };
-        if leaf.parsed.version() == X509Version::V1 && leaf.parsed.extensions().is_empty() {
+        let version = leaf.parsed.version();
+        let is_version_1 = version == X509Version::V1 && leaf.parsed.extensions().is_empty();
+        if is_version_1 || has_ignored_extension(&leaf.parsed) {
             let (fields, signature) = split(split(original)?.0)?;
             // Re-encoding must not repair a header that webpki would refuse.
             if sequence(&[&sequence(&[fields]), signature]) != original {
                 return Err(CertificateError::BadEncoding.into());
             }
-            let tbs = sequence(&[VERSION_3, fields]);
+            let tbs = if is_version_1 {
+                sequence(&[VERSION_3, fields])
+            } else {
+                without_ignored_extensions(fields)?
+            };
             leaf.der = sequence(&[&tbs, signature]).into();
             leaf.adapted_tbs = Some(tbs);
         }

@@ -4,7 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_runtime::tls::{PemFile, Verifier, explain, provider, verify_host};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, date_time_ymd,
+};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -92,6 +95,14 @@ fn valid_certificates_are_accepted_and_refusals_name_their_cause() {
         ("v1", "ca", crl, "accepted"),
         ("v1-by-intermediate", "ca", None, "accepted"),
         ("p521", "ca", crl, "accepted"),
+        ("intermediate", "ca", None, "accepted"),
+        ("intermediate", "ca", crl, "revoked"),
+        (
+            "intermediate",
+            "ca-same-name",
+            None,
+            "another CA of the same name",
+        ),
         ("by-p521", "ca-p521-v1", crl, "accepted"),
         ("v1", "ca-p521-v1", None, "not signed by a trusted CA"),
         ("v1-wrong-ca", "ca", None, "another CA of the same name"),
@@ -187,16 +198,55 @@ fn any_list_can_revoke_a_pinned_self_signed_certificate() {
 }
 
 #[test]
-fn a_version_1_certificate_with_any_byte_changed_is_refused() {
+fn an_adapted_certificate_with_any_byte_changed_is_refused() {
     let verifier = Verifier::new(&file("ca")).expect("a CA");
-    let original = file("v1").certificates().expect("a chain").remove(0);
-    for position in 0..original.len() {
-        for bit in [0x01, 0x20, 0x80] {
-            let mut changed = original.to_vec();
-            changed[position] ^= bit;
-            let result = verifier.verify_client_cert(&changed.into(), &[], UnixTime::now());
-            assert!(result.is_err(), "byte {position}, bit {bit:#x}");
+    for name in ["v1", "intermediate"] {
+        let original = file(name).certificates().expect("a chain").remove(0);
+        for position in 0..original.len() {
+            for bit in [0x01, 0x20, 0x80] {
+                let mut changed = original.to_vec();
+                changed[position] ^= bit;
+                let result = verifier.verify_client_cert(&changed.into(), &[], UnixTime::now());
+                assert!(result.is_err(), "{name}: byte {position}, bit {bit:#x}");
+            }
         }
+    }
+}
+
+#[test]
+fn extensions_that_etcd_accepts_waive_no_other_check() {
+    use ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
+    const POLICIES: &[u64] = &[2, 5, 29, 32];
+    const UNKNOWN: &[u64] = &[1, 2, 3, 4];
+
+    let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(DnType::CommonName, "root");
+    // Editors on Windows add a byte order mark.
+    let trusted = format!("\u{feff}{}", ca.self_signed(&ca_key).expect("a CA").pem());
+    let issuer = Issuer::new(ca, ca_key);
+    for (is_ca, purpose, critical, expected) in [
+        (false, Any, None, "accepted"),
+        (false, ClientAuth, Some(POLICIES), "accepted"),
+        (true, ClientAuth, Some(POLICIES), "accepted"),
+        (true, ServerAuth, None, "clientAuth"),
+        (true, ClientAuth, Some(UNKNOWN), "critical extension"),
+    ] {
+        let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a name");
+        if is_ca {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        }
+        params.extended_key_usages.push(purpose);
+        if let Some(id) = critical {
+            let one_policy = vec![0x30, 7, 0x30, 5, 6, 3, 0x2a, 3, 4];
+            let mut extension = CustomExtension::from_oid_content(id, one_policy);
+            extension.set_criticality(true);
+            params.custom_extensions.push(extension);
+        }
+        let cert = params.signed_by(&key, &issuer).expect("a certificate");
+        let result = verdict(cert.der(), &trusted);
+        assert!(result.contains(expected), "{is_ca} {critical:?}: {result}");
     }
 }
 
@@ -299,6 +349,7 @@ async fn peers_with_acceptable_certificates_form_a_cluster() {
     for flags in [
         flags("peer-", "self-signed", "self-signed", &[]),
         flags("peer-", "two-names", "ca", &restrictions),
+        flags("peer-", "leaf", "ca", &["--peer-cert-allowed-cn=a,leaf"]),
         flags("peer-", "server-only", "ca", &borrowed(&outgoing)),
     ] {
         let cluster = two_members(&flags);
@@ -310,7 +361,11 @@ async fn peers_with_acceptable_certificates_form_a_cluster() {
 async fn refused_peers_are_logged_with_the_cause() {
     let crl = format!("--peer-crl-file={}", path("ca.crl"));
     for (cert, flag, cause) in [
-        ("two-names", "--peer-cert-allowed-cn=root", "common name"),
+        (
+            "two-names",
+            "--peer-cert-allowed-cn=root,ali",
+            "common name",
+        ),
         ("revoked", &crl, "the certificate is revoked"),
         (
             "leaf",
