@@ -18,8 +18,8 @@ pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setti
     let mut given: Vec<Setting> = Vec::new();
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
-        // A variable in quotes leaves an empty argument where it is empty.
-        if arg.is_empty() {
+        // A quoted empty variable leaves an empty argument, and `--` ends the flags in Go.
+        if arg.is_empty() || arg == "--" && args.peek().is_none() {
             continue;
         }
         let Some((name, value)) = split(&arg) else {

@@ -1,4 +1,4 @@
-//! `--config-file`: flags as keys, in YAML or TOML, with the two sections that etcd has for TLS.
+//! `--config-file`: flags as keys, in YAML or TOML, with etcd's sections for TLS and sockets.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,21 +10,30 @@ use super::flags::{Layer, Setting};
 use super::table::{self, Flag};
 use super::{UsageError, hints};
 
-/// One of etcd's TLS sections.
+/// One of etcd's sections.
 struct Section {
     name: &'static str,
     /// A key stands for the first flag that it names with one of these prefixes.
     prefixes: &'static [&'static str],
+    /// A typical key, for error messages.
+    example: &'static str,
 }
 
-const SECTIONS: [Section; 2] = [
+const SECTIONS: [Section; 3] = [
     Section {
         name: "client-transport-security",
         prefixes: &["", "client-", "client-cert-"],
+        example: "cert-file",
     },
     Section {
         name: "peer-transport-security",
         prefixes: &["peer-", "peer-cert-"],
+        example: "cert-file",
+    },
+    Section {
+        name: "socket-options",
+        prefixes: &["socket-"],
+        example: "reuse-port",
     },
 ];
 
@@ -41,7 +50,7 @@ pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Vec<Settin
             settings.extend(file.setting(&key, None, value)?);
             continue;
         };
-        let expected = format!("{key}: expected keys like cert-file below it");
+        let expected = format!("{key}: expected keys like {} below it", section.example);
         for (key, value) in file.keys(value, &expected)? {
             settings.extend(file.setting(&key, Some(section), value)?);
         }

@@ -145,7 +145,7 @@ impl Options {
         let cluster = Cluster::check(flags, &mut warnings)?;
         let (heartbeat_interval, election_timeout) = timing(flags)?;
         let listen = client_urls("listen-client-urls", flags.text("listen-client-urls"))?;
-        let listen = listens("listen-client-urls", listen)?;
+        let mut listen = listens("listen-client-urls", listen)?;
         let listen_metrics = if flags.is_given("listen-metrics-urls") {
             let urls = client_urls("listen-metrics-urls", flags.text("listen-metrics-urls"))?;
             listens("listen-metrics-urls", urls)?
@@ -161,6 +161,12 @@ impl Options {
             let usable = listen.iter().filter(|listen| is_tcp(listen) == has_tcp);
             usable.map(|listen| listen.url.clone()).collect()
         };
+        if flags.is_given("listen-client-http-urls") {
+            let flag = "listen-client-http-urls";
+            let mut urls: Vec<_> = listen.into_iter().map(|listen| listen.url).collect();
+            urls.extend(client_urls(flag, flags.text(flag))?);
+            listen = listens(flag, urls)?;
+        }
         warnings.extend(unreachable(&listen, &advertise_client_urls));
         let client_tls = ClientTls::check(
             flags,

@@ -180,6 +180,9 @@ fn secure_host(url: &str) -> Option<ServerName<'static>> {
 }
 
 fn host_name(text: &str) -> Result<ServerName<'static>, String> {
+    if text.contains(',') {
+        return Err("only one host is supported; add a shared name to the certificates".to_owned());
+    }
     ServerName::try_from(text.to_owned()).map_err(|_| "expected a host or an address".to_owned())
 }
 

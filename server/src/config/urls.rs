@@ -80,7 +80,11 @@ pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
 
 /// The same URL, written in one way.
 pub(super) fn clean(url: &str) -> String {
-    url.trim().trim_end_matches('/').to_owned()
+    let url = url.trim().trim_end_matches('/');
+    match url.split_once("://") {
+        Some((scheme, rest)) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
+        None => url.to_owned(),
+    }
 }
 
 /// Whether a URL that was checked says that TLS is spoken.

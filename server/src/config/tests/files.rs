@@ -280,3 +280,31 @@ fn paste_artifacts_are_named_with_their_line() {
         assert!(error.to_string().contains(hint), "{error}");
     }
 }
+
+#[test]
+fn keys_of_later_etcd_versions_are_accepted() {
+    let text = "
+listen-client-urls: HTTP://127.0.0.1:1
+listen-client-http-urls: http://127.0.0.1:2
+max-learners: 2
+socket-options:
+  reuse-address: true
+  reuse-port: true
+peer-transport-security:
+  skip-client-san-verification: true
+";
+    let file = File::new("later.yml", text);
+    let given = options(&[&file.flag(), "--"], &[]);
+    let urls: Vec<_> = given.listen.iter().map(|listen| &*listen.url).collect();
+    assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
+    assert_eq!(given.advertise_client_urls, ["http://127.0.0.1:1"]);
+    assert!(given.warnings.concat().contains("--socket-reuse-port"));
+    for (flag, reason) in [
+        ("--listen-client-http-urls=http://0.0.0.0:1", "same address"),
+        ("--discovery-endpoints=http://a:1", "v3 discovery"),
+        ("--client-cert-allowed-hostname=a,b", "only one host"),
+    ] {
+        let error = asked(&[&file.flag(), flag], &[]).expect_err(flag);
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}
