@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::errln;
-use crate::subtree::{self, parse_key};
+use crate::subtree::{self, Complete, parse_key};
 
 #[derive(Args)]
 pub(crate) struct Export {
@@ -32,11 +32,19 @@ impl Export {
         let client = Client::connect(options).await?;
         let roots = [vec![self.key.clone()], self.hidden].concat();
         let nodes = match subtree::read_complete(&client, &roots).await? {
-            Some((nodes, _)) => nodes,
+            Some(Complete { nodes, v3_only, .. }) => {
+                if v3_only > 0 {
+                    errln!(
+                        "Warning: omitting {v3_only} keys that only the v3 API can see; \
+                         `quoratectl snapshot save` includes them"
+                    );
+                }
+                nodes
+            }
             None => {
                 errln!(
                     "Warning: the server allows only a listing, which omits hidden keys (name \
-                     them with --hidden) and replaces bytes that are not UTF-8"
+                     them with --hidden) and v3-only keys, and replaces bytes that are not UTF-8"
                 );
                 subtree::list(&client, &roots).await?.0
             }

@@ -7,6 +7,7 @@ use quorate::backup::format::Reader;
 use quorate::backup::tree::{self, Entry, Tree};
 use quorate::client::etcd_index;
 use quorate_core::store::Path;
+use quorate_core::store::backup::Record;
 
 use crate::client::{Client, Request};
 use crate::error::{Error, KEY_NOT_FOUND, Result};
@@ -64,9 +65,22 @@ pub(crate) async fn list(client: &Client, roots: &[Path]) -> Result<(Tree, Vec<u
     Ok((nodes, indexes))
 }
 
+/// Subtrees as read from a backup.
+pub(crate) struct Complete {
+    pub(crate) nodes: Tree,
+    pub(crate) index: u64,
+    /// The number of keys in the subtrees that only v3 can see, and that `nodes` therefore lacks.
+    pub(crate) v3_only: u64,
+}
+
+/// Whether a v3 key belongs to the subtree at `root`. Every key belongs to `/`.
+fn contains_key(root: &Path, key: &[u8]) -> bool {
+    root.is_root() || matches!(key.strip_prefix(&**root), Some([] | [b'/', ..]))
+}
+
 /// Reads everything at and below `roots` from a backup, which unlike a listing has hidden keys and
-/// binary values. Returns the index too, or `None` if the server refuses a backup.
-pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Option<(Tree, u64)>> {
+/// binary values. Returns `None` if the server refuses a backup.
+pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Option<Complete>> {
     let download = match download::start(client).await {
         Ok(download) => download,
         Err(error) if error.is_transient() => return Err(error),
@@ -76,7 +90,7 @@ pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Opt
     let read = download.process(move |body| {
         let reader = Reader::new(body)?;
         let header = reader.header();
-        let mut nodes = Tree::new();
+        let (mut nodes, mut v3_only) = (Tree::new(), 0);
         for record in output::count_progress("Reading", Some(header.keys)).wrap_iter(reader) {
             let record = record?;
             if let Some(node) = record.node()
@@ -90,10 +104,17 @@ pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Opt
                     value: record.value().cloned(),
                     ttl: node.ttl.map(seconds),
                 };
-                nodes.insert(node.path.clone(), entry);
+                // A directory hides the key of the same name.
+                v3_only += u64::from(nodes.insert(node.path.clone(), entry).is_some());
+            } else if let Record::Kv { kv, node: None, .. } = &record {
+                v3_only += u64::from(roots.iter().any(|root| contains_key(root, &kv.key)));
             }
         }
-        Ok(Some((nodes, header.index)))
+        Ok(Some(Complete {
+            nodes,
+            index: header.index,
+            v3_only,
+        }))
     });
     read.await
 }

@@ -32,7 +32,7 @@ impl Target {
     /// Reads the subtrees, with at least the hidden nodes that `wanted` has, and the index.
     pub(super) async fn read(&self, wanted: &Tree) -> Result<(Tree, u64)> {
         let (mut nodes, index) = match subtree::read_complete(&self.client, &self.roots).await? {
-            Some(complete) => complete,
+            Some(complete) => (complete.nodes, complete.index),
             None => {
                 let paths = wanted.keys().filter(|path| hidden(path));
                 let mut roots = self.roots.clone();

@@ -51,6 +51,25 @@ fn an_export_imports_to_the_same_subtree() {
     assert!(*keys(target.address, "POST", "/app/q").field("key") > *queued);
 }
 
+#[tokio::test]
+async fn an_export_counts_the_keys_that_only_v3_can_see() {
+    let ctl = Ctl::new();
+    let server = ctl.serve("data");
+    let client = crate::v3::connect(server.address);
+    for key in ["plain", "/app/", "/app/a", "/app/a/b", "/apple//", "/ok/x"] {
+        crate::v3::put(&client, key, "value").await;
+    }
+    for (root, count) in [("/", 4_u8), ("/app", 2)] {
+        let (nodes, warning) = ctl.run(&on(&server, &format!("export {root}")));
+        assert!(nodes.contains("/app/a/b"), "{nodes}");
+        assert!(
+            warning.contains(&format!("omitting {count} keys")),
+            "{warning}"
+        );
+    }
+    assert_eq!(ctl.run(&on(&server, "export /ok")).1, "");
+}
+
 #[test]
 fn existing_keys_change_only_on_request() {
     let ctl = Ctl::new();
