@@ -40,7 +40,7 @@ pub struct Header {
 #[non_exhaustive]
 pub enum Error {
     /// The file has another format.
-    #[error("not a quorate backup; to convert etcd's data, use `quoratectl import`")]
+    #[error("not a quorate backup; for JSON or etcd's data, use `quoratectl import`")]
     NotABackup,
     /// A later release wrote the file.
     #[error("the backup has format {0} and this program reads {VERSION}; use a newer quoratectl")]

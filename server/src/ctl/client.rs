@@ -13,7 +13,7 @@ use quorate::client::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::error::{Error, Result, exit};
+use crate::error::{Error, Result, exit, tls_advice};
 use crate::event::Event;
 use crate::options::Options;
 use crate::output::errln;
@@ -278,8 +278,10 @@ impl Client {
                 Err(error) => matches!(error, SendError::Unreachable { .. }),
             };
             last = result.map_err(|error| {
+                let advice = tls_advice(&error.to_string()).map(|text| format!("\nHint: {text}"));
                 Error::unavailable(format!(
-                    "client: etcd cluster is unavailable or misconfigured; {error}"
+                    "client: etcd cluster is unavailable or misconfigured; {error}{}",
+                    advice.unwrap_or_default()
                 ))
             });
             if !may_retry || !self.retries || timeout_at(deadline, backoff.wait()).await.is_err() {

@@ -156,6 +156,38 @@ impl From<io::Error> for Error {
     }
 }
 
+/// The cause and the fix of a failed TLS handshake, given the text of a connection error.
+pub(crate) fn tls_advice(error: &str) -> Option<&'static str> {
+    const ADVICE: [(&str, &str); 6] = [
+        (
+            "InvalidContentType",
+            "the server does not use TLS on this port; use an http:// endpoint",
+        ),
+        (
+            "UnknownIssuer",
+            "the server's certificate is not signed by a trusted CA; pass that CA as --ca-file",
+        ),
+        (
+            "alert: CertificateRequired",
+            "the server requires a client certificate; pass --cert-file and --key-file",
+        ),
+        (
+            "alert: CertificateExpired",
+            "the certificate in --cert-file has expired or is not valid yet; replace it",
+        ),
+        (
+            "alert: UnknownCA",
+            "the server does not trust the CA of --cert-file; see its --trusted-ca-file",
+        ),
+        (
+            "received fatal alert",
+            "the server refused the handshake, probably over --cert-file; its log has the cause",
+        ),
+    ];
+    let found = ADVICE.iter().find(|(symptom, _)| error.contains(symptom));
+    found.map(|&(_, advice)| advice)
+}
+
 /// Unwraps an argument that clap treats as optional so that the message can be etcdctl's.
 pub(crate) fn required<T>(argument: Option<T>, message: &str) -> Result<T> {
     argument.ok_or_else(|| Error::new(message))

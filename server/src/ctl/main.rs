@@ -12,6 +12,7 @@ mod doctor;
 mod error;
 mod event;
 mod export;
+mod file_kind;
 mod go_flags;
 mod health;
 mod import;
@@ -35,12 +36,26 @@ use std::env;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use error::{Error, Result, exit};
 use options::Options;
-use output::outln;
+use output::{errln, outln};
+
+/// The commands that only etcdctl v3 has.
+const V3_COMMANDS: [&str; 10] = [
+    "alarm",
+    "check",
+    "compaction",
+    "defrag",
+    "del",
+    "endpoint",
+    "lease",
+    "make-mirror",
+    "put",
+    "txn",
+];
 
 /// Command-line client for quorate and the etcd v2 API
 #[derive(Parser)]
@@ -169,9 +184,12 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<()> {
     let name = program_name();
-    if name == "etcdctl" && env::var("ETCDCTL_API").is_ok_and(|api| api == "3") {
+    let is_etcdctl_v2 =
+        name == "etcdctl" && cli.command.as_ref().is_none_or(Command::is_from_etcdctl);
+    if is_etcdctl_v2 && env::var("ETCDCTL_API").is_ok_and(|api| api == "3") {
         return Err(Error::new(
-            "ETCDCTL_API=3 is not supported: this is quoratectl, which has the v2 commands",
+            "ETCDCTL_API=3 is not supported: this is quoratectl, which has the v2 commands and \
+             `snapshot`; use etcd's own etcdctl for v3",
         ));
     }
     if cli.version {
@@ -182,7 +200,7 @@ fn run(cli: Cli) -> Result<()> {
     let Some(command) = cli.command else {
         return Ok(Cli::command().print_help()?);
     };
-    let mut options = cli.options.with_environment();
+    let mut options = cli.options.with_environment(!is_etcdctl_v2);
     options.echoes_prompts = command.is_from_etcdctl();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -203,7 +221,12 @@ fn report_usage(error: &clap::Error) -> Result<()> {
         outln!("{}", error.to_string().trim_end());
         return Ok(());
     }
-    error.print()?;
+    match error.get(ContextKind::InvalidSubcommand) {
+        Some(ContextValue::String(name)) if V3_COMMANDS.contains(&name.as_str()) => {
+            errln!("Error:  `{name}` is a v3 command; run it with etcd's own etcdctl");
+        }
+        Some(_) | None => error.print()?,
+    }
     Err(Error::silent(if kind == ErrorKind::InvalidSubcommand {
         exit::UNKNOWN_COMMAND
     } else {

@@ -86,7 +86,15 @@ impl Command {
                 let usage = "Provide a name and a single member peerURL";
                 let (name, urls) = required(name.zip(peer_url), usage)?;
                 check_name(&name)?;
-                cluster.add(&name, &peer_urls(&urls)?, learner).await
+                cluster.add(&name, &peer_urls(&urls)?, learner).await?;
+                if let Some(other) = cluster.members.iter().find(|other| other.name == name) {
+                    errln!(
+                        "Warning: member {} already has this name; remove it first, or start the \
+                         new member under another name",
+                        other.id
+                    );
+                }
+                Ok(())
             }
             Self::Remove { id } => {
                 let id = required(id, "Provide a single member ID")?;

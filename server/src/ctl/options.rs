@@ -66,26 +66,36 @@ pub(crate) struct Options {
         default_value = "simple"
     )]
     pub(crate) output: Format,
+    #[arg(long, short, hide = true, value_parser = ["simple", "table", "json"])]
+    write_out: Option<String>,
     /// Print only JSON, even where etcdctl ignores `--output json`
     #[arg(long, global = true)]
     pub(crate) json: bool,
     /// CA bundle for verifying servers [default: the system's]
     #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
+    #[arg(alias = "cacert")]
     pub(crate) ca_file: Option<PathBuf>,
     /// Client certificate
     #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
+    #[arg(alias = "cert")]
     pub(crate) cert_file: Option<PathBuf>,
     /// Private key of the client certificate
     #[arg(long, global = true, value_name = "FILE", value_parser = path_or_empty())]
+    #[arg(alias = "key")]
     pub(crate) key_file: Option<PathBuf>,
     /// Credentials; prompts for the password if it is left out
     #[arg(long, short, global = true, value_name = "USER[:PASSWORD]")]
+    #[arg(alias = "user")]
     pub(crate) username: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    password: Option<String>,
     /// Time to wait for one member before trying the next
     #[arg(long, global = true, default_value = "2s", value_parser = parse_timeout)]
+    #[arg(alias = "dial-timeout")]
     pub(crate) timeout: Duration,
     /// Time limit for a request, including its retries
     #[arg(long, global = true, default_value = "5s", value_parser = parse_timeout)]
+    #[arg(alias = "command-timeout")]
     pub(crate) total_timeout: Duration,
     /// Print requests as curl commands on stderr
     #[arg(long, global = true)]
@@ -96,8 +106,12 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Fills unset flags from the environment, in etcdctl's order of precedence.
-    pub(crate) fn with_environment(self) -> Self {
+    /// Fills unset flags from the environment, in etcdctl's order of precedence. With `reads_v3`,
+    /// the variables of etcdctl v3 count as a last resort.
+    pub(crate) fn with_environment(self, reads_v3: bool) -> Self {
+        let v3_text = |name| variable(name).filter(|_| reads_v3);
+        let v3_path = |name| v3_text(name).map(PathBuf::from);
+        let is_json = self.json || self.write_out.as_deref() == Some("json");
         let text = |flag: Option<String>, name| {
             flag.filter(|value| !value.is_empty())
                 .or_else(|| variable(name))
@@ -116,11 +130,12 @@ impl Options {
             insecure_discovery: self.insecure_discovery
                 || insecure.is_some_and(|value| parse_bool(&value) != Ok(false)),
             http3: self.http3 || variable("HTTP3").is_some_and(|on| parse_bool(&on) != Ok(false)),
-            ca_file: path(self.ca_file, "CA_FILE"),
-            cert_file: path(self.cert_file, "CERT_FILE"),
-            key_file: path(self.key_file, "KEY_FILE"),
-            username: text(self.username, "USERNAME"),
-            output: if self.json { Format::Json } else { self.output },
+            ca_file: path(self.ca_file, "CA_FILE").or_else(|| v3_path("CACERT")),
+            cert_file: path(self.cert_file, "CERT_FILE").or_else(|| v3_path("CERT")),
+            key_file: path(self.key_file, "KEY_FILE").or_else(|| v3_path("KEY")),
+            username: text(self.username, "USERNAME").or_else(|| v3_text("USER")),
+            password: self.password.or_else(|| v3_text("PASSWORD")),
+            output: if is_json { Format::Json } else { self.output },
             ..self
         }
     }
@@ -215,7 +230,12 @@ impl Options {
         let Some(given) = &self.username else {
             return Ok(None);
         };
-        let (user, password) = self.user_and_password(given, "Password: ")?;
+        let (user, password) = match &self.password {
+            Some(password) if !password.is_empty() && !given.contains(':') => {
+                (given.clone(), password.clone())
+            }
+            Some(_) | None => self.user_and_password(given, "Password: ")?,
+        };
         let encoded = STANDARD.encode(format!("{user}:{password}"));
         let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64");
         header.set_sensitive(true);

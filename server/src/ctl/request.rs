@@ -162,6 +162,22 @@ impl Response {
         decode(&self.body)
     }
 
+    /// Describes a response that has no error document, with its likely cause.
+    fn unexpected_status(&self) -> String {
+        let body = String::from_utf8_lossy(&self.body).to_ascii_lowercase();
+        let hint = match self.status.as_u16() {
+            400 if body.contains("https") => {
+                "; the server expects TLS, so use an https:// endpoint"
+            }
+            404 => {
+                "; the server does not serve this route. Commands for keys, locks and users need \
+                 the v2 API, which --enable-v2=false turns off"
+            }
+            _ => "",
+        };
+        format!("unexpected status code {}{hint}", self.status.as_u16())
+    }
+
     /// The server's explanation of a failed request.
     pub(crate) fn error(&self) -> Error {
         if let Some(error) = Error::from_document(&self.body) {
@@ -170,7 +186,7 @@ impl Response {
         let document: Value = serde_json::from_slice(&self.body).unwrap_or_default();
         let mut message = match document["message"].as_str() {
             Some(message) => message.to_owned(),
-            None => format!("unexpected status code {}", self.status.as_u16()),
+            None => self.unexpected_status(),
         };
         // For unknown, duplicate and removed members, etcd's message already is the reason.
         let is_explained = matches!(self.status.as_u16(), 404 | 409 | 410);

@@ -7,6 +7,7 @@ use quorate_runtime::PeerErrorKind;
 
 use super::finding::Finding;
 use crate::client::Member;
+use crate::error::tls_advice;
 use crate::output::double_quoted;
 use crate::survey::{Report, State, Survey};
 
@@ -99,6 +100,9 @@ fn unreachable_member(survey: &Survey, member: &Member, error: &str) -> Finding 
 
 /// The fix for a connection error, if it is about certificates.
 pub(super) fn tls_fix(error: &str) -> Option<&'static str> {
+    if let Some(advice) = tls_advice(error) {
+        return Some(advice);
+    }
     let error = error.to_ascii_lowercase();
     error
         .contains("certificate")

@@ -22,6 +22,7 @@ use target::{Target, name_some};
 use crate::atomic_file::in_file;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::file_kind;
 use crate::options::Options;
 use crate::output::{self, errln, outln};
 use crate::subtree::{contains, parse_key};
@@ -107,6 +108,9 @@ impl Import {
             io::stdin().read_to_end(&mut text)?;
         } else {
             text = std::fs::read(file).map_err(in_file(file))?;
+        }
+        if let Some(advice) = file_kind::advice(&text) {
+            return Err(in_file(file)(advice));
         }
         let mut wanted = tree::parse(&text).map_err(in_file(file))?;
         let root = self.subtree()?.unwrap_or_else(|| common_root(&wanted));

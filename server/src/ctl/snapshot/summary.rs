@@ -1,7 +1,7 @@
 //! Reads a whole backup to verify it, and describes its contents.
 
 use std::fs::File;
-use std::io::{BufReader, Read};
+use std::io::{BufRead as _, BufReader, Read};
 use std::path::Path;
 
 use quorate::backup::format::{self, Reader};
@@ -13,6 +13,7 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::atomic_file::in_file;
 use crate::error::Result;
+use crate::file_kind;
 use crate::output::{self, outln};
 
 #[derive(Default, Serialize)]
@@ -36,7 +37,12 @@ pub(crate) struct Summary {
 
 pub(crate) fn open(path: &Path) -> Result<Reader<BufReader<File>>> {
     let file = File::open(path).map_err(in_file(path))?;
-    Reader::new(BufReader::with_capacity(1 << 20, file)).map_err(in_file(path))
+    let mut file = BufReader::with_capacity(1 << 20, file);
+    let advice = file_kind::advice(file.fill_buf().map_err(in_file(path))?);
+    Reader::new(file).map_err(|error| match (error, advice) {
+        (format::Error::NotABackup, Some(advice)) => in_file(path)(advice.to_owned()),
+        (error, _) => in_file(path)(error.to_string()),
+    })
 }
 
 impl Summary {

@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running};
 use crate::cluster::Cluster;
+use crate::harness::Served;
 
 #[tokio::test]
 async fn options_can_come_from_scripts() {
@@ -19,6 +20,61 @@ async fn options_can_come_from_scripts() {
     assert_eq!(ctl.ok("-u root export").await, ctl.ok("export").await);
     ctl.fails("snapshot restore /dev/stdin", 1, "not a regular file")
         .await;
+}
+
+#[tokio::test]
+async fn backup_scripts_for_etcdctl_v3_work() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    ctl.ok("user add root:secret").await;
+    ctl.ok("auth enable").await;
+    let backup = cluster.path("backup");
+    let save = format!("snapshot save {}", backup.display());
+    ctl.fails(&save, 1, "root role").await;
+    let flags = "--user root --password secret --dial-timeout 9s --command-timeout 30s";
+    ctl.ok(&format!("{save} {flags}")).await;
+    let status = format!("--write-out=json snapshot status {}", backup.display());
+    assert!(ctl.ok(&status).await.contains(r#""authEnabled":true"#));
+    let tls = format!("{save} --cacert=/dev/null --cert=a");
+    ctl.fails(&tls, 1, "must be given together").await;
+    ctl.fails("put a b", 3, "is a v3 command").await;
+
+    // Under etcdctl's name, only the v2 commands depend on the API version.
+    let etcdctl = |arguments: &str| {
+        let mut command = ctl.command(arguments);
+        command.arg0("etcdctl").env("ETCDCTL_API", "3");
+        Running::start(command.env("ETCDCTL_USER", "root:secret"))
+    };
+    etcdctl(&save).exits(0).await;
+    let refused = etcdctl("get /a").exits(1).await;
+    assert!(refused.stderr.contains("ETCDCTL_API=3"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn tls_mistakes_are_explained() {
+    let file = |name| format!("{}/testdata/tls/{name}.pem", env!("CARGO_MANIFEST_DIR"));
+    let pair = |name| format!("--cert-file={0} --key-file={0}", file(name));
+    let flags = format!(
+        "--listen-client-urls=https://127.0.0.1:0 --trusted-ca-file={} {}",
+        file("ca"),
+        pair("leaf")
+    );
+    let secure = Served::start(&flags.split(' ').collect::<Vec<_>>()).await;
+    let plain = Served::start(&[]).await;
+    let trusting = |name| format!("--ca-file={} ls", file(name));
+    let showing = |name| format!("{} {}", pair(name), trusting("ca"));
+    for (scheme, server, arguments, advice) in [
+        ("http", &secure, "ls".to_owned(), "use an https:// endpoint"),
+        ("https", &plain, trusting("ca"), "use an http:// endpoint"),
+        ("https", &secure, trusting("p521"), "pass that CA"),
+        ("https", &secure, trusting("ca"), "requires a client"),
+        ("https", &secure, showing("v1-expired"), "has expired"),
+        ("https", &secure, showing("by-p521"), "does not trust"),
+        ("https", &secure, showing("server-only"), "its log"),
+    ] {
+        let ctl = Ctl(format!("{scheme}://{}", server.address));
+        ctl.fails(&arguments, 2, advice).await;
+    }
 }
 
 #[tokio::test]

@@ -82,6 +82,16 @@ async fn a_learner_is_added_promoted_and_removed() {
 }
 
 #[tokio::test]
+async fn adding_a_name_that_is_in_use_warns() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    let new = cluster.allocate();
+    let add = format!("member add m0 {}", cluster.peer_url(new));
+    let added = ctl.spawn(&add).exits(0).await;
+    assert!(added.stderr.contains("already has this name"), "{added:?}");
+}
+
+#[tokio::test]
 async fn operator_commands_work_without_v2() {
     let mut cluster = Cluster::new(1, &["--election-timeout=1500", "--enable-v2=false"]);
     cluster.run(0);
@@ -96,6 +106,7 @@ async fn operator_commands_work_without_v2() {
     cluster.set_joining(new);
     cluster.run(new);
     voters(&cluster, &ctl, 2).await;
+    ctl.fails("get /a", 4, "--enable-v2=false").await;
     ctl.ok("move-leader m1").await;
     assert_eq!(ctl.json("status").await["leader"], id);
     assert!(
