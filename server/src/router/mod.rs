@@ -187,7 +187,7 @@ impl Router {
             && head
                 .extensions
                 .get::<CommonName>()
-                .is_none_or(|name| *name.0 != **required)
+                .is_none_or(|name| !quorate_runtime::tls::is_allowed_name(required, &name.0))
         {
             return reply::signed(reply::empty(StatusCode::FORBIDDEN));
         }
