@@ -54,7 +54,7 @@ const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The v3 gateway paths that a read-only proxy forwards, although they use POST.
-const V3_READS: [&str; 9] = [
+const V3_READS: [&str; 11] = [
     "kv/range",
     "watch",
     "lease/timetolive",
@@ -64,6 +64,8 @@ const V3_READS: [&str; 9] = [
     "cluster/member/list",
     "maintenance/status",
     "auth/authenticate",
+    "auth/user/get",
+    "auth/role/get",
 ];
 
 /// A proxy at work.
@@ -72,6 +74,7 @@ pub struct Proxy {
     is_read_only: bool,
     enable_v2: bool,
     enable_gateway: bool,
+    enable_ui: bool,
     read_timeout: Option<Duration>,
     gatekeeper: AccessPolicy,
     intake: BodyReader,
@@ -130,6 +133,7 @@ impl Proxy {
             is_read_only: flags.is_read_only,
             enable_v2: options.extended().enable_v2,
             enable_gateway: options.extended().v3.enable_gateway,
+            enable_ui: options.extended().enable_ui,
             read_timeout: flags.read_timeout,
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             intake: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
@@ -188,8 +192,13 @@ impl Proxy {
             return v3::grpc_refusal(Status::unimplemented(advice));
         }
         let v3_path = v3::gateway_path(path);
-        let is_v2 = || v2::path::decode(path.as_bytes()).is_ok_and(|path| v2::path::is_v2(&path));
-        if !self.enable_v2 && is_v2() || !self.enable_gateway && v3_path.is_some() {
+        let decoded = || v2::path::decode(path.as_bytes());
+        let is_v2 = || decoded().is_ok_and(|path| v2::path::is_v2(&path));
+        let is_ui = || decoded().is_ok_and(|path| *path == *b"/ui" || path.starts_with(b"/ui/"));
+        if !self.enable_v2 && is_v2()
+            || !self.enable_gateway && v3_path.is_some()
+            || !self.enable_ui && is_ui()
+        {
             return reply::signed(reply::not_found());
         }
         if let Some(refusal) = v3_path.and_then(|_| self.gatekeeper.refuse_origin(head)) {

@@ -116,3 +116,11 @@ scenario('guides a user who is identified without signing in', async ({ page, db
   await ui.row('/app/key').click();
   await ui.sees('stored');
 });
+
+scenario('signs in through a read-only proxy', async ({ db, startProxy, ui }) => {
+  await db.put('/app/key', 'stored');
+  await enableAuth(db, [['READ', '/app/', '/app0']]);
+  await ui.open('keys?key=/app/key', await startProxy('readonly'));
+  await signIn(ui, 'alice');
+  await ui.sees('stored');
+});

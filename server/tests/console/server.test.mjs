@@ -107,4 +107,10 @@ scenario('works through a proxy, without claiming health', async ({ page, db, st
   await ui.open('history', proxy);
   await db.put('/key', 'live');
   await ui.sees('live', page.locator('.feed'));
+
+  await proxy.kill();
+  await proxy.start(['--enable-ui=false']);
+  for (const path of ['ui', 'ui/', '%75i/main.js']) {
+    assert.equal((await fetch(`${proxy.url}/${path}`)).status, 404);
+  }
 });
