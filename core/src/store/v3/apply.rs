@@ -329,6 +329,7 @@ impl Store {
         Ok(Some(Outcome::of_write(
             self.v3.revision,
             mem::take(&mut write.parts),
+            self.keyspace.all().bytes(),
         )))
     }
 

@@ -10,7 +10,7 @@ use super::source::{Loader, Source};
 use super::{Error, KeyRange, Op, OpResult, Range, Reply, View};
 use crate::codec;
 use crate::ids::ChangeId;
-use crate::store::keyspace::Keyspace;
+use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::{
     Action, Answer, Audience, Auth, Event, HistoryLost, NodeState, Path, SliceEvents, SliceId,
 };
@@ -18,6 +18,10 @@ use crate::time::ClusterTime;
 
 /// The most keys that a cheap evaluation visits.
 const CHEAP_KEYS_MAX: usize = 1024;
+
+/// How much more than the whole store the ranges of a transaction may return. Only overlapping
+/// ranges can reach this; without it, a small request could list the store thousands of times.
+const OVERLAP_BYTES_MAX: u64 = 256 << 20;
 
 /// A decided request. Later changes to the store do not affect it.
 #[derive(Clone, Debug)]
@@ -95,7 +99,7 @@ impl Outcome {
         }
     }
 
-    pub(super) fn of_write(revision: i64, parts: Vec<Part>) -> Self {
+    pub(super) fn of_write(revision: i64, parts: Vec<Part>, store_bytes: u64) -> Self {
         if parts
             .iter()
             .any(|part| matches!(part, Part::Deferred { .. }))
@@ -105,10 +109,8 @@ impl Outcome {
                 body: Body::Written(parts),
             };
         }
-        Self::ready(
-            revision,
-            assemble(&mut parts.into_iter(), &mut |_| Err(HistoryLost)).map(Reply::Kv),
-        )
+        let reply = assemble(parts, store_bytes, &mut |_| Err(HistoryLost));
+        Self::ready(revision, reply.or(Err(Error::ResultLost)))
     }
 
     /// The revision for the response header.
@@ -171,9 +173,7 @@ impl Outcome {
         let mut view = None;
         let reply = match self.body {
             Body::Ready(reply) => reply,
-            Body::Written(parts) => assemble(&mut parts.into_iter(), &mut load)
-                .map(Reply::Kv)
-                .or(Err(Error::ResultLost)),
+            Body::Written(parts) => assemble(parts, 0, &mut load).or(Err(Error::ResultLost)),
             Body::Read(read) => read.evaluate(self.revision, &mut load, &mut view),
         };
         (reply, view)
@@ -254,7 +254,7 @@ impl Read {
                     Step::Range(range) => Some(Part::deferred(current, range, source.clone())),
                     Step::Put(_) | Step::Delete(_) => None,
                 });
-                Reply::Kv(assemble(&mut Vec::from_iter(parts).into_iter(), load)?)
+                assemble(parts.collect(), 0, load)?
             }
             Self::Hash {
                 source,
@@ -294,22 +294,52 @@ impl Read {
     }
 }
 
-/// Builds the result of the next operation from parts in pre-order.
-fn assemble(parts: &mut IntoIter<Part>, load: &mut Loader<'_>) -> Result<OpResult, Error> {
-    Ok(match parts.next().ok_or(Error::ResultLost)? {
-        Part::Ready(result) => result,
-        Part::Deferred {
-            revision,
-            range,
-            source,
-        } => range.evaluate(&source.rewind(&range.keys, range.revision, load)?, revision),
-        Part::Branch { succeeded, len } => OpResult::Txn {
-            succeeded,
-            results: (0..len)
-                .map(|_| assemble(parts, load))
-                .collect::<Result<_, _>>()?,
-        },
-    })
+/// Builds a reply from parts in pre-order. Deferred parts bring the size of their own store.
+fn assemble(parts: Vec<Part>, store_bytes: u64, load: &mut Loader<'_>) -> Result<Reply, Error> {
+    let mut assembler = Assembler {
+        parts: parts.into_iter(),
+        store_bytes,
+        returned_bytes: 0,
+    };
+    assembler.next_result(load).map(Reply::Kv)
+}
+
+struct Assembler {
+    parts: IntoIter<Part>,
+    /// The size of all keys in the largest state that was read.
+    store_bytes: u64,
+    /// The size of the keys that ranges have returned, counted in the same way.
+    returned_bytes: u64,
+}
+
+impl Assembler {
+    fn next_result(&mut self, load: &mut Loader<'_>) -> Result<OpResult, Error> {
+        let result = match self.parts.next().ok_or(Error::ResultLost)? {
+            Part::Ready(result) => result,
+            Part::Deferred {
+                revision,
+                range,
+                source,
+            } => {
+                let keys = source.rewind(&range.keys, range.revision, load)?;
+                self.store_bytes = self.store_bytes.max(keys.bytes());
+                range.evaluate(&keys, revision)
+            }
+            Part::Branch { succeeded, len } => OpResult::Txn {
+                succeeded,
+                results: (0..len)
+                    .map(|_| self.next_result(load))
+                    .collect::<Result<_, _>>()?,
+            },
+        };
+        if let OpResult::Range { kvs, .. } = &result {
+            for kv in kvs {
+                self.returned_bytes += NODE_OVERHEAD + (kv.key.len() + kv.value.len()) as u64;
+            }
+        }
+        let fits = self.returned_bytes <= self.store_bytes + OVERLAP_BYTES_MAX;
+        fits.then_some(result).ok_or(Error::ResponseTooLarge)
+    }
 }
 
 fn has_keys(result: &OpResult) -> bool {

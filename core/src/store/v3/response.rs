@@ -135,8 +135,10 @@ pub enum Error {
     NotCapable,
     /// An imported key has impossible revisions or an impossible version.
     InvalidImport,
-    /// The write was applied, but this member no longer has the keys that it read.
+    /// The write was applied, but this member cannot return the keys that it read.
     ResultLost,
+    /// The ranges of a read-only transaction return far more than the whole store.
+    ResponseTooLarge,
 }
 
 impl Error {
@@ -164,6 +166,7 @@ impl Error {
             Self::NotCapable => (14, "not capable"),
             Self::InvalidImport => (3, "imported revision or version is out of range"),
             Self::ResultLost => (14, "request timed out"),
+            Self::ResponseTooLarge => (8, "txn response is too large; remove overlapping ranges"),
         }
     }
 }

@@ -78,6 +78,26 @@ fn a_refused_transaction_changes_nothing() {
 }
 
 #[test]
+fn overlapping_ranges_cannot_multiply_the_store() {
+    let mut db = Fixture::new();
+    let value = "v".repeat(1 << 20);
+    // The first size is read while a write is applied, and the second afterwards.
+    for count in [30, 40] {
+        for key in 0..count {
+            db.run(put(&key.to_string(), &value)).unwrap();
+        }
+        let mut call = |ops| db.call(Request::Kv(txn(ops))).map(drop);
+        let (few, many) = (vec![all_at(0); 7], vec![all_at(0); 10]);
+        let write = vec![put("written", "")];
+        assert_eq!(call(few.clone()), Ok(()));
+        assert_eq!(call([few, write.clone()].concat()), Ok(()));
+        assert_eq!(call(many.clone()), Err(Error::ResponseTooLarge));
+        assert_eq!(call([many, write].concat()), Err(Error::ResultLost));
+    }
+    assert_eq!(db.kvs(0).pop().unwrap().version, 4);
+}
+
+#[test]
 fn nesting_is_limited_in_validation_and_in_decoding() {
     for depth in [DEPTH_MAX, DEPTH_MAX + 1] {
         let request = Request::Kv((0..depth).fold(put("a", ""), |op, _| txn([op])));
