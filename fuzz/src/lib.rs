@@ -8,6 +8,7 @@
 //! | [`raft()`] | inputs to replicas, in any order | one leader a term; nothing said too early |
 //! | [`store()`] | commands, checkpoints | the hash is that of all rows, also loaded back |
 //! | [`v2()`] | query, form, path | nothing panics; decoding undoes encoding |
+//! | [`v3()`] | requests as JSON and protobuf | reads, watches and checkpoints agree |
 //! | [`backup()`], [`etcd()`], [`export()`] | files to import | what is accepted round-trips |
 //!
 //! A target reports failure by panicking. Changing a target can change the meaning of its corpus;
@@ -20,6 +21,7 @@ mod numbers;
 mod raft;
 mod store;
 mod v2;
+mod v3;
 mod wal;
 
 pub use codec::codec;
@@ -27,12 +29,13 @@ pub use import::{backup, etcd, export};
 pub use raft::raft;
 pub use store::store;
 pub use v2::v2;
+pub use v3::v3;
 pub use wal::wal;
 
 /// A target: its name, which is that of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All targets but the file parsers, which need a valid file to start from.
+/// The targets that take random bytes. `v3` and the file parsers need a valid input to start from.
 pub const TARGETS: [Target; 5] = [
     ("codec", codec),
     ("wal", wal),

@@ -11,6 +11,11 @@ pub(super) async fn import(
     call: &Call,
     request: pb::ImportRequest,
 ) -> Result<pb::ImportResponse, Status> {
+    let header = call.header(execute(call, convert(request)).await?.header);
+    Ok(pb::ImportResponse { header })
+}
+
+pub(super) fn convert(request: pb::ImportRequest) -> v3::Request {
     let kvs = request.kvs.into_iter().map(|kv| v3::KeyValue {
         key: Value::new(&kv.key),
         value: Value::new(&kv.value),
@@ -19,10 +24,8 @@ pub(super) async fn import(
         version: kv.version,
         lease: kv.lease,
     });
-    let request = v3::Request::Import {
+    v3::Request::Import {
         revision: request.revision,
         kvs: kvs.collect(),
-    };
-    let header = call.header(execute(call, request).await?.header);
-    Ok(pb::ImportResponse { header })
+    }
 }

@@ -174,7 +174,7 @@ impl Method {
     }
 }
 
-fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|error| Status::invalid_argument(format!("grpc: {error}")))
 }
 

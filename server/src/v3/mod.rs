@@ -14,6 +14,7 @@ mod dispatch;
 mod election;
 mod error;
 mod execute;
+pub mod fuzzing;
 mod grpc;
 mod health;
 mod history_monitor;
