@@ -46,30 +46,49 @@ async fn watchers_of_both_apis_see_the_writes_of_both() {
 async fn exactly_one_of_two_competing_swaps_wins() {
     let cluster = Cluster::start(3, &[]).await;
     let clients: Vec<_> = cluster.addresses().into_iter().map(connect).collect();
-    for round in 0..90 {
-        let (v3, mut v2) = (&clients[round % 3], cluster.client(round / 3 % 3).await);
-        // Each key is created in one round and replaced in the next.
-        let key = format!("/race/{}", round / 2);
-        let target = format!("/v2/keys{key}");
-        let old: Value = serde_json::from_str(&v2.ask("GET", &target, "").await.body).unwrap();
-        let form = match old["node"]["modifiedIndex"].as_u64() {
-            Some(index) => format!("value=v2&prevIndex={index}"),
-            None => "value=v2&prevExist=false".to_owned(),
+    for round in 0..45 {
+        let (v3, v2_member) = (&clients[round % 3], round / 3 % 3);
+        let mut attempt = 0;
+        let races = || {
+            // A write with an unknown outcome may still arrive, so each attempt has its own key.
+            attempt += 1;
+            let (cluster, key) = (&cluster, format!("/race/{round}-{attempt}"));
+            async move {
+                let mut v2 = cluster.client(v2_member).await;
+                // The first race creates the key, and the second replaces it.
+                race(v3, &mut v2, &key).await?;
+                race(v3, &mut v2, &key).await
+            }
         };
-        let revision = get(v3, &key).await.map_or(0, |kv| kv.mod_revision);
-        let mut txn = txn_request([put_op(&key, "v3")]);
-        txn.compare.push(pb::Compare {
-            key: bytes(&key),
-            target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(revision)),
-            ..Default::default()
-        });
-        let (txn, swap) = tokio::join!(v3.txn(txn), v2.ask("PUT", &target, &form));
-        let winner = match (txn.unwrap().succeeded, swap.status) {
-            (true, 412) => "v3",
-            (false, 200 | 201) => "v2",
-            outcome => panic!("round {round}: {outcome:?}"),
-        };
-        assert_eq!(get(v3, &key).await.unwrap().value, winner);
+        cluster.until("races with known outcomes", races).await;
     }
+}
+
+/// Returns `None` if a request failed, as it may during an election on a busy machine.
+async fn race(v3: &GrpcClient, v2: &mut Client, key: &str) -> Option<()> {
+    let target = format!("/v2/keys{key}");
+    let old = Some(v2.ask("GET", &target, "").await).filter(|it| it.status < 500)?;
+    let old: Value = serde_json::from_str(&old.body).expect("JSON");
+    let form = match old["node"]["modifiedIndex"].as_u64() {
+        Some(index) => format!("value=v2&prevIndex={index}"),
+        None => "value=v2&prevExist=false".to_owned(),
+    };
+    let read = || v3.range(range_request(key, ""));
+    let revision = read().await.ok()?.kvs.pop().map_or(0, |kv| kv.mod_revision);
+    let mut txn = txn_request([put_op(key, "v3")]);
+    txn.compare.push(pb::Compare {
+        key: bytes(key),
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    });
+    let (txn, swap) = tokio::join!(v3.txn(txn), v2.ask("PUT", &target, &form));
+    let winner = match (txn.ok()?.succeeded, swap.status) {
+        (true, 412) => "v3",
+        (false, 200 | 201) => "v2",
+        (_, 500..) => return None,
+        outcome => panic!("{key}: {outcome:?}"),
+    };
+    assert_eq!(read().await.ok()?.kvs[0].value, winner);
+    Some(())
 }
