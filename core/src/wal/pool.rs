@@ -100,6 +100,12 @@ impl Pool {
         Ok(())
     }
 
+    /// The size of the file that [`prepare`](Self::prepare) would allocate, if any.
+    pub(super) fn next_allocation(&self) -> Option<u64> {
+        let is_short = self.ready.len() < self.limits.ready_segments && self.spare.is_empty();
+        is_short.then_some(self.limits.segment_bytes)
+    }
+
     /// Makes sure that the segment to be entered next has at least `bytes`.
     pub(super) fn prepare_one<F: Files>(
         &mut self,

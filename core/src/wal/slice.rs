@@ -57,8 +57,8 @@ pub fn write<F: Files>(
     small::replace(files, &file_name(id), &bytes)
 }
 
-/// The file of slice `id` in pieces of about a megabyte, for a caller that writes it without holding
-/// all of it in memory.
+/// The file of slice `id` in pieces of about a megabyte, for a caller that writes it without
+/// holding all of it in memory.
 pub fn encode(
     id: ChangeId,
     mut records: impl ExactSizeIterator<Item: AsRef<[u8]>>,

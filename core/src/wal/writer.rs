@@ -272,6 +272,13 @@ impl<F: Files> Wal<F> {
         self.pool.prepare(&mut self.disk)
     }
 
+    /// The size of the file that [`prepare`](Self::prepare) would allocate; `None` if a segment is
+    /// ready or can be recycled.
+    #[must_use]
+    pub fn next_allocation(&self) -> Option<u64> {
+        self.pool.next_allocation()
+    }
+
     /// Gives up segments that hold nothing but entries below `below`: they are in a checkpoint.
     ///
     /// # Errors

@@ -10,11 +10,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_core::wal::{FileError, Files};
 
+use super::prefill::{Prefill, write_zeros};
 use crate::error::is_full;
 
-/// Zeros are written in pieces of this size. Linux sizes page cache folios by the write that
-/// creates them, and every later write and sync walks all blocks of its folio.
-const BLOCK_BYTES: usize = 16 << 10;
+/// The file that is filled in the background. Recovery removes names with this suffix.
+const PREFILLED: &str = "next-segment.new";
+
+/// Smaller files are filled quickly enough when they are needed.
+const PREFILL_BYTES_MIN: u64 = 1 << 20;
+
+/// Filling ahead needs this much more free space than the file. On a tighter disk, the WAL thread
+/// must find out at once whether the next segment fits.
+const PREFILL_MARGIN_BYTES: u64 = 1 << 30;
 
 /// The mode of files: among them are the member's private key and everything its clients store.
 pub(crate) const OWNER_ONLY: u32 = 0o600;
@@ -31,6 +38,7 @@ pub(crate) struct Directory {
     open: BTreeMap<String, File>,
     space: DiskSpace,
     written: u64,
+    prefill: Option<Prefill>,
 }
 
 /// Whether new files may be made. Tests say no, and so play a full disk; otherwise the file system
@@ -109,6 +117,7 @@ impl Directory {
             open: BTreeMap::new(),
             space,
             written: 0,
+            prefill: None,
         }
     }
 
@@ -120,6 +129,22 @@ impl Directory {
     /// Where it is.
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Starts preparing for an [`allocate`](Files::allocate) of `bytes` in the background, if that
+    /// is worthwhile. Returns whether the preparation is still running.
+    pub(crate) fn prefill(&mut self, bytes: u64) -> bool {
+        let has_space =
+            |volume: Volume| volume.available.saturating_sub(bytes) > PREFILL_MARGIN_BYTES;
+        if self.prefill.is_none()
+            && bytes >= PREFILL_BYTES_MIN
+            && self.space.volume(&self.path).is_some_and(has_space)
+        {
+            let path = self.path.join(PREFILLED);
+            let file = self.create(&path).ok();
+            self.prefill = file.map(|file| Prefill::start(path, file, bytes));
+        }
+        self.prefill.as_ref().is_some_and(|it| !it.is_finished())
     }
 
     /// Replaces the file `name` atomically and durably. Each piece is synced on its own, so that
@@ -167,15 +192,7 @@ impl Directory {
 
     fn fill(&self, path: &Path, bytes: u64) -> io::Result<File> {
         let mut file = self.create(path)?;
-        // Zero-filled rather than fallocated: overwriting written blocks syncs about a third
-        // faster, and cannot run out of space except on a copy-on-write file system.
-        let zeros = vec![0; BLOCK_BYTES];
-        let mut left = bytes;
-        while left > 0 {
-            let piece = usize::try_from(left).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES));
-            file.write_all(&zeros[..piece])?;
-            left -= piece as u64;
-        }
+        write_zeros(&mut file, bytes)?;
         file.sync_all()?;
         Ok(file)
     }
@@ -201,7 +218,9 @@ impl Files for Directory {
     fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
         self.open.remove(name);
         let path = self.path.join(name);
-        match self.fill(&path, bytes) {
+        let prefill = self.prefill.take_if(|prefill| prefill.bytes == bytes);
+        let prefilled = prefill.and_then(|prefill| prefill.finish(&path));
+        match prefilled.map_or_else(|| self.fill(&path, bytes), Ok) {
             Ok(file) => {
                 self.open.insert(name.to_owned(), file);
                 Ok(())
@@ -337,6 +356,36 @@ mod tests {
         files.read_at("a", 0, &mut buffer).expect("read");
         assert_eq!(buffer, [0; 4]);
         assert!(files.read_at("a", 1, &mut buffer).is_err(), "past the end");
+    }
+
+    #[test]
+    fn a_prefilled_file_becomes_the_next_allocation_of_its_size() {
+        const BYTES: u64 = 3 * PREFILL_BYTES_MIN + 8;
+        let (scratch, mut files, space) = directory();
+        space.report_available(|| u64::MAX);
+        files.prefill(BYTES);
+        let inode = |name| {
+            fs::metadata(scratch.path().join(name))
+                .expect("it exists")
+                .ino()
+        };
+        let prefilled = inode(PREFILLED);
+        files.allocate("small", 9).expect("room");
+        files.allocate("segment", BYTES).expect("room");
+        assert_eq!(inode("segment"), prefilled);
+        assert_eq!(files.len("segment"), Ok(BYTES));
+
+        files.prefill(BYTES);
+        drop(files);
+        assert!(!scratch.path().join(PREFILLED).exists());
+    }
+
+    #[test]
+    fn nothing_is_prefilled_on_a_tight_disk() {
+        let (_scratch, mut files, space) = directory();
+        space.report_available(|| PREFILL_MARGIN_BYTES);
+        assert!(!files.prefill(PREFILL_BYTES_MIN));
+        assert_eq!(files.list(), Ok(vec![]));
     }
 
     #[test]

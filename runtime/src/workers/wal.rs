@@ -160,8 +160,14 @@ impl WalWriter {
         Ok(self.log.append_all(&self.waiting))
     }
 
-    /// Has the next segment stand ready, now that nobody waits: so a full disk strikes here.
+    /// Readies the next segment between writes, so that a full disk is noticed before a write needs
+    /// the space. While the segment is being filled in the background, a later call finishes this.
     fn prepare(&mut self) -> Result<(), Fatal> {
+        if let Some(bytes) = self.log.next_allocation()
+            && self.log.files_mut().prefill(bytes)
+        {
+            return Ok(());
+        }
         match self.log.prepare() {
             Ok(()) => Ok(()),
             Err(WalError::Full) => {
