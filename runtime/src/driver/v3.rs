@@ -2,23 +2,17 @@
 
 use std::collections::HashMap;
 
-use quorate_core::store::v3::{Notification, Request};
-use quorate_core::{Duration, Input, Instant};
+use quorate_core::store::v3::Notification;
+use quorate_core::{Input, Instant};
 use tokio::sync::mpsc;
-use tracing::warn;
 
 use super::Driver;
 use crate::mailbox::Reply;
 use crate::mailbox::v3::{V3Header, V3Mail};
 
-/// The history that Kubernetes expects: two of its compaction intervals.
-const HISTORY_WANTED: Duration = Duration::from_secs(600);
-const HISTORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
 #[derive(Default)]
 pub(super) struct V3State {
     streams: HashMap<u64, mpsc::UnboundedSender<Notification>>,
-    next_history_check: Instant,
 }
 
 impl Driver {
@@ -29,9 +23,6 @@ impl Driver {
                 admitted,
                 reply,
             } => {
-                if matches!(call.request, Request::Kv(_)) && now >= self.v3.next_history_check {
-                    self.warn_of_short_history(now);
-                }
                 let request = self
                     .pending
                     .add(now, Reply::V3(reply), !call.request.is_write());
@@ -71,26 +62,5 @@ impl Driver {
             revision: self.replica.store().v3_revision(),
             term: self.replica.raft().hard_state().term.0,
         });
-    }
-
-    fn warn_of_short_history(&mut self, now: Instant) {
-        self.v3.next_history_check = now + HISTORY_CHECK_INTERVAL;
-        let store = self.replica.store();
-        let Some(oldest) = store.slices().next() else {
-            return;
-        };
-        let (limit, age) = (
-            store.settings().history_bytes,
-            store.clock().since(oldest.at),
-        );
-        if store.history_bytes() + oldest.bytes > limit && age < HISTORY_WANTED {
-            self.v3.next_history_check = now + HISTORY_WANTED;
-            warn!(
-                limit,
-                seconds = age.as_secs(),
-                "history holds less than ten minutes of changes, so v3 watches and paged lists \
-                 may fail as compacted; raise --history-bytes"
-            );
-        }
     }
 }
