@@ -292,7 +292,11 @@ impl postcard::ser_flavors::Flavor for Appending<'_> {
     type Output = ();
 
     fn try_extend(&mut self, data: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(data);
+        // Most integers take one byte, for which a call to memcpy is slow.
+        match data {
+            &[byte] => self.0.push(byte),
+            _ => self.0.extend_from_slice(data),
+        }
         Ok(())
     }
 

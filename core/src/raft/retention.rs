@@ -95,8 +95,8 @@ impl Raft {
     }
 
     /// The first entry that some peer may need. An unreachable peer counts, because the log is
-    /// cheaper than a snapshot if it returns in time. A follower may lead next, so it keeps what its
-    /// leader keeps.
+    /// cheaper than a snapshot if it returns in time. A follower may lead next, so it keeps what
+    /// its leader keeps.
     fn wanted_by_peers(&self) -> Index {
         let configuration = self.configurations.in_force();
         if configuration.members().all(|node| node == self.id) {

@@ -54,6 +54,8 @@ impl Driver {
                     Poll::Pending => timer.as_mut().poll(context),
                 })
                 .await;
+                // Sockets that became readable meanwhile add to the batch.
+                yield_now().await;
             }
             inbox.take(&mut batch);
         }

@@ -1,8 +1,8 @@
 //! The sending ends of open v2 watches.
 //!
 //! Waking a watcher costs a socket write, however many events it finds. After a delivery to many
-//! watchers, the next one therefore waits about as long as their writes take. Requests get their
-//! turn meanwhile, and the events that they cause share one write per watcher.
+//! watchers, the next one therefore waits a few times as long as their writes take. Requests get
+//! their turn meanwhile, and the events that they cause share one write per watcher.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
 use crate::mailbox::{Shared, Started};
 
 /// The pause after a delivery, for each watcher that it woke.
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(10);
-/// Shorter pauses are skipped, because timers are not that precise.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(25);
+/// Shorter pauses, for fewer than a hundred watchers, are skipped.
+const PAUSE_MIN: Duration = Duration::from_micros(2500);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Open watches by id. Looked up, never walked.

@@ -10,17 +10,20 @@ use std::thread;
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let thread = thread::Builder::new().name(name.to_owned());
     let spawned = thread.spawn(move || {
-        #[cfg(target_os = "linux")]
-        lower_priority();
+        // About a tenth of a contended CPU.
+        lower_priority(10);
         work();
     });
     spawned.map(drop)
 }
 
-/// Lowers the calling thread's priority if permitted. Only Linux has per-thread nice values.
+/// Raises the calling thread's nice value by `steps`, if permitted.
 #[cfg(target_os = "linux")]
-fn lower_priority() {
-    /// Leaves this thread about a tenth of a contended CPU.
-    const NICE: i32 = 10;
-    let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
+pub(crate) fn lower_priority(steps: i32) {
+    // On Linux, this affects only the calling thread.
+    let _ = rustix::process::nice(steps);
 }
+
+/// Other systems have no nice value per thread.
+#[cfg(not(target_os = "linux"))]
+pub(crate) const fn lower_priority(_steps: i32) {}

@@ -20,6 +20,7 @@ use crate::storage::files::{Directory, DiskSpace};
 use crate::storage::history;
 use crate::storage::snapshot_source::{SnapshotSource, Summary};
 use crate::storage::tables::{Compaction, Tables, TablesError};
+use crate::util::background;
 use crate::workers::reclaim::{CHECK_INTERVAL, Reclaimer};
 use crate::workers::wal::LogMail;
 
@@ -100,6 +101,8 @@ impl Checkpointer {
     /// Runs until the inbox is closed and everything in it is done. No failure here is fatal: the
     /// log has it all.
     pub(crate) fn run(mut self) -> Result<(), Fatal> {
+        // Requests go first, but checkpoints must keep up with them.
+        background::lower_priority(5);
         self.show();
         let mut batch = Vec::new();
         while self

@@ -171,8 +171,8 @@ impl<'a> Fields<'a> {
         Ok(fields)
     }
 
-    /// Parses a form or query to its end, because Go reports a semicolon in preference to an earlier
-    /// bad escape.
+    /// Parses a form or query to its end, because Go reports a semicolon in preference to an
+    /// earlier bad escape.
     fn add(&mut self, source: &'a [u8]) -> Result<(), String> {
         let mut failure = None;
         let mut start = 0;
