@@ -18,6 +18,8 @@ use crate::transport::Transport;
 /// The longest sleep of the task. It stands in for a missing or very distant deadline.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
+const BATCHING_WAIT_MAX: Duration = Duration::from_millis(5);
+
 impl Driver {
     /// Blocks until the replica has shut down. Returns the transport, which may still hold the last
     /// messages and must be closed.
@@ -43,6 +45,8 @@ impl Driver {
             let inbox = &self.shared.inbox;
             if wait.is_zero() || inbox.len() > 0 {
                 yield_now().await;
+                // Other tasks can delay heartbeats just as a long round does.
+                self.shared.metrics.paused(self.clock.now().since(now));
             } else {
                 // Moving the timer later is unnecessary: an early round is harmless.
                 let at = Instant::now() + wait.min(SLEEP_MAX);
@@ -54,8 +58,11 @@ impl Driver {
                     Poll::Pending => timer.as_mut().poll(context),
                 })
                 .await;
-                // Sockets that became readable meanwhile add to the batch.
-                yield_now().await;
+                // Sockets that became readable meanwhile add to the batch. After a long wait, the
+                // member is idle or the scheduler's queue is long, and yielding only adds delay.
+                if self.clock.now().since(now) < BATCHING_WAIT_MAX {
+                    yield_now().await;
+                }
             }
             inbox.take(&mut batch);
         }

@@ -21,8 +21,8 @@ use rustls::server::Acceptor;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::SetOnce;
-use tokio::task::spawn_blocking;
+use tokio::sync::{Semaphore, SetOnce};
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -36,6 +36,10 @@ use refusal::Refusal;
 
 /// How long a client may take from its first byte to the end of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Places in the scheduler's queue for handshakes that are about to sign. A signature takes
+/// milliseconds, so a burst of clients would otherwise delay Raft heartbeats by seconds.
+static SIGNING_TURNS: Semaphore = Semaphore::const_new(16);
 
 /// How long one that was refused may take to hear so.
 const PARTING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -158,6 +162,10 @@ impl Tls {
         // An address is never named, so it is the one that was connected to.
         let asked = begun.client_hello().server_name().map(str::to_owned);
         let asked = asked.unwrap_or_else(|| here.to_string());
+        let turn = SIGNING_TURNS.acquire().await;
+        yield_now().await;
+        // The signature is made before the next suspension. Slow clients hold no turn.
+        drop(turn);
         let serving = self.files.current();
         let finishing = begun.into_stream(Arc::clone(&serving.config));
         let stream = match finishing.into_fallible().await {
