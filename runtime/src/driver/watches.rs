@@ -11,7 +11,7 @@ use quorate_core::store::{Event, Header};
 use quorate_core::{Duration, Instant, Revision, WatchId};
 use tokio::sync::mpsc;
 
-use crate::mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
+use crate::mailbox::watcher::{CREDIT_BYTES, Notice, WatchEnd, WatchItem, Watcher};
 use crate::mailbox::{Shared, Started};
 
 /// The pause after a delivery, for each watcher that it woke.
@@ -25,28 +25,34 @@ pub(crate) struct WatchStreams {
     shared: Arc<Shared>,
     open: HashMap<WatchId, Stream>,
     last: WatchId,
-    /// The watches that have queued items.
+    /// The watches that have queued items since the last paced delivery.
     waiting: Vec<WatchId>,
     paused_until: Instant,
 }
 
 /// A watch that core knows of.
 enum Stream {
-    /// Core has not said yet whether it stands.
-    Asked { credit: u32, started: Started },
-    /// It has started.
-    Standing(Outbox),
+    /// Core has not accepted or refused it yet.
+    Requested { credit: u32, started: Started },
+    /// Core has accepted it.
+    Started(Outbox),
 }
 
 /// The items on their way to one watcher, which its credit bounds.
 struct Outbox {
     queued: Vec<WatchItem>,
+    /// The credit that the queued events use.
+    used: u32,
+    credit: u32,
+    /// Whether the watch is listed in [`WatchStreams::waiting`].
+    is_waiting: bool,
     /// Has capacity for the credit, a progress report and the end.
     channel: mpsc::Sender<WatchItem>,
 }
 
 impl Outbox {
     fn deliver(&mut self, watch: WatchId) {
+        self.used = 0;
         for item in self.queued.drain(..) {
             if let Err(mpsc::error::TrySendError::Full(WatchItem::Event(_))) =
                 self.channel.try_send(item)
@@ -72,20 +78,25 @@ impl WatchStreams {
     pub(crate) fn add(&mut self, credit: u32, started: Started) -> WatchId {
         self.last = self.last.next();
         self.open
-            .insert(self.last, Stream::Asked { credit, started });
+            .insert(self.last, Stream::Requested { credit, started });
         self.last
     }
 
-    /// The watch stands.
+    /// Hands an accepted watch to its client.
     pub(crate) fn begin(&mut self, watch: WatchId, header: Header) {
-        let Some(Stream::Asked { credit, started }) = self.open.remove(&watch) else {
+        let Some(Stream::Requested { credit, started }) = self.open.remove(&watch) else {
             return;
         };
         let room = usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
         let (channel, receiver) = mpsc::channel(room.min(mpsc_max()));
-        let queued = Vec::new();
-        self.open
-            .insert(watch, Stream::Standing(Outbox { queued, channel }));
+        let outbox = Outbox {
+            queued: Vec::new(),
+            used: 0,
+            credit,
+            is_waiting: false,
+            channel,
+        };
+        self.open.insert(watch, Stream::Started(outbox));
         let watcher = Watcher::new(watch, receiver, Arc::clone(&self.shared), credit);
         // A client that is gone drops the watcher here, which then says so to the driver.
         let _ = started.send(Ok((header, watcher)));
@@ -93,24 +104,25 @@ impl WatchStreams {
 
     /// Queues an event, which all of `watches` share.
     pub(crate) fn notify(&mut self, watches: &[WatchId], event: Arc<Event>) {
+        let credits = event.credits(CREDIT_BYTES);
         let notice = Arc::new(Notice::new(event));
         for &watch in watches {
-            self.queue(watch, WatchItem::Event(Arc::clone(&notice)));
+            self.queue(watch, WatchItem::Event(Arc::clone(&notice)), credits);
         }
     }
 
     /// Queues the report that a watch has received all its events below `next`.
     pub(crate) fn mark(&mut self, watch: WatchId, next: Revision) {
-        self.queue(watch, WatchItem::Progress(next));
+        self.queue(watch, WatchItem::Progress(next), 0);
     }
 
     /// Ends a watch at once, after its queued items.
     pub(crate) fn end(&mut self, watch: WatchId, end: WatchEnd) {
         match self.open.remove(&watch) {
-            Some(Stream::Asked { started, .. }) => {
+            Some(Stream::Requested { started, .. }) => {
                 let _ = started.send(Err(end));
             }
-            Some(Stream::Standing(mut outbox)) => {
+            Some(Stream::Started(mut outbox)) => {
                 outbox.queued.push(WatchItem::End(end));
                 outbox.deliver(watch);
             }
@@ -130,7 +142,8 @@ impl WatchStreams {
             self.paused_until = now + pause;
         }
         for watch in self.waiting.drain(..) {
-            if let Some(Stream::Standing(outbox)) = self.open.get_mut(&watch) {
+            if let Some(Stream::Started(outbox)) = self.open.get_mut(&watch) {
+                outbox.is_waiting = false;
                 outbox.deliver(watch);
             }
         }
@@ -141,12 +154,17 @@ impl WatchStreams {
         (!self.waiting.is_empty()).then_some(self.paused_until)
     }
 
-    fn queue(&mut self, watch: WatchId, item: WatchItem) {
-        if let Some(Stream::Standing(outbox)) = self.open.get_mut(&watch) {
-            if outbox.queued.is_empty() {
-                self.waiting.push(watch);
-            }
-            outbox.queued.push(item);
+    fn queue(&mut self, watch: WatchId, item: WatchItem, credits: u32) {
+        let Some(Stream::Started(outbox)) = self.open.get_mut(&watch) else {
+            return;
+        };
+        outbox.queued.push(item);
+        outbox.used = outbox.used.saturating_add(credits);
+        // Waiting longer would exhaust the credit, and so limit the watcher's event rate.
+        if outbox.used >= outbox.credit.div_ceil(2) {
+            outbox.deliver(watch);
+        } else if !std::mem::replace(&mut outbox.is_waiting, true) {
+            self.waiting.push(watch);
         }
     }
 
