@@ -2,7 +2,7 @@
 //! `quorate-core`, where the simulator tests them; this crate performs the I/O.
 //!
 //! ```text
-//!   Node ── mail ──▶ inbox ──▶ driver thread, which owns the Replica
+//!   Node ── mail ──▶ inbox ──▶ driver (a thread or a task), which owns the Replica
 //!    ▲                ▲            │ Persist, TrimLog   │ Checkpoint        │ ReadHistory
 //!    │ oneshot,       │            ▼                    ▼                   ▼
 //!    └ channels       └──────── log thread ───── checkpoint thread ── history thread
@@ -12,7 +12,7 @@
 //! [`start`] starts a member, [`Node`] sends it requests, and [`Running`] stops it.
 //!
 //! Invariants:
-//! - Only the driver thread touches the replica. Every event reaches it through its inbox. Client
+//! - Only the driver touches the replica. Every event reaches it through its inbox. Client
 //!   requests are bounded ([`Options::inbox_max`]); disk completions are never refused.
 //! - Clients receive only responses that core produced, and core responds only after `Persisted`.
 //! - A failed WAL write or sync is never retried: the member stops ([`Fatal`]).

@@ -350,13 +350,12 @@ fn run(
 
 /// Spawns the driver on `runtime` and waits for it.
 fn run_as_task(driver: Driver, runtime: &Handle) -> Result<Option<Transport>, Fatal> {
-    let joined = runtime.block_on(runtime.spawn(driver.run()));
-    joined.unwrap_or_else(|error| {
-        Err(Fatal::Panic {
-            thread: "driver",
-            message: error.to_string(),
-        })
-    })
+    match runtime.block_on(runtime.spawn(driver.run())) {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => panic::resume_unwind(error.into_panic()),
+        // The runtime was shut down first, as after a signal during startup.
+        Err(_) => Ok(None),
+    }
 }
 
 /// Lets the last messages leave, and closes the connections.

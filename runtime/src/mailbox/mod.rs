@@ -1,4 +1,4 @@
-//! Messages to the driver thread and the queues that carry them.
+//! Messages to the driver and the queues that carry them.
 //!
 //! Workers and client handles depend on this module, so they need not import the driver.
 

@@ -1,4 +1,4 @@
-//! v3 requests through a [`Node`]. Large reads are evaluated here, off the driver thread.
+//! v3 requests through a [`Node`]. Large reads are evaluated here, outside the driver.
 
 use std::sync::Arc;
 use std::time::Duration;

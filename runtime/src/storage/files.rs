@@ -147,6 +147,11 @@ impl Directory {
         self.prefill.as_ref().is_some_and(|it| !it.is_finished())
     }
 
+    /// Frees the disk space of a file that was filled ahead.
+    pub(crate) fn discard_prefill(&mut self) {
+        self.prefill = None;
+    }
+
     /// Replaces the file `name` atomically and durably. Each piece is synced on its own, so that
     /// the WAL's syncs never queue behind a large one.
     pub(crate) fn replace(
@@ -376,7 +381,7 @@ mod tests {
         assert_eq!(files.len("segment"), Ok(BYTES));
 
         files.prefill(BYTES);
-        drop(files);
+        files.discard_prefill();
         assert!(!scratch.path().join(PREFILLED).exists());
     }
 

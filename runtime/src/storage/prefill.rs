@@ -65,8 +65,8 @@ impl Drop for Prefill {
     }
 }
 
-/// Appends zeros. Unlike with `fallocate`, overwriting them changes no metadata, so it syncs about a
-/// third faster and cannot run out of space, except on a copy-on-write file system.
+/// Appends zeros. Unlike with `fallocate`, overwriting them changes no metadata, so it syncs about
+/// a third faster and cannot run out of space, except on a copy-on-write file system.
 pub(super) fn write_zeros(file: &mut File, mut bytes: u64) -> io::Result<()> {
     while bytes > 0 {
         let piece = usize::try_from(bytes).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES));

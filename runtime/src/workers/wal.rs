@@ -190,6 +190,7 @@ impl WalWriter {
         if !mem::replace(&mut self.full, true) {
             error!("disk is full: refusing writes, still serving reads");
             self.reserve.release();
+            self.log.files_mut().discard_prefill();
             self.driver.metrics.log.full.set(1);
             self.tell(Input::DiskFull(true));
         }

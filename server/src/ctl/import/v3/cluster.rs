@@ -165,7 +165,8 @@ impl Cluster {
             }
             "not capable" => "; upgrade all members and let the cluster format advance",
             _ if status.code() == Code::Unimplemented => {
-                "; --from-v3 needs a client URL of etcd 3.3 or later, and --endpoints one of quorate"
+                "; --from-v3 needs a client URL of etcd 3.3 or later, and --endpoints one of \
+                 quorate"
             }
             _ => "",
         };
