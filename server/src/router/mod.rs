@@ -271,11 +271,11 @@ impl Handler for Router {
                 return v3::refuse_unavailable(&head);
             }
             if let Some(Opened::Member { v3: Some(api), .. }) = self.backend.get() {
-                // Boxed, so that the future of a v2 request stays small.
                 return Box::pin(v3::respond(api, head, body, connection)).await;
             }
         }
-        self.respond(Request::from_parts(head, body)).await
+        // Both futures are boxed, because spawning an HTTP/2 stream copies this one several times.
+        Box::pin(self.respond(Request::from_parts(head, body))).await
     }
 
     /// A client that disconnects while it waits for a v3 lock must leave the queue.
