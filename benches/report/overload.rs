@@ -3,7 +3,7 @@
 use std::io;
 
 use hdrhistogram::Histogram;
-use quorate::load::{Api, Workload};
+use quorate::load::{Api, Plan, Workload};
 use quorate_benches::server::Server;
 
 use crate::contender::Contender;
@@ -11,8 +11,15 @@ use crate::page::{count, number, table};
 use crate::settings::Settings;
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
+    // Small values saturate the leader's CPU, and large ones the disks and replication.
+    let small = settings.plan(Workload::Put, 256);
+    let mut large = settings.plan(Workload::Put, 256);
+    (large.value_bytes, large.keys) = (64 << 10, 100);
+    Ok([ramp(settings, small)?, ramp(settings, large)?].join("\n\n"))
+}
+
+fn ramp(settings: &Settings, mut plan: Plan) -> io::Result<String> {
     let quorate = Contender::quorate(settings, 3)?;
-    let mut plan = settings.plan(Workload::Put, 256);
     plan.duration *= settings.rounds;
     quorate.fill(Api::V2, &plan)?;
     let sustainable = quorate.measure(Api::V2, &plan)?.rate;
@@ -60,8 +67,10 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let heading = "Offered | Succeeded | Of peak | p99 of successes | Refused | p99 of refusals | \
                    Not sent | No response | Peak memory | Elections";
     Ok(format!(
-        "{}\n1× is {} k/s. Each row is one run of {:?} over {} connections.",
+        "{}\nValues have {} bytes, and 1× is {} k/s. Each row is one run of {:?} over {} \
+         connections.",
         table(heading, &rows),
+        count(plan.value_bytes as u64),
         number(sustainable / 1e3),
         plan.duration,
         count(plan.clients as u64),
