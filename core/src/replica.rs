@@ -627,6 +627,7 @@ impl Replica {
     /// What the clock has made due.
     fn tick(&mut self, now: Instant) {
         self.raft.tick(now);
+        self.throttle_by_checkpoints();
         self.maybe_activate(now);
         self.reserve_first_indexes(now);
         self.maybe_close(now);

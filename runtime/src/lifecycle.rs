@@ -301,7 +301,7 @@ fn run(
             let mut replica =
                 Replica::with_cluster(options.core.clone(), start.opening, cluster, clock.now());
             shared.membership.store(Arc::clone(replica.membership()));
-            replica.set_policy(policy(extended, options.reserve_bytes));
+            replica.set_policy(policy(options, extended));
             let inbox = Arc::clone(&shared.inbox);
             let snapshots = Snapshots::new(incoming, inbox, runtime.clone());
             let driver = Driver::new(

@@ -86,6 +86,8 @@ pub struct Raft {
     delivered: Index,
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
+    /// Checkpoints are too far behind to take more data.
+    is_throttled: bool,
     applied: LogId,
     /// After damage: the highest index the log had held, until it is on disk through there again.
     held: Option<Index>,
@@ -239,6 +241,9 @@ impl Raft {
         }
         // A leaving leader still appends the empty entries that a peer under repair needs.
         if leadership.transfer.is_some() || self.is_leaving() && payload != Payload::Empty {
+            return Err(RequestError::Busy);
+        }
+        if self.is_throttled && payload.is_refused_when_full() {
             return Err(RequestError::Busy);
         }
         let entry = self.next_entry(now, payload);
@@ -399,6 +404,11 @@ impl Raft {
         deadlines.min()
     }
 
+    /// Sets whether this member must stop its log from growing for a while.
+    pub(crate) const fn set_throttled(&mut self, is_throttled: bool) {
+        self.is_throttled = is_throttled;
+    }
+
     /// Takes back the entries that were delivered but not applied, until delivery is resumed.
     pub(crate) const fn pause_delivery(&mut self) {
         self.delivered = self.applied.index;
@@ -434,6 +444,9 @@ impl Raft {
         let persisted = self.durability.persisted();
         let through = if self.disk_full {
             self.through_on_full_disk(persisted)
+        } else if self.is_throttled && !self.is_leader() {
+            // The leader sends no further batch until this one is acknowledged.
+            persisted
         } else {
             self.log.last().index
         };

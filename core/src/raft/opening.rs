@@ -111,6 +111,7 @@ impl Raft {
             committed: opening.applied.index,
             delivered: opening.applied.index,
             delivery_paused: false,
+            is_throttled: false,
             applied: opening.applied,
             held: opening.held.filter(|&held| held > persisted),
             trimming: Trimming::default(),

@@ -124,6 +124,12 @@ impl Schedule {
         self.in_flight.is_some()
     }
 
+    /// The applied bytes that no durable checkpoint holds, while one is in flight; otherwise zero.
+    pub(super) fn backlog(&self) -> usize {
+        let in_flight = self.in_flight.as_ref();
+        in_flight.map_or(0, |taken| taken.bytes.saturating_add(self.bytes))
+    }
+
     /// Whether the last one failed and none has succeeded since.
     pub(super) const fn is_failing(&self) -> bool {
         self.failures > 0

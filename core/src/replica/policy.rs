@@ -38,6 +38,9 @@ pub struct Policy {
     /// A follower whose disk becomes full writes this many more bytes of new data, to reach the
     /// deletes behind them. The driver must have reserved the space.
     pub full_disk_allowance: usize,
+    /// While a checkpoint is being written, at most about this many bytes of log are applied beyond
+    /// the previous one. Then a leader refuses new data, and a follower stops acknowledging.
+    pub checkpoint_backlog_max: Option<usize>,
 }
 
 impl Replica {
@@ -85,6 +88,13 @@ impl Replica {
         self.schedule.set_disk_pressure(is_short);
         self.raft
             .set_log_bytes_max(self.config.log_bytes_max / divisor);
+    }
+
+    /// Slows down writes that outrun checkpoints, because they stay in memory until one holds them.
+    pub(super) fn throttle_by_checkpoints(&mut self) {
+        let limit = self.policy.checkpoint_backlog_max;
+        let is_exceeded = limit.is_some_and(|limit| self.schedule.backlog() > limit);
+        self.raft.set_throttled(is_exceeded);
     }
 
     /// Checks a write against the quota, and reserves its growth until it is answered.

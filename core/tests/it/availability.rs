@@ -190,3 +190,42 @@ fn followers_keep_only_the_log_that_some_member_lacks() {
     assert_eq!(retained(&mut cluster), 0);
     assert_eq!(cluster.snapshots, 0);
 }
+
+#[test]
+fn writes_do_not_outrun_a_slow_checkpoint() {
+    let config = Config {
+        checkpoint_bytes: LARGE,
+        ..Config::default()
+    };
+    let mut cluster = ReplicaSet::with(3, ClusterFormat::LATEST, config, &Store::new());
+    let [leader, follower, _] = cluster.roles();
+    let mut policy = Policy::default();
+    policy.checkpoint_backlog_max = Some(LARGE * 5 / 2);
+    let applied = |cluster: &mut ReplicaSet, id| {
+        cluster.run(Duration::from_millis(200));
+        cluster.replica(id).store().applied().index.0
+    };
+
+    cluster.replica(follower).set_policy(policy.clone());
+    cluster.node(follower).slow_checkpoints = Some(Vec::new());
+    let start = applied(&mut cluster, follower);
+    for _ in 0..10 {
+        cluster.write(leader, large_write()).unwrap();
+    }
+    assert!(applied(&mut cluster, follower) <= start + 4);
+    cluster.finish_checkpoints(follower);
+    assert_eq!(applied(&mut cluster, follower), start + 10);
+
+    cluster.replica(leader).set_policy(policy);
+    cluster.node(leader).slow_checkpoints = Some(Vec::new());
+    for _ in 0..3 {
+        cluster.write(leader, large_write()).unwrap();
+    }
+    assert_eq!(
+        cluster.write(leader, large_write()),
+        Err(RequestError::Busy)
+    );
+    cluster.finish_checkpoints(leader);
+    cluster.exchange();
+    cluster.write(leader, large_write()).unwrap();
+}

@@ -19,6 +19,8 @@ pub(crate) struct Node {
     pub(crate) options: ClusterOptions,
     /// What survives a crash.
     pub(crate) saved: Opening,
+    /// While this is set, checkpoints are left here unfinished.
+    pub(crate) slow_checkpoints: Option<Vec<Output>>,
     disk: DiskId,
     tables: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -248,7 +250,17 @@ impl ReplicaSet {
         panic!("timed out");
     }
 
+    pub(crate) fn finish_checkpoints(&mut self, id: NodeId) {
+        for output in self.node(id).slow_checkpoints.take().unwrap_or_default() {
+            self.perform(id, output);
+        }
+    }
+
     fn perform(&mut self, id: NodeId, output: Output) {
+        if let (Output::Checkpoint(_), Some(slow)) = (&output, &mut self.node(id).slow_checkpoints)
+        {
+            return slow.push(output);
+        }
         match output {
             Output::Persist(write) => {
                 if let Some(last) = write.install {
@@ -342,6 +354,7 @@ impl ReplicaSet {
                 held: None,
                 seed: 0,
             },
+            slow_checkpoints: None,
             disk,
             tables: store.encode().collect(),
         })

@@ -8,7 +8,7 @@ use quorate_core::{Policy, RequestError};
 use tracing::warn;
 
 use super::Driver;
-use crate::config::ExtendedOptions;
+use crate::config::{ExtendedOptions, Options};
 use crate::mailbox::watcher::CREDIT_BYTES;
 use crate::metrics::gauge;
 
@@ -21,16 +21,21 @@ pub(super) const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// WAL, the tables and history, and votes, deletes and compaction need the remaining space.
 const RESERVE_DIVISOR: u64 = 8;
 
-pub(crate) fn policy(options: &ExtendedOptions, reserve_bytes: u64) -> Policy {
+/// The log that may wait for a checkpoint: this much, or four checkpoints' worth if that is more.
+const CHECKPOINT_BACKLOG_BYTES: usize = 256 << 20;
+
+pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
     let mut policy = Policy::default();
-    policy.quota_bytes = options.quota_bytes;
-    policy.auto_compaction = options.auto_compaction;
-    policy.reserve_first_indexes = options.reserve_first_indexes;
+    policy.quota_bytes = extended.quota_bytes;
+    policy.auto_compaction = extended.auto_compaction;
+    policy.reserve_first_indexes = extended.reserve_first_indexes;
     policy.removal_step = REMOVAL_STEP;
     policy.watch_credit_bytes = CREDIT_BYTES;
     policy.lazy_listings = true;
     policy.full_disk_allowance =
-        usize::try_from(reserve_bytes / RESERVE_DIVISOR).unwrap_or(usize::MAX);
+        usize::try_from(options.reserve_bytes / RESERVE_DIVISOR).unwrap_or(usize::MAX);
+    let backlog = options.core.checkpoint_bytes.saturating_mul(4);
+    policy.checkpoint_backlog_max = Some(backlog.max(CHECKPOINT_BACKLOG_BYTES));
     policy
 }
 
