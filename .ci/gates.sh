@@ -44,9 +44,10 @@ gate_released_api() {
     mkdir "$scratch/released"
     cp -a Cargo.* README.md core runtime server sim "$scratch/released"
     git archive "$release" benches fuzz | tar -xm -C "$scratch/released"
-    # Three matches on the append-only MessageBody and Payload need a wildcard arm.
+    # Four matches on the append-only MessageBody, Payload and Operation need a wildcard arm.
     sed -i -e '88a _ => {}' -e '132a _ => payload.clone(),' "$scratch/released/fuzz/src/raft/forge.rs"
     sed -i '405a _ => {}' "$scratch/released/fuzz/src/raft/member.rs"
+    sed -i '61a _ => {}' "$scratch/released/fuzz/src/numbers.rs"
     cargo check --manifest-path "$scratch/released/Cargo.toml" --target-dir target \
         -p quorate-benches -p quorate-fuzz --all-targets
 }
