@@ -55,7 +55,9 @@ impl Store {
         }
         if let Operation::Append(append) = &command.operation {
             let value = append.value.as_ref().map_or(0, |value| value.len());
-            let child = (append.directory.len() + value) as u64 + APPENDED_NAME_BYTES;
+            // The appended name includes its slash, which is all of the root's path.
+            let parent = append.directory.len() - usize::from(append.directory.is_root());
+            let child = (parent + value) as u64 + APPENDED_NAME_BYTES;
             return self.missing_bytes(&append.directory) + child + NODE_OVERHEAD;
         }
         if let Operation::V3(call) = &command.operation {
