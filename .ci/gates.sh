@@ -66,8 +66,11 @@ gate_determinism() {
     cargo test --locked --test seeds -- --ignored
 }
 
+# The seeds change with the committed core and simulator, so a local run predicts CI's.
 gate_sweep() {
-    local seeds=${QUORATE_SEEDS:-2000} base=${QUORATE_SEED_BASE:-$SRANDOM}
+    local seeds=${QUORATE_SEEDS:-2000} trees base
+    trees=$(git rev-parse HEAD:core HEAD:sim | cksum)
+    base=${QUORATE_SEED_BASE:-${trees%% *}}
     echo "$seeds seeds from $base"
     cargo run --profile ci --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
 }
