@@ -12,7 +12,7 @@ const COMPRESSED: [&[u8]; 5] = [
 /// The magic number of a bbolt database, which follows the first page header.
 const BOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
 
-/// What to do with a file that begins with `start`, if it is a known kind of binary file.
+/// Advice for the user if `start` is the beginning of a known kind of binary file.
 pub(crate) fn advice(start: &[u8]) -> Option<&'static str> {
     if start.starts_with(b"quorate backup\n") {
         Some("this is a backup; restore it with `quoratectl snapshot restore`")
