@@ -4,6 +4,7 @@
 //! watch history and the results kept for retried requests.
 
 mod export;
+mod recovery;
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -12,6 +13,8 @@ use alloc::vec::Vec;
 use core::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
+
+pub use recovery::safe_index;
 
 use super::cluster::ClusterRow;
 use super::key::Key;

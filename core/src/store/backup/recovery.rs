@@ -1,0 +1,151 @@
+//! Recovery without a quorum: the state in one member's log, and the index to continue at.
+//!
+//! A member does not store its commit index, and learns of commits later than the leader's clients
+//! do. Any entry in its log may therefore have been acknowledged, so recovery applies them all.
+
+use alloc::sync::Arc;
+
+use super::Record;
+use crate::codec;
+use crate::ids::Index;
+use crate::raft::{Entry, Payload};
+use crate::store::ledger::Ledger;
+use crate::store::{Auth, AuthEdit, Operation, Store};
+use crate::time::Duration;
+
+/// The least distance between a recovered state's index and the new cluster's.
+const BUMP_MIN: u64 = 1_000_000_000;
+
+/// More writes than a cluster sustains: 100,000 per second.
+const INDEXES_PER_MILLISECOND: u128 = 100;
+
+/// 2026-01-01 in Unix time. A recent origin keeps indexes within the 14 digits that Lua prints.
+const EPOCH: Duration = Duration::from_secs(1_767_225_600);
+
+/// An index that neither the cluster that was at `index` at the time `then`, nor an earlier
+/// recovery of that state, can have reached by `now`. Both times are Unix times.
+#[must_use]
+pub fn safe_index(index: u64, then: Duration, now: Duration) -> u64 {
+    let since = |start| {
+        let indexes = now.saturating_sub(start).as_millis() * INDEXES_PER_MILLISECOND;
+        u64::try_from(indexes).unwrap_or(u64::MAX)
+    };
+    let bump = since(then.max(EPOCH)).saturating_add(BUMP_MIN);
+    index.saturating_add(bump).max(since(EPOCH))
+}
+
+impl Store {
+    /// Applies the entries of a log that follow the last applied one, whether or not they are
+    /// committed. The result must not rejoin its cluster.
+    pub fn replay_log<'a>(&mut self, log: impl IntoIterator<Item = &'a Entry>) {
+        self.defer_removals(None);
+        self.finish_backlog();
+        for entry in log {
+            if entry.id.index > self.applied.index {
+                self.replay(entry);
+            }
+        }
+    }
+
+    /// Moves the v2 index and the v3 revision beyond all that the cluster can have issued since
+    /// this member last wrote its log, and clears the history. A resumed watch then fails instead
+    /// of missing events, and fencing tokens stay unique. Both times are Unix times.
+    pub fn skip_lost_writes(&mut self, last_write: Duration, now: Duration) {
+        self.advance_restored(safe_index(self.revision.0, last_write, now));
+    }
+}
+
+impl Auth {
+    /// The users and roles after the unapplied entries of a log. It takes less work than
+    /// [`Store::replay_log`], so it suits requests that are not yet authenticated.
+    #[must_use]
+    pub fn after_log<'a>(self: &Arc<Self>, log: impl IntoIterator<Item = &'a Entry>) -> Arc<Self> {
+        let mut auth = Arc::clone(self);
+        for entry in log {
+            if let Payload::Command(command) = &entry.payload
+                && let Operation::Authorize(edits) = &command.operation
+                && command.admitted.is_none_or(|at| at == auth.changed())
+            {
+                auth.change(&mut Ledger::default(), edits, entry.id.index);
+            }
+        }
+        auth
+    }
+
+    /// A copy with `edits` applied. It belongs to no log position, so it cannot admit a command.
+    #[must_use]
+    pub fn edited(self: &Arc<Self>, edits: &[AuthEdit]) -> Arc<Self> {
+        let mut auth = Arc::clone(self);
+        auth.change(&mut Ledger::default(), edits, Index(u64::MAX));
+        auth
+    }
+}
+
+impl Record {
+    /// The edit that recreates this record, if it concerns users or roles.
+    #[must_use]
+    pub fn to_auth_edit(&self) -> Option<AuthEdit> {
+        match self {
+            Self::AuthEnabled => Some(AuthEdit::Enabled(true)),
+            Self::User(name, user) => Some(AuthEdit::User(name.clone(), Some(user.clone()))),
+            Self::Role(name, role) => Some(AuthEdit::Role(name.clone(), Some(role.clone()))),
+            Self::AuthRow(_, content) => codec::take(content).ok(),
+            Self::Key { .. }
+            | Self::Directory { .. }
+            | Self::Revision(_)
+            | Self::Kv { .. }
+            | Self::TransientDirectory(_)
+            | Self::Lease { .. } => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use super::*;
+    use crate::ids::{LogId, Term};
+    use crate::store::{Command, User};
+    use crate::time::ClusterTime;
+
+    #[test]
+    fn the_safe_index_exceeds_lost_writes_and_earlier_recoveries() {
+        let at = |seconds| EPOCH + Duration::from_secs(seconds);
+        for index in [0, 5_000, 1 << 45] {
+            let first = safe_index(index, at(100_000), at(100_060));
+            assert!(first >= index + BUMP_MIN + 60 * 100_000);
+            assert!(safe_index(index, at(100_000), at(100_070)) >= first + 10 * 100_000);
+            // A clock that was reset still gives the minimum.
+            assert_eq!(safe_index(index, at(9), Duration::ZERO), index + BUMP_MIN);
+        }
+    }
+
+    #[test]
+    fn the_users_after_a_log_are_those_of_a_full_replay() {
+        let entry = |index, admitted, edit| Entry {
+            id: LogId {
+                term: Term(1),
+                index: Index(index),
+            },
+            stamp: ClusterTime::ZERO,
+            payload: Payload::Command(Arc::new(Command {
+                client: None,
+                admitted: Some(Index(admitted)),
+                operation: Operation::Authorize(vec![edit]),
+            })),
+        };
+        let log = [
+            entry(1, 0, AuthEdit::User("root".into(), Some(User::default()))),
+            entry(2, 1, AuthEdit::Enabled(true)),
+            // Admitted before authentication was enabled, and so refused.
+            entry(3, 1, AuthEdit::Enabled(false)),
+        ];
+        let mut store = Store::new();
+        store.replay_log(&log[..1]);
+        let predicted = store.auth().after_log(&log[1..]);
+        store.replay_log(&log);
+        assert!(predicted.is_enabled());
+        assert_eq!(predicted, *store.auth());
+    }
+}
