@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_core::store::backup::INDEX_MAX;
-use quorate_core::store::{Path, Value};
+use quorate_core::store::{Path, Role, Value};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,19 @@ pub struct Entry {
     pub ttl: Option<u64>,
 }
 
+/// How the cluster that an export came from restricted clients without credentials.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Protection {
+    /// The cluster's ID in hexadecimal.
+    pub cluster_id: String,
+    /// Whether it required a client certificate.
+    pub client_certificate: bool,
+    /// The patterns of guests, or `None` if they could read and write every key.
+    pub guest: Option<Role>,
+}
+
 /// An export has `nodes`, and a listing has `action` and `node`. etcdctl adds `prevNode`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a \"nodes\" list")]
@@ -35,6 +48,7 @@ struct Document {
     _previous: Option<IgnoredAny>,
     node: Option<Node>,
     nodes: Option<Vec<Node>>,
+    protection: Option<Protection>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -52,7 +66,7 @@ struct Node {
     #[serde(skip_serializing_if = "Option::is_none")]
     dir: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<i64>,
+    ttl: Option<serde_json::Value>,
     #[serde(skip_serializing)]
     nodes: Option<Vec<Self>>,
     #[serde(skip_serializing)]
@@ -67,7 +81,19 @@ struct Node {
 ///
 /// # Errors
 /// Writing failed.
-pub fn write(tree: &Tree, mut out: impl Write) -> io::Result<()> {
+pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
+    write_protected(tree, None, out)
+}
+
+/// Like [`write()`], and records how the keys were protected.
+///
+/// # Errors
+/// Writing failed.
+pub fn write_protected(
+    tree: &Tree,
+    protection: Option<&Protection>,
+    mut out: impl Write,
+) -> io::Result<()> {
     let text_or_base64 = |bytes: &[u8]| match str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(STANDARD.encode(bytes))),
@@ -86,13 +112,18 @@ pub fn write(tree: &Tree, mut out: impl Write) -> io::Result<()> {
             value,
             value_base64,
             dir: entry.value.is_none().then_some(true),
-            ttl: entry.ttl.map(|ttl| ttl.try_into().unwrap_or(i64::MAX)),
+            ttl: entry.ttl.map(|ttl| ttl.min(i64::MAX.unsigned_abs()).into()),
             ..Node::default()
         };
         write!(out, "{}\n  ", if position == 0 { "" } else { "," })?;
         serde_json::to_writer(&mut out, &node)?;
     }
-    out.write_all(b"\n]}\n")?;
+    out.write_all(b"\n]")?;
+    if let Some(protection) = protection {
+        out.write_all(b",\n\"protection\": ")?;
+        serde_json::to_writer(&mut out, protection)?;
+    }
+    out.write_all(b"}\n")?;
     out.flush()
 }
 
@@ -101,6 +132,14 @@ pub fn write(tree: &Tree, mut out: impl Write) -> io::Result<()> {
 /// # Errors
 /// A message that names the position or the key at fault.
 pub fn parse(file: &[u8]) -> Result<Tree, String> {
+    parse_protected(file).map(|(tree, _)| tree)
+}
+
+/// Like [`parse`], and returns how the keys were protected.
+///
+/// # Errors
+/// A message that names the position or the key at fault.
+pub fn parse_protected(file: &[u8]) -> Result<(Tree, Option<Protection>), String> {
     let document: Document = json::parse(&to_utf8(file)?).map_err(|error| error.to_string())?;
     let mut pending = match (document.node, document.nodes) {
         (Some(node), None) => vec![node],
@@ -121,7 +160,7 @@ pub fn parse(file: &[u8]) -> Result<Tree, String> {
             return Err(format!("{key} is a key, so it cannot contain {path}"));
         }
     }
-    Ok(tree)
+    Ok((tree, document.protection))
 }
 
 impl Node {
@@ -136,10 +175,19 @@ impl Node {
             (Some(value), None | Some(false)) => Some(value.into()),
             _ => return Err(format!("{path} needs either \"value\" or \"dir\": true")),
         };
+        let is_blank =
+            |ttl: &serde_json::Value| ttl.as_str().is_some_and(|it| it.trim().is_empty());
+        let ttl = self.ttl.filter(|ttl| !is_blank(ttl)).map(|ttl| {
+            json::whole_number(&ttl).ok_or_else(|| {
+                let ttl = ttl.to_string();
+                format!("{path} has the \"ttl\" {ttl:.50}; write whole seconds, such as 3600")
+            })
+        });
+        let ttl = ttl.transpose()?;
         // Between a deadline and the removal, etcd lists an expiration with no or a negative TTL.
         let ttl = match self.expiration {
-            Some(_) => Some(self.ttl.unwrap_or(0).max(0)),
-            None => self.ttl,
+            Some(_) => Some(ttl.unwrap_or(0).max(0)),
+            None => ttl,
         };
         let ttl = ttl.map(u64::try_from).transpose();
         let ttl = ttl.map_err(|_| format!("{path} has a negative \"ttl\""))?;

@@ -131,6 +131,10 @@ impl Client {
         !url.starts_with("https:") && self.seeds.iter().all(|seed| seed.starts_with("https:"))
     }
 
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
     pub(crate) fn seeds(&self) -> &[String] {
         &self.seeds
     }

@@ -22,6 +22,7 @@ mod lock;
 mod member;
 mod options;
 mod output;
+mod policy;
 mod request;
 mod signals;
 mod snapshot;

@@ -6,8 +6,8 @@ use http::Method;
 use quorate::backup::format::Reader;
 use quorate::backup::tree::{self, Entry, Tree};
 use quorate::client::etcd_index;
-use quorate_core::store::Path;
 use quorate_core::store::backup::Record;
+use quorate_core::store::{AuthEdit, Path};
 
 use crate::client::{Client, Request};
 use crate::error::{Error, KEY_NOT_FOUND, Result};
@@ -71,6 +71,8 @@ pub(crate) struct Complete {
     pub(crate) index: u64,
     /// The number of keys in the subtrees that only v3 can see, and that `nodes` therefore lacks.
     pub(crate) v3_only: u64,
+    /// The users and roles.
+    pub(crate) auth: Vec<AuthEdit>,
 }
 
 /// Whether a v3 key belongs to the subtree at `root`. Every key belongs to `/`.
@@ -90,9 +92,10 @@ pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Opt
     let read = download.process(move |body| {
         let reader = Reader::new(body)?;
         let header = reader.header();
-        let (mut nodes, mut v3_only) = (Tree::new(), 0);
+        let (mut nodes, mut v3_only, mut auth) = (Tree::new(), 0, Vec::new());
         for record in output::count_progress("Reading", Some(header.keys)).wrap_iter(reader) {
             let record = record?;
+            auth.extend(record.to_auth_edit());
             if let Some(node) = record.node()
                 && roots.iter().any(|root| contains(root, &node.path))
             {
@@ -114,6 +117,7 @@ pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Opt
             nodes,
             index: header.index,
             v3_only,
+            auth,
         }))
     });
     read.await

@@ -7,6 +7,18 @@ use super::call::Call;
 use super::execute::execute;
 use crate::proto as pb;
 
+/// More than the revisions, version and lease that accompany one key.
+const METADATA_BYTES: usize = 128;
+
+/// How far a request may exceed `--max-request-bytes`, so that every value that a put can store
+/// can also be imported.
+pub(super) fn extra_bytes(call: &Call) -> usize {
+    match call.head.uri.path() {
+        "/quoratepb.Migration/Import" => METADATA_BYTES,
+        _ => 0,
+    }
+}
+
 pub(super) async fn import(
     call: &Call,
     request: pb::ImportRequest,

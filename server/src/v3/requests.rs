@@ -11,7 +11,7 @@ use quorate_core::RequestError;
 use tonic::Status;
 
 use super::call::{Call, Format, INLINE_BYTES_MAX, Messages};
-use super::{error, grpc, json};
+use super::{error, grpc, import, json};
 use crate::http::RequestBody;
 use crate::http::body_reader::BodyError;
 use crate::http::budget::Charge;
@@ -45,7 +45,7 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
     if message.len() > limit {
         return Err(error::oversized(Some(message.len()), limit));
     }
-    if message.len() > call.app().value_bytes_max {
+    if message.len() > call.app().value_bytes_max + import::extra_bytes(call) {
         return Err(error::invalid("request is too large"));
     }
     Ok(message)

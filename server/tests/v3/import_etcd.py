@@ -101,16 +101,20 @@ def tls_and_authentication(server):
     with Cluster("etcd", 1, flags) as etcd, Cluster(server, 1) as quorate:
         put(etcd, ["a", "b"], etcd.call("lease/grant", TTL=600)["ID"])
         expected = contents(etcd)
-        etcd.enable_auth("secret")
         tls = [f"--from-{name}-file={files}/{name}" for name in ("ca", "cert", "key")]
+        result = run_import(quorate, url, *tls, succeeds=False)
+        assert "require client certificates" in result.stderr, result
+        etcd.enable_auth("secret")
         for flags, message in [
             ([*tls[1:], "--total-timeout=100ms"], "certificate"),
             (tls, "permission denied"),
             ([*tls, "--from-username=root:wrong"], "invalid user ID or password"),
+            ([*tls, "--from-username=root:secret"], "would widen access"),
         ]:
             result = run_import(quorate, url, *flags, succeeds=False)
             assert message in result.stderr, result
-        run_import(quorate, url, *tls, "--from-username=root", input="secret\n")
+        flags = [*tls, "--from-username=root", "--allow-wider-access"]
+        run_import(quorate, url, *flags, input="secret\n")
         equal(contents(quorate), expected)
 
 

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::interval;
 
+use super::access::{AccessCheck, values};
 use super::plan::Plan;
 use super::source::{Source, is_visible};
 use super::target::Target;
@@ -37,6 +38,10 @@ pub(super) struct Mirror<'a> {
     pub(super) copied: Tree,
     /// The source's index at the last listing of each root.
     pub(super) indexes: Vec<u64>,
+    /// False with `--allow-wider-access`.
+    pub(super) checks_access: bool,
+    /// `None` while the source restricts nothing.
+    pub(super) access: Option<AccessCheck>,
 }
 
 impl Mirror<'_> {
@@ -67,9 +72,24 @@ impl Mirror<'_> {
     }
 
     async fn reconcile(&mut self, (nodes, indexes): (Tree, Vec<u64>)) -> Result<()> {
+        self.read_rules().await?;
+        if let Some(access) = &self.access {
+            access.check(values(&nodes))?;
+        }
         let plan = Plan::new(&self.copied, &nodes, true, self.target.clock.now());
         (self.copied, self.indexes) = (nodes, indexes);
         self.target.apply(plan).await
+    }
+
+    /// Reads the rules of both clusters again. During an outage, the previous ones stay in force.
+    async fn read_rules(&mut self) -> Result<()> {
+        if self.checks_access {
+            match self.source.access_check(&self.target.client).await {
+                Err(error) if error.is_transient() => errln!("Warning: {error}"),
+                access => self.access = access?,
+            }
+        }
+        Ok(())
     }
 
     /// Applies events. Returns true when a new listing is needed, and false on a signal.
@@ -94,6 +114,10 @@ impl Mirror<'_> {
             let is_in_step = tokio::select! {
                 _ = signals.recv() => return Ok(false),
                 _ = ttl_check.tick() => {
+                    // This is cheap as long as the source has no authentication.
+                    if self.access.is_none() {
+                        self.read_rules().await?;
+                    }
                     let soon = self.target.clock.now() + TTL_GRACE.as_secs() / 2;
                     self.copied.values().all(|entry| entry.ttl.is_none_or(|due| due > soon))
                 }
@@ -138,6 +162,9 @@ impl Mirror<'_> {
             }
             plan.deletes.insert(path);
         } else {
+            if let Some(access) = self.access.as_ref().filter(|_| !node.dir) {
+                access.check([&*path])?;
+            }
             let mut entry = Entry {
                 value: (!node.dir).then(|| node.value.as_str().into()),
                 ttl: node

@@ -1,5 +1,6 @@
 //! `import`: brings in keys from a JSON file, a running etcd or etcd's data directory.
 
+mod access;
 mod data_dir;
 mod follow;
 mod plan;
@@ -11,6 +12,7 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use access::{AccessCheck, unchanged, values};
 use clap::{ArgGroup, Args};
 use follow::{Mirror, TTL_GRACE};
 use plan::{Clock, Plan};
@@ -25,6 +27,7 @@ use crate::error::{Error, Result};
 use crate::file_kind;
 use crate::options::Options;
 use crate::output::{self, errln, outln};
+use crate::policy::{Policy, cluster_id};
 use crate::subtree::{contains, parse_key};
 
 /// How far the target's index is put ahead of a source that is still being written to. Raising it
@@ -63,6 +66,9 @@ pub(crate) struct Import {
     /// Do not raise the cluster's index; new in-order keys may then sort before imported ones
     #[arg(long)]
     keep_index: bool,
+    /// Import even if clients could then read or write keys that the source denies them
+    #[arg(long)]
+    allow_wider_access: bool,
     #[command(flatten)]
     conversion: data_dir::Conversion,
     #[command(flatten)]
@@ -77,6 +83,7 @@ impl Import {
                 dry_run: self.dry_run,
                 overwrite: self.overwrite,
                 prune: self.prune,
+                allow_wider_access: self.allow_wider_access,
             };
             return migration
                 .run(&self.remote.options(urls, options), options)
@@ -112,13 +119,23 @@ impl Import {
         if let Some(advice) = file_kind::advice(&text) {
             return Err(in_file(file)(advice));
         }
-        let mut wanted = tree::parse(&text).map_err(in_file(file))?;
+        let (mut wanted, protection) = tree::parse_protected(&text).map_err(in_file(file))?;
         let root = self.subtree()?.unwrap_or_else(|| common_root(&wanted));
         wanted.retain(|path, _| contains(&root, path));
         if wanted.is_empty() && !root.is_root() {
             return Err(in_file(file)(format!("has no keys at {root}")));
         }
         let client = Client::connect(options).await?;
+        if let Some(protection) = protection.filter(|_| !self.allow_wider_access)
+            && let Some(access) = AccessCheck::new(Policy::from_protection(&protection), &client).await?
+            // A user who cannot read the rules may still put keys back under the same ones.
+            && (access.knows_target() || cluster_id(&client).await? != protection.cluster_id)
+        {
+            access
+                .without_users()
+                .check(values(&wanted))
+                .map_err(unchanged)?;
+        }
         let target = Target {
             client,
             clock: Clock::start(),
@@ -164,6 +181,13 @@ impl Import {
                 errln!("Warning: {path} does not exist in the source");
             }
         }
+        let access = match self.allow_wider_access {
+            true => None,
+            false => source.access_check(&target.client).await?,
+        };
+        if let Some(access) = &access {
+            access.check(values(&copied)).map_err(unchanged)?;
+        }
         let highest = |indexes: &[u64]| indexes.iter().copied().max().unwrap_or(0);
         let index = highest(&indexes).saturating_add(headroom);
         if !self
@@ -177,6 +201,8 @@ impl Import {
             target: &target,
             copied,
             indexes,
+            checks_access: !self.allow_wider_access,
+            access,
         };
         if self.remote.follow {
             mirror.follow().await?;

@@ -9,10 +9,12 @@ use quorate::backup::tree::{Entry, Tree};
 use quorate::client::etcd_index;
 use quorate_core::store::{Path, hidden};
 
+use super::access::AccessCheck;
 use super::plan::Clock;
 use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::options::Options;
+use crate::policy::Policy;
 use crate::subtree::{self, parse_key};
 
 #[derive(Args)]
@@ -99,6 +101,12 @@ impl Source {
             return Err(Error::new("--from and --endpoints name the same cluster"));
         }
         Ok(())
+    }
+
+    /// Reads the rules of both clusters. Call it after a listing has shown that the roots are
+    /// readable.
+    pub(super) async fn access_check(&self, target: &Client) -> Result<Option<AccessCheck>> {
+        AccessCheck::new(Policy::read(&self.client, &self.roots).await?, target).await
     }
 
     /// The source's current index.

@@ -102,6 +102,24 @@ async fn keys_keep_their_revisions_and_leases() {
 }
 
 #[tokio::test]
+async fn the_largest_put_can_be_imported() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let from = connect(source.address);
+    grant(&from, -1, 600).await;
+    let request = |length| pb::PutRequest {
+        lease: -1,
+        ..put_request("key", &"x".repeat(length))
+    };
+    // The request's other fields take 20 bytes.
+    let largest = (3 << 19) - 20;
+    from.put(request(largest + 1)).await.unwrap_err();
+    from.put(request(largest)).await.unwrap();
+    ctl.run(&import(&source, &target, ""));
+    assert!(contents(&connect(target.address)).await.1 == contents(&from).await.1);
+}
+
+#[tokio::test]
 async fn existing_keys_change_only_on_request() {
     let ctl = Ctl::new();
     let (source, target) = (ctl.serve("source"), ctl.serve("target"));

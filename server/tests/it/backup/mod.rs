@@ -1,5 +1,6 @@
 //! Backup, restore, import and export, through `quoratectl` and server processes.
 
+mod access;
 mod etcd;
 mod format;
 mod import;

@@ -27,7 +27,7 @@ pub(super) struct Cluster {
     label: String,
     endpoints: Vec<GrpcClient>,
     credentials: Option<(String, String)>,
-    retry_timeout: Duration,
+    options: Options,
     session: Mutex<Session>,
 }
 
@@ -50,15 +50,23 @@ impl Cluster {
             .map(|url| GrpcClient::new(url, &trust).map_err(Error::new));
         let prompt = format!("Password for the {role}: ");
         let username = options.username.as_ref();
+        let credentials = username.map(|user| options.user_and_password(user, &prompt));
+        let credentials = credentials.transpose()?;
+        let mut options = options.clone();
+        options.no_sync = true;
+        options.username = (credentials.as_ref()).map(|(user, secret)| format!("{user}:{secret}"));
         Ok(Self {
             label: format!("{role} {}", urls.join(",")),
             endpoints: endpoints.collect::<Result<_>>()?,
-            credentials: username
-                .map(|user| options.user_and_password(user, &prompt))
-                .transpose()?,
-            retry_timeout: options.total_timeout,
+            credentials,
+            options,
             session: Mutex::default(),
         })
+    }
+
+    /// The options for an HTTP client of the same endpoints, which does not prompt again.
+    pub(super) const fn options(&self) -> &Options {
+        &self.options
     }
 
     /// The cluster's ID and current revision.
@@ -112,17 +120,18 @@ impl Cluster {
         path: &'static str,
         request: impl Message + Clone + 'static,
     ) -> std::result::Result<R, Status> {
+        let limit = self.options.total_timeout;
         let (mut backoff, mut deadline, mut failures) = (Backoff::default(), None, 0);
         loop {
             let number = self.session.lock().await.number;
             let attempt = async { self.client().await?.unary(path, request.clone()).await };
-            let status = match timeout(self.retry_timeout.max(ATTEMPT_TIMEOUT_MIN), attempt).await {
+            let status = match timeout(limit.max(ATTEMPT_TIMEOUT_MIN), attempt).await {
                 Ok(Err(status)) if is_temporary(&status) => status,
                 Ok(result) => return result,
                 Err(_) => Status::unavailable("timed out; raise --total-timeout"),
             };
             failures += 1;
-            let deadline = *deadline.get_or_insert(Instant::now() + self.retry_timeout);
+            let deadline = *deadline.get_or_insert(Instant::now() + limit);
             if failures >= self.endpoints.len() && Instant::now() >= deadline {
                 return Err(status);
             }
@@ -163,6 +172,7 @@ impl Cluster {
             "mvcc: required revision has been compacted" => {
                 "; stop the clients that write or compact, and run the import again"
             }
+            "request is too large" => "; raise quorate's --max-request-bytes to etcd's",
             "not capable" => "; upgrade all members and let the cluster format advance",
             _ if status.code() == Code::Unimplemented => {
                 "; --from-v3 needs a client URL of etcd 3.3 or later, and --endpoints one of \

@@ -6,6 +6,7 @@
 mod cluster;
 mod leases;
 mod plan;
+mod policy;
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,8 @@ use quorate::proto as pb;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use serde_json::json;
 
+use super::access::{AccessCheck, unchanged};
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
@@ -29,6 +32,7 @@ pub(super) struct Migration<'a> {
     pub(super) dry_run: bool,
     pub(super) overwrite: bool,
     pub(super) prune: bool,
+    pub(super) allow_wider_access: bool,
 }
 
 /// The source's contents.
@@ -59,6 +63,14 @@ impl Migration<'_> {
             kvs,
             leases,
         } = &snapshot;
+        if !self.allow_wider_access {
+            let client = Client::connect(target.options()).await?;
+            if let Some(access) = AccessCheck::new(policy::read(&source).await?, &client).await? {
+                access
+                    .check(kvs.iter().map(|kv| &*kv.key))
+                    .map_err(unchanged)?;
+            }
+        }
         let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
         plan.check(self.overwrite)?;
         if self.dry_run {

@@ -1,0 +1,146 @@
+//! An import does not widen access unless it is told to.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
+use serde_json::json;
+
+use super::{Ctl, keys, on, put, status_as, testdata};
+use crate::process::Process;
+use crate::v3::{self, b64, connect, post};
+
+const ROOT: &str = "--username=root:secret";
+
+/// Enables authentication through v3. `user` may read the keys below `/app/`.
+async fn protect(server: &Process, user: &str) {
+    let range = json!({"permType": "READ", "key": b64("/app/"), "range_end": b64("/app0")});
+    for (path, request) in [
+        ("user/add", json!({"name": "root", "password": "secret"})),
+        ("user/grant", json!({"user": "root", "role": "root"})),
+        ("role/add", json!({"name": "app"})),
+        ("role/grant", json!({"name": "app", "perm": range})),
+        ("user/add", json!({"name": user, "password": "secret"})),
+        ("user/grant", json!({"user": user, "role": "app"})),
+        ("enable", json!({})),
+    ] {
+        let response = post(server.address, &format!("auth/{path}"), &[], request).await;
+        assert_eq!(response.0, 200, "{path}: {response:?}");
+    }
+}
+
+/// Enables authentication through v2. Guests may read and write only below `/public/`.
+fn protect_v2(ctl: &Ctl, server: &Process) {
+    for line in [
+        "user add root:secret",
+        "role add guest",
+        "role grant guest --path=/public/* --readwrite",
+        "auth enable",
+    ] {
+        ctl.run(&on(server, line));
+    }
+}
+
+#[tokio::test]
+async fn v3_keys_are_not_exposed_to_the_guests_and_roles_of_an_imported_v2_store() {
+    let ctl = Ctl::new();
+    let source = ctl.serve("source");
+    for key in ["/secret", "/last"] {
+        v3::put(&connect(source.address), key, "value").await;
+    }
+    protect(&source, "alice").await;
+    let mut convert = ctl.command("import --from-data-dir");
+    let converted = convert.arg(testdata("etcd/stopped")).output().unwrap();
+    assert!(converted.status.success(), "{converted:?}");
+    ctl.run("snapshot restore etcd.backup --data-dir=target");
+    let target = ctl.serve("target");
+    let from = format!("--from-v3={} --from-username=root:secret", source.address);
+    let import = |flags| on(&target, &format!("{ROOT} import {from} {flags}"));
+
+    for flags in ["--prefix=/secret", "--prefix=/secret --dry-run"] {
+        let reason = "clients without credentials could read /secret";
+        ctl.fails(&import(flags), reason);
+    }
+    assert_eq!(keys(target.address, "GET", "/secret").status, 404);
+
+    // The fix that the message names.
+    let login = json!({"name": "root", "password": "secret"});
+    let (_, session) = post(target.address, "auth/authenticate", &[], login).await;
+    let token = [("Authorization", session["token"].as_str().unwrap())];
+    let enabled = post(target.address, "auth/enable", &token, json!({})).await;
+    assert_eq!(enabled.0, 200);
+    ctl.run(&import("--prefix=/secret"));
+    assert_eq!(keys(target.address, "GET", "/secret").status, 401);
+
+    // In etcd, alice's pattern applied only to the v2 key of this name.
+    ctl.fails(&import("--overwrite"), "the user alice could read /last");
+    ctl.run(&import("--overwrite --allow-wider-access"));
+}
+
+#[tokio::test]
+async fn every_source_needs_a_target_that_is_as_protected() {
+    let ctl = Ctl::new();
+    let source = ctl.serve("source");
+    put(&source, &["/app/key?value=1"]);
+    protect(&source, "alice").await;
+    ctl.run(&on(&source, &format!("{ROOT} export --to-file=root.json")));
+    let export = "--username=alice:secret export /app --to-file=alice.json";
+    ctl.run(&on(&source, export));
+    let [open, same, other] = ["open", "same", "other"].map(|name| ctl.serve(name));
+    protect(&same, "alice").await;
+    protect(&other, "bob").await;
+
+    let running = |flag, user| {
+        let address = source.address;
+        format!("import --{flag}={address} --from-username={user}:secret --overwrite --prefix=/app")
+    };
+    let as_root = [running("from", "root"), running("from-v3", "root")];
+    let as_alice = [running("from", "alice"), running("from-v3", "alice") + "/"];
+    let files = ["import root.json".into(), "import alice.json".into()];
+    for line in [&as_root, &as_alice, &files].into_iter().flatten() {
+        let reason = "clients without credentials could read /app/key";
+        ctl.fails(&on(&open, line), reason);
+        ctl.run(&on(&same, &format!("{ROOT} {line}")));
+    }
+    for line in &as_root {
+        let reason = "the user bob could read /app/key";
+        ctl.fails(&on(&other, &format!("{ROOT} {line}")), reason);
+    }
+    assert_eq!(keys(open.address, "GET", "/app/key").status, 404);
+    let found = status_as(&other, "bob:secret", "/v2/keys/app/key").await;
+    assert_eq!(found, 404);
+
+    // Without root, the rules are known to be the same only in the same cluster.
+    let as_alice = "--username=alice:secret import alice.json";
+    ctl.run(&on(&source, as_alice));
+    ctl.fails(&on(&same, as_alice), "only root can check");
+
+    for line in as_root.iter().chain(&files) {
+        ctl.run(&on(&open, &format!("{line} --allow-wider-access")));
+        assert_eq!(keys(open.address, "DELETE", "/app/key").status, 200);
+    }
+}
+
+#[test]
+fn follow_stops_before_the_first_key_that_it_would_expose() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    put(&source, &["/public/key?value=1"]);
+    protect_v2(&ctl, &source);
+    let from = format!("--from={} --from-username=root:secret", source.address);
+    let mut command = ctl.command(&on(&target, &format!("import {from} --follow")));
+    let mut import = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut log = BufReader::new(import.stderr.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
+    assert!(log.any(|line| line.starts_with("Following")));
+    ctl.run(&on(&source, &format!("{ROOT} set /secret 1")));
+    let is_copied = || keys(target.address, "GET", "/secret").status == 200;
+    while import.try_wait().unwrap().is_none() && !is_copied() {
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    import.kill().unwrap();
+    assert_eq!(import.wait().unwrap().code(), Some(1));
+    assert!(log.any(|line| line.contains("could read /secret")));
+    assert!(!is_copied());
+    assert_eq!(keys(target.address, "GET", "/public/key").status, 200);
+}
