@@ -28,6 +28,7 @@ use crate::snapshot::{Incoming, Snapshots};
 use crate::storage::directory::DataDir;
 use crate::storage::files::DiskSpace;
 use crate::storage::format_gate::FormatGate;
+use crate::storage::local_state::last_write;
 use crate::storage::recovery::RecoveredState;
 use crate::storage::reserve::Reserve;
 use crate::storage::snapshot_source::Summary;
@@ -170,6 +171,7 @@ fn live(
 ) -> Result<(), Fatal> {
     let clock = Clock::start();
     let metrics = Arc::new(Metrics::new());
+    let last_write_before_start = last_write(&options.data_dir);
     let prepared = prepare(options, extended, space, inbox, &metrics, runtime, clock);
     let (data_dir, start, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
@@ -199,6 +201,7 @@ fn live(
         transfer_timeout: 2 * options.core.election_timeout,
         format_gate: FormatGate::new((*data_dir).clone()),
         data_dir: options.data_dir.clone(),
+        last_write_before_start,
     });
     let _ = started.send(Ok(Node::new(Arc::clone(&shared))));
     run(

@@ -1,25 +1,40 @@
 //! Encodes a backup while it is sent, for `/admin/backup` and the v3 Snapshot call.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_core::store::Snapshot;
 use quorate_runtime::Node;
-use time::OffsetDateTime;
-use tracing::info;
+use tokio::time::sleep;
+use tracing::{info, warn};
 
 use crate::backup::format::{self, Header};
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
 
-/// A response whose body is the backup file. `None` if too many large responses are in progress.
-pub(crate) async fn respond(app: &App, snapshot: Snapshot) -> Option<Reply> {
-    let index = snapshot.revision().0;
-    let header = Header {
-        cluster_id: app.node.cluster_id(),
-        index,
-        taken_at: OffsetDateTime::now_utc().unix_timestamp(),
-        keys: snapshot.key_count() as u64,
+/// The error of a member without a quorum that has never received any data.
+pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use another member";
+
+/// How long a backup waits for an election before it falls back on this member's own state.
+const ELECTION_WAIT: Duration = Duration::from_secs(1);
+
+/// Brings this member up to date, and returns whether a quorum has confirmed that.
+pub(crate) async fn reaches_quorum(node: &Node) -> bool {
+    let leaderless = async {
+        sleep(ELECTION_WAIT).await;
+        let _ = node.leader_changes().wait_for(Option::is_none).await;
     };
+    tokio::select! {
+        result = node.catch_up() => result.is_ok(),
+        () = leaderless => false,
+    }
+}
+
+/// A response whose body is the backup file. `None` if too many large responses are in progress.
+/// `age` is that of a state that no quorum has confirmed.
+pub(crate) async fn respond(app: &App, snapshot: Snapshot, age: Option<Duration>) -> Option<Reply> {
+    let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
     let source = Source {
         node: app.node.clone(),
         displaced_at_start: app.node.displaced_bytes(),
@@ -28,7 +43,16 @@ pub(crate) async fn respond(app: &App, snapshot: Snapshot) -> Option<Reply> {
         unsent: Bytes::new(),
     };
     let reply = app.intake.streamer.respond(source).await?;
-    info!(index, keys = header.keys, "sending a backup");
+    let Header { index, keys, .. } = header;
+    match age {
+        None => info!(index, keys, "sending a backup"),
+        Some(age) => warn!(
+            index,
+            keys,
+            ?age,
+            "no quorum; sending a backup of this member's state"
+        ),
+    }
     Some(reply)
 }
 

@@ -130,11 +130,15 @@ impl Server {
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         let is_proxy = options.proxy.is_wanted;
         let is_initialized = !is_proxy && quorate_runtime::is_initialized(&options.data_dir);
+        // A forced restore needs no other member, so it skips discovery too.
+        let is_forced_restore = !is_proxy
+            && options.extended().force_new_cluster
+            && quorate_runtime::is_restored(&options.data_dir);
         if is_initialized {
             info!(
                 "data directory already initialized; ignoring --initial-* and --discovery* flags"
             );
-        } else if !is_proxy {
+        } else if !is_proxy && !is_forced_restore {
             options.check_data_dir()?;
             options.cluster.check_founders()?;
             if options.extended().force_new_cluster {
@@ -153,7 +157,10 @@ impl Server {
             serving.secure(&tls, given);
         }
         let mut options = options.clone();
-        if !is_initialized {
+        if is_forced_restore {
+            let cluster = &mut options.cluster;
+            cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
+        } else if !is_initialized {
             match founders(&options).await? {
                 Some(cluster) => options.cluster = cluster,
                 None => return Self::proxy(&options, serving, &router, &tls).await,

@@ -241,6 +241,10 @@ impl Driver {
                 self.replica.set_disk_pressure(is_short);
                 return Ok(());
             }
+            Mail::Inspect(read) => {
+                read(&self.replica, now);
+                return Ok(());
+            }
             Mail::Fatal(fatal) => return Err(fatal),
             Mail::Shutdown => {
                 self.stop.get_or_insert(now);

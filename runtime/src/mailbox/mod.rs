@@ -47,12 +47,16 @@ pub(crate) struct Shared {
     pub(crate) transfer_timeout: Duration,
     pub(crate) format_gate: FormatGate,
     pub(crate) data_dir: PathBuf,
+    /// When the previous run last wrote the WAL.
+    pub(crate) last_write_before_start: std::time::SystemTime,
     /// Signaled after `auth` is replaced.
     pub(crate) auth_changes: watch::Sender<()>,
 }
 
 /// Receives a new watch, or the reason why it could not start.
 pub(crate) type Started = oneshot::Sender<Result<(Header, Watcher), WatchEnd>>;
+
+type Inspection = Box<dyn FnOnce(&quorate_core::Replica, quorate_core::Instant) + Send>;
 
 /// A message to the driver.
 pub(crate) enum Mail {
@@ -102,6 +106,8 @@ pub(crate) enum Mail {
     HistoryEvicted { through: Revision },
     /// Whether disk space is low even without history.
     DiskPressure(bool),
+    /// Reads the replica, on the driver.
+    Inspect(Inspection),
     /// A worker thread failed.
     Fatal(Fatal),
     /// Shut down gracefully.

@@ -1,6 +1,7 @@
 //! The public handle for sending requests to a member.
 
 mod cluster;
+mod local_state;
 pub(crate) mod v3;
 pub(crate) mod watch_stream;
 

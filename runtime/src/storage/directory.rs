@@ -18,6 +18,7 @@
 //! fixtures/      not of this crate: the certificate that the server makes for `--auto-tls`
 //! ```
 
+pub(crate) mod offline;
 pub(crate) mod restore;
 
 use std::fs::{self, File, TryLockError};
@@ -57,7 +58,7 @@ pub(super) const TICKET: &str = "ticket";
 pub(super) const FORCE_NEW: &str = "force-new-cluster";
 pub(super) const FORCED: &str = "forced";
 const CURRENT: &str = "CURRENT";
-const WAL: &str = "wal";
+pub(super) const WAL: &str = "wal";
 const HISTORY: &str = "history";
 const TABLES: &str = "tables.";
 const RESERVE: &str = "reserve";

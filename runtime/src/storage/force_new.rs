@@ -1,7 +1,8 @@
 //! `--force-new-cluster`: turns one survivor's directory into a new single-member cluster.
 //!
 //! The whole log is applied, because any entry in it may have been acknowledged. The new cluster
-//! gets a random token and so a new ID, and refuses the old members in the handshake.
+//! gets a random token and so a new ID, and refuses the old members in the handshake. Its index and
+//! revision move ahead, because the survivor may have missed writes that clients have seen.
 //!
 //! The change spans the tables, the WAL and the bootstrap record. The new record is first stored
 //! in a marker file, and any start that finds the marker finishes the change. A half-changed
@@ -11,6 +12,7 @@
 //! split the regrown cluster into two that both accept writes.
 
 use std::io;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_core::{BirthRecord, BirthState, Founder, LogId};
 use tracing::{info, warn};
@@ -18,6 +20,7 @@ use tracing::{info, warn};
 use super::directory::{DataDir, FORCE_NEW, FORCED, TICKET, wal_error};
 use super::enrollment::Enrollment;
 use super::history;
+use super::local_state::last_write;
 use super::recovery::{RecoveredState, recover};
 use crate::config::Options;
 use crate::error::StartError;
@@ -35,6 +38,23 @@ pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartE
         (false, true) => data_dir.remove_file(FORCED),
         (true, true) | (false, false) => Ok(()),
     }
+}
+
+/// Makes `me` the only member of a restored directory's cluster, whichever members the restore or
+/// the flags list. The restore has already chosen the index.
+pub(crate) fn force_restored(data_dir: &DataDir, me: Founder) -> Result<(), StartError> {
+    let record = new_record(me);
+    let cluster = format!("{:x}", record.cluster_id());
+    data_dir.set_birth(&BirthState {
+        record: Some(record),
+        born: true,
+    })?;
+    warn!(
+        cluster,
+        "forced a new cluster from the restored backup, with this as its only member; remove \
+         --force-new-cluster before adding members"
+    );
+    Ok(())
 }
 
 /// Makes `me` the only member of a new cluster with this directory's data.
@@ -56,14 +76,20 @@ pub(crate) fn force_new_cluster(
         );
         return Ok(());
     }
-    let state = recover(data_dir, enrollment, options)?;
+    let last_write = last_write(data_dir.path());
+    let mut state = recover(data_dir, enrollment, options)?;
     let opening = &state.opening;
     if !is_pending(data_dir) {
+        let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
         if state.membership.members().keys().eq([&opening.node]) {
-            info!("ignoring --force-new-cluster: this is already the only member");
+            info!("--force-new-cluster: this is already the only member, so it keeps its IDs");
+            if !is_empty {
+                // The directory may be an older copy.
+                advance(&mut state, last_write);
+                checkpoint(data_dir, state)?;
+            }
             return Ok(());
         }
-        let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
         if is_empty || opening.held.is_some() {
             let problem = if is_empty {
                 "it has no data"
@@ -77,12 +103,13 @@ pub(crate) fn force_new_cluster(
                 cause,
             ));
         }
-        let token = format!("forced-{:016x}{:016x}", seed(), seed());
-        data_dir.store(FORCE_NEW, &BirthRecord::new(token, vec![me]))?;
+        data_dir.store(FORCE_NEW, &new_record(me))?;
     }
     let record: BirthRecord = data_dir.load(FORCE_NEW)?;
     let cluster = format!("{:x}", record.cluster_id());
-    let applied = detach(data_dir, state)?;
+    advance(&mut state, last_write);
+    state.opening.store.detach_from_cluster();
+    let applied = checkpoint(data_dir, state)?;
     data_dir.set_birth(&BirthState {
         record: Some(record),
         born: true,
@@ -98,16 +125,28 @@ pub(crate) fn force_new_cluster(
     Ok(())
 }
 
-/// Checkpoints the whole log without the old membership, then empties the log. Idempotent.
-fn detach(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
+fn new_record(me: Founder) -> BirthRecord {
+    BirthRecord::new(format!("forced-{:016x}{:016x}", seed(), seed()), vec![me])
+}
+
+/// Applies the whole log and skips the indexes of lost writes. After a crash it skips more.
+fn advance(state: &mut RecoveredState, last_write: SystemTime) {
+    let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let store = &mut state.opening.store;
-    for entry in &state.opening.entries {
-        if entry.id.index > store.applied().index {
-            store.replay(entry);
-        }
-    }
-    store.detach_from_cluster();
-    let changes = store.take_changes();
+    store.replay_log(&state.opening.entries);
+    let from = store.revision();
+    store.skip_lost_writes(unix(last_write), unix(SystemTime::now()));
+    info!(
+        %from,
+        index = %store.revision(),
+        revision = store.v3_revision(),
+        "moved the index and the revision ahead; clients that resume a watch must read again"
+    );
+}
+
+/// Saves the store in the tables, then empties the log.
+fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
+    let changes = state.opening.store.take_changes();
     let slices = data_dir.history();
     for closed in &changes.closed {
         history::write(&slices, closed).map_err(|error| wal_error(slices.path(), error))?;

@@ -6,6 +6,7 @@ pub(crate) mod files;
 pub(crate) mod force_new;
 pub(crate) mod format_gate;
 pub(crate) mod history;
+pub(crate) mod local_state;
 mod prefill;
 pub(crate) mod recovery;
 pub(crate) mod reserve;

@@ -10,23 +10,40 @@ use quorate_core::store::{Command, Operation};
 use quorate_core::{RequestError, Revision};
 use serde::Deserialize;
 
+use crate::auth::outage::{local_auth, with_signing_key};
+use crate::backup::json::whole_number;
 use crate::backup_stream;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
 /// `GET /admin/backup`: the state at one index, including every write acknowledged before.
+/// With `quorum=false`, a member without a quorum serves what it holds, and reports its age.
 pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
-    app.admit_root(head).await?;
-    app.node.catch_up().await.map_err(unavailable)?;
-    let snapshot = app.node.snapshot().await.map_err(unavailable)?;
-    // Catching up may have enabled authentication or revoked the role.
-    app.admit_root(head).await?;
+    let mut parameters = head.uri.query().unwrap_or_default().split('&');
+    let allows_stale = parameters.any(|parameter| parameter == "quorum=false");
+    let (snapshot, age) = if allows_stale && !backup_stream::reaches_quorum(&app.node).await {
+        let authorizer = app.authorizer();
+        let auth = local_auth(&app.node).await.map_err(unavailable)?;
+        authorizer.check_root(head, auth).await?;
+        let state = app.node.local_state().await.map_err(unavailable)?;
+        let state = state.ok_or_else(|| Failure::busy(backup_stream::NO_DATA))?;
+        let auth = with_signing_key(state.snapshot.auth());
+        authorizer.check_root(head, auth).await?;
+        (state.snapshot, Some(state.age))
+    } else {
+        app.admit_root(head).await?;
+        app.node.catch_up().await.map_err(unavailable)?;
+        let snapshot = app.node.snapshot().await.map_err(unavailable)?;
+        // Catching up may have enabled authentication or revoked the role.
+        app.admit_root(head).await?;
+        (snapshot, None)
+    };
 
     let index = snapshot.revision().0;
-    let reply = backup_stream::respond(app, snapshot).await;
+    let reply = backup_stream::respond(app, snapshot, age).await;
     let mut reply = reply.ok_or_else(|| Failure::busy("too many large responses in progress"))?;
     let headers = reply.headers_mut();
     headers.insert(
@@ -35,6 +52,10 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
     );
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert("x-etcd-index", index.into());
+    if let Some(age) = age {
+        let milliseconds = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        headers.insert("x-quorate-age-ms", milliseconds.into());
+    }
     Ok(reply)
 }
 
@@ -45,7 +66,7 @@ where
 {
     #[derive(Deserialize)]
     struct Wanted {
-        index: u64,
+        index: serde_json::Value,
     }
     // Leaves room for the restores of later backups.
     const LIMIT: u64 = INDEX_MAX / 2;
@@ -59,10 +80,9 @@ where
         .read(body, head.headers.contains_key(header::EXPECT))
         .await;
     let body = body.map_err(|error| Failure::bad(error.to_string()))?;
-    let Ok(Wanted {
-        index: index @ ..=LIMIT,
-    }) = serde_json::from_slice(&body)
-    else {
+    let wanted = serde_json::from_slice::<Wanted>(&body).ok();
+    let index = wanted.and_then(|wanted| u64::try_from(whole_number(&wanted.index)?).ok());
+    let Some(index @ ..=LIMIT) = index else {
         return Err(Failure::bad(format!(
             "expected {{\"index\": N}} with N at most {LIMIT}"
         )));

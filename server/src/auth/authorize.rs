@@ -99,6 +99,17 @@ impl Authorizer<'_> {
         .await
     }
 
+    /// Like [`Self::admit_root`], against the given users and roles.
+    pub(crate) async fn check_root(&self, head: &Parts, auth: Arc<Auth>) -> Result<(), Denied> {
+        if Credentials::read(&head.headers).is_err() {
+            let admission = Caller::new(head).check_against(auth, |user| user.is_root());
+            return admission.map(drop).map_err(|_| Denied::Credentials);
+        }
+        let is_root =
+            |auth: &Auth, user: Option<&str>| auth.is_root(user?).then_some(NodeKinds::ALL);
+        self.decide(head, auth, &is_root).await.map(drop)
+    }
+
     /// Authorizes a completed read again if users or roles changed after `permit` was granted.
     ///
     /// # Errors

@@ -91,7 +91,15 @@ impl Caller {
         node: &Node,
         is_allowed: impl FnOnce(Permissions<'_>) -> bool,
     ) -> Result<Admission, AuthError> {
-        let auth = node.auth();
+        self.check_against(node.auth(), is_allowed)
+    }
+
+    /// Like [`Caller::check`], against the given users and roles.
+    pub(crate) fn check_against(
+        &self,
+        auth: Arc<Auth>,
+        is_allowed: impl FnOnce(Permissions<'_>) -> bool,
+    ) -> Result<Admission, AuthError> {
         if !auth.is_enabled() {
             return Ok(Admission { auth, user: None });
         }

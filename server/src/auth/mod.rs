@@ -3,6 +3,7 @@
 pub mod authorize;
 pub(crate) mod caller;
 pub(crate) mod guests;
+pub(crate) mod outage;
 pub mod passwords;
 pub(crate) mod revocation;
 pub(crate) mod token;

@@ -2,11 +2,14 @@
 
 use std::io::{self, Read};
 use std::mem;
+use std::time::Duration;
 
+use quorate_core::store::Snapshot;
 use quorate_core::store::backup::Record;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
 
 const MAGIC: &[u8; 16] = b"quorate backup\n\0";
 
@@ -33,6 +36,20 @@ pub struct Header {
     pub taken_at: i64,
     /// The number of keys that follow.
     pub keys: u64,
+}
+
+impl Header {
+    /// The header for a snapshot that was up to date `age` ago.
+    #[must_use]
+    pub fn of(snapshot: &Snapshot, cluster_id: u64, age: Duration) -> Self {
+        let now = OffsetDateTime::now_utc().unix_timestamp();
+        Self {
+            cluster_id,
+            index: snapshot.revision().0,
+            taken_at: now.saturating_sub_unsigned(age.as_secs()),
+            keys: snapshot.key_count() as u64,
+        }
+    }
 }
 
 /// Why a backup cannot be read.

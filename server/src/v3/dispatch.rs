@@ -202,7 +202,9 @@ async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
     match method.labels() {
         ["grpc.health.v1.Health", ..] => Ok(()),
         // After a restart without a quorum, the activation may not have been applied again yet.
-        [_, "Status" | "MemberList", _] if !api.has_leader() => Ok(()),
+        [_, "Status" | "MemberList" | "Authenticate" | "Snapshot", _] if !api.has_leader() => {
+            Ok(())
+        }
         _ => Box::pin(call.node().v3_ready())
             .await
             .map_err(error::from_v3),

@@ -14,6 +14,7 @@ use tracing::warn;
 use super::call::{Call, Messages};
 use super::error::{etcd, from_request, invalid, precondition};
 use super::execute::execute;
+use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::config::ETCD_VERSION;
 use crate::proto as pb;
@@ -133,15 +134,26 @@ pub(super) async fn snapshot(
     call: Arc<Call>,
     _: pb::SnapshotRequest,
 ) -> Result<Messages<pb::SnapshotResponse>, Status> {
-    call.authorize_root_with_quorum().await?;
-    let snapshot = call.node().snapshot().await.map_err(from_request)?;
-    // Users or roles may have changed before the snapshot was taken.
-    call.caller.authorize_root(call.node()).await?;
+    let check = |auth| call.caller.check_against(auth, |user| user.is_root());
+    // As in etcd, a member without a quorum serves what it holds.
+    let (snapshot, age) = if backup_stream::reaches_quorum(call.node()).await {
+        check(call.node().auth())?;
+        let snapshot = call.node().snapshot().await.map_err(from_request)?;
+        // Users or roles may have changed before the snapshot was taken.
+        check(call.node().auth())?;
+        (snapshot, None)
+    } else {
+        check(local_auth(call.node()).await.map_err(from_request)?)?;
+        let state = call.node().local_state().await.map_err(from_request)?;
+        let state = state.ok_or_else(|| etcd(Code::Unavailable, backup_stream::NO_DATA))?;
+        check(with_signing_key(state.snapshot.auth()))?;
+        (state.snapshot, Some(state.age))
+    };
     let revision = snapshot.v3_revision();
     let header = call
         .local_header()
         .map(|header| pb::ResponseHeader { revision, ..header });
-    let reply = backup_stream::respond(call.app(), snapshot).await;
+    let reply = backup_stream::respond(call.app(), snapshot, age).await;
     let chunks = reply
         .ok_or_else(|| from_request(RequestError::Busy))?
         .into_body()

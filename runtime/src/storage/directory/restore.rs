@@ -106,10 +106,16 @@ pub fn restore(
     })
 }
 
+/// Whether the directory at `path` was restored and has not served yet.
+#[must_use]
+pub fn is_restored(path: &Path) -> bool {
+    path.join(RESTORED).exists()
+}
+
 impl DataDir {
     /// Whether the directory was restored and has not served yet.
     pub(crate) fn is_restored(&self) -> bool {
-        self.path.join(RESTORED).exists()
+        is_restored(&self.path)
     }
 
     /// `options` with the bootstrap settings of a restore, if there was one.

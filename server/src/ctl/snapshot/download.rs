@@ -8,6 +8,7 @@ use bytes::{Buf as _, Bytes};
 use http_body_util::BodyExt as _;
 use quorate::backup::format;
 use quorate::client::ResponseBody;
+use quorate::v2::headers::AGE_MS;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -19,14 +20,29 @@ use crate::error::{Error, Result};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Download {
+    /// The age of a state that no quorum has confirmed.
+    pub(super) age: Option<Duration>,
     body: ResponseBody,
     unread: Bytes,
     copy: Option<File>,
 }
 
 pub(crate) async fn start(client: &Client) -> Result<Download> {
-    match client.open(Request::get("/admin/backup")).await {
+    open(client, Request::get("/admin/backup")).await
+}
+
+/// Like [`start`], but accepts the state of a member that has no quorum.
+pub(super) async fn start_stale(client: &Client) -> Result<Download> {
+    let request = Request::get("/admin/backup").query("quorum", false);
+    open(client, request.timeout(IDLE_TIMEOUT)).await
+}
+
+async fn open(client: &Client, request: Request) -> Result<Download> {
+    match client.open(request).await {
         Ok(response) => Ok(Download {
+            age: (response.headers().get(AGE_MS))
+                .and_then(|age| age.to_str().ok()?.parse().ok())
+                .map(Duration::from_millis),
             body: response.into_body(),
             unread: Bytes::new(),
             copy: None,

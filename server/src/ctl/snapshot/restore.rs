@@ -2,27 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, value_parser};
-use quorate::backup::format::Header;
 use quorate::config::{self, Invocation};
+use quorate_core::store::backup::safe_index;
 use quorate_runtime::RestoreOptions;
 use serde_json::json;
-use time::OffsetDateTime;
 
 use super::summary::{self, Summary};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
-
-/// The least distance between a backup's index and the restored cluster's.
-const BUMP_MIN: u64 = 1_000_000_000;
-
-/// More writes than a cluster sustains: 100,000 per second.
-const INDEXES_PER_MILLISECOND: i128 = 100;
-
-/// 2026-01-01 in Unix time. A recent origin keeps indexes within the 14 digits that Lua prints.
-const EPOCH: i64 = 1_767_225_600;
 
 #[derive(Args)]
 pub(crate) struct Restore {
@@ -79,7 +70,14 @@ impl Restore {
         let header = reader.header();
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
-            None => safe_index(header, OffsetDateTime::now_utc()),
+            None => {
+                let taken_at = Duration::from_secs(header.taken_at.try_into().unwrap_or(0));
+                safe_index(
+                    header.index,
+                    taken_at,
+                    UNIX_EPOCH.elapsed().unwrap_or_default(),
+                )
+            }
         };
         (restore.index, restore.new_index) = (header.index, index);
         restore.checksum.clone_from(&summary.sha256);
@@ -135,14 +133,4 @@ impl Restore {
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }
-}
-
-/// An index that neither the backup's cluster nor an earlier restore can have reached by `now`.
-fn safe_index(backup: Header, now: OffsetDateTime) -> u64 {
-    let since = |start: i64| {
-        let milliseconds = now.unix_timestamp_nanos() / 1_000_000 - i128::from(start) * 1000;
-        u64::try_from(milliseconds * INDEXES_PER_MILLISECOND).unwrap_or(0)
-    };
-    let bump = since(backup.taken_at.max(EPOCH)).saturating_add(BUMP_MIN);
-    backup.index.saturating_add(bump).max(since(EPOCH))
 }

@@ -33,6 +33,9 @@ pub(crate) struct Summary {
     roles: u64,
     bytes: u64,
     pub(super) sha256: String,
+    /// Set by `save` if no quorum confirmed the state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) age_seconds: Option<u64>,
 }
 
 pub(crate) fn open(path: &Path) -> Result<Reader<BufReader<File>>> {

@@ -10,6 +10,7 @@ use super::call::Call;
 use super::error::{etcd, from_request, invalid, precondition};
 use crate::auth::authorize::is_outdated;
 use crate::auth::caller::{Admission, AuthError, try_catch_up};
+use crate::auth::outage::local_auth;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX, token};
 use crate::proto as pb;
@@ -57,15 +58,18 @@ pub(super) async fn status(
     })
 }
 
-/// Works without a quorum, so that operators can request Status. That is safe, because members
-/// that know a newer password reject the token.
+/// Works without a quorum, so that operators can request Status and a backup. That is safe,
+/// because members that know a newer password reject the token.
 pub(super) async fn authenticate(
     call: &Call,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
     try_catch_up(call.node()).await;
     loop {
-        let auth = call.node().auth();
+        let auth = match call.api.has_leader() {
+            true => call.node().auth(),
+            false => local_auth(call.node()).await.map_err(from_request)?,
+        };
         if !auth.is_enabled() {
             return Err(precondition("authentication is not enabled"));
         }
@@ -89,6 +93,10 @@ pub(super) async fn authenticate(
             });
         }
         // There is no secret yet after a restore, or if authentication was enabled through v2.
+        call.node()
+            .v3_ready()
+            .await
+            .map_err(super::error::from_v3)?;
         propose(call, &auth, vec![token::new_secret()]).await?;
     }
 }

@@ -154,6 +154,35 @@ fn json_is_read_in_common_encodings_and_mistakes_are_named() {
 }
 
 #[test]
+fn a_ttl_may_be_spelled_in_any_unambiguous_way() {
+    let ttl = |spelling: &str| {
+        let text = format!(r#"{{"nodes":[{{"key":"/a","value":"","ttl":{spelling}}}]}}"#);
+        tree::parse(text.as_bytes()).map(|nodes| nodes.into_values().find_map(|it| it.ttl))
+    };
+    for number in ["3600", "3600.0", "3600.000", "3.6e3", "3.6E+03"] {
+        for spelling in [
+            number.into(),
+            format!("\"{number}\""),
+            format!("\" +{number} \""),
+        ] {
+            assert_eq!(ttl(&spelling), Ok(Some(3600)), "{spelling}");
+        }
+    }
+    for absent in ["null", r#""""#] {
+        assert_eq!(ttl(absent), Ok(None));
+    }
+    let texts = ["3,600", "3.600", "3.000", "1h", "NaN", "inf", "-1"].map(|it| format!("\"{it}\""));
+    let others = ["0.5", "1e30", "true", "[1]", "-1.0"];
+    for spelling in texts.iter().map(String::as_str).chain(others) {
+        let error = ttl(spelling).expect_err(spelling);
+        assert!(
+            error.starts_with("/a has") && error.contains("ttl"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn follow_copies_changes_until_it_is_interrupted() {
     let ctl = Ctl::new();
     let (source, target) = (ctl.serve("source"), ctl.serve("target"));
@@ -236,6 +265,8 @@ fn the_index_only_rises_and_only_in_cluster_format_2() {
     assert_eq!(raise(&server, 500).document()["index"], 500);
     put(&server, &["/a"]);
     assert_eq!(raise(&server, 20).document()["index"], 501);
+    let quoted = ask(server.address, "PUT", "/admin/index", r#"{"index":"20.0"}"#);
+    assert_eq!(quoted.expect("a response").status, 200);
     server.end("-TERM");
     let server = ctl.serve("data");
     let watch = |index| {

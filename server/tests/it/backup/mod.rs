@@ -5,6 +5,7 @@ mod etcd;
 mod format;
 mod import;
 mod import_v3;
+mod outage;
 mod restore;
 
 use std::collections::BTreeMap;

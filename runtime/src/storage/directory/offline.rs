@@ -1,0 +1,104 @@
+//! Reads the data directory of a stopped member without changing it.
+
+use std::error::Error;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::Path;
+
+use quorate_core::store::Store;
+use quorate_core::wal::{Wal, WalLimits};
+use quorate_core::{BirthState, LogId};
+
+use super::{BIRTH, Contents, DataDir, LOCK, Layout, look, wal_error};
+use crate::error::StartError;
+use crate::storage::files::{DiskSpace, make_directory};
+use crate::storage::local_state::{LocalState, last_write};
+use crate::storage::recovery::load;
+use crate::storage::tables::{Tables, verify};
+
+/// Loads the state in the data directory at `path`, which may be read-only. Blocks.
+///
+/// The table store writes to its files when it opens them, so they are first copied into the empty
+/// directory `scratch`, which the caller removes.
+///
+/// # Errors
+/// The member is running, or the directory holds no data or is corrupt.
+pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn Error>> {
+    if !matches!(look(path)?, Contents::Ours) {
+        return Err(format!("{} is not a quorate data directory", path.display()).into());
+    }
+    let data_dir = DataDir {
+        layout: Layout {
+            path: path.to_owned(),
+            space: DiskSpace::default(),
+        },
+        _lock: lock_shared(path)?,
+    };
+    if !data_dir.is_restored() {
+        data_dir.check_version()?;
+    }
+    let age = last_write(path).elapsed();
+    let (_, log) = Wal::recover(data_dir.wal(), WalLimits::default())
+        .map_err(|error| wal_error(data_dir.wal().path(), error))?;
+    let tables = data_dir.tables(data_dir.generation()?);
+    let store = match load_copy(&tables, &scratch.join("tables")) {
+        Ok(store) => store,
+        // A log that reaches back to the beginning replaces corrupt tables.
+        Err(_) if log.start == LogId::ZERO && log.damage.is_none() && log.held.is_none() => {
+            Store::new()
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let tail = log.beside(store.applied(), false);
+    let tail = tail.map_err(|mismatch| format!("{}: {mismatch}", path.display()))?;
+    let record = data_dir.load::<BirthState>(BIRTH)?.record;
+    let cluster_id = record.map_or(0, |record| record.cluster_id());
+    let mut state = LocalState::new(store, &tail.entries, cluster_id, age.unwrap_or_default())
+        .ok_or_else(|| format!("{} holds no data; use another member", path.display()))?;
+    state.is_truncated = tail.held.is_some();
+    Ok(state)
+}
+
+/// Keeps a member from starting while its directory is read.
+fn lock_shared(path: &Path) -> Result<File, Box<dyn Error>> {
+    // A copy of a directory may lack the lock file. No member runs there, or it would exist.
+    let name = Some(path.join(LOCK)).filter(|lock| lock.exists());
+    let name = name.as_deref().unwrap_or(path);
+    let file = File::open(name).map_err(|error| StartError::io("open", name, error))?;
+    match file.try_lock_shared() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(format!(
+            "a member is running in {}; stop it, or save from its client URL with --allow-stale",
+            path.display()
+        )
+        .into()),
+        Err(TryLockError::Error(error)) => Err(StartError::io("lock", name, error).into()),
+    }
+}
+
+fn load_copy(tables: &Path, copy: &Path) -> Result<Store, String> {
+    let (original, temporary) = (tables.display().to_string(), copy.display().to_string());
+    copy_tables(tables, copy)
+        .map_err(|error| format!("cannot copy {original} to {temporary}: {error}"))?;
+    verify(copy).map_err(|error| error.to_string().replace(&temporary, &original))?;
+    let opened = Tables::open(copy).map_err(|error| error.what);
+    opened
+        .and_then(|tables| load(&tables))
+        .map_err(|what| format!("{original}: {what}"))
+}
+
+/// Leaves out the journal, which is large but unused. `verify` creates an empty one.
+fn copy_tables(from: &Path, to: &Path) -> io::Result<()> {
+    make_directory(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_type()?.is_dir() {
+            copy_tables(&from, &to)?;
+        } else if from.extension().is_none_or(|extension| extension != "jnl") {
+            // Unlike `fs::copy`, this makes a writable copy of a read-only file.
+            io::copy(&mut File::open(from)?, &mut File::create(to)?)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,54 @@
+//! The state in one member's tables and log, for a backup without a quorum.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use quorate_core::raft::Entry;
+use quorate_core::store::{Snapshot, Store};
+
+use super::directory::WAL;
+
+/// What one member holds. It may lack acknowledged writes, and include unacknowledged ones.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct LocalState {
+    /// The state after the whole log.
+    pub snapshot: Snapshot,
+    /// The ID of the member's cluster, or 0 if it has none yet.
+    pub cluster_id: u64,
+    /// The time since the member last heard from a leader or, if it has heard from none since it
+    /// started, since it last wrote its log.
+    pub age: Duration,
+    /// Whether the state ends early because the rest of the log is corrupt.
+    pub is_truncated: bool,
+}
+
+impl LocalState {
+    /// Replays `log` on `store`. Returns `None` if the member has never received any data.
+    pub(crate) fn new(
+        mut store: Store,
+        log: &[Entry],
+        cluster_id: u64,
+        age: Duration,
+    ) -> Option<Self> {
+        store.replay_log(log);
+        (store.applied().index.0 > 0).then(|| Self {
+            snapshot: store.snapshot(),
+            cluster_id,
+            age,
+            is_truncated: false,
+        })
+    }
+}
+
+/// When the WAL in `data_dir` was last written, or now if that is unknown. Recovery writes to the
+/// WAL, so call this before it.
+pub(crate) fn last_write(data_dir: &Path) -> SystemTime {
+    let files = fs::read_dir(data_dir.join(WAL))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let times = files.filter_map(|file| file.metadata().ok()?.modified().ok());
+    times.max().unwrap_or_else(SystemTime::now)
+}
