@@ -8,18 +8,17 @@
 //! ever appended; golden tests pin the bytes. The length is checked before allocating.
 
 use alloc::vec::Vec;
-use core::{fmt, iter};
+use core::iter;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use crate::encoding::{DecodeError, VERSION};
+use crate::encoding::{put, take};
 use crate::ids::LogId;
-use crate::raft::{Entry, Message, MessageBody};
+use crate::protocol::{Entry, Message, MessageBody, PeerMessage};
 use crate::snapshot::{SnapshotFrame, SnapshotReply};
 use crate::store::Value;
-
-/// The version this code writes, and the only one it reads.
-pub const VERSION: u8 = 1;
 
 /// The longest frame, header included, in bytes. Longer ones are refused unread.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
@@ -35,43 +34,30 @@ const TAG_REPLY: u8 = b'r';
 /// Where the checksum stands in the header: all before it, and the body, is under it.
 const CHECKSUM_AT: usize = 6;
 
-/// Why bytes are not what they should be. The peer or the disk erred.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DecodeError {
-    /// They end too early.
-    Truncated,
-    /// They say that they are longer than anything may be, or go on after their end.
-    TooLong,
-    /// The checksum does not match.
-    Checksum,
-    /// Another version wrote them.
-    Version {
-        /// Which.
-        found: u8,
-    },
-    /// They are something else.
-    Tag {
-        /// What.
-        found: u8,
-    },
-    /// They are whole, but mean nothing here: a newer program wrote them, or a wrong one.
-    Malformed,
-}
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Truncated => write!(f, "is truncated"),
-            Self::TooLong => write!(f, "is too long"),
-            Self::Checksum => write!(f, "fails its checksum"),
-            Self::Version { found } => write!(f, "has version {found}, not {VERSION}"),
-            Self::Tag { found } => write!(f, "has the unexpected tag {found}"),
-            Self::Malformed => write!(f, "is malformed"),
-        }
+/// The frame of a message to a peer.
+///
+/// # Panics
+/// If it is longer than [`FRAME_BYTES_MAX`].
+#[must_use]
+pub fn encode_peer_message(message: &PeerMessage) -> Vec<u8> {
+    match message {
+        PeerMessage::Raft(message) => encode_message(message),
     }
 }
 
-impl core::error::Error for DecodeError {}
+/// Whether frames with this tag hold a [`PeerMessage`].
+#[must_use]
+pub const fn is_peer_message(tag: u8) -> bool {
+    tag == TAG_MESSAGE
+}
+
+/// The message in a complete frame from a peer.
+///
+/// # Errors
+/// The frame is corrupt or holds something else.
+pub fn decode_peer_message(bytes: &[u8]) -> Result<PeerMessage, DecodeError> {
+    decode_message(bytes).map(PeerMessage::Raft)
+}
 
 /// The bytes of `message`, in one allocation.
 ///
@@ -205,30 +191,6 @@ pub fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, DecodeError> {
     }
 }
 
-/// Appends the bytes of `entry`, which tell their own end, to `buffer`.
-pub(crate) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
-    put(buffer, entry);
-}
-
-/// The entry at the front of `bytes`, and what follows it.
-pub(crate) fn take_entry(bytes: &[u8]) -> Result<(Entry, &[u8]), DecodeError> {
-    postcard::take_from_bytes(bytes).map_err(|_| DecodeError::Malformed)
-}
-
-/// Appends the postcard of `value` to `buffer`.
-pub(crate) fn put<T: Serialize + ?Sized>(buffer: &mut Vec<u8>, value: &T) {
-    postcard::serialize_with_flavor(value, Appending(buffer))
-        .expect("numbers, bytes and sequences of known length encode");
-}
-
-/// The value that is all of `bytes`.
-pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, [..])) | Err(_) => Err(DecodeError::Malformed),
-    }
-}
-
 fn encode<T: Serialize>(tag: u8, value: &T, hint: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + hint);
     bytes.extend_from_slice(&[VERSION, tag, 0, 0, 0, 0, 0, 0, 0, 0]);
@@ -285,31 +247,6 @@ fn size_hint(weights: impl Iterator<Item = usize>) -> usize {
     3 * SLACK + weights.map(|weight| SLACK + weight).sum::<usize>()
 }
 
-/// Lets postcard append to a buffer that has a header in it already.
-struct Appending<'a>(&'a mut Vec<u8>);
-
-impl postcard::ser_flavors::Flavor for Appending<'_> {
-    type Output = ();
-
-    fn try_extend(&mut self, data: &[u8]) -> postcard::Result<()> {
-        // Most integers take one byte, for which a call to memcpy is slow.
-        match data {
-            &[byte] => self.0.push(byte),
-            _ => self.0.extend_from_slice(data),
-        }
-        Ok(())
-    }
-
-    fn try_push(&mut self, data: u8) -> postcard::Result<()> {
-        self.0.push(data);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use alloc::sync::Arc;
@@ -317,7 +254,7 @@ mod tests {
 
     use super::*;
     use crate::ids::{DiskId, Index, Term};
-    use crate::raft::Payload;
+    use crate::protocol::Payload;
     use crate::store::{Command, Content, Operation, Path, Put, When};
     use crate::time::{ClusterTime, Duration};
 

@@ -95,10 +95,12 @@ extern crate std;
 mod birth;
 pub mod codec;
 mod config;
+mod encoding;
 mod ids;
 mod input;
 pub mod membership;
 mod output;
+pub mod protocol;
 pub mod raft;
 mod replica;
 pub mod rng;
@@ -107,14 +109,14 @@ pub mod store;
 pub mod time;
 pub mod wal;
 
-pub use birth::{
-    Birth, BirthError, BirthInput, BirthOutput, BirthRecord, BirthState, Confirmation, Founder,
-};
+pub use birth::{Birth, BirthError, BirthInput, BirthOutput, BirthState, Confirmation};
 pub use config::Config;
 pub use ids::{
     ChangeId, DiskId, Index, LeaseId, LogId, NodeId, RequestId, Revision, Term, WatchId, WriteSeq,
 };
 pub use input::Input;
-pub use output::{EndReason, HardState, Output, PeerFault, RequestError, Write};
+pub use membership::{BirthRecord, Founder};
+pub use output::Output;
+pub use protocol::{EndReason, HardState, PeerFault, RequestError, Write};
 pub use replica::{AutoCompaction, Opening, Policy, Queues, Replica};
 pub use time::{ClusterTime, Duration, Instant};

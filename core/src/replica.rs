@@ -35,12 +35,12 @@ use requests::{Proposal, Requests};
 use rounds::Rounds;
 use v3::V3State;
 
-use crate::birth::BirthRecord;
 use crate::config::Config;
 use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
 use crate::input::Input;
-use crate::membership::{ClusterFormat, ClusterOptions, ClusterSecret, Membership};
-use crate::output::{HardState, Output, RequestError};
+use crate::membership::{BirthRecord, ClusterFormat, ClusterOptions, ClusterSecret, Membership};
+use crate::output::Output;
+use crate::protocol::{HardState, RequestError};
 use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
 use crate::store::{

@@ -7,8 +7,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{BirthRecord, Founder};
 use crate::ids::DiskId;
+use crate::membership::{BirthRecord, Founder};
 use crate::time::{Duration, Instant};
 
 /// Errors told apart. Reached: later ones are not said.

@@ -5,7 +5,5 @@
 //! was wiped in between, and each would serve its own cluster.
 
 mod machine;
-mod record;
 
 pub use machine::{Birth, BirthError, BirthInput, BirthOutput, BirthState, Confirmation};
-pub use record::{BirthRecord, Founder};

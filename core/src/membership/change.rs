@@ -6,9 +6,10 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterFormat, ClusterSecret, Identity, MemberInfo, Membership, MembershipError};
+use super::{
+    ClusterFormat, ClusterSecret, Configuration, Identity, MemberInfo, Membership, MembershipError,
+};
 use crate::ids::NodeId;
-use crate::raft::Configuration;
 
 pub(super) const MEMBERS_MAX: usize = 64;
 pub(super) const URLS_MAX: usize = 16;

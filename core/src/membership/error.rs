@@ -8,8 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::change::{MEMBERS_MAX, TEXT_BYTES_MAX, URLS_MAX};
 use crate::ids::NodeId;
-use crate::output::RequestError;
-use crate::store::{Header, Refusal, StoreError};
 
 /// Why a request was refused without effect. Variants are only ever appended: members exchange
 /// them.
@@ -54,16 +52,6 @@ pub enum MembershipError {
     InvalidMember,
     /// A configuration given to [`Raft::propose`](crate::raft::Raft::propose) is unsafe.
     InvalidTransition,
-}
-
-impl MembershipError {
-    pub(crate) fn into_request_error(self, header: Header) -> RequestError {
-        let error = StoreError {
-            reason: Refusal::Membership(self),
-            revision: header.revision,
-        };
-        RequestError::Store { header, error }
-    }
 }
 
 impl fmt::Display for MembershipError {

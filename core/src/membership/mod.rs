@@ -1,31 +1,31 @@
 //! Replicated cluster membership and the cluster format.
 //!
-//! A [`Membership`] is a single value. Each [`Payload::Membership`] entry carries a complete new
+//! A [`Membership`] is a single value. Each membership entry of the log carries a complete new
 //! one, which takes effect for Raft when it is appended (Raft §6) and is saved with the store when
 //! it is applied. Until the first such entry, it is derived from the bootstrap record.
 
+mod bootstrap_record;
 mod change;
+mod configuration;
 mod error;
 mod message;
 mod peers;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use bootstrap_record::{BirthRecord, Founder};
 pub use change::MembershipChange;
+pub use configuration::Configuration;
 pub use error::MembershipError;
 pub use message::MembershipMessage;
 pub use peers::{ClusterOptions, ClusterSecret, JoinTicket, MemberProgress, PeerDirectory};
 
-use crate::birth::BirthRecord;
 use crate::ids::{DiskId, NodeId};
-use crate::raft::{Configuration, Entry, Payload};
-use crate::store::Store;
 
 /// The set of log entries, rows and messages that a cluster may use. It never decreases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -122,17 +122,6 @@ impl Membership {
         }
     }
 
-    /// The latest membership in a recovered store and log, committed or not.
-    #[must_use]
-    pub fn recovered(birth: &BirthRecord, store: &Store, entries: &[Entry]) -> Self {
-        let applied = store.applied().index;
-        let unapplied = entries.iter().filter(|entry| entry.id.index > applied);
-        let latest = unapplied.fold(Self::applied(birth, store), |current, entry| {
-            current.after(&entry.payload).unwrap_or(current)
-        });
-        Arc::unwrap_or_clone(latest)
-    }
-
     /// Increases with every change from cluster format 2 on; zero before.
     #[must_use]
     pub const fn version(&self) -> u64 {
@@ -217,39 +206,15 @@ impl Membership {
         }
     }
 
-    /// The membership as of the last entry that `store` has applied.
-    pub(crate) fn applied(birth: &BirthRecord, store: &Store) -> Arc<Self> {
-        let mut membership = store.membership().cloned().unwrap_or_else(|| {
-            Arc::new(Self {
-                format: store.cluster_format(),
-                ..Self::initial(birth)
-            })
-        });
-        let stored = &**store.configuration();
-        if !stored.voters.is_empty() && *stored != membership.configuration {
-            Arc::make_mut(&mut membership).reconfigure(stored.clone());
-        }
-        membership
+    /// The same members in another cluster format.
+    pub(crate) fn in_format(self, format: ClusterFormat) -> Self {
+        Self { format, ..self }
     }
 
-    /// The membership after an entry, if that entry changes it.
-    pub(crate) fn after(&self, payload: &Payload) -> Option<Arc<Self>> {
-        if let Payload::Membership(membership) = payload {
-            return Some(membership.clone());
-        }
-        let configuration = payload.configuration()?;
-        let mut next = self.clone();
-        next.reconfigure(configuration.clone());
-        Some(Arc::new(next))
-    }
-
-    /// The log entry that puts this membership in force. Format 1 can only record who votes.
-    pub(crate) fn into_payload(mut self) -> Payload {
-        if self.format < ClusterFormat::V2 {
-            return Payload::Configuration(Arc::new(self.configuration));
-        }
+    /// This membership as the next one in the log.
+    pub(crate) const fn next_version(mut self) -> Self {
         self.version = self.version.saturating_add(1);
-        Payload::Membership(Arc::new(self))
+        self
     }
 
     pub(crate) fn identity(&self, id: NodeId) -> Option<&Identity> {
@@ -278,7 +243,7 @@ impl Membership {
     }
 
     /// Sets the configuration, and records members that it omits as removed.
-    fn reconfigure(&mut self, configuration: Configuration) {
+    pub(crate) fn reconfigure(&mut self, configuration: Configuration) {
         let ids = self.members.keys();
         self.removed
             .extend(ids.filter(|&&id| !configuration.contains(id)));

@@ -6,8 +6,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterFormat, Membership};
-use crate::birth::{BirthRecord, Founder};
+use super::{BirthRecord, ClusterFormat, Founder, Membership};
 use crate::ids::{DiskId, Index, NodeId};
 use crate::time::Duration;
 

@@ -7,7 +7,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use crate::ids::{Index, LogId, NodeId, Term, WriteSeq};
-use crate::output::{HardState, Write};
+use crate::protocol::{HardState, Write};
 use crate::raft::{Entries, MessageBody};
 use crate::time::Instant;
 

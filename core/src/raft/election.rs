@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::mem;
 
 use crate::ids::{Index, LogId, NodeId, Term};
-use crate::output::{HardState, PeerFault};
+use crate::protocol::{HardState, PeerFault};
 use crate::raft::progress::Progress;
 use crate::raft::quorum::{self, VoteResult};
 use crate::raft::read::Reads;

@@ -6,7 +6,7 @@
 
 use crate::ids::{Index, NodeId};
 use crate::membership::ClusterFormat;
-use crate::output::PeerFault;
+use crate::protocol::PeerFault;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 use crate::raft::{LEFTOVER_BYTES_MAX, MessageBody, Raft, quorum};

@@ -1,79 +1,11 @@
-//! The configuration of voters and learners, and its history in the log (Raft §6).
+//! The history of the membership in the log (Raft §6).
 
-use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use serde::{Deserialize, Serialize};
-
-use crate::ids::{Index, NodeId};
-use crate::membership::Membership;
+use crate::ids::Index;
+use crate::membership::{Configuration, Membership};
 use crate::raft::Entry;
-
-/// The members in force. While `outgoing` is not empty the configuration is joint: both halves must
-/// agree, each by its own majority (Raft §6).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-pub struct Configuration {
-    /// Those who vote; while joint, the half that stays.
-    pub voters: BTreeSet<NodeId>,
-    /// While joint, the half that goes. Empty otherwise.
-    pub outgoing: BTreeSet<NodeId>,
-    /// Those who receive the log without a vote.
-    pub learners: BTreeSet<NodeId>,
-}
-
-impl Configuration {
-    /// A simple configuration of `voters`.
-    #[must_use]
-    pub fn of(voters: impl IntoIterator<Item = NodeId>) -> Self {
-        Self {
-            voters: voters.into_iter().collect(),
-            ..Self::default()
-        }
-    }
-
-    /// Whether `node` votes, in either half.
-    #[must_use]
-    pub fn is_voter(&self, node: NodeId) -> bool {
-        self.voters.contains(&node) || self.outgoing.contains(&node)
-    }
-
-    /// Everyone the log goes to, each once, in order.
-    pub fn members(&self) -> impl Iterator<Item = NodeId> {
-        let all: BTreeSet<_> = self
-            .voters
-            .iter()
-            .chain(&self.outgoing)
-            .chain(&self.learners)
-            .copied()
-            .collect();
-        all.into_iter()
-    }
-
-    /// Whether `node` is a member at all.
-    #[must_use]
-    pub fn contains(&self, node: NodeId) -> bool {
-        self.is_voter(node) || self.learners.contains(&node)
-    }
-
-    /// Whether a change of voters is in progress.
-    #[must_use]
-    pub fn is_joint(&self) -> bool {
-        !self.outgoing.is_empty()
-    }
-
-    /// Whether `next` may directly follow this configuration: all their quorums must intersect.
-    pub(super) fn may_become(&self, next: &Self) -> bool {
-        let is_safe = match (self.is_joint(), next.is_joint()) {
-            (false, false) => self.voters.symmetric_difference(&next.voters).count() <= 1,
-            (false, true) => next.outgoing == self.voters,
-            (true, false) => next.voters == self.voters,
-            (true, true) => next.voters == self.voters && next.outgoing == self.outgoing,
-        };
-        is_safe && !next.voters.is_empty()
-    }
-}
 
 /// The configurations of a log: the one before it, and those in it, each in force from its entry on
 /// (Raft §6).
@@ -163,6 +95,7 @@ impl Configurations {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::NodeId;
 
     fn of(id: u64) -> Arc<Membership> {
         Arc::new(Membership::anonymous(Configuration::of([NodeId(id)])))

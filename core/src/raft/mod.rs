@@ -7,12 +7,10 @@
 mod clock;
 mod durability;
 mod election;
-mod entry;
 mod health;
 mod heartbeat;
 mod log;
 mod membership;
-mod message;
 mod opening;
 mod output;
 mod progress;
@@ -30,17 +28,19 @@ mod transfer;
 
 use alloc::collections::{BTreeMap, VecDeque};
 
-pub use entry::{Entries, Entry, Payload};
-pub use membership::Configuration;
-pub use message::{AppendOutcome, Forwarded, Message, MessageBody};
 pub use opening::RaftOpening;
 pub use output::RaftOutput;
 pub use snapshot::SnapshotHead;
 pub use status::{Role, Status};
 
+pub use crate::membership::Configuration;
+pub use crate::protocol::{
+    AppendOutcome, Entries, Entry, Forwarded, Message, MessageBody, Payload,
+};
+
 use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Term, WriteSeq};
-use crate::output::{HardState, PeerFault, RequestError, Write};
+use crate::protocol::{HardState, PeerFault, RequestError, Write};
 use crate::rng::Rng;
 use crate::time::{ClusterTime, Instant};
 use clock::Anchor;

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, WriteSeq};
 use crate::membership::Membership;
-use crate::output::HardState;
+use crate::protocol::HardState;
 use crate::raft::clock::Anchor;
 use crate::raft::durability::Durability;
 use crate::raft::log::Log;

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::ids::{Index, NodeId, RequestId};
-use crate::output::{PeerFault, Write};
+use crate::protocol::{PeerFault, Write};
 use crate::raft::{Entries, Message};
 
 /// What [`Raft`](crate::raft::Raft) asks for.

@@ -4,10 +4,9 @@ use alloc::sync::Arc;
 
 use crate::ids::{DiskId, NodeId, Revision};
 use crate::membership::{Membership, MembershipError};
-use crate::output::RequestError;
+use crate::protocol::{Header, RequestError};
 use crate::raft::role::RoleState;
 use crate::raft::{Configuration, MessageBody, Raft};
-use crate::store::Header;
 use crate::time::Instant;
 
 impl Raft {

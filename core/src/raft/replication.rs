@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use crate::ids::{Index, LogId, NodeId};
-use crate::output::PeerFault;
+use crate::protocol::PeerFault;
 use crate::raft::clock::Anchor;
 use crate::raft::progress::{Due, Progress};
 use crate::raft::quorum;

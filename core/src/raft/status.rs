@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use core::fmt;
 
 use crate::ids::{Index, LogId, NodeId, Revision, Term};
-use crate::output::HardState;
+use crate::protocol::HardState;
 use crate::raft::role::RoleState;
 use crate::raft::{Configuration, Entry, Raft};
 use crate::time::{ClusterTime, Duration, Instant};

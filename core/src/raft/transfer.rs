@@ -3,7 +3,7 @@
 use core::cmp::Reverse;
 
 use crate::ids::{Index, NodeId};
-use crate::output::PeerFault;
+use crate::protocol::PeerFault;
 use crate::raft::role::{RoleState, Transfer};
 use crate::raft::timers::Timer;
 use crate::raft::{LEFTOVER_BYTES_MAX, MessageBody, Raft};

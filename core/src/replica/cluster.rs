@@ -4,13 +4,13 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
 use super::Replica;
-use crate::birth::BirthRecord;
 use crate::ids::{DiskId, NodeId, Term};
 use crate::membership::{
-    ClusterFormat, ClusterOptions, JoinTicket, MemberProgress, Membership, MembershipError,
-    MembershipMessage, PeerDirectory,
+    BirthRecord, ClusterFormat, ClusterOptions, JoinTicket, MemberProgress, Membership,
+    MembershipError, MembershipMessage, PeerDirectory,
 };
-use crate::output::{Output, RequestError};
+use crate::output::Output;
+use crate::protocol::RequestError;
 use crate::raft::{Message, MessageBody};
 use crate::time::Instant;
 

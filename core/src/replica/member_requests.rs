@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use super::Replica;
 use crate::ids::{NodeId, RequestId, Term};
 use crate::membership::{MembershipChange, MembershipError, MembershipMessage};
-use crate::output::RequestError;
+use crate::protocol::RequestError;
 use crate::raft::MessageBody;
 use crate::rng::Rng;
 use crate::store::Body;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AutoCompaction, Replica};
 use crate::ids::{RequestId, Revision};
-use crate::output::RequestError;
+use crate::protocol::RequestError;
 use crate::store::{Command, Listing, Refusal, SliceEvents, StoreError};
 use crate::time::Instant;
 

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::Replica;
 use super::forward::Fate;
-use crate::output::RequestError;
+use crate::protocol::RequestError;
 use crate::time::Instant;
 
 impl Replica {

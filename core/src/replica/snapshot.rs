@@ -6,7 +6,8 @@ use super::Replica;
 use super::forward::Fate;
 use super::requests::Proposal;
 use crate::membership::Membership;
-use crate::output::{Output, RequestError};
+use crate::output::Output;
+use crate::protocol::RequestError;
 use crate::store::Store;
 use crate::time::Instant;
 

@@ -8,7 +8,7 @@ use super::compaction::Compactor;
 use super::keepalive::Keepalives;
 use crate::ids::{Index, RequestId, Revision, WatchId};
 use crate::membership::ClusterFormat;
-use crate::output::RequestError;
+use crate::protocol::RequestError;
 use crate::rng::Rng;
 use crate::store::v3::{Call, Error, Notification, Outcome, Request, View, ViewCache, Watch};
 use crate::store::{Body, Command, Consistency, Operation, Path, Query, Refusal, StoreError};

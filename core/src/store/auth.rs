@@ -18,81 +18,13 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 pub use permissions::{NodeKinds, Permissions};
-pub use ranges::Grant;
 
-use super::bytes::Value;
 use super::ledger::Ledger;
 use super::row::{Row, RowKey};
 use crate::ids::Index;
+use crate::protocol::{AuthEdit, Grant, Role, User};
 use permissions::Coverage;
 use v3_state::V3State;
-
-/// A change to users or roles. Variants are only ever appended: their numbers are in every log.
-/// Those after `Role` need cluster format 3.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-pub enum AuthEdit {
-    /// Turns authentication on or off. Turning it off discards the token secret.
-    Enabled(bool),
-    /// Replaces or deletes a user.
-    User(String, Option<User>),
-    /// Replaces the v2 patterns of a role, or deletes the role with its v3 grants.
-    Role(String, Option<Role>),
-    /// Replaces the v3 grants of a role.
-    Grants(String, Vec<Grant>),
-    /// Sets [`Auth::admits_guests`].
-    GuestAccess(bool),
-    /// Sets [`Auth::token_secret`].
-    TokenSecret(Value),
-}
-
-impl AuthEdit {
-    /// About how many bytes it takes.
-    pub(super) fn weight(&self) -> usize {
-        let names = |names: &Option<Vec<String>>| {
-            let names = names.iter().flatten();
-            names.map(|name| name.len() + 1).sum::<usize>()
-        };
-        match self {
-            Self::Enabled(_) | Self::GuestAccess(_) => 0,
-            Self::TokenSecret(secret) => secret.len(),
-            Self::Grants(name, grants) => {
-                let weight = |grant: &Grant| grant.key.len() + grant.range_end.len() + 4;
-                name.len() + grants.iter().map(weight).sum::<usize>()
-            }
-            Self::User(name, user) => {
-                let user = user.as_ref();
-                name.len() + user.map_or(0, |user| user.password.len() + names(&user.roles))
-            }
-            Self::Role(name, role) => {
-                let role = role.as_ref();
-                name.len() + role.map_or(0, |role| names(&role.read) + names(&role.write))
-            }
-        }
-    }
-}
-
-/// A user of both APIs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-pub struct User {
-    /// The password hash, including its algorithm. Empty for a user without a password.
-    pub password: String,
-    /// Names of roles, which need not exist. `None` where nobody ever spoke of them: v2 tells that
-    /// from an empty list.
-    pub roles: Option<Vec<String>>,
-}
-
-/// Patterns of keys. One that ends in `*` is meant for all keys that begin with what is before it,
-/// any other for that very key; an empty one for none. `None` as in [`User::roles`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-pub struct Role {
-    /// What may be read.
-    pub read: Option<Vec<String>>,
-    /// What may be written.
-    pub write: Option<Vec<String>>,
-}
 
 /// What is about to be done to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

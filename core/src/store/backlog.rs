@@ -14,12 +14,12 @@ use core::num::NonZeroUsize;
 use core::ops::Range;
 
 use super::Store;
-use super::command::Settings;
 use super::event::{Action, Audience, Event};
 use super::history::Place;
 use super::keyspace::Descendants;
 use super::tag::{RevisionTag, Visibility};
 use crate::ids::{ChangeId, Index, Revision};
+use crate::protocol::Settings;
 use crate::time::ClusterTime;
 
 /// Work is measured in units: one per row, plus one per this many bytes hashed.

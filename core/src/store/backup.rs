@@ -27,6 +27,7 @@ use super::{
 };
 use crate::ids::{ChangeId, Index, LeaseId, LogId, Revision, Term};
 use crate::membership::ClusterFormat;
+use crate::store::SystemTable;
 use crate::time::{ClusterTime, Duration};
 
 /// The log position of a restored state. It is above zero so that the log alone is never taken
@@ -146,10 +147,10 @@ impl Record {
     fn row_key(&self) -> RowKey {
         match self {
             Self::Key { node, .. } => RowKey::Key(node.path.as_key().clone()),
-            Self::Revision(_) => reserved::key(reserved::REVISIONS, &[]),
+            Self::Revision(_) => SystemTable::Revisions.key(&[]),
             Self::Kv { kv, .. } => reserved::escape(&kv.key),
             Self::Lease { id, .. } => SharedLease::row_key(*id),
-            Self::AuthRow(name, _) => reserved::key(reserved::AUTH, name),
+            Self::AuthRow(name, _) => SystemTable::Auth.key(name),
             Self::Directory { node, .. } | Self::TransientDirectory(node) => {
                 RowKey::Directory(node.path.as_key().clone())
             }

@@ -7,11 +7,11 @@ use core::mem;
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyRow, Row, RowKey, Store, Value, reserved};
-use crate::codec;
+use super::{KeyRow, Row, RowKey, Store, SystemTable, reserved};
+use crate::encoding;
 use crate::ids::LogId;
-use crate::membership::{ClusterFormat, Membership};
-use crate::raft::{Configuration, Entry, Payload};
+use crate::membership::{BirthRecord, ClusterFormat, Configuration, Membership};
+use crate::protocol::{Entry, Payload};
 use crate::time::ClusterTime;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,11 +22,9 @@ pub(super) struct ClusterRow {
 }
 
 impl ClusterRow {
-    pub(super) const KEY: &[u8] = b"\0cluster";
-
     /// Returns `None` if the row is malformed or of an unsupported format.
     pub(super) fn decode(row: &KeyRow) -> Option<Self> {
-        let decoded: Self = codec::take(&row.value).ok()?;
+        let decoded: Self = encoding::take(&row.value).ok()?;
         let mut membership = decoded.membership.iter();
         let has_voters = membership.all(|found| !found.configuration().voters.is_empty());
         (has_voters && decoded.format <= ClusterFormat::LATEST).then_some(decoded)
@@ -41,7 +39,7 @@ impl ClusterRow {
     }
 
     pub(super) fn key() -> RowKey {
-        RowKey::Key(Value::new(Self::KEY))
+        SystemTable::Cluster.key(&[])
     }
 
     pub(super) fn row(&self) -> Option<Row> {
@@ -118,5 +116,31 @@ impl Store {
                 .change(ClusterRow::key(), self.cluster.row(), new.row());
             self.cluster = new;
         }
+    }
+}
+
+impl Membership {
+    /// The latest membership in a recovered store and log, committed or not.
+    #[must_use]
+    pub fn recovered(birth: &BirthRecord, store: &Store, entries: &[Entry]) -> Self {
+        let applied = store.applied().index;
+        let unapplied = entries.iter().filter(|entry| entry.id.index > applied);
+        let latest = unapplied.fold(Self::applied(birth, store), |current, entry| {
+            current.after(&entry.payload).unwrap_or(current)
+        });
+        Arc::unwrap_or_clone(latest)
+    }
+
+    /// The membership as of the last entry that `store` has applied.
+    pub(crate) fn applied(birth: &BirthRecord, store: &Store) -> Arc<Self> {
+        let mut membership = store
+            .membership()
+            .cloned()
+            .unwrap_or_else(|| Arc::new(Self::initial(birth).in_format(store.cluster_format())));
+        let stored = &**store.configuration();
+        if !stored.voters.is_empty() && stored != membership.configuration() {
+            Arc::make_mut(&mut membership).reconfigure(stored.clone());
+        }
+        membership
     }
 }

@@ -6,10 +6,9 @@ use core::num::NonZeroUsize;
 
 use serde::{Deserialize, Serialize};
 
-use super::bytes::Value;
-use super::path::Path;
 use super::tag::RevisionTag;
 use crate::ids::{ChangeId, LeaseId};
+use crate::protocol::{Path, Value};
 use crate::time::{ClusterTime, Duration};
 
 /// One change of one key or directory.

@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 pub(super) use revisions::Segment;
 
 use super::changes::ClosedSlice;
-use super::command::Settings;
 use super::event::{Audience, Event};
 use super::ledger::Ledger;
 use super::row::{Row, RowKey, weigh_encoded};
 use crate::ids::{ChangeId, Index, LogId, Revision};
+use crate::protocol::Settings;
 use crate::time::ClusterTime;
 
 /// No slice is longer, in bytes: only a damaged one says so.

@@ -10,7 +10,7 @@ use super::keyspace::{Changed, KeyRow, NODE_OVERHEAD};
 use super::tag::Meta;
 use super::v3::{KeyRange, KeyValue};
 use super::{Path, Value};
-use crate::codec;
+use crate::encoding;
 use crate::ids::{ChangeId, LeaseId, Revision};
 
 /// How a key was last written.
@@ -91,7 +91,7 @@ impl Key {
         if rest.is_empty() {
             return Some(Self::legacy(row));
         }
-        let (create_revision, mod_revision, lease, by_v2) = codec::take(rest).ok()?;
+        let (create_revision, mod_revision, lease, by_v2) = encoding::take(rest).ok()?;
         if row.lease.is_some() && lease != 0 {
             return None;
         }
@@ -110,7 +110,7 @@ impl Key {
 
     /// Appends the encoding of a [`KeyRow`], followed by the v3 fields.
     pub(super) fn encode_into(&self, bytes: &mut Vec<u8>) {
-        codec::put(
+        encoding::put(
             bytes,
             &(
                 self.changed(),
@@ -121,7 +121,7 @@ impl Key {
         );
         if self.origin != Origin::Legacy {
             let by_v2 = self.origin == Origin::V2;
-            codec::put(
+            encoding::put(
                 bytes,
                 &(self.create_revision, self.mod_revision, self.lease(), by_v2),
             );

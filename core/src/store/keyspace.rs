@@ -11,18 +11,16 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::btree::{BTree, ByteSize, Detached};
-use super::bytes::Value;
-use super::error::Refusal;
 use super::event::{Event, NodeState};
 use super::key::{Key, Keys, Origin};
 use super::lease::LeaseTable;
 use super::ledger::Ledger;
-use super::path::Path;
 use super::reserved;
 use super::row::{Row, RowKey};
 use super::tag::Meta;
 use super::v3::{KeyRange, SharedLease, SharedLeases};
 use crate::ids::{ChangeId, LeaseId, Revision};
+use crate::protocol::{Path, Refusal, Value};
 
 /// Bytes counted for each node besides its path and value: about what it costs in memory.
 pub(super) const NODE_OVERHEAD: u64 = 128;

@@ -12,9 +12,9 @@ use super::btree::{BTree, ByteSize};
 use super::event::{Lease, NodeState};
 use super::keyspace::{Found, Keyspace};
 use super::ledger::Ledger;
-use super::path::Path;
 use super::row::{Row, RowKey};
 use crate::ids::{ChangeId, LeaseId};
+use crate::protocol::Path;
 use crate::time::{ClusterTime, Duration};
 
 /// One lease.

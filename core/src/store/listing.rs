@@ -9,9 +9,9 @@ use core::ops::Range;
 
 use super::event::NodeState;
 use super::keyspace::{Found, ranks_below};
-use super::path::Path;
 use super::query::Tree;
 use super::snapshot::Snapshot;
+use crate::protocol::Path;
 
 /// The nodes below a directory in pre-order, siblings sorted by name, without hidden nodes.
 /// Later writes to the store do not affect it.

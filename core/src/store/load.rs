@@ -8,7 +8,6 @@ use core::fmt;
 
 use super::auth::Auth;
 use super::backlog::Backlog;
-use super::bytes::Value;
 use super::cluster::ClusterRow;
 use super::event::Event;
 use super::history::{History, SliceInfo};
@@ -22,10 +21,11 @@ use super::row::{FORMAT, Head, Row, RowKey};
 use super::tombstones::Tombstones;
 use super::v3::{Revisions, SharedLease, SharedLeases, TTL_MAX};
 use super::{Member, Settings, Store, StoreStats};
-use crate::codec;
+use crate::encoding;
 use crate::ids::{ChangeId, LeaseId, NodeId};
-use crate::membership::ClusterFormat;
-use crate::raft::Configuration;
+use crate::membership::{ClusterFormat, Configuration};
+use crate::protocol::Value;
+use crate::store::SystemTable;
 
 /// Counters beyond this are damage: no store gets there, and they could overflow.
 const COUNTER_MAX: u64 = 1 << 62;
@@ -149,7 +149,7 @@ impl Saved {
         }
         let row = Row::decode(&row_key, row).ok_or_else(|| LoadError::Row { key: escaped() })?;
         let elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_))
-            || matches!(&row_key, RowKey::Key(name) if **name == *reserved::REVISIONS);
+            || matches!(&row_key, RowKey::Key(name) if **name == *SystemTable::Revisions.prefix());
         let bytes = match elsewhere {
             true => 0,
             false => self.ledger.weigh_in(&row_key, &row),
@@ -167,7 +167,7 @@ impl Saved {
             (RowKey::Member(node), Row::Member(member)) => {
                 self.members.insert(node, member).is_none()
             }
-            (RowKey::Key(key), Row::Key(row)) if !key.starts_with(reserved::AUTH) => {
+            (RowKey::Key(key), Row::Key(row)) if !key.starts_with(SystemTable::Auth.prefix()) => {
                 self.read_reserved(&key, &row)
                     .ok_or_else(|| LoadError::Row { key: escaped() })?;
                 true
@@ -213,21 +213,26 @@ impl Saved {
     }
 
     fn read_reserved(&mut self, name: &[u8], row: &KeyRow) -> Option<()> {
-        if name == ClusterRow::KEY {
-            self.cluster = ClusterRow::decode(row)?;
-        } else if name == reserved::REVISIONS {
-            self.revisions = codec::take(&row.value).ok()?;
-            // The hash covers this row as it is rebuilt, so it would miss a corrupt wrapper.
-            matches!(self.revisions.row().1, Row::Key(rebuilt) if rebuilt == *row).then_some(())?;
-        } else if let Some(id) = name.strip_prefix(reserved::LEASE) {
-            let id = i64::from_be_bytes(id.try_into().ok()?);
-            let lease: SharedLease = codec::take(&row.value).ok()?;
-            (id != 0 && (1..=TTL_MAX).contains(&lease.ttl)).then_some(())?;
-            self.shared_leases.replace(id, Some(lease));
-        } else {
-            let index = u64::from_be_bytes(name.strip_prefix(reserved::SLICE)?.try_into().ok()?);
-            self.slice_revisions
-                .insert(index, codec::take(&row.value).ok()?);
+        match SystemTable::of(name)? {
+            (SystemTable::Cluster, []) => self.cluster = ClusterRow::decode(row)?,
+            (SystemTable::Revisions, []) => {
+                self.revisions = encoding::take(&row.value).ok()?;
+                // The hash covers this row as it is rebuilt, so it would miss a corrupt wrapper.
+                let (_, rebuilt) = self.revisions.row();
+                matches!(rebuilt, Row::Key(rebuilt) if rebuilt == *row).then_some(())?;
+            }
+            (SystemTable::Leases, id) => {
+                let id = i64::from_be_bytes(id.try_into().ok()?);
+                let lease: SharedLease = encoding::take(&row.value).ok()?;
+                (id != 0 && (1..=TTL_MAX).contains(&lease.ttl)).then_some(())?;
+                self.shared_leases.replace(id, Some(lease));
+            }
+            (SystemTable::SliceRevisions, index) => {
+                let index = u64::from_be_bytes(index.try_into().ok()?);
+                self.slice_revisions
+                    .insert(index, encoding::take(&row.value).ok()?);
+            }
+            (SystemTable::Cluster | SystemTable::Revisions | SystemTable::Auth, _) => return None,
         }
         Some(())
     }

@@ -22,12 +22,9 @@ mod auth;
 mod backlog;
 pub mod backup;
 mod btree;
-mod bytes;
 mod changes;
 mod cluster;
 mod cold;
-mod command;
-mod error;
 mod event;
 mod history;
 mod key;
@@ -36,7 +33,6 @@ mod lease;
 mod ledger;
 mod listing;
 mod load;
-mod path;
 mod query;
 mod read;
 mod remove;
@@ -60,23 +56,17 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-pub use auth::{Access, Auth, AuthEdit, AuthHead, Grant, NodeKinds, Permissions, Role, User};
-pub use bytes::Value;
+pub use auth::{Access, Auth, AuthHead, NodeKinds, Permissions};
 pub use changes::{Changes, ClosedSlice};
-pub use command::{
-    Append, ClientRequest, Command, Compare, Content, Delete, GuardedWrite, Operation, Publish,
-    Put, Scope, Settings, When,
-};
-pub use error::{Refusal, StoreError};
 pub use event::{Action, Audience, Event, Lease, NodeState};
 pub use history::{Change, HistoryLost, SliceEvents, SliceId, SliceInfo, SliceSum, changes};
 pub use keyspace::{Changed, DirectoryRow, KeyRow};
 pub use lease::LeaseRow;
 pub use listing::{Listed, Listing};
 pub use load::LoadError;
-pub use path::{Path, hidden};
-pub use query::{Body, Consistency, Header, Query, Response, Tree};
+pub use query::{Body, Consistency, Query, Response, Tree};
 pub use request::{Answer, RequestKey, Session};
+pub use reserved::SystemTable;
 pub use row::{Head, Row, RowKey};
 pub use snapshot::Snapshot;
 pub use space::slices_to_evict;
@@ -85,8 +75,14 @@ pub use tag::RevisionTag;
 pub use watch::{Filter, WatchOutput};
 pub use watches::Watches;
 
+pub use crate::protocol::{
+    Append, AuthEdit, ClientRequest, Command, Compare, Content, Delete, Grant, GuardedWrite,
+    Header, Operation, Path, Publish, Put, Refusal, Role, Scope, Settings, StoreError, User, Value,
+    When, hidden,
+};
+
 use crate::ids::{LeaseId, LogId, NodeId, Revision};
-use crate::raft::Configuration;
+use crate::membership::Configuration;
 use crate::time::ClusterTime;
 use backlog::Backlog;
 use cluster::ClusterRow;

@@ -3,13 +3,12 @@
 use alloc::vec::Vec;
 
 use super::Store;
-use super::error::StoreError;
 use super::event::NodeState;
 use super::keyspace::Found;
 use super::listing::Listing;
-use super::path::Path;
 use super::query::Tree;
 use crate::ids::Revision;
+use crate::protocol::{Path, StoreError};
 
 impl Store {
     /// Reads a node, with its direct children or everything below it.

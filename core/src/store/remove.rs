@@ -9,14 +9,12 @@ use alloc::vec::Vec;
 
 use super::Store;
 use super::backlog::{Task, advance};
-use super::command::{Delete, Scope};
-use super::error::Refusal;
 use super::event::{Action, Audience, Event, NodeState};
 use super::keyspace::{Descendants, Found};
-use super::path::Path;
 use super::tag::{Meta, RevisionTag, Visibility};
 use super::write::compare_with;
 use crate::ids::{ChangeId, LeaseId, Revision};
+use crate::protocol::{Delete, Path, Refusal, Scope};
 use crate::time::ClusterTime;
 
 /// Orphaned leases dequeued in one step before an expiry.

@@ -6,13 +6,11 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::bytes::Value;
-use super::command::{ClientRequest, Settings};
-use super::error::StoreError;
 use super::event::Event;
 use super::ledger::Ledger;
 use super::row::{Row, RowKey};
 use crate::ids::{Index, Revision};
+use crate::protocol::{ClientRequest, Settings, StoreError, Value};
 use crate::time::{ClusterTime, Duration};
 
 /// The first answer to a request.

@@ -8,25 +8,64 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Changed, KeyRow, Row, RowKey, Value};
-use crate::codec;
+use crate::encoding;
 use crate::ids::ChangeId;
 
-/// The v3 revision and floors.
-pub(super) const REVISIONS: &[u8] = b"\0v3";
-/// A v3 lease; its ID follows.
-pub(super) const LEASE: &[u8] = b"\0lease";
-/// The v3 revision at the end of a history slice; the slice's first index follows.
-pub(super) const SLICE: &[u8] = b"\0slice";
-/// v3 authentication state.
-pub(super) const AUTH: &[u8] = b"\0auth";
+/// A kind of replicated state that is stored under reserved names in the key table.
+///
+/// [`RowKey`] and [`Row`] are released and cannot gain variants, so a new kind of state gets a
+/// variant here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SystemTable {
+    /// One row: the cluster format and the membership.
+    Cluster,
+    /// One row: the v3 revision and its floors.
+    Revisions,
+    /// The v3 leases, by ID.
+    Leases,
+    /// The v3 revision at the end of each history slice, by the slice's first index.
+    SliceRevisions,
+    /// Range permissions, guest access and the token secret.
+    Auth,
+}
 
-pub(super) fn key(prefix: &[u8], suffix: &[u8]) -> RowKey {
-    RowKey::Key([prefix, suffix].concat().into())
+impl SystemTable {
+    const ALL: [Self; 5] = [
+        Self::Cluster,
+        Self::Revisions,
+        Self::Leases,
+        Self::SliceRevisions,
+        Self::Auth,
+    ];
+
+    /// The table to which a name in the key table belongs, and the row's name within that table.
+    #[must_use]
+    pub fn of(name: &[u8]) -> Option<(Self, &[u8])> {
+        let mut tables = Self::ALL.into_iter();
+        tables.find_map(|table| Some((table, name.strip_prefix(table.prefix())?)))
+    }
+
+    /// The key of the row called `name` in this table.
+    #[must_use]
+    pub fn key(self, name: &[u8]) -> RowKey {
+        RowKey::Key([self.prefix(), name].concat().into())
+    }
+
+    pub(super) const fn prefix(self) -> &'static [u8] {
+        match self {
+            Self::Cluster => b"\0cluster",
+            Self::Revisions => b"\0v3",
+            Self::Leases => b"\0lease",
+            Self::SliceRevisions => b"\0slice",
+            Self::Auth => b"\0auth",
+        }
+    }
 }
 
 pub(super) fn row(content: &impl Serialize) -> Row {
     let mut bytes = Vec::new();
-    codec::put(&mut bytes, content);
+    encoding::put(&mut bytes, content);
     encoded_row(bytes.into())
 }
 
@@ -42,7 +81,7 @@ pub(super) const fn encoded_row(value: Value) -> Row {
 /// The row name of a client's key.
 pub(super) fn escape(name: &Value) -> RowKey {
     match **name {
-        [0, ..] => key(&[0], name),
+        [0, ..] => RowKey::Key([&[0], &name[..]].concat().into()),
         _ => RowKey::Key(name.clone()),
     }
 }

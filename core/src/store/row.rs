@@ -11,18 +11,17 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::auth::{AuthHead, Role, User};
-use super::bytes::Value;
-use super::command::Settings;
+use super::auth::AuthHead;
 use super::event::Event;
 use super::history::{SliceId, SliceInfo};
 use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow};
 use super::lease::LeaseRow;
 use super::request::{Answer, Session};
-use crate::codec;
+use crate::encoding;
 use crate::ids::{ChangeId, Index, LeaseId, LogId, NodeId, Revision};
-use crate::raft::Configuration;
+use crate::membership::Configuration;
+use crate::protocol::{Role, Settings, User, Value};
 use crate::time::ClusterTime;
 
 /// The version of the encoding of rows. A store of another version is refused.
@@ -207,45 +206,45 @@ impl Row {
     #[must_use]
     pub fn decode(key: &RowKey, bytes: &[u8]) -> Option<Self> {
         Some(match key {
-            RowKey::Head => Self::Head(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Settings => Self::Settings(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Configuration => Self::Configuration(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Member(_) => Self::Member(Arc::new(codec::take(bytes).ok()?)),
+            RowKey::Head => Self::Head(Arc::new(encoding::take(bytes).ok()?)),
+            RowKey::Settings => Self::Settings(Arc::new(encoding::take(bytes).ok()?)),
+            RowKey::Configuration => Self::Configuration(Arc::new(encoding::take(bytes).ok()?)),
+            RowKey::Member(_) => Self::Member(Arc::new(encoding::take(bytes).ok()?)),
             RowKey::Key(_) => Self::Key(Key::decode(bytes).and(postcard::from_bytes(bytes).ok())?),
-            RowKey::Tombstone(_) => Self::Tombstone(codec::take(bytes).ok()?),
-            RowKey::Directory(_) => Self::Directory(codec::take(bytes).ok()?),
-            RowKey::Lease(_) => Self::Lease(codec::take(bytes).ok()?),
+            RowKey::Tombstone(_) => Self::Tombstone(encoding::take(bytes).ok()?),
+            RowKey::Directory(_) => Self::Directory(encoding::take(bytes).ok()?),
+            RowKey::Lease(_) => Self::Lease(encoding::take(bytes).ok()?),
             RowKey::Opaque(_) | RowKey::Numbered(..) => {
-                Self::Answer(Arc::new(codec::take(bytes).ok()?))
+                Self::Answer(Arc::new(encoding::take(bytes).ok()?))
             }
-            RowKey::Session(_) => Self::Session(codec::take(bytes).ok()?),
-            RowKey::Slice(_) => Self::Slice(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Event(_) => Self::Event(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Auth => Self::Auth(codec::take(bytes).ok()?),
-            RowKey::User(_) => Self::User(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Role(_) => Self::Role(Arc::new(codec::take(bytes).ok()?)),
-            RowKey::Forgotten => Self::Forgotten(codec::take(bytes).ok()?),
+            RowKey::Session(_) => Self::Session(encoding::take(bytes).ok()?),
+            RowKey::Slice(_) => Self::Slice(Arc::new(encoding::take(bytes).ok()?)),
+            RowKey::Event(_) => Self::Event(Arc::new(encoding::take(bytes).ok()?)),
+            RowKey::Auth => Self::Auth(encoding::take(bytes).ok()?),
+            RowKey::User(_) => Self::User(Arc::new(encoding::take(bytes).ok()?)),
+            RowKey::Role(_) => Self::Role(Arc::new(encoding::take(bytes).ok()?)),
+            RowKey::Forgotten => Self::Forgotten(encoding::take(bytes).ok()?),
         })
     }
 
     fn encode_into(&self, bytes: &mut Vec<u8>) {
         match self {
-            Self::Head(row) => codec::put(bytes, &**row),
-            Self::Settings(row) => codec::put(bytes, &**row),
-            Self::Configuration(row) => codec::put(bytes, &**row),
-            Self::Member(row) => codec::put(bytes, &**row),
-            Self::Key(row) => codec::put(bytes, row),
-            Self::Tombstone(row) => codec::put(bytes, row),
-            Self::Directory(row) => codec::put(bytes, row),
-            Self::Lease(row) => codec::put(bytes, row),
-            Self::Answer(row) => codec::put(bytes, &**row),
-            Self::Session(row) => codec::put(bytes, row),
-            Self::Slice(row) => codec::put(bytes, &**row),
-            Self::Event(row) => codec::put(bytes, &**row),
-            Self::Auth(row) => codec::put(bytes, row),
-            Self::User(row) => codec::put(bytes, &**row),
-            Self::Role(row) => codec::put(bytes, &**row),
-            Self::Forgotten(row) => codec::put(bytes, row),
+            Self::Head(row) => encoding::put(bytes, &**row),
+            Self::Settings(row) => encoding::put(bytes, &**row),
+            Self::Configuration(row) => encoding::put(bytes, &**row),
+            Self::Member(row) => encoding::put(bytes, &**row),
+            Self::Key(row) => encoding::put(bytes, row),
+            Self::Tombstone(row) => encoding::put(bytes, row),
+            Self::Directory(row) => encoding::put(bytes, row),
+            Self::Lease(row) => encoding::put(bytes, row),
+            Self::Answer(row) => encoding::put(bytes, &**row),
+            Self::Session(row) => encoding::put(bytes, row),
+            Self::Slice(row) => encoding::put(bytes, &**row),
+            Self::Event(row) => encoding::put(bytes, &**row),
+            Self::Auth(row) => encoding::put(bytes, row),
+            Self::User(row) => encoding::put(bytes, &**row),
+            Self::Role(row) => encoding::put(bytes, &**row),
+            Self::Forgotten(row) => encoding::put(bytes, row),
         }
     }
 }

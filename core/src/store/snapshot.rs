@@ -4,16 +4,14 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
 use super::auth::Auth;
-use super::bytes::Value;
-use super::command::Settings;
 use super::event::NodeState;
 use super::keyspace::{Found, Keyspace};
 use super::lease::LeaseTable;
-use super::path::Path;
 use super::row::{Row, RowKey};
 use super::{Member, Store};
 use crate::ids::{LogId, NodeId, Revision};
 use crate::membership::ClusterFormat;
+use crate::protocol::{Path, Settings, Value};
 use crate::time::ClusterTime;
 
 /// Keys, directories, TTLs, users and settings at one applied index, without history.

@@ -6,11 +6,10 @@
 use alloc::vec::Vec;
 
 use super::Store;
-use super::command::{Command, Content, GuardedWrite, Operation, When};
 use super::history::SliceEvents;
 use super::keyspace::NODE_OVERHEAD;
-use super::path::Path;
 use crate::ids::Revision;
+use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, When};
 
 /// The length of a slash and the name of an in-order key.
 const APPENDED_NAME_BYTES: u64 = 21;

@@ -1,7 +1,7 @@
 //! Operation counts since this member started. They are not replicated. A refused write counts as
 //! failed.
 
-use super::command::{Operation, Scope, When};
+use crate::protocol::{Operation, Scope, When};
 
 /// Successes and failures of one operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,13 +5,12 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::bytes::Value;
-use super::command::Settings;
 use super::event::Event;
 use super::keyspace::sorted;
 use super::ledger::Ledger;
 use super::row::{Row, RowKey};
 use crate::ids::ChangeId;
+use crate::protocol::{Settings, Value};
 
 /// Invariant: the two maps hold the same pairs.
 #[derive(Clone, Debug, Default)]

@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Audience, Event};
 use super::history::{Change, SliceId};
-use super::path::{Path, hidden};
 use crate::ids::{Revision, WatchId};
-use crate::output::EndReason;
+use crate::protocol::{EndReason, Path, hidden};
 
 /// Which events a watch wants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

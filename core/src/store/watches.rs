@@ -19,11 +19,10 @@ use super::Store;
 use super::cold::ColdSlices;
 use super::event::Event;
 use super::history::{Change, HistoryLost, Place, SliceEvents, SliceId, changes, from};
-use super::path::Path;
 use super::v3::{Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
 use crate::ids::{Revision, WatchId};
-use crate::output::EndReason;
+use crate::protocol::{EndReason, Path};
 use ranges::{Ranges, position};
 
 /// The most events offered to live v2 watches in one call. A v3 write can produce any number.

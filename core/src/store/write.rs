@@ -5,16 +5,15 @@ use alloc::sync::Arc;
 use core::num::NonZeroU64;
 
 use super::Store;
-use super::bytes::Value;
-use super::command::{Append, Compare, Content, Delete, GuardedWrite, Put, When};
-use super::error::Refusal;
 use super::event::{Action, Audience, Event, NodeState};
 use super::key::Key;
 use super::keyspace::{Changed, DirectoryRow, Found, KeyRow};
 use super::lease::LeaseRow;
-use super::path::Path;
 use super::tag::{Effect, Meta, RevisionTag, Visibility};
 use crate::ids::{ChangeId, LeaseId};
+use crate::protocol::{
+    Append, Compare, Content, Delete, GuardedWrite, Path, Put, Refusal, Value, When,
+};
 use crate::time::Duration;
 
 /// What a write leaves behind.

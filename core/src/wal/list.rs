@@ -9,7 +9,7 @@ use super::files::Files;
 use super::record::{Position, VERSION};
 use super::segment::Listed;
 use super::small;
-use crate::codec;
+use crate::encoding;
 use crate::ids::Index;
 
 /// Its name.
@@ -37,7 +37,7 @@ impl List {
             let file = LIST.into();
             return Err(WalError::Version { file, found });
         }
-        let list: Self = codec::take(body).map_err(|_| malformed())?;
+        let list: Self = encoding::take(body).map_err(|_| malformed())?;
         let ascending = list
             .segments
             .windows(2)
@@ -52,7 +52,7 @@ impl List {
 
     pub(super) fn store<F: Files>(&self, files: &mut F) -> Result<(), WalError> {
         let mut bytes = Vec::from(VERSION.to_le_bytes());
-        codec::put(&mut bytes, self);
+        encoding::put(&mut bytes, self);
         small::store(files, LIST, &bytes)
     }
 }

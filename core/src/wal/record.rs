@@ -14,10 +14,9 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::frame;
-use crate::codec;
+use crate::encoding;
 use crate::ids::{Index, LogId, NodeId, Term, WriteSeq};
-use crate::output::HardState;
-use crate::raft::Entry;
+use crate::protocol::{Entry, HardState};
 
 /// The version of the format of the log.
 pub(super) const VERSION: u16 = 1;
@@ -77,7 +76,7 @@ pub(super) fn begin(buffer: &mut Vec<u8>) -> usize {
 
 /// Appends an entry to the record begun last.
 pub(super) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
-    codec::put_entry(buffer, entry);
+    encoding::put(buffer, entry);
 }
 
 /// Completes the record that began at `at` but for its place: see [`frame::stamp`]. `after` comes
@@ -180,7 +179,8 @@ impl<'a> Record<'a> {
         let mut entries = Vec::new();
         let mut rest = self.entries;
         for _ in 0..self.entry_count {
-            let (entry, more) = codec::take_entry(rest).map_err(|_| "entry that is malformed")?;
+            let (entry, more) =
+                encoding::take_prefix(rest).map_err(|_| "entry that is malformed")?;
             entries.push(entry);
             rest = more;
         }

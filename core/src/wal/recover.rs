@@ -15,8 +15,7 @@ use super::record::{EMPTY_BYTES, Kind, Position, Record};
 use super::seals::Seals;
 use super::segment::{Cut, Image, Listed, Live};
 use crate::ids::{Index, LogId, WriteSeq};
-use crate::output::HardState;
-use crate::raft::Entry;
+use crate::protocol::{Entry, HardState};
 
 /// What the log holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -489,7 +488,7 @@ mod tests {
 
     use super::*;
     use crate::ids::Term;
-    use crate::raft::Payload;
+    use crate::protocol::Payload;
     use crate::rng::Rng;
     use crate::time::ClusterTime;
     use crate::wal::segment::{first_generation, segment_name};

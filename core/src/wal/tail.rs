@@ -8,7 +8,7 @@ use super::files::Files;
 use super::recover::Recovered;
 use super::writer::Wal;
 use crate::ids::{Index, LogId};
-use crate::raft::Entry;
+use crate::protocol::Entry;
 
 /// What a member has beyond its tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,8 +118,8 @@ mod tests {
 
     use super::*;
     use crate::ids::{Term, WriteSeq};
-    use crate::output::HardState;
-    use crate::raft::Payload;
+    use crate::protocol::HardState;
+    use crate::protocol::Payload;
     use crate::time::ClusterTime;
     use crate::wal::Damage;
 

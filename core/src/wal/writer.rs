@@ -15,7 +15,7 @@ use super::recover::{Recovered, Replayed, Unsure, replay};
 use super::seals::{SEALS, Seals};
 use super::segment::{Cut, generation_of, segment_name};
 use crate::ids::{Index, LogId, WriteSeq};
-use crate::output::{HardState, Write};
+use crate::protocol::{HardState, Write};
 
 /// Sizes of the log's files; simulations set them down to the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -103,7 +103,7 @@ fn the_cycle_check_sees_grouped_imports() {
 #[test]
 fn top_level_modules_have_no_import_cycles() {
     let mut problems = BTreeSet::new();
-    for package in ["server", "runtime"] {
+    for package in ["server", "runtime", "core"] {
         let imports = imports(package);
         assert!(imports.len() > 1, "no modules found in {package}");
         for (module, names) in &imports {

@@ -4,8 +4,9 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::ranges::{Grant, RangeSet, covers};
+use super::ranges::{RangeSet, covers};
 use super::{Access, Auth, Role};
+use crate::protocol::Grant;
 
 /// The permissions of one user in the v3 API.
 #[derive(Clone, Copy, Debug)]

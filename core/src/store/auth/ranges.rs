@@ -1,65 +1,8 @@
-//! v3 grants, and sets of key ranges for checking them.
+//! Sets of key ranges, for checking requests against v3 grants.
 
 use alloc::vec::Vec;
 
-use serde::{Deserialize, Serialize};
-
-use crate::store::Value;
-
-/// A permission on a range of keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-#[non_exhaustive]
-pub struct Grant {
-    /// The first key.
-    pub key: Value,
-    /// The exclusive end. Empty means only `key`, and `\0` means no upper bound.
-    pub range_end: Value,
-    /// Whether the keys may be read.
-    pub read: bool,
-    /// Whether the keys may be written.
-    pub write: bool,
-}
-
-impl Grant {
-    /// Creates a grant.
-    #[must_use]
-    pub fn new(key: &[u8], range_end: &[u8], read: bool, write: bool) -> Self {
-        Self {
-            key: Value::new(key),
-            range_end: Value::new(range_end),
-            read,
-            write,
-        }
-    }
-
-    /// Whether it names exactly this range.
-    #[must_use]
-    pub fn has_range(&self, key: &[u8], range_end: &[u8]) -> bool {
-        *self.key == *key && *self.range_end == *range_end
-    }
-
-    /// Whether the range contains no key.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        !End::of(&self.key, &self.range_end).is_after(&self.key)
-    }
-
-    /// The range of a v2 pattern, which never extends beyond the keys that start with `/`.
-    pub(super) fn from_pattern(pattern: &str, read: bool, write: bool) -> Option<Self> {
-        let pattern = if pattern == "*" { "/*" } else { pattern };
-        if !pattern.starts_with('/') {
-            return None;
-        }
-        let Some(prefix) = pattern.strip_suffix('*') else {
-            return Some(Self::new(pattern.as_bytes(), b"", read, write));
-        };
-        let mut end = Vec::from(prefix);
-        // UTF-8 has no byte 0xff.
-        *end.last_mut()? += 1;
-        Some(Self::new(prefix.as_bytes(), &end, read, write))
-    }
-}
+use crate::protocol::{Grant, Value};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {

@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
 use super::{Auth, AuthEdit, Grant, record};
-use crate::codec;
+use crate::encoding;
 use crate::store::ledger::Ledger;
 use crate::store::reserved::row;
 use crate::store::{KeyRow, Row, RowKey, Value};
@@ -35,7 +35,7 @@ impl V3State {
 
     /// Loads a saved row. `None` if it is malformed or repeated.
     pub(super) fn restore(&mut self, name: Value, row: &KeyRow) -> Option<Arc<AuthEdit>> {
-        let edit = Arc::new(codec::take(&row.value).ok()?);
+        let edit = Arc::new(encoding::take(&row.value).ok()?);
         let is_valid = target(&edit)? == (name.clone(), true);
         (is_valid && self.0.insert(name, edit.clone()).is_none()).then_some(edit)
     }

@@ -3,10 +3,11 @@
 use alloc::vec::Vec;
 
 use super::{Node, Record};
+use crate::store::SystemTable;
 use crate::store::key::{Key, Origin};
 use crate::store::keyspace::Found;
 use crate::store::v3::KeyRange;
-use crate::store::{Path, Role, Row, RowKey, Snapshot, User, Value, reserved};
+use crate::store::{Path, Role, Row, RowKey, Snapshot, User, Value};
 
 /// An iterator cannot borrow from a snapshot that it owns, so it works in batches of this size.
 const BATCH: usize = 256;
@@ -81,7 +82,7 @@ impl Snapshot {
         }
         for row in auth.rows() {
             if let (RowKey::Key(name), Row::Key(row)) = row
-                && let Some(name) = name.strip_prefix(reserved::AUTH)
+                && let Some(name) = name.strip_prefix(SystemTable::Auth.prefix())
                 && name != TOKEN_SECRET
             {
                 records.push(Record::AuthRow(Value::new(name), row.value));

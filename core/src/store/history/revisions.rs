@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::{Closed, History, Place, SliceEvents, SliceInfo};
+use crate::store::SystemTable;
 use crate::store::{Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
 
@@ -22,7 +23,7 @@ pub(in crate::store) enum Segment {
 impl Closed {
     /// The row that holds the slice's last revision, unless the slice predates v3.
     pub(super) fn revision_row(&self) -> Option<(RowKey, Row)> {
-        let key = reserved::key(reserved::SLICE, &self.info.id.revision.0.to_be_bytes());
+        let key = SystemTable::SliceRevisions.key(&self.info.id.revision.0.to_be_bytes());
         (self.revision > 0).then(|| (key, reserved::row(&self.revision)))
     }
 

@@ -12,10 +12,10 @@ use core::num::NonZeroUsize;
 use super::outcome::{Outcome, Part};
 use super::plan::{Planner, Step};
 use super::source::Source;
-use super::validate::ensure;
 use super::{Call, Delete, Error, Op, OpResult, Reply, Request};
 use crate::ids::{LogId, Revision};
-use crate::raft::{Entry, Payload};
+use crate::protocol::v3::ensure;
+use crate::protocol::{Entry, Payload};
 use crate::store::backlog::BYTES_PER_UNIT;
 use crate::store::request::Known;
 use crate::store::{

@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 
 use super::{KeyValue, Watch};
 use crate::ids::WatchId;
-use crate::output::EndReason;
+use crate::protocol::EndReason;
 use crate::store::tag::Effect;
 use crate::store::{Event, SliceEvents};
 

@@ -4,8 +4,8 @@ use alloc::collections::BTreeSet;
 
 use super::plan::Step;
 use super::source::check_revision;
-use super::validate::{check_key, ensure};
 use super::{Call, Error, KeyValue, Op, Put, Request, SharedLease};
+use crate::protocol::v3::{check_key, ensure};
 use crate::store::backup::INDEX_MAX;
 use crate::store::key::Origin;
 use crate::store::keyspace::NODE_OVERHEAD;

@@ -4,9 +4,10 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::validate::ensure;
 use super::{Call, Error, KeyRange, Reply, Request, TTL_MAX};
 use crate::ids::LeaseId;
+use crate::protocol::v3::ensure;
+use crate::store::SystemTable;
 use crate::store::btree::{BTree, ByteSize};
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::ledger::Ledger;
@@ -45,7 +46,7 @@ impl SharedLease {
     }
 
     pub(in crate::store) fn row_key(id: i64) -> RowKey {
-        reserved::key(reserved::LEASE, &id.to_be_bytes())
+        SystemTable::Leases.key(&id.to_be_bytes())
     }
 }
 

@@ -2,8 +2,7 @@
 //!
 //! | Files | Job |
 //! |---|---|
-//! | `request`, `response`, `batch` | The vocabulary |
-//! | `validate`, `flat` | Checks that need no state; the encoding of transactions |
+//! | `batch` | Watch updates |
 //! | `plan`, `check`, `apply` | Choose a write's branches, check them, and run them in steps |
 //! | `mutate` | Change one key, and keep v2's view of it consistent |
 //! | `lease` | Leases and their keys |
@@ -15,16 +14,12 @@ mod apply;
 mod batch;
 mod cache;
 mod check;
-mod flat;
 mod lease;
 mod mutate;
 mod outcome;
 mod plan;
 mod read;
-mod request;
-mod response;
 mod source;
-mod validate;
 
 use serde::{Deserialize, Serialize};
 
@@ -33,14 +28,15 @@ pub use cache::View;
 pub(crate) use cache::ViewCache;
 pub(super) use lease::{SharedLease, SharedLeases};
 pub use outcome::Outcome;
-pub use request::{
-    Call, Compare, DEPTH_MAX, Delete, KEY_BYTES_MAX, KeyRange, Op, Put, Range, Relation, Request,
-    SortBy, TTL_MAX, Target, Txn, Watch,
+
+pub use crate::protocol::v3::{
+    Call, Compare, DEPTH_MAX, Delete, Error, KEY_BYTES_MAX, KeyRange, KeyValue, Op, OpResult, Put,
+    Range, Relation, Reply, Request, SortBy, TTL_MAX, Target, Txn, Watch,
 };
-pub use response::{Error, KeyValue, OpResult, Reply};
 
 use super::{Row, RowKey, Store, reserved};
 use crate::ids::Revision;
+use crate::store::SystemTable;
 
 /// The v2 indexes that a new cluster uses up without writing a key.
 const RESERVED_INDEXES: Revision = Revision(2);
@@ -68,7 +64,7 @@ pub(super) struct Revisions {
 
 impl Revisions {
     pub(super) fn row(&self) -> (RowKey, Row) {
-        (reserved::key(reserved::REVISIONS, &[]), reserved::row(self))
+        (SystemTable::Revisions.key(&[]), reserved::row(self))
     }
 
     pub(super) fn into_state(self) -> State {

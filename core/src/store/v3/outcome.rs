@@ -8,7 +8,7 @@ use alloc::vec::{IntoIter, Vec};
 use super::plan::{Planner, Step};
 use super::source::{Loader, Source};
 use super::{Error, KeyRange, Op, OpResult, Range, Reply, View};
-use crate::codec;
+use crate::encoding;
 use crate::ids::ChangeId;
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::{
@@ -199,7 +199,7 @@ impl Outcome {
             Body::Written(_) | Body::Read(_) => &Err(Error::ResultLost),
         };
         let mut bytes = Vec::new();
-        codec::put(&mut bytes, &(self.revision, reply));
+        encoding::put(&mut bytes, &(self.revision, reply));
         let id = ChangeId::ZERO;
         Arc::new(Event {
             id,
@@ -224,7 +224,7 @@ impl Outcome {
             .iter()
             .flatten()
             .find(|event| event.path.is_root());
-        let stored = event.and_then(|event| codec::take(event.node.value.as_ref()?).ok());
+        let stored = event.and_then(|event| encoding::take(event.node.value.as_ref()?).ok());
         let (revision, reply) = stored.unwrap_or((0, Err(Error::ResultLost)));
         Self::ready(revision, reply)
     }
@@ -264,7 +264,7 @@ impl Read {
                 let (all, mut bytes, mut hash) = (KeyRange::all(), Vec::new(), 0);
                 for (name, key) in source.rewind(&all, revision, load)?.range(&all) {
                     bytes.clear();
-                    codec::put(&mut bytes, &(name, &key.value, key.meta()));
+                    encoding::put(&mut bytes, &(name, &key.value, key.meta()));
                     hash = crc32c::crc32c_append(hash, &bytes);
                 }
                 Reply::Hash {

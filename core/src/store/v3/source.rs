@@ -3,8 +3,8 @@
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-use super::validate::ensure;
 use super::{Error, KeyRange, OpResult, Range, SortBy};
+use crate::protocol::v3::ensure;
 use crate::store::history::Segment;
 use crate::store::key::{Key, Keys};
 use crate::store::tag::Effect;

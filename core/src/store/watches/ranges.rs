@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use super::intervals::Intervals;
 use super::{Cursor, State, Target, Watches};
 use crate::ids::{Revision, WatchId};
-use crate::output::EndReason;
+use crate::protocol::EndReason;
 use crate::store::history::Place;
 use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
 use crate::store::{Event, SliceEvents, Store};

@@ -9,9 +9,9 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::auth::AuthEdit;
-use super::bytes::Value;
 use super::path::Path;
 use super::v3::Call;
+use super::value::Value;
 use crate::ids::{Index, NodeId, Revision};
 use crate::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::time::Duration;
 pub struct Command {
     /// The client's own id of this request, with which a retry finds the first answer.
     pub client: Option<ClientRequest>,
-    /// The state of users and roles that allowed it: [`Auth::changed`](super::Auth::changed). Where
+    /// The state of users and roles that allowed it: [`Auth::changed`](crate::store::Auth::changed). Where
     /// that is another one when it is applied, it is refused, unless it is a retry that has its
     /// answer. `None` is a member's own word.
     pub admitted: Option<Index>,

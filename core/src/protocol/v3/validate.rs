@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::{Call, DEPTH_MAX, Error, KEY_BYTES_MAX, KeyRange, Op, Request, TTL_MAX, Target, Txn};
-use crate::store::Value;
+use crate::protocol::Value;
 use crate::time::Duration;
 
 /// The bytes counted for an operation or comparison besides its keys and values.
@@ -87,7 +87,7 @@ impl Request {
     }
 
     /// A lower bound on the TTLs that it starts, if it starts any.
-    pub(in crate::store) const fn granted(&self) -> Option<Duration> {
+    pub(crate) const fn granted(&self) -> Option<Duration> {
         if let Self::Grant {
             ttl: ttl @ 0..=TTL_MAX,
             ..
@@ -136,7 +136,7 @@ impl Txn {
 
 impl Op {
     /// Visits this operation and those in all its branches.
-    pub(super) fn visit(&self, visitor: &mut dyn FnMut(&Self)) {
+    pub(crate) fn visit(&self, visitor: &mut dyn FnMut(&Self)) {
         visitor(self);
         if let Self::Txn(txn) = self {
             txn.ops().for_each(|op| op.visit(visitor));
@@ -243,11 +243,11 @@ impl<'a> Writes<'a> {
     }
 }
 
-pub(super) fn check_key(key: &[u8]) -> Result<(), Error> {
+pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
     ensure(!key.is_empty(), Error::EmptyKey)?;
     ensure(key.len() <= KEY_BYTES_MAX, Error::KeyTooLong)
 }
 
-pub(super) const fn ensure(holds: bool, error: Error) -> Result<(), Error> {
+pub(crate) const fn ensure(holds: bool, error: Error) -> Result<(), Error> {
     if holds { Ok(()) } else { Err(error) }
 }

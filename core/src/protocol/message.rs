@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{DiskId, Index, LogId, Term};
 use crate::membership::{ClusterFormat, MembershipMessage};
-use crate::raft::entry::{Entries, Entry, Payload};
-use crate::store::Command;
+use crate::protocol::{Command, Entries, Entry, Payload};
 
 /// What travels between members. Dropped on receipt unless the birth record and both disks are the
 /// ones the receiver knows: a wiped disk is another member.

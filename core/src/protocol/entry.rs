@@ -5,9 +5,8 @@ use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::LogId;
-use crate::membership::Membership;
-use crate::raft::membership::Configuration;
-use crate::store::{Command, Operation};
+use crate::membership::{ClusterFormat, Configuration, Membership};
+use crate::protocol::{Command, Operation};
 use crate::time::ClusterTime;
 
 /// One entry. Cheap to clone: the payload is shared by the log, the disk and every peer.
@@ -105,5 +104,26 @@ impl Payload {
                 configuration.members().count() * size_of::<u64>()
             }
         }
+    }
+}
+
+impl Membership {
+    /// The membership after an entry, if that entry changes it.
+    pub(crate) fn after(&self, payload: &Payload) -> Option<Arc<Self>> {
+        if let Payload::Membership(membership) = payload {
+            return Some(membership.clone());
+        }
+        let configuration = payload.configuration()?;
+        let mut next = self.clone();
+        next.reconfigure(configuration.clone());
+        Some(Arc::new(next))
+    }
+
+    /// The log entry that puts this membership in force. Format 1 can only record who votes.
+    pub(crate) fn into_payload(self) -> Payload {
+        if self.format() < ClusterFormat::V2 {
+            return Payload::Configuration(Arc::new(self.configuration().clone()));
+        }
+        Payload::Membership(Arc::new(self.next_version()))
     }
 }

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::response::KeyValue;
-use crate::store::Value;
+use crate::protocol::Value;
 
 /// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 32 << 10;
@@ -130,7 +130,7 @@ impl KeyRange {
     }
 
     /// Whether `key` satisfies the upper bound.
-    pub(in crate::store) fn reaches(&self, key: &[u8]) -> bool {
+    pub(crate) fn reaches(&self, key: &[u8]) -> bool {
         match &*self.end {
             [] => *key <= *self.key,
             [0] => true,
@@ -139,7 +139,7 @@ impl KeyRange {
     }
 
     /// Whether every key of `other` is in this range.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         self.contains(&other.key)
             && (*self.end == [0] || *other.end != [0] && other.end <= self.end)
     }

@@ -7,7 +7,7 @@ use core::ops::Deref;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::bytes::Value;
+use super::value::Value;
 
 /// A clean v2 path, as key bytes: `/`, or `/name/name…` with no empty, `.` or `..` name and no
 /// slash at the end. Names are any bytes but the slash. At most
@@ -49,12 +49,12 @@ impl Path {
     }
 
     /// Wraps any key for a history row. Unless the key is clean, v2 must never see that row.
-    pub(super) const fn unchecked(key: Value) -> Self {
+    pub(crate) const fn unchecked(key: Value) -> Self {
         Self(key)
     }
 
     /// Whether v2 can address a key with this name.
-    pub(super) fn can_name_key(name: &[u8]) -> bool {
+    pub(crate) fn can_name_key(name: &[u8]) -> bool {
         name.len() > 1 && is_clean(name)
     }
 

@@ -1,12 +1,11 @@
-//! Reasons for refusing a command or query. They are deterministic, so all replicas agree.
+//! Why a request fails, a watch ends or a peer message is rejected.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::bytes::Value;
-use super::path::Path;
-use crate::ids::Revision;
+use super::{Header, Path, Value};
+use crate::ids::{NodeId, Revision, Term};
 use crate::membership::MembershipError;
 
 /// A refusal, with the store's counter at the moment of refusing: an error is a read, too.
@@ -99,3 +98,104 @@ impl fmt::Display for Refusal {
 }
 
 impl core::error::Error for StoreError {}
+
+impl MembershipError {
+    pub(crate) fn into_request_error(self, header: Header) -> RequestError {
+        let error = StoreError {
+            reason: Refusal::Membership(self),
+            revision: header.revision,
+        };
+        RequestError::Store { header, error }
+    }
+}
+
+/// Why a request got no answer from the store. The client acts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestError {
+    /// Not done: this member does not lead, and had nobody to pass it on to in time. Ask `leader`,
+    /// if known.
+    NotLeader {
+        /// The leader, as far as this member knows.
+        leader: Option<NodeId>,
+    },
+    /// Not done: a limit of `Config` is reached, or the leader is handing over. Try again later.
+    Busy,
+    /// Not done: this member or a quorum has no disk space. Ends when space is freed.
+    DiskFull,
+    /// Not known whether it was or will be done: it was on its way when patience ran out. Only a
+    /// request with an id of its own can be repeated safely.
+    Dropped,
+    /// Not done: the member is shutting down.
+    Stopping,
+    /// Not done, by a deterministic answer of the store at this point of the log.
+    Store {
+        /// Where in the log.
+        header: Header,
+        /// Why.
+        error: StoreError,
+    },
+}
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotLeader {
+                leader: Some(leader),
+            } => write!(f, "not the leader; the leader is {leader}"),
+            Self::NotLeader { leader: None } => write!(f, "no leader is known"),
+            Self::Busy => write!(f, "too busy"),
+            Self::DiskFull => write!(f, "the disk is full"),
+            Self::Dropped => write!(f, "request timed out; the outcome is unknown"),
+            Self::Stopping => write!(f, "shutting down"),
+            Self::Store { error, .. } => write!(f, "{error}"),
+        }
+    }
+}
+
+impl core::error::Error for RequestError {}
+
+/// Why a watch ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndReason {
+    /// The index it needs next is below the history floor.
+    Cleared {
+        /// The oldest index kept.
+        oldest: Revision,
+    },
+    /// History could not be read back from disk.
+    HistoryLost,
+    /// As many watches as `Config` allows are open.
+    Busy,
+    /// The member is shutting down.
+    Stopping,
+}
+
+/// What an honest peer cannot have done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerFault {
+    /// Its message names another birth record, or another disk than the record holds.
+    WrongIdentity,
+    /// Two leaders in one term.
+    TwoLeaders {
+        /// The term.
+        term: Term,
+    },
+    /// Its message contradicts itself, or what is committed here.
+    Malformed {
+        /// How.
+        what: &'static str,
+    },
+    /// It is no member.
+    NotAMember,
+}
+
+impl fmt::Display for PeerFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::WrongIdentity => write!(f, "cluster ID or disk ID mismatch"),
+            Self::TwoLeaders { term } => write!(f, "a second leader of term {term}"),
+            Self::Malformed { what } => write!(f, "{what}"),
+            Self::NotAMember => write!(f, "sender is not a cluster member"),
+        }
+    }
+}

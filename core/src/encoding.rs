@@ -1,0 +1,92 @@
+//! The postcard encoding that peer frames, log records and table rows share.
+
+use alloc::vec::Vec;
+use core::fmt;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The version this code writes, and the only one it reads.
+pub const VERSION: u8 = 1;
+
+/// Why bytes are not what they should be. The peer or the disk erred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DecodeError {
+    /// They end too early.
+    Truncated,
+    /// They say that they are longer than anything may be, or go on after their end.
+    TooLong,
+    /// The checksum does not match.
+    Checksum,
+    /// Another version wrote them.
+    Version {
+        /// Which.
+        found: u8,
+    },
+    /// They are something else.
+    Tag {
+        /// What.
+        found: u8,
+    },
+    /// They are whole, but mean nothing here: a newer program wrote them, or a wrong one.
+    Malformed,
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Truncated => write!(f, "is truncated"),
+            Self::TooLong => write!(f, "is too long"),
+            Self::Checksum => write!(f, "fails its checksum"),
+            Self::Version { found } => write!(f, "has version {found}, not {VERSION}"),
+            Self::Tag { found } => write!(f, "has the unexpected tag {found}"),
+            Self::Malformed => write!(f, "is malformed"),
+        }
+    }
+}
+
+impl core::error::Error for DecodeError {}
+
+/// Appends the postcard of `value` to `buffer`.
+pub(crate) fn put<T: Serialize + ?Sized>(buffer: &mut Vec<u8>, value: &T) {
+    postcard::serialize_with_flavor(value, Appending(buffer))
+        .expect("numbers, bytes and sequences of known length encode");
+}
+
+/// The value that is all of `bytes`.
+pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => Ok(value),
+        Ok((_, [..])) | Err(_) => Err(DecodeError::Malformed),
+    }
+}
+
+/// The value at the front of `bytes`, and the bytes that follow it.
+pub(crate) fn take_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
+    postcard::take_from_bytes(bytes).map_err(|_| DecodeError::Malformed)
+}
+
+/// Lets postcard append to a buffer that has a header in it already.
+struct Appending<'a>(&'a mut Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for Appending<'_> {
+    type Output = ();
+
+    fn try_extend(&mut self, data: &[u8]) -> postcard::Result<()> {
+        // Most integers take one byte, for which a call to memcpy is slow.
+        match data {
+            &[byte] => self.0.push(byte),
+            _ => self.0.extend_from_slice(data),
+        }
+        Ok(())
+    }
+
+    fn try_push(&mut self, data: u8) -> postcard::Result<()> {
+        self.0.push(data);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}

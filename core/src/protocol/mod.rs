@@ -1,0 +1,37 @@
+//! The data that Raft, the store and the log share: commands, entries, peer messages and errors.
+//!
+//! postcard encodes enum variants by position, so the order of variants is part of the stored
+//! formats. The exhaustive enums here are released and cannot gain variants. New kinds go into
+//! these instead, and may be used once the cluster format that introduces them is active:
+//!
+//! | New kind of | Add a variant to |
+//! |---|---|
+//! | Log entry | [`v3::Request`], which gets forwarding, request IDs and authorization for free |
+//! | Peer message | [`PeerMessage`] |
+//! | Table row | [`SystemTable`](crate::store::SystemTable) |
+
+mod auth;
+mod command;
+mod entry;
+mod error;
+mod header;
+mod message;
+mod path;
+mod peer_message;
+pub mod v3;
+mod value;
+mod write;
+
+pub use auth::{AuthEdit, Grant, Role, User};
+pub use command::{
+    Append, ClientRequest, Command, Compare, Content, Delete, GuardedWrite, Operation, Publish,
+    Put, Scope, Settings, When,
+};
+pub use entry::{Entries, Entry, Payload};
+pub use error::{EndReason, PeerFault, Refusal, RequestError, StoreError};
+pub use header::Header;
+pub use message::{AppendOutcome, Forwarded, Message, MessageBody};
+pub use path::{Path, hidden};
+pub use peer_message::PeerMessage;
+pub use value::Value;
+pub use write::{HardState, Write};
