@@ -1,14 +1,15 @@
 //! The sans-IO core of quorate: Raft, the store, watches, and the log and message formats.
 //!
 //! This crate uses no clock, socket, thread, file or random source. Time and seeds are arguments;
-//! everything else enters as an [`Input`] and leaves as an [`Output`]. The simulator therefore runs
-//! the same code as production.
+//! everything else enters as an [`Input`](replica::Input) and leaves as an
+//! [`Output`](replica::Output). The simulator therefore runs the same code as production.
 //!
 //! # Map
 //!
 //! | Item | Purpose |
 //! |---|---|
-//! | [`Replica`] | One member, driven by `step`, `poll` and `deadline` |
+//! | [`replica`] | One member, and the inputs and outputs that drive it. Start here |
+//! | [`protocol`] | Commands, log entries, peer messages and errors |
 //! | [`raft`] | Elections, replication, linearizable reads and durability tracking |
 //! | [`membership`] | Members, their identities, and the cluster format |
 //! | [`store`] | The state machine: keys, leases, history, watches and cached responses |
@@ -17,11 +18,14 @@
 //! | [`snapshot`] | The resumable snapshot transfer protocol |
 //! | [`BirthRecord`] | The bootstrap record, which lists the initial members |
 //!
+//! [`Input`] and [`Output`] at the crate's root are the released predecessors of the types in
+//! [`replica`]. They keep working, but gain nothing new.
+//!
 //! # Invariants
 //!
 //! * Equal inputs at equal times give equal outputs, on every machine.
-//! * `step` emits nothing, `poll` computes on demand, and they may interleave in any order.
-//! * Outputs that depend on a disk write are held until [`Input::Persisted`].
+//! * Outputs are computed on demand, and inputs and polls may interleave in any order.
+//! * Outputs that depend on a disk write are held until [`Persisted`](replica::Input::Persisted).
 //! * Replicated state, including expiry, history floors and request IDs, is a function of the log.
 //! * Peer messages and disk contents cannot cause a panic. Internal invariants are asserted.
 //!
@@ -29,23 +33,27 @@
 //!
 //! # The driver
 //!
-//! The runtime and the simulator both run the loop below, and also step [`Input::Deadline`] when
-//! [`Replica::deadline`] is reached. A one-member cluster commits its first write without a timer:
+//! The runtime and the simulator both run the loop below, and also pass
+//! [`Deadline`](replica::Input::Deadline) when [`Replica::deadline`] is reached. Here a one-member
+//! cluster elects itself and commits a v3 put, for which it needs no timer:
 //!
 //! ```
-//! use quorate_core::store::{Command, Content, Operation, Path, Put, Store, When};
+//! use quorate_core::membership::{ClusterOptions, ClusterSecret};
+//! use quorate_core::replica::{Input, Output, Replica, ReplyBody};
+//! use quorate_core::store::{HistoryLost, Store, v3};
 //! use quorate_core::*;
 //!
-//! let founder = Founder {
+//! let member = Founder {
 //!     name: "solo".into(),
 //!     peer_urls: vec!["http://127.0.0.1:2380".into()],
 //!     disk: DiskId(7),
 //!     key: [0; 32],
 //! };
-//! let birth = BirthRecord::new("token".into(), vec![founder]);
-//! let opening = Opening {
-//!     node: birth.node_of(DiskId(7)).expect("a founder"),
-//!     birth,
+//! let record = BirthRecord::new("token".into(), vec![member]);
+//! // What a real driver recovers from its disk.
+//! let recovered = Opening {
+//!     node: record.node_of(DiskId(7)).expect("an initial member"),
+//!     birth: record,
 //!     hard_state: HardState::default(),
 //!     store: Store::new(),
 //!     log_start: LogId::ZERO,
@@ -55,34 +63,38 @@
 //!     seed: 1,
 //! };
 //! let now = Instant(0);
-//! let mut replica = Replica::new(Config::default(), opening, now);
+//! let options = ClusterOptions::new(ClusterSecret([0; 32]));
+//! let mut replica = Replica::with_cluster(Config::default(), recovered, options, now);
 //!
-//! let put = Put {
-//!     path: Path::new(b"/greeting").expect("a clean path"),
-//!     content: Content::Value("hello".into()),
-//!     when: When::Always,
-//!     ttl: None,
-//! };
-//! let command = Command { client: None, admitted: None, operation: Operation::Put(put) };
-//! let mut inbox = vec![];
-//! let mut proposal = Some(Input::Propose { request: RequestId(1), command });
-//! let answer = 'answer: loop {
-//!     for input in inbox.drain(..) {
-//!         replica.step(now, input);
-//!     }
-//!     while let Some(output) = replica.poll(now) {
+//! // Passes an input, and carries out all outputs. Returns the last reply.
+//! let mut drive = |input| {
+//!     let mut reply = None;
+//!     replica.handle_input(now, input);
+//!     while let Some(output) = replica.poll_output(now) {
 //!         match output {
 //!             // A real driver writes and syncs first.
-//!             Output::Persist(write) => inbox.push(Input::Persisted { through: write.seq }),
-//!             Output::Reply { result, .. } => break 'answer result,
+//!             Output::Persist(write) => {
+//!                 replica.handle_input(now, Input::Persisted { through: write.seq });
+//!             }
+//!             Output::Reply { result, .. } => reply = Some(result),
 //!             _ => {}
 //!         }
 //!     }
-//!     if replica.status().leader.is_some() {
-//!         inbox.extend(proposal.take());
-//!     }
+//!     reply
 //! };
-//! assert_eq!(answer.expect("it was written").header.revision, Revision(1));
+//! drive(Input::Deadline);
+//!
+//! let put = v3::Put { key: "greeting".into(), value: "hello".into(), ..Default::default() };
+//! let call = v3::Request::Kv(v3::Op::Put(put)).into();
+//! let reply = drive(Input::Call { request: RequestId(1), call, admitted: None });
+//! let ReplyBody::V3(outcome) = reply.expect("no peer is needed")?.body else {
+//!     unreachable!("a v3 request has a v3 result");
+//! };
+//! assert_eq!(outcome.revision(), 2);
+//! // Only reads of old revisions load history from the disk.
+//! let (result, _) = outcome.evaluate(|_| Err(HistoryLost));
+//! assert!(result.is_ok());
+//! # Ok::<(), RequestError>(())
 //! ```
 #![no_std]
 #![forbid(unsafe_code)]
@@ -94,15 +106,14 @@ extern crate std;
 
 mod birth;
 pub mod codec;
+mod compat;
 mod config;
 mod encoding;
 mod ids;
-mod input;
 pub mod membership;
-mod output;
 pub mod protocol;
 pub mod raft;
-mod replica;
+pub mod replica;
 pub mod rng;
 pub mod snapshot;
 pub mod store;
@@ -110,13 +121,12 @@ pub mod time;
 pub mod wal;
 
 pub use birth::{Birth, BirthError, BirthInput, BirthOutput, BirthState, Confirmation};
+pub use compat::{Input, Output};
 pub use config::Config;
 pub use ids::{
     ChangeId, DiskId, Index, LeaseId, LogId, NodeId, RequestId, Revision, Term, WatchId, WriteSeq,
 };
-pub use input::Input;
 pub use membership::{BirthRecord, Founder};
-pub use output::Output;
 pub use protocol::{EndReason, HardState, PeerFault, RequestError, Write};
 pub use replica::{AutoCompaction, Opening, Policy, Queues, Replica};
 pub use time::{ClusterTime, Duration, Instant};

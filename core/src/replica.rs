@@ -1,4 +1,8 @@
-//! Combines Raft, the store and watches behind `step`, `poll` and `deadline`.
+//! One member of a cluster: Raft, the store and watches behind a single interface.
+//!
+//! A driver passes every event to [`Replica::handle_input`] as an [`Input`], and then carries out
+//! each [`Output`] from [`Replica::poll_output`]. Nothing else changes a replica. The
+//! [crate's documentation](crate) has an example.
 
 mod checkpoint;
 mod cluster;
@@ -7,11 +11,15 @@ mod coordinator;
 mod expiry;
 mod first_index;
 mod forward;
+mod input;
 mod keepalive;
 mod leader;
 mod member_requests;
+mod output;
 mod policy;
 mod queues;
+mod reads;
+mod reply;
 mod requests;
 mod rounds;
 mod shutdown;
@@ -28,24 +36,24 @@ pub use compaction::AutoCompaction;
 use coordinator::Coordinator;
 use expiry::Expiry;
 use forward::{Fate, Forwards};
+pub use input::Input;
 use member_requests::MemberRequests;
+pub use output::Output;
 pub use policy::Policy;
 pub use queues::Queues;
+use reads::Read;
+pub use reply::{Reply, ReplyBody};
 use requests::{Proposal, Requests};
 use rounds::Rounds;
 use v3::V3State;
 
 use crate::config::Config;
 use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
-use crate::input::Input;
 use crate::membership::{BirthRecord, ClusterFormat, ClusterOptions, ClusterSecret, Membership};
-use crate::output::Output;
-use crate::protocol::{HardState, RequestError};
+use crate::protocol::{HardState, PeerMessage, RequestError};
 use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
-use crate::store::{
-    Body, Consistency, Header, Listing, Query, Response, Store, StoreError, WatchOutput, Watches,
-};
+use crate::store::{Header, Store, StoreError, WatchOutput, Watches};
 use crate::time::{ClusterTime, Instant};
 
 /// What a member starts from: what recovery found on its disk.
@@ -82,16 +90,16 @@ pub struct Replica {
     cluster: ClusterView,
     member_requests: MemberRequests,
     coordinator: Coordinator,
-    raft: Raft,
-    store: Store,
-    watches: Watches,
+    pub(crate) raft: Raft,
+    pub(crate) store: Store,
+    pub(crate) watches: Watches,
     /// How things stood when watches were asked for that have not been answered yet.
     openings: BTreeMap<WatchId, Header>,
     requests: Requests,
     policy: Policy,
     v3: V3State,
-    /// Directory contents that belong to replies, until the driver takes them.
-    listings: BTreeMap<RequestId, Listing>,
+    /// Results that the released interface returns apart from their replies.
+    pub(crate) unclaimed: BTreeMap<RequestId, ReplyBody>,
     /// Writes that another member has to put into the log.
     forwards: Forwards,
     /// Questions that the leader has to vouch for.
@@ -200,7 +208,7 @@ impl Replica {
             requests: Requests::default(),
             policy: Policy::default(),
             v3: V3State::new(seed.rotate_left(32)),
-            listings: BTreeMap::new(),
+            unclaimed: BTreeMap::new(),
             checkpointed: store.applied(),
             trimmed: log_start.index.next(),
             shown: ClusterTime::ZERO,
@@ -214,8 +222,8 @@ impl Replica {
         replica
     }
 
-    /// Absorbs one input. Emits nothing; never fails.
-    pub fn step(&mut self, now: Instant, input: Input) {
+    /// Processes one input. It never fails: a request that cannot be served gets an error reply.
+    pub fn handle_input(&mut self, now: Instant, input: Input) {
         // The first leader of a new cluster activates its format before it accepts a write.
         self.maybe_activate(now);
         self.reserve_first_indexes(now);
@@ -223,11 +231,32 @@ impl Replica {
             // Timers are left to `poll`, which looks at the clock itself.
             Input::Deadline => {
                 self.raft.resume_delivery();
-                self.work_off_backlog();
+                self.record_backlog();
             }
-            Input::Receive { from, message } => self.on_message(now, from, message),
+            Input::Receive {
+                from,
+                message: PeerMessage::Raft(message),
+            } => self.on_message(now, from, message),
             Input::Propose { request, command } => self.on_propose(now, request, command),
-            Input::Read { request, query } => self.on_read(now, request, query),
+            Input::Read { request, query } => self.on_read(now, request, Read::V2(query)),
+            Input::Call {
+                request,
+                call,
+                admitted,
+            } => self.on_call(now, request, call, admitted),
+            Input::CacheView(view) => self.v3.views.insert(now, *view, &self.store),
+            Input::ChangeMembership { request, change } => self.on_change(now, request, change),
+            Input::TransferLeadership { request, to } => {
+                let header = self.header(now);
+                let started = self.start_transfer(now, to);
+                self.reply(
+                    request,
+                    started.map(|()| Reply {
+                        header,
+                        body: ReplyBody::Done,
+                    }),
+                );
+            }
             Input::Cancel { request } => self.on_cancel(request),
             Input::Watch {
                 watch,
@@ -239,6 +268,16 @@ impl Replica {
                 self.openings.insert(watch, header);
                 self.watches.open(&self.store, watch, filter, since, credit);
             }
+            Input::WatchV3 {
+                stream,
+                watch,
+                filter,
+                credit,
+            } => {
+                self.watches
+                    .open_v3(&self.store, stream, watch, filter, credit);
+            }
+            Input::StreamProgress { stream } => self.watches.request_progress_v3(stream),
             Input::Credit { watch, events } => self.watches.credit(&self.store, watch, events),
             Input::Progress { watch } => self.watches.progress(&self.store, watch),
             Input::Unwatch { watch } => {
@@ -261,6 +300,15 @@ impl Replica {
                 delivered,
             } => self.raft.snapshot_sent(to, last, delivered),
             Input::SnapshotReceived { store } => self.on_snapshot(store),
+            Input::PeerConnected {
+                peer,
+                disk,
+                format_max,
+            } => self.on_peer_connected(peer, disk, format_max),
+            Input::Removed => self.on_removal_notice(now),
+            Input::SetPolicy(policy) => self.on_policy(policy),
+            Input::HistoryEvicted { through } => self.store.history_evicted(through),
+            Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
             Input::DiskFull(full) => self.raft.disk_full(now, full),
             Input::Transfer { to } => self.raft.transfer(now, to),
@@ -268,8 +316,19 @@ impl Replica {
         }
     }
 
-    /// The next thing to do, computed on demand; `None` when there is nothing left.
-    pub fn poll(&mut self, now: Instant) -> Option<Output> {
+    /// Computes the next action. After any input, call it until it returns `None`. Passing several
+    /// inputs first gives larger batches.
+    pub fn poll_output(&mut self, now: Instant) -> Option<Output> {
+        self.poll_action(now)
+            .or_else(|| self.watches.poll_v3(&self.store).map(Output::WatchUpdate))
+            .or_else(|| {
+                let garbage = self.store.take_garbage();
+                (!garbage.is_empty()).then_some(Output::Free(garbage))
+            })
+    }
+
+    /// The next output of the kinds that the released interface has too.
+    pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Output> {
         loop {
             if let Some(output) = self.outbox.pop_front() {
                 return Some(output);
@@ -289,7 +348,7 @@ impl Replica {
                 || self.query_removal(now)
                 || self.pass_on(now)
                 || self.ask_leader(now)
-                || self.answer_next(now)
+                || self.serve_next_read(now)
                 || self.maybe_install(now)
                 || self.refuse_stalled_reads()
             {
@@ -302,7 +361,7 @@ impl Replica {
         }
     }
 
-    /// When to step [`Input::Deadline`] if nothing else happens first. In the past where there is
+    /// When to pass [`Input::Deadline`] if nothing else happens first. In the past where there is
     /// work left that should not hold up what has come in meanwhile.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
@@ -388,26 +447,6 @@ impl Replica {
         self.requests.questions() + self.rounds.len()
     }
 
-    fn on_read(&mut self, now: Instant, request: RequestId, query: Query) {
-        if self.stopping {
-            return self.reply(request, Err(RequestError::Stopping));
-        }
-        if self.reads() >= self.config.reads_max {
-            return self.reply(request, Err(RequestError::Busy));
-        }
-        match query.consistency {
-            Consistency::Local { at_least }
-                if at_least <= self.store.revision() && !self.store.is_mid_entry() =>
-            {
-                self.answer(now, request, &query);
-            }
-            Consistency::Local { at_least } => {
-                self.requests.wait_for_revision(at_least, request, query);
-            }
-            Consistency::Linearizable => self.rounds.add(request, query),
-        }
-    }
-
     fn on_cancel(&mut self, request: RequestId) {
         let leader = self.raft.leader();
         let not_leader = Err(RequestError::NotLeader { leader });
@@ -458,7 +497,12 @@ impl Replica {
     fn on_raft(&mut self, now: Instant, output: RaftOutput) -> Option<Output> {
         match output {
             RaftOutput::Persist(write) => return Some(Output::Persist(write)),
-            RaftOutput::Send { to, message } => return Some(Output::Send { to, message }),
+            RaftOutput::Send { to, message } => {
+                return Some(Output::Send {
+                    to,
+                    message: message.into(),
+                });
+            }
             RaftOutput::Fault { peer, fault } => return Some(Output::Fault { peer, fault }),
             RaftOutput::Commit(entries) => {
                 for entry in entries.iter() {
@@ -474,8 +518,8 @@ impl Replica {
                 }
             }
             RaftOutput::ReadReady { request, index } => {
-                for (request, query) in self.rounds.done(request.0) {
-                    self.requests.wait_for_index(index, request, query);
+                for (request, read) in self.rounds.done(request.0) {
+                    self.requests.wait_for_index(index, request, read);
                 }
             }
             RaftOutput::ReadLost { request: _ } => self.rounds.hurry(),
@@ -513,22 +557,25 @@ impl Replica {
         let result = match &entry.payload {
             Payload::Command(command) => {
                 let result = self.store.apply(entry.id, entry.stamp, command);
-                result.map(|applied| applied.event.map_or(Body::Done, Body::Changed))
+                let outcome = self.store.take_v3();
+                result.map(|applied| match (outcome, applied.event) {
+                    (Some(outcome), _) => ReplyBody::V3(outcome),
+                    (None, event) => event.map_or(ReplyBody::Done, ReplyBody::Changed),
+                })
             }
             Payload::Expire { limit, until } => {
                 let expired = self.store.expire(entry.id, entry.stamp, *limit, *until);
                 self.expiry.applied(now, expired);
-                Ok(Body::Done)
+                Ok(ReplyBody::Done)
             }
             Payload::Empty
             | Payload::Renew { .. }
             | Payload::Configuration(_)
             | Payload::Membership(_) => {
                 self.store.replay(entry);
-                Ok(Body::Done)
+                Ok(ReplyBody::Done)
             }
         };
-        let outcome = self.store.take_v3();
         self.raft.applied(entry.id);
         if entry.payload.configuration().is_some() {
             self.on_membership_applied(now);
@@ -556,11 +603,10 @@ impl Replica {
                 }
             }
             if let Some(id) = &command.client {
-                self.reply_forwarded(now, id, &result, outcome.as_ref());
+                self.reply_forwarded(now, id, &result);
             }
         }
         if let Some(Proposal { request, .. }) = proposal {
-            self.v3.outcomes.extend(outcome.map(|it| (request, it)));
             self.reply_applied(now, request, result);
         }
     }
@@ -569,56 +615,18 @@ impl Replica {
         &mut self,
         now: Instant,
         request: RequestId,
-        result: Result<Body, StoreError>,
+        result: Result<ReplyBody, StoreError>,
     ) {
         let header = self.header(now);
         let result = match result {
-            Ok(body) => Ok(Response { header, body }),
+            Ok(body) => Ok(Reply { header, body }),
             Err(error) => Err(RequestError::Store { header, error }),
         };
         self.reply(request, result);
     }
 
-    /// Answers one question that has what it waited for; whether there was one.
-    fn answer_next(&mut self, now: Instant) -> bool {
-        if self.store.is_mid_entry() {
-            return false;
-        }
-        if !self.store.has_backlog()
-            && let Some((request, query)) = self.requests.unpark()
-        {
-            self.answer(now, request, &query);
-            return true;
-        }
-        let (applied, revision) = (self.store.applied().index, self.store.revision());
-        let Some((request, query)) = self.requests.answerable(applied, revision) else {
-            return false;
-        };
-        self.answer(now, request, &query);
-        true
-    }
-
-    fn answer(&mut self, now: Instant, request: RequestId, query: &Query) {
-        if self.answer_v3(now, request, query) {
-            return;
-        }
-        let found = self.store.list(&query.path, query.recursive);
-        let found = found.map(|(mut tree, listing)| {
-            match listing {
-                Some(listing) if self.policy.lazy_listings => {
-                    self.listings.insert(request, listing);
-                }
-                Some(listing) => tree.children = listing.into_children(),
-                None => {}
-            }
-            Body::Found(tree)
-        });
-        self.reply_applied(now, request, found);
-    }
-
-    fn reply(&mut self, request: RequestId, result: Result<Response, RequestError>) {
+    fn reply(&mut self, request: RequestId, result: Result<Reply, RequestError>) {
         self.requests.release(request);
-        self.v3.reads.remove(&request);
         if !self.reply_keepalives(request, &result) {
             self.outbox.push_back(Output::Reply { request, result });
         }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use quorate_core::Replica;
 use quorate_core::membership::ClusterOptions;
+use quorate_core::replica::Input;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{error, info};
@@ -304,7 +305,7 @@ fn run(
             let mut replica =
                 Replica::with_cluster(options.core.clone(), start.opening, cluster, clock.now());
             shared.membership.store(Arc::clone(replica.membership()));
-            replica.set_policy(policy(options, extended));
+            replica.handle_input(clock.now(), Input::SetPolicy(policy(options, extended)));
             let inbox = Arc::clone(&shared.inbox);
             let snapshots = Snapshots::new(incoming, inbox, runtime.clone());
             let driver = Driver::new(

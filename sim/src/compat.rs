@@ -82,3 +82,33 @@ pub(crate) mod checkers {
         pub use crate::check::maintenance::{Maintenance as Upkeep, *};
     }
 }
+
+impl crate::check::Checks {
+    #[doc(hidden)]
+    pub fn absorbs(
+        &mut self,
+        now: crate::env::clock::Time,
+        seat: usize,
+        input: &quorate_core::Input,
+        replica: &quorate_core::Replica,
+    ) {
+        self.before_input(now, seat, &input.clone().into(), replica);
+    }
+}
+
+/// Functions of `trace::log` for core's released inputs and outputs.
+pub(crate) mod trace_log {
+    use quorate_core::{Input, Output};
+
+    use crate::trace::log::{input_line, output_line};
+
+    #[must_use]
+    pub fn describe_input(seat: usize, input: &Input) -> String {
+        input_line(seat, &input.clone().into())
+    }
+
+    #[must_use]
+    pub fn describe(seat: usize, output: &Output) -> String {
+        output_line(seat, &output.clone().into())
+    }
+}

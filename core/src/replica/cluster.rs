@@ -3,13 +3,12 @@
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-use super::Replica;
+use super::{Output, Replica};
 use crate::ids::{DiskId, NodeId, Term};
 use crate::membership::{
     BirthRecord, ClusterFormat, ClusterOptions, JoinTicket, MemberProgress, Membership,
     MembershipError, MembershipMessage, PeerDirectory,
 };
-use crate::output::Output;
 use crate::protocol::RequestError;
 use crate::raft::{Message, MessageBody};
 use crate::time::Instant;
@@ -84,9 +83,12 @@ impl Replica {
         })
     }
 
-    /// Reports an authenticated hello. The driver thereby vouches that `peer` belongs to this
-    /// cluster, so its messages are accepted even if this member has missed its addition.
-    pub fn peer_connected(&mut self, peer: NodeId, disk: DiskId, format_max: ClusterFormat) {
+    pub(crate) fn on_peer_connected(
+        &mut self,
+        peer: NodeId,
+        disk: DiskId,
+        format_max: ClusterFormat,
+    ) {
         // The claim of a learner in a follower's log may be uncommitted and since overwritten.
         let is_bound = self.membership().identity(peer).is_some()
             || self.raft.disk_of(peer).is_some()
@@ -111,8 +113,7 @@ impl Replica {
         self.cluster.is_removed
     }
 
-    /// Reports that an authenticated peer has applied this member's removal.
-    pub fn notify_removed(&mut self, now: Instant) {
+    pub(super) fn on_removal_notice(&mut self, now: Instant) {
         self.cluster.is_removed = true;
         self.complete_changes(now);
     }
@@ -132,12 +133,7 @@ impl Replica {
         self.raft.is_quorum_full()
     }
 
-    /// Starts a leadership transfer, which is abandoned after an election timeout. A transfer to
-    /// the leader itself does nothing.
-    ///
-    /// # Errors
-    /// `NotLeader`, `Busy` during another transfer, or a [`MembershipError`] if `to` cannot lead.
-    pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> Result<(), RequestError> {
+    pub(crate) fn start_transfer(&mut self, now: Instant, to: NodeId) -> Result<(), RequestError> {
         if !self.raft.is_leader() {
             let leader = self.raft.leader();
             return Err(RequestError::NotLeader { leader });
@@ -173,7 +169,7 @@ impl Replica {
             return self.outbox.push_back(Output::Fault { peer: from, fault });
         }
         if message.body == MessageBody::Membership(MembershipMessage::Removed) {
-            self.notify_removed(now);
+            self.on_removal_notice(now);
         } else if is_from_removed {
             self.send_notice(from, MembershipMessage::Removed);
         } else if let MessageBody::Membership(body) = message.body
@@ -255,7 +251,10 @@ impl Replica {
         if self.supports_membership(to) && self.raft.disk_of(to).is_some() {
             let mut message = self.raft.message_to(to, MessageBody::Membership(notice));
             message.term = Term(1);
-            self.outbox.push_back(Output::Send { to, message });
+            self.outbox.push_back(Output::Send {
+                to,
+                message: message.into(),
+            });
         }
     }
 }

@@ -4,12 +4,10 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::Replica;
 use super::v3::command;
+use super::{Output, Replica, Reply, ReplyBody};
 use crate::ids::{Index, RequestId};
-use crate::output::Output;
 use crate::protocol::RequestError;
-use crate::store::Response;
 use crate::store::v3::{Call, Request};
 use crate::time::{Duration, Instant};
 
@@ -92,22 +90,24 @@ impl Replica {
     pub(super) fn reply_keepalives(
         &mut self,
         first: RequestId,
-        result: &Result<Response, RequestError>,
+        result: &Result<Reply, RequestError>,
     ) -> bool {
         let Some(requests) = self.v3.keepalives.batches.remove(&first) else {
             return false;
         };
-        let outcome = self.v3.outcomes.remove(&first);
         for (position, request) in requests.into_iter().enumerate() {
             if let Some(lease) = self.v3.keepalives.proposed.remove(&request) {
-                let share = outcome
-                    .as_ref()
-                    .map(|it| (request, it.of_keepalive(position, lease)));
-                self.v3.outcomes.extend(share);
-                self.outbox.push_back(Output::Reply {
-                    request,
-                    result: result.clone(),
-                });
+                let result = match result {
+                    Ok(Reply {
+                        header,
+                        body: ReplyBody::V3(outcome),
+                    }) => Ok(Reply {
+                        header: *header,
+                        body: ReplyBody::V3(outcome.of_keepalive(position, lease)),
+                    }),
+                    Ok(_) | Err(_) => result.clone(),
+                };
+                self.outbox.push_back(Output::Reply { request, result });
             }
         }
         true

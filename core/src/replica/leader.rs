@@ -2,14 +2,12 @@
 
 use alloc::sync::Arc;
 
-use super::Replica;
 use super::forward::Fate;
+use super::{Output, Replica, ReplyBody};
 use crate::ids::{Index, NodeId, RequestId, Term};
-use crate::output::Output;
 use crate::protocol::RequestError;
 use crate::raft::{MessageBody, Payload};
-use crate::store::v3::Outcome;
-use crate::store::{Body, ClientRequest, Command, Refusal, StoreError};
+use crate::store::{ClientRequest, Command, Refusal, StoreError};
 use crate::time::Instant;
 
 impl Replica {
@@ -144,7 +142,10 @@ impl Replica {
 
     pub(super) fn tell(&mut self, to: NodeId, body: MessageBody) {
         let message = self.raft.message_to(to, body);
-        self.outbox.push_back(Output::Send { to, message });
+        self.outbox.push_back(Output::Send {
+            to,
+            message: message.into(),
+        });
     }
 
     /// Answers those who waited for the first entry with this request id.
@@ -152,8 +153,7 @@ impl Replica {
         &mut self,
         now: Instant,
         id: &ClientRequest,
-        result: &Result<Body, StoreError>,
-        outcome: Option<&Outcome>,
+        result: &Result<ReplyBody, StoreError>,
     ) {
         let is_expired = matches!(result, Err(error) if matches!(error.reason, Refusal::Expired));
         let is_of_client = self.forwards.is_of_client(id);
@@ -164,9 +164,6 @@ impl Replica {
                 // behind that nobody remembers whether there were others.
                 self.reply(request, Err(RequestError::Dropped));
             } else {
-                self.v3
-                    .outcomes
-                    .extend(outcome.map(|it| (request, it.clone())));
                 self.reply_applied(now, request, result.clone());
             }
         }

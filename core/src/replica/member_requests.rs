@@ -3,13 +3,12 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::Replica;
+use super::{Replica, ReplyBody};
 use crate::ids::{NodeId, RequestId, Term};
 use crate::membership::{MembershipChange, MembershipError, MembershipMessage};
 use crate::protocol::RequestError;
 use crate::raft::MessageBody;
 use crate::rng::Rng;
-use crate::store::Body;
 use crate::time::Instant;
 
 /// The most open requests. Each is limited to about 16 KiB.
@@ -50,17 +49,7 @@ impl MemberRequests {
 }
 
 impl Replica {
-    /// Requests a membership change at any member. It gets one [`Output::Reply`]: `Done` once this
-    /// member has applied the whole change, or an error such as [`Refusal::Membership`].
-    ///
-    /// [`Output::Reply`]: crate::Output::Reply
-    /// [`Refusal::Membership`]: crate::store::Refusal::Membership
-    pub fn change_membership(
-        &mut self,
-        now: Instant,
-        request: RequestId,
-        change: MembershipChange,
-    ) {
+    pub(crate) fn on_change(&mut self, now: Instant, request: RequestId, change: MembershipChange) {
         if self.stopping || self.is_removed() {
             return self.reply(request, Err(RequestError::Stopping));
         }
@@ -135,7 +124,7 @@ impl Replica {
         });
         for request in done.map(|(&request, _)| request).collect::<Vec<_>>() {
             self.member_requests.open.remove(&request);
-            self.reply_applied(now, request, Ok(Body::Done));
+            self.reply_applied(now, request, Ok(ReplyBody::Done));
         }
     }
 

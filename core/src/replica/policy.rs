@@ -1,16 +1,15 @@
-//! Member-local resource policies, and the calls with which a driver uses them.
+//! Member-local resource policies.
 //!
 //! None of them changes what an entry does, so members with different policies stay consistent.
 
-use alloc::vec::Vec;
 use core::num::NonZeroUsize;
 
 use serde::{Deserialize, Serialize};
 
 use super::{AutoCompaction, Replica};
-use crate::ids::{RequestId, Revision};
+use crate::ids::RequestId;
 use crate::protocol::RequestError;
-use crate::store::{Command, Listing, Refusal, SliceEvents, StoreError};
+use crate::store::{Command, Refusal, StoreError};
 use crate::time::Instant;
 
 /// Under disk pressure, the log kept for lagging peers shrinks by this factor.
@@ -25,13 +24,13 @@ pub struct Policy {
     /// As the leader, compact v3 history automatically.
     pub auto_compaction: Option<AutoCompaction>,
     /// Large removals are recorded in history in steps of about this many nodes, one step per
-    /// [`Input::Deadline`](crate::Input::Deadline).
+    /// [`Input::Deadline`](super::Input::Deadline).
     pub removal_step: Option<NonZeroUsize>,
     /// Large events use more watch credit, which the driver must return: see
     /// [`Event::credits`](crate::store::Event::credits).
     pub watch_credit_bytes: Option<NonZeroUsize>,
-    /// Replies to reads omit a directory's children. The driver must call
-    /// [`Replica::take_listing`] for every reply.
+    /// Concerns only the released [`Output`](crate::Output): its replies omit a directory's
+    /// children, and the driver must call [`Replica::take_listing`] for each.
     pub lazy_listings: bool,
     /// As the leader of a new cluster, use up v2 indexes 1 and 2 before any client write.
     pub reserve_first_indexes: bool,
@@ -44,8 +43,7 @@ pub struct Policy {
 }
 
 impl Replica {
-    /// Sets the policy. Call it before the first input.
-    pub fn set_policy(&mut self, policy: Policy) {
+    pub(crate) fn on_policy(&mut self, policy: Policy) {
         self.store.defer_removals(policy.removal_step);
         self.watches.credit_bytes = policy.watch_credit_bytes;
         self.raft
@@ -59,31 +57,13 @@ impl Replica {
         &self.policy
     }
 
-    /// Records one step of a large removal, as every [`Input::Deadline`](crate::Input) does.
-    pub fn work_off_backlog(&mut self) {
+    /// Records one step of a large removal, as every [`Input::Deadline`](super::Input) does.
+    pub(crate) fn record_backlog(&mut self) {
         self.store
             .work_off_backlog(|store| self.watches.applied(store));
     }
 
-    /// The children that [`Policy::lazy_listings`] left out of the reply to `request`.
-    pub fn take_listing(&mut self, request: RequestId) -> Option<Listing> {
-        self.listings.remove(&request)
-    }
-
-    /// See [`Store::take_garbage`](crate::store::Store::take_garbage).
-    pub fn take_garbage(&mut self) -> Vec<SliceEvents> {
-        self.store.take_garbage()
-    }
-
-    /// The driver is about to delete the files of the history slices through this v2 index.
-    /// Watches that need them end as cleared.
-    pub fn history_evicted(&mut self, through: Revision) {
-        self.store.history_evicted(through);
-    }
-
-    /// Sets whether the disk is short of space even without history. While it is, the member
-    /// checkpoints sooner and keeps less log.
-    pub fn set_disk_pressure(&mut self, is_short: bool) {
+    pub(crate) fn on_disk_pressure(&mut self, is_short: bool) {
         let divisor = if is_short { PRESSURE_LOG_DIVISOR } else { 1 };
         self.schedule.set_disk_pressure(is_short);
         self.raft

@@ -4,8 +4,9 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::reads::Read;
 use crate::ids::{Index, LogId, RequestId, Revision};
-use crate::store::{Command, Query};
+use crate::store::Command;
 
 /// An index that is never applied, under which parked reads wait.
 const PARKED: Index = Index(u64::MAX);
@@ -26,9 +27,9 @@ pub(super) struct Requests {
     proposals: BTreeMap<LogId, Proposal>,
     places: BTreeMap<RequestId, LogId>,
     /// Waiting for an index to be applied.
-    indexes: BTreeMap<(Index, RequestId), Query>,
+    indexes: BTreeMap<(Index, RequestId), Read>,
     /// Waiting for the store's counter.
-    revisions: BTreeMap<(Revision, RequestId), Query>,
+    revisions: BTreeMap<(Revision, RequestId), Read>,
     awaited: BTreeMap<RequestId, Awaited>,
     /// The quota that each unanswered write has reserved, and the sum.
     reservations: BTreeMap<RequestId, u64>,
@@ -100,28 +101,28 @@ impl Requests {
     }
 
     /// Waits for `index` to be applied.
-    pub(super) fn wait_for_index(&mut self, at: Index, request: RequestId, query: Query) {
-        self.indexes.insert((at, request), query);
+    pub(super) fn wait_for_index(&mut self, at: Index, request: RequestId, read: Read) {
+        self.indexes.insert((at, request), read);
         self.awaited.insert(request, Awaited::Index(at));
     }
 
     /// Holds a read until [`unpark`](Self::unpark) returns it.
-    pub(super) fn park(&mut self, request: RequestId, query: Query) {
-        self.wait_for_index(PARKED, request, query);
+    pub(super) fn park(&mut self, request: RequestId, read: Read) {
+        self.wait_for_index(PARKED, request, read);
     }
 
-    pub(super) fn unpark(&mut self) -> Option<(RequestId, Query)> {
-        let ((_, request), query) = self
+    pub(super) fn unpark(&mut self) -> Option<(RequestId, Read)> {
+        let ((_, request), read) = self
             .indexes
             .last_entry()
             .filter(|it| it.key().0 == PARKED)?
             .remove_entry();
         self.awaited.remove(&request);
-        Some((request, query))
+        Some((request, read))
     }
 
-    pub(super) fn wait_for_revision(&mut self, at: Revision, request: RequestId, query: Query) {
-        self.revisions.insert((at, request), query);
+    pub(super) fn wait_for_revision(&mut self, at: Revision, request: RequestId, read: Read) {
+        self.revisions.insert((at, request), read);
         self.awaited.insert(request, Awaited::Revision(at));
     }
 
@@ -133,12 +134,12 @@ impl Requests {
 
     /// Nobody waits for the answer to this question any more. Whether it was here.
     pub(super) fn cancel_question(&mut self, request: RequestId) -> bool {
-        let query = match self.awaited.remove(&request) {
+        let read = match self.awaited.remove(&request) {
             Some(Awaited::Index(at)) => self.indexes.remove(&(at, request)),
             Some(Awaited::Revision(at)) => self.revisions.remove(&(at, request)),
             None => None,
         };
-        query.is_some()
+        read.is_some()
     }
 
     /// A question that can be answered now.
@@ -146,20 +147,20 @@ impl Requests {
         &mut self,
         applied: Index,
         revision: Revision,
-    ) -> Option<(RequestId, Query)> {
+    ) -> Option<(RequestId, Read)> {
         if let Some(first) = self.indexes.first_entry()
             && first.key().0 <= applied
         {
-            let ((_, request), query) = first.remove_entry();
+            let ((_, request), read) = first.remove_entry();
             self.awaited.remove(&request);
-            return Some((request, query));
+            return Some((request, read));
         }
         if let Some(first) = self.revisions.first_entry()
             && first.key().0 <= revision
         {
-            let ((_, request), query) = first.remove_entry();
+            let ((_, request), read) = first.remove_entry();
             self.awaited.remove(&request);
-            return Some((request, query));
+            return Some((request, read));
         }
         let (waiting, questions) = (self.awaited.len(), self.questions());
         assert_eq!(waiting, questions, "a question waits for one thing");

@@ -3,15 +3,15 @@
 use alloc::collections::BTreeMap;
 use core::mem;
 
+use super::reads::Read;
 use crate::ids::{NodeId, RequestId, Term};
-use crate::store::Query;
 use crate::time::{Duration, Instant};
 
 /// The linearizable questions of this member's clients. All that wait are asked as one, and asked
 /// again, under the same name, until a leader answers: it only has to lead after they came.
 #[derive(Clone, Debug)]
 pub(super) struct Rounds {
-    waiting: BTreeMap<RequestId, Query>,
+    waiting: BTreeMap<RequestId, Read>,
     asked: Option<Asked>,
     /// The name of the last one. Begins at random, so that no answer to an earlier process of this
     /// member is taken for one to this.
@@ -22,7 +22,7 @@ pub(super) struct Rounds {
 #[derive(Clone, Debug)]
 struct Asked {
     nonce: u64,
-    questions: BTreeMap<RequestId, Query>,
+    questions: BTreeMap<RequestId, Read>,
     /// Who was asked.
     told: Option<(Term, NodeId)>,
     /// When to ask again.
@@ -41,8 +41,8 @@ impl Rounds {
         }
     }
 
-    pub(super) fn add(&mut self, request: RequestId, query: Query) {
-        let before = self.waiting.insert(request, query);
+    pub(super) fn add(&mut self, request: RequestId, read: Read) {
+        let before = self.waiting.insert(request, read);
         assert_eq!(before, None, "request {request} asked twice");
     }
 
@@ -81,7 +81,7 @@ impl Rounds {
     }
 
     /// A leader has vouched for what was asked as `nonce`: these, which are then no longer here.
-    pub(super) fn done(&mut self, nonce: u64) -> BTreeMap<RequestId, Query> {
+    pub(super) fn done(&mut self, nonce: u64) -> BTreeMap<RequestId, Read> {
         let asked = self.asked.take_if(|asked| asked.nonce == nonce);
         asked.map(|asked| asked.questions).unwrap_or_default()
     }
@@ -121,17 +121,17 @@ impl Rounds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Consistency, Path};
+    use crate::store::{Consistency, Path, Query};
 
     const LEADER: (Term, NodeId) = (Term(3), NodeId(2));
     const PATIENCE: Duration = Duration::from_nanos(10);
 
-    fn query() -> Query {
-        Query {
+    fn query() -> Read {
+        Read::V2(Query {
             path: Path::root(),
             recursive: false,
             consistency: Consistency::Linearizable,
-        }
+        })
     }
 
     #[test]

@@ -59,7 +59,7 @@ impl Replica {
         self.stopping && self.drain_until.is_none()
     }
 
-    /// After [`Input::Shutdown`](crate::Input::Shutdown): whether everything begun is finished. A
+    /// After [`Input::Shutdown`](super::Input::Shutdown): whether everything begun is finished. A
     /// checkpoint that fails is not waited for: the log has what it would hold.
     #[must_use]
     pub fn is_finished(&self) -> bool {

@@ -2,11 +2,10 @@
 
 use alloc::boxed::Box;
 
-use super::Replica;
 use super::forward::Fate;
 use super::requests::Proposal;
+use super::{Output, Replica};
 use crate::membership::Membership;
-use crate::output::Output;
 use crate::protocol::RequestError;
 use crate::store::Store;
 use crate::time::Instant;

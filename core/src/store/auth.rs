@@ -13,7 +13,6 @@ mod v3_state;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
@@ -222,6 +221,8 @@ fn record(ledger: &mut Ledger, key: RowKey, old: Option<Row>, new: Option<Row>) 
 
 #[cfg(test)]
 mod tests {
+    use alloc::vec::Vec;
+
     use super::*;
 
     fn names(names: &[&str]) -> Option<Vec<String>> {

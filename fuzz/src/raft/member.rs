@@ -6,11 +6,13 @@ use std::mem;
 use quorate_core::membership::{
     ClusterFormat, ClusterOptions, ClusterSecret, MembershipChange, MembershipMessage,
 };
+use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{AppendOutcome, Entry, Message, MessageBody};
+use quorate_core::replica::{Input, Output};
 use quorate_core::store::{Changes, Consistency, HistoryLost, SliceEvents, SliceId, Store};
 use quorate_core::{
-    BirthRecord, Config, Duration, HardState, Index, Input, Instant, LogId, NodeId, Opening,
-    Output, Replica, RequestId, Revision, Term, WatchId, Write, WriteSeq,
+    BirthRecord, Config, Duration, HardState, Index, Instant, LogId, NodeId, Opening, Replica,
+    RequestId, Revision, Term, WatchId, Write, WriteSeq,
 };
 
 use super::Letter;
@@ -76,7 +78,15 @@ fn start(opening: Opening, now: Instant) -> Replica {
     let options = ClusterOptions::new(ClusterSecret([0; 32]));
     let mut replica = Replica::with_cluster(config(), opening, options, now);
     for (peer, member) in birth.nodes().filter(|_| greets) {
-        replica.peer_connected(peer, member.disk, ClusterFormat::LATEST);
+        let (disk, format_max) = (member.disk, ClusterFormat::LATEST);
+        replica.handle_input(
+            now,
+            Input::PeerConnected {
+                peer,
+                disk,
+                format_max,
+            },
+        );
     }
     replica
 }
@@ -107,7 +117,7 @@ impl Member {
     /// Absorbs an arbitrary input, as far as a driver could have come upon it.
     pub(super) fn step(&mut self, now: Instant, input: Input) {
         if let Some(input) = self.possible(input) {
-            self.replica.step(now, input);
+            self.replica.handle_input(now, input);
         }
     }
 
@@ -127,16 +137,23 @@ impl Member {
 
     pub(super) fn change_membership(&mut self, now: Instant, change: MembershipChange) {
         let request = self.ask();
-        self.replica.change_membership(now, request, change);
+        self.replica
+            .handle_input(now, Input::ChangeMembership { request, change });
     }
 
     pub(super) fn receive(&mut self, now: Instant, from: NodeId, message: Message) {
-        self.replica.step(now, Input::Receive { from, message });
+        self.replica.handle_input(
+            now,
+            Input::Receive {
+                from,
+                message: message.into(),
+            },
+        );
     }
 
     /// Polls once. Returns what it sent, or `None` if it had nothing to do.
     pub(super) fn poll(&mut self, now: Instant, is_honest: bool) -> Option<Option<Letter>> {
-        let output = self.replica.poll(now)?;
+        let output = self.replica.poll_output(now)?;
         let sent = self.handle(output, is_honest);
         let committed = self.replica.raft().committed();
         assert!(
@@ -160,7 +177,7 @@ impl Member {
                 self.disk.start = last;
             }
             self.disk.write(write);
-            self.replica.step(now, Input::Persisted { through });
+            self.replica.handle_input(now, Input::Persisted { through });
         }
     }
 
@@ -172,15 +189,17 @@ impl Member {
         if done {
             let applied = changes.applied;
             self.disk.checkpoint(changes);
-            self.replica.step(now, Input::Checkpointed { applied });
+            self.replica
+                .handle_input(now, Input::Checkpointed { applied });
         } else {
-            self.replica.step(now, Input::CheckpointFailed { changes });
+            self.replica
+                .handle_input(now, Input::CheckpointFailed { changes });
         }
     }
 
     /// Steps what only a driver can say.
     pub(super) fn driver(&mut self, now: Instant, input: Input) {
-        self.replica.step(now, input);
+        self.replica.handle_input(now, input);
     }
 
     /// A snapshot that is to be sent, and to whom.
@@ -203,7 +222,8 @@ impl Member {
         assert_eq!(store.applied(), snapshot.last, "tables of another time");
         self.received = Some(snapshot);
         let store = Box::new(store);
-        self.replica.step(now, Input::SnapshotReceived { store });
+        self.replica
+            .handle_input(now, Input::SnapshotReceived { store });
         true
     }
 
@@ -212,7 +232,8 @@ impl Member {
         if let Some(slice) = self.reading.pop() {
             let events = self.disk.slices.get(&slice).cloned();
             let events = events.filter(|_| found).ok_or(HistoryLost);
-            self.replica.step(now, Input::HistoryRead { slice, events });
+            self.replica
+                .handle_input(now, Input::HistoryRead { slice, events });
         }
     }
 
@@ -270,6 +291,10 @@ impl Member {
     }
 
     /// The input, if a driver may come upon it now: with names that are free, or in use.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the others have acts of their own"
+    )]
     fn possible(&mut self, input: Input) -> Option<Input> {
         Some(match input {
             Input::Propose { mut command, .. } => {
@@ -334,14 +359,7 @@ impl Member {
                 to: self.someone(to),
             },
             Input::Deadline | Input::DiskFull(_) | Input::Shutdown => input,
-            // These have acts of their own.
-            Input::Receive { .. }
-            | Input::Checkpointed { .. }
-            | Input::CheckpointFailed { .. }
-            | Input::HistoryRead { .. }
-            | Input::SnapshotStarted { .. }
-            | Input::SnapshotSent { .. }
-            | Input::SnapshotReceived { .. } => return None,
+            _ => return None,
         })
     }
 
@@ -352,7 +370,10 @@ impl Member {
                 assert_eq!(write.seq, self.disk.persisted.next(), "writes are dense");
                 self.writing = Some(write);
             }
-            Output::Send { to, message } => {
+            Output::Send {
+                to,
+                message: PeerMessage::Raft(message),
+            } => {
                 assert_ne!(to, self.id(), "a message to itself");
                 self.check_said(to, &message);
                 let from = self.id();
@@ -405,6 +426,8 @@ impl Member {
             Output::Fault { peer, fault } => {
                 assert!(!is_honest, "n{peer} is honest: {fault}");
             }
+            Output::Free(_) => {}
+            unexpected @ (Output::WatchUpdate(_) | _) => panic!("nothing asked for {unexpected:?}"),
         }
         None
     }

@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::membership::MembershipChange;
 use quorate_core::raft::Message;
-use quorate_core::{
-    BirthRecord, DiskId, Duration, Founder, Index, Input, Instant, LogId, NodeId, Term,
-};
+use quorate_core::replica::Input;
+use quorate_core::{BirthRecord, DiskId, Duration, Founder, Index, Instant, LogId, NodeId, Term};
 
 use member::Member;
 

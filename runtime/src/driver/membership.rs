@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_core::membership::{Identity, Membership, MembershipChange, MembershipError};
-use quorate_core::store::{Member, Refusal, Response};
+use quorate_core::replica::{self, Input};
+use quorate_core::store::{Member, Refusal};
 use quorate_core::{Founder, Instant, NodeId, RequestError, RequestId};
 use tokio::sync::{oneshot, watch};
 use tracing::{info, warn};
@@ -93,8 +94,9 @@ impl Driver {
                     .add(now, Reply::Plain(oneshot::channel().0), false);
                 self.membership.joins.insert(request, (id, reply));
                 let identity = Identity::new(joiner.name, joiner.disk, joiner.key);
-                let claim = MembershipChange::Claim { id, identity };
-                self.replica.change_membership(now, request, claim);
+                let change = MembershipChange::Claim { id, identity };
+                self.replica
+                    .handle_input(now, Input::ChangeMembership { request, change });
             }
             Err(refusal) => {
                 let _ = reply.send(refusal);
@@ -131,7 +133,7 @@ impl Driver {
     pub(super) fn finish_join(
         &mut self,
         request: RequestId,
-        result: &Result<Response, RequestError>,
+        result: &Result<replica::Reply, RequestError>,
     ) {
         let Some((id, reply)) = self.membership.joins.remove(&request) else {
             return;

@@ -11,9 +11,9 @@ mod watches;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_core::{
-    Duration, Index, Input, Instant, LogId, NodeId, Output, PeerFault, Replica, RequestError,
-};
+use quorate_core::protocol::PeerMessage;
+use quorate_core::replica::{Input, Output};
+use quorate_core::{Duration, Index, Instant, LogId, NodeId, PeerFault, Replica, RequestError};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -125,14 +125,13 @@ impl Driver {
             self.take(now, mail)?;
         }
         if self.replica.deadline().is_some_and(|at| at <= now) {
-            self.replica.step(now, Input::Deadline);
+            self.replica.handle_input(now, Input::Deadline);
         }
         for request in self.pending.time_out(now) {
-            self.replica.step(now, Input::Cancel { request });
+            self.replica.handle_input(now, Input::Cancel { request });
         }
         self.has_outputs = self.handle_outputs(now);
         self.streams.deliver(now);
-        self.notify_v3();
         self.check_membership();
         self.record_hash();
         self.watch_leader(now);
@@ -206,15 +205,14 @@ impl Driver {
                 return Ok(());
             }
             Mail::Held { to, source } => self.send_snapshot(to, source),
-            Mail::TransferLeadership { to, reply } => {
-                let _ = reply.send(self.replica.transfer_leadership(now, to));
-                return Ok(());
-            }
-            Mail::ChangeMembership { change, reply } => {
-                let request = self.pending.add(now, reply, false);
-                self.replica.change_membership(now, request, change);
-                return Ok(());
-            }
+            Mail::TransferLeadership { to, reply } => Input::TransferLeadership {
+                request: self.pending.add(now, reply, false),
+                to,
+            },
+            Mail::ChangeMembership { change, reply } => Input::ChangeMembership {
+                request: self.pending.add(now, reply, false),
+                change,
+            },
             Mail::Diagnostics { reply } => {
                 let _ = reply.send(self.diagnostics(now));
                 return Ok(());
@@ -233,14 +231,6 @@ impl Driver {
                 self.checkpoint = self.checkpoint.filter(|_| !over);
                 input
             }
-            Mail::HistoryEvicted { through } => {
-                self.replica.history_evicted(through);
-                return Ok(());
-            }
-            Mail::DiskPressure(is_short) => {
-                self.replica.set_disk_pressure(is_short);
-                return Ok(());
-            }
             Mail::Inspect(read) => {
                 read(&self.replica, now);
                 return Ok(());
@@ -251,7 +241,7 @@ impl Driver {
                 Input::Shutdown
             }
         };
-        self.replica.step(now, input);
+        self.replica.handle_input(now, input);
         Ok(())
     }
 
@@ -262,14 +252,17 @@ impl Driver {
                 message,
                 permit,
             } => {
-                self.traffic.on_receive(now, from, &message);
-                self.replica.step(now, Input::Receive { from, message });
+                if let PeerMessage::Raft(message) = &message {
+                    self.traffic.on_receive(now, from, message);
+                }
+                self.replica
+                    .handle_input(now, Input::Receive { from, message });
                 // Only now is there room for the next one.
                 drop(permit);
             }
             Arrival::Unreachable { peer } => {
                 self.traffic.on_unreachable(peer);
-                self.replica.step(now, Input::Unreachable { peer });
+                self.replica.handle_input(now, Input::Unreachable { peer });
             }
             Arrival::Snapshot { from, read, write } => {
                 let name = self.name_of(from);
@@ -282,8 +275,15 @@ impl Driver {
                 peer,
                 disk,
                 format_max,
-            } => self.replica.peer_connected(peer, disk, format_max),
-            Arrival::Removed => self.replica.notify_removed(now),
+            } => self.replica.handle_input(
+                now,
+                Input::PeerConnected {
+                    peer,
+                    disk,
+                    format_max,
+                },
+            ),
+            Arrival::Removed => self.replica.handle_input(now, Input::Removed),
             Arrival::Join { joiner, reply } => self.on_join(now, joiner, reply),
             // Another member responded first.
             Arrival::JoinReply { .. } => {}
@@ -319,7 +319,7 @@ impl Driver {
     /// Dispatches the replica's outputs. Returns whether more may be ready.
     fn handle_outputs(&mut self, now: Instant) -> bool {
         for _ in 0..OUTPUTS_PER_ROUND {
-            let output = self.replica.poll(now);
+            let output = self.replica.poll_output(now);
             self.show_auth();
             self.show_v3_header();
             self.follow_membership(now);
@@ -372,10 +372,8 @@ impl Driver {
                     }
                 }
                 self.report_quota_refusal(&result);
-                let listing = self.replica.take_listing(request);
-                let outcome = self.replica.take_v3(request);
                 let age = || self.replica.raft().age(now);
-                self.pending.answer(request, result, listing, outcome, age);
+                self.pending.answer(request, result, age);
             }
             Output::Watching { watch, header } => self.streams.begin(watch, header),
             Output::Notify { watches, event } => self.streams.notify(&watches, event),
@@ -394,12 +392,17 @@ impl Driver {
                 self.streams.end(watch, end);
             }
             Output::Send { to, message } => {
-                self.traffic.on_send(now, to, &message);
+                if let PeerMessage::Raft(message) = &message {
+                    self.traffic.on_send(now, to, message);
+                }
                 if let Some(transport) = self.peers.transport() {
                     transport.send(to, message);
                 }
             }
+            Output::WatchUpdate(notification) => self.notify_v3(notification),
+            Output::Free(garbage) => self.workers.free(garbage),
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),
+            unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),
         }
     }
 

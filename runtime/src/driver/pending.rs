@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use quorate_core::store::v3::Outcome;
-use quorate_core::store::{Listing, Response};
+use quorate_core::replica;
 use quorate_core::{Duration, Instant, RequestError, RequestId};
 
 use crate::mailbox::Reply;
@@ -60,13 +59,11 @@ impl PendingRequests {
     pub(crate) fn answer(
         &mut self,
         request: RequestId,
-        result: Result<Response, RequestError>,
-        listing: Option<Listing>,
-        outcome: Option<Outcome>,
+        result: Result<replica::Reply, RequestError>,
         age: impl FnOnce() -> Option<Duration>,
     ) {
         if let Some(caller) = self.waiting.remove(&request) {
-            caller.reply.send(result, listing, outcome, age);
+            caller.reply.send(result, age);
         }
     }
 
@@ -112,12 +109,12 @@ mod tests {
         assert_eq!(pending.time_out(Instant(10)), [first]);
         assert_eq!(pending.time_out(Instant(11)), [], "told once");
         assert_eq!(pending.deadline(), Some(Instant(15)));
-        pending.answer(first, Err(RequestError::Dropped), None, None, || None);
+        pending.answer(first, Err(RequestError::Dropped), || None);
         assert_eq!(first_answer.try_recv(), Ok(Err(RequestError::Dropped)));
-        pending.answer(second, Err(RequestError::Busy), None, None, || None);
+        pending.answer(second, Err(RequestError::Busy), || None);
         assert_eq!(second_answer.try_recv(), Ok(Err(RequestError::Busy)));
         assert_eq!(pending.deadline(), None);
         // An answer that comes too late is nobody's.
-        pending.answer(second, Err(RequestError::Busy), None, None, || None);
+        pending.answer(second, Err(RequestError::Busy), || None);
     }
 }

@@ -3,7 +3,8 @@
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
-use quorate_core::store::{Refusal, Response};
+use quorate_core::replica::Reply;
+use quorate_core::store::Refusal;
 use quorate_core::{Policy, RequestError};
 use tracing::warn;
 
@@ -31,7 +32,6 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
     policy.reserve_first_indexes = extended.reserve_first_indexes;
     policy.removal_step = REMOVAL_STEP;
     policy.watch_credit_bytes = CREDIT_BYTES;
-    policy.lazy_listings = true;
     policy.full_disk_allowance =
         usize::try_from(options.reserve_bytes / RESERVE_DIVISOR).unwrap_or(usize::MAX);
     let backlog = options.core.checkpoint_bytes.saturating_mul(4);
@@ -40,9 +40,8 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
 }
 
 impl Driver {
-    /// After each round: hands garbage to a worker and publishes the store's size.
+    /// After each round: publishes the store's size.
     pub(super) fn tend_store(&mut self) {
-        self.workers.free(self.replica.take_garbage());
         let (store, metrics) = (self.replica.store(), &self.shared.metrics.space);
         metrics
             .quota_bytes
@@ -68,7 +67,7 @@ impl Driver {
         self.shared.metrics.space.row_bytes.set(gauge(bytes));
     }
 
-    pub(super) fn report_quota_refusal(&self, result: &Result<Response, RequestError>) {
+    pub(super) fn report_quota_refusal(&self, result: &Result<Reply, RequestError>) {
         if let Err(RequestError::Store { error, .. }) = result
             && let Refusal::QuotaExceeded { needed, quota } = error.reason
         {

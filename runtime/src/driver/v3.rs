@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 
+use quorate_core::Instant;
+use quorate_core::replica::Input;
 use quorate_core::store::v3::Notification;
-use quorate_core::{Input, Instant};
 use tokio::sync::mpsc;
 
 use super::Driver;
@@ -26,16 +27,23 @@ impl Driver {
                 let request = self
                     .pending
                     .add(now, Reply::V3(reply), !call.request.is_write());
-                self.replica.submit_v3(now, request, call, admitted);
+                self.replica.handle_input(
+                    now,
+                    Input::Call {
+                        request,
+                        call,
+                        admitted,
+                    },
+                );
             }
-            V3Mail::Cache(view) => self.replica.cache_v3(now, *view),
+            V3Mail::Cache(view) => self.replica.handle_input(now, Input::CacheView(view)),
             V3Mail::OpenStream(stream, updates) => {
                 self.v3.streams.insert(stream, updates);
             }
             V3Mail::CloseStream(stream, watches) => {
                 self.v3.streams.remove(&stream);
                 for watch in watches {
-                    self.replica.step(now, Input::Unwatch { watch });
+                    self.replica.handle_input(now, Input::Unwatch { watch });
                 }
             }
             V3Mail::Watch {
@@ -43,16 +51,24 @@ impl Driver {
                 watch,
                 filter,
                 credit,
-            } => self.replica.watch_v3(stream, watch, filter, credit),
-            V3Mail::Progress(stream) => self.replica.request_progress_v3(stream),
+            } => self.replica.handle_input(
+                now,
+                Input::WatchV3 {
+                    stream,
+                    watch,
+                    filter,
+                    credit,
+                },
+            ),
+            V3Mail::Progress(stream) => self
+                .replica
+                .handle_input(now, Input::StreamProgress { stream }),
         }
     }
 
-    pub(super) fn notify_v3(&mut self) {
-        while let Some(notification) = self.replica.poll_v3() {
-            if let Some(updates) = self.v3.streams.get(&notification.stream) {
-                let _ = updates.send(notification);
-            }
+    pub(super) fn notify_v3(&self, notification: Notification) {
+        if let Some(updates) = self.v3.streams.get(&notification.stream) {
+            let _ = updates.send(notification);
         }
     }
 

@@ -12,9 +12,9 @@ use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use quorate_core::membership::{Membership, MembershipChange};
-use quorate_core::store::v3::Outcome;
-use quorate_core::store::{Auth, Command, Filter, Header, Listing, Query, Response};
-use quorate_core::{BirthRecord, Duration, Input, NodeId, RequestError, Revision, WatchId};
+use quorate_core::replica::{self, Input, ReplyBody};
+use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
+use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision, WatchId};
 use tokio::sync::{oneshot, watch};
 
 use crate::error::Fatal;
@@ -82,10 +82,7 @@ pub(crate) enum Mail {
     /// A request for the member's status.
     View { reply: oneshot::Sender<View> },
     /// Starts a leadership transfer, and reports whether it could.
-    TransferLeadership {
-        to: NodeId,
-        reply: oneshot::Sender<Result<(), RequestError>>,
-    },
+    TransferLeadership { to: NodeId, reply: Reply },
     /// From an operator.
     ChangeMembership {
         change: MembershipChange,
@@ -102,10 +99,6 @@ pub(crate) enum Mail {
     },
     /// An input that goes to the replica unchanged.
     Input(Input),
-    /// The history slices through this v2 index are being deleted to free disk space.
-    HistoryEvicted { through: Revision },
-    /// Whether disk space is low even without history.
-    DiskPressure(bool),
     /// Reads the replica, on the driver.
     Inspect(Inspection),
     /// A worker thread failed.
@@ -161,24 +154,35 @@ impl Reply {
     /// Sends the response, unless the client has gone away.
     pub(crate) fn send(
         self,
-        result: Result<Response, RequestError>,
-        listing: Option<Listing>,
-        outcome: Option<Outcome>,
+        result: Result<replica::Reply, RequestError>,
         age: impl FnOnce() -> Option<Duration>,
     ) {
         match self {
             Self::Plain(reply) => {
-                let _ = reply.send(result);
+                let _ = reply.send(result.map(replica::Reply::into_response));
             }
             Self::V3(reply) => {
-                let outcome = outcome.ok_or(RequestError::Dropped);
-                let _ = reply.send(result.and_then(|it| Ok((it.header.term, outcome?))));
+                let _ = reply.send(result.and_then(|it| {
+                    let ReplyBody::V3(outcome) = it.body else {
+                        return Err(RequestError::Dropped);
+                    };
+                    Ok((it.header.term, outcome))
+                }));
             }
             Self::Read(reply) => {
-                let _ = reply.send(result.map(|response| LazyRead {
-                    response,
-                    listing,
-                    age: age(),
+                let _ = reply.send(result.and_then(|it| {
+                    let ReplyBody::Found { node, children } = it.body else {
+                        return Err(RequestError::Dropped);
+                    };
+                    let response = Response {
+                        header: it.header,
+                        body: Body::Found(node),
+                    };
+                    Ok(LazyRead {
+                        response,
+                        listing: children,
+                        age: age(),
+                    })
                 }));
             }
         }

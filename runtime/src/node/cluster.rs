@@ -93,6 +93,7 @@ impl Node {
     /// `NotLeader`; `Store` if `to` is not an available voter; `Dropped` if it did not win in time.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RequestError> {
         let (reply, response) = oneshot::channel();
+        let reply = Reply::Plain(reply);
         self.offer(Mail::TransferLeadership { to, reply })?;
         response.await.map_err(|_| RequestError::Stopping)??;
         let mut leader = self.shared.leader.subscribe();

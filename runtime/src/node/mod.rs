@@ -7,10 +7,11 @@ pub(crate) mod watch_stream;
 
 use std::sync::Arc;
 
+use quorate_core::replica::Input;
 use quorate_core::store::{
     Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
 };
-use quorate_core::{BirthRecord, Duration, Input, NodeId, RequestError, Revision};
+use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 

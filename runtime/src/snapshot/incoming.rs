@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_core::LogId;
+use quorate_core::replica::Input;
 use quorate_core::snapshot::{
     Assembly, Part, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
 };
 use quorate_core::store::{SliceId, slices_to_evict};
 use quorate_core::wal::slice;
-use quorate_core::{Input, LogId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task;

@@ -15,7 +15,8 @@ mod tests;
 use std::sync::Arc;
 
 pub(crate) use incoming::{Incoming, Installed};
-use quorate_core::{Input, NodeId};
+use quorate_core::NodeId;
+use quorate_core::replica::Input;
 use send::Streams;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;

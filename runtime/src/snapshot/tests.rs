@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use quorate_core::codec;
+use quorate_core::replica::Input;
 use quorate_core::snapshot::{SnapshotFrame, SnapshotRefusal, SnapshotReply};
 use quorate_core::store::{
     Changes, Command, Content, Operation, Path, Put, Settings, Store, Value, When,
 };
 use quorate_core::wal::slice;
-use quorate_core::{ClusterTime, Index, Input, LogId, Term};
+use quorate_core::{ClusterTime, Index, LogId, Term};
 use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 
 use super::frames::read_reply;

@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
-use quorate_core::codec::{self, HEADER_BYTES, TAG_MESSAGE};
+use quorate_core::codec::{self, HEADER_BYTES};
 use quorate_core::membership::{ClusterFormat, ClusterSecret};
-use quorate_core::raft::{Entry, Message, MessageBody};
+use quorate_core::protocol::PeerMessage;
 use quorate_core::{Confirmation, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -128,7 +128,7 @@ pub(super) enum Control {
 /// A frame queued for a [`Channel`].
 #[derive(Debug)]
 enum Item {
-    Message(Message),
+    Message(PeerMessage),
     Control(Control),
 }
 
@@ -152,7 +152,7 @@ pub(super) struct Link {
     is_extended: bool,
     priority: Channel,
     raft: Channel,
-    forwards: Queue<Message>,
+    forwards: Queue<PeerMessage>,
 }
 
 /// A pair of long-lived streams, one in each direction.
@@ -215,11 +215,11 @@ impl Link {
     }
 
     /// Queues a message, or drops and counts it.
-    pub(super) fn send(&self, message: Message) {
-        self.send_by(lane(&message.body), message);
+    pub(super) fn send(&self, message: PeerMessage) {
+        self.send_by(lane(&message), message);
     }
 
-    pub(super) fn send_by(&self, lane: Lane, message: Message) {
+    pub(super) fn send_by(&self, lane: Lane, message: PeerMessage) {
         let bytes = weight(&message);
         let (is_queued, queue) = match lane {
             Lane::Priority => (self.push(Kind::Priority, message, bytes), "priority"),
@@ -232,7 +232,7 @@ impl Link {
         }
     }
 
-    fn push(&self, kind: Kind, message: Message, bytes: usize) -> bool {
+    fn push(&self, kind: Kind, message: PeerMessage, bytes: usize) -> bool {
         let channel = self.channel(kind);
         let is_queued = channel.queue.push(Item::Message(message), bytes);
         if !is_queued && !channel.has_overflowed.swap(true, Ordering::Relaxed) {
@@ -338,7 +338,7 @@ impl Link {
             let frame = match &item {
                 Item::Message(message) => {
                     counts.sent.inc();
-                    codec::encode_message(message)
+                    codec::encode_peer_message(message)
                 }
                 Item::Control(control) => codec::encode_frame(TAG_CONTROL, control),
             };
@@ -364,7 +364,7 @@ impl Link {
         let mut tasks = JoinSet::new();
         loop {
             for message in self.forwards.take(WRITE_BYTES).await {
-                let frame = codec::encode_message(&message);
+                let frame = codec::encode_peer_message(&message);
                 let bytes = frame.len().clamp(FORWARD_BYTES / FORWARDS, FORWARD_BYTES);
                 let permit = acquire(&room, bytes, FORWARD_BYTES).await?;
                 self.peer.counts.sent.inc();
@@ -459,16 +459,18 @@ impl Link {
         self.peer.counts.received_bytes.inc_by(count(frame.len()));
         match codec::frame_tag(frame) {
             // Skip decoding: a message can take far more memory than its frame.
-            Some(TAG_MESSAGE)
-                if frame.len() > CONTROL_BYTES && self.network.member(self).is_none() =>
+            Some(tag)
+                if codec::is_peer_message(tag)
+                    && frame.len() > CONTROL_BYTES
+                    && self.network.member(self).is_none() =>
             {
                 self.network.count_drop("received", "not_a_member");
                 Ok(())
             }
-            Some(TAG_MESSAGE) => {
-                let message = codec::decode_message(frame).map_err(wrong)?;
+            Some(tag) if codec::is_peer_message(tag) => {
+                let message = codec::decode_peer_message(frame).map_err(wrong)?;
                 let all = self.network.limits.waiting_bytes;
-                let budget = match lane(&message.body) {
+                let budget = match lane(&message) {
                     Lane::Priority => &self.peer.waiting_priority,
                     Lane::Raft | Lane::Forward => &self.peer.waiting,
                 };
@@ -515,7 +517,7 @@ impl Link {
     }
 
     /// Hands a message to the driver if it is a member's, or drops and counts it.
-    fn deliver(&self, message: Message, permit: OwnedSemaphorePermit) {
+    fn deliver(&self, message: PeerMessage, permit: OwnedSemaphorePermit) {
         if let Some(from) = self.network.member(self) {
             self.peer.counts.received.inc();
             self.network.receiver.receive(Arrival::Message {
@@ -555,7 +557,7 @@ impl Link {
         let mut frame = header.to_vec();
         frame.resize(length, 0);
         stream.read_exact(&mut frame[HEADER_BYTES..]).await?;
-        let message = codec::decode_message(&frame).map_err(wrong)?;
+        let message = codec::decode_peer_message(&frame).map_err(wrong)?;
         self.peer.counts.received_bytes.inc_by(count(length));
         self.deliver(message, permit);
         Ok(())
@@ -588,7 +590,8 @@ async fn forward(connection: Connection, frame: Vec<u8>, permit: OwnedSemaphoreP
 /// The frame at the front of `buffer`, if all of it is there.
 fn cut(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
     let length = codec::frame_bytes(buffer).map_err(wrong)?;
-    if length > Some(CONTROL_BYTES) && codec::frame_tag(buffer) != Some(TAG_MESSAGE) {
+    if length > Some(CONTROL_BYTES) && !codec::frame_tag(buffer).is_some_and(codec::is_peer_message)
+    {
         return Err(Failure::malformed("control frame is too large"));
     }
     match length {
@@ -602,27 +605,8 @@ fn wrong(error: codec::DecodeError) -> Failure {
 }
 
 /// About how many bytes a message takes, in memory and on its way.
-fn weight(message: &Message) -> usize {
-    let parts: usize = match &message.body {
-        MessageBody::Append { entries, .. } => entries.iter().map(Entry::weight).sum(),
-        MessageBody::Propose { requests } => {
-            let commands = requests.iter().map(|request| request.command.weight());
-            commands.sum()
-        }
-        MessageBody::ProposeRefused { tickets } => size_of::<u64>() * tickets.len(),
-        MessageBody::PreVote { .. }
-        | MessageBody::PreVoteReply { .. }
-        | MessageBody::Vote { .. }
-        | MessageBody::VoteReply { .. }
-        | MessageBody::AppendReply { .. }
-        | MessageBody::TimeoutNow
-        | MessageBody::Heartbeat { .. }
-        | MessageBody::HeartbeatReply { .. }
-        | MessageBody::Membership(_)
-        | MessageBody::ReadIndex { .. }
-        | MessageBody::ReadIndexReply { .. } => 0,
-    };
-    FIXED_BYTES + parts
+fn weight(message: &PeerMessage) -> usize {
+    FIXED_BYTES + message.payload_bytes()
 }
 
 /// Permits for so many bytes; for more than there are in all, all of them.

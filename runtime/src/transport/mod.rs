@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use quinn::{Endpoint, RecvStream, SendStream};
 use quorate_core::membership::{ClusterFormat, PeerDirectory};
-use quorate_core::raft::{Message, MessageBody};
+use quorate_core::protocol::PeerMessage;
 use quorate_core::{BirthRecord, Confirmation, DiskId, Founder, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -74,7 +74,7 @@ pub(crate) enum Arrival {
         /// Who.
         from: NodeId,
         /// What.
-        message: Message,
+        message: PeerMessage,
         /// Held until the driver has taken the message in.
         permit: Permit,
     },
@@ -138,10 +138,10 @@ enum Lane {
     Forward,
 }
 
-fn lane(body: &MessageBody) -> Lane {
-    if body.is_control() {
+fn lane(message: &PeerMessage) -> Lane {
+    if message.is_control() {
         Lane::Priority
-    } else if matches!(body, MessageBody::Propose { .. }) {
+    } else if message.is_forwarded_write() {
         Lane::Forward
     } else {
         Lane::Raft
@@ -197,8 +197,8 @@ impl Transport {
 
     /// Queues a message. Never blocks; where there is no connection, or the queue is full, it is
     /// dropped and counted.
-    pub(crate) fn send(&self, to: NodeId, message: Message) {
-        self.network.send(to, message);
+    pub(crate) fn send(&self, to: NodeId, message: impl Into<PeerMessage>) {
+        self.network.send(to, message.into());
     }
 
     /// Queues a confirmation for every connection of the peer called `to`. Never blocks; may be

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use quinn::{Connection, Endpoint};
 use quorate_core::membership::ClusterFormat;
-use quorate_core::raft::Message;
+use quorate_core::protocol::PeerMessage;
 use quorate_core::{BirthRecord, Confirmation, Founder, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -164,7 +164,7 @@ impl Network {
     }
 
     /// Queues a message for a member.
-    pub(super) fn send(&self, to: NodeId, message: Message) {
+    pub(super) fn send(&self, to: NodeId, message: PeerMessage) {
         let Some(peer) = self.roster().get(to) else {
             return self.count_drop("send", "unknown");
         };

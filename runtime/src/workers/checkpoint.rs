@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorate_core::replica::Input;
 use quorate_core::store::{Changes, SliceEvents};
 use quorate_core::wal::WalError;
-use quorate_core::{Input, LogId, NodeId};
+use quorate_core::{LogId, NodeId};
 use tracing::{debug, error, info, warn};
 
 use crate::error::Fatal;

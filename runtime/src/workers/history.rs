@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::Input;
+use quorate_core::replica::Input;
 use quorate_core::store::{HistoryLost, SliceId};
 use tracing::error;
 

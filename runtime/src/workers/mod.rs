@@ -42,9 +42,7 @@ impl Workers {
     }
 
     pub(crate) fn free(&self, garbage: Vec<SliceEvents>) {
-        if !garbage.is_empty() {
-            let _ = self.checkpoints.send(CheckpointMail::Free(garbage));
-        }
+        let _ = self.checkpoints.send(CheckpointMail::Free(garbage));
     }
 
     pub(crate) fn read(&self, slice: SliceId) {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_core::Revision;
+use quorate_core::replica::Input;
 use quorate_core::store::{Changes, Row, SliceInfo, slices_to_evict};
 use tracing::warn;
 
@@ -158,7 +159,10 @@ impl Reclaimer {
             return false;
         };
         // The driver must know first, or it would report a missing file as lost history.
-        let _ = self.driver.inbox.send(Mail::HistoryEvicted { through });
+        let _ = self
+            .driver
+            .inbox
+            .send(Mail::Input(Input::HistoryEvicted { through }));
         for slice in slices {
             if let Err(error) = history::evict(self.history.path(), slice.id) {
                 if self.warnings.admit(Instant::now()).is_some() {
@@ -175,7 +179,10 @@ impl Reclaimer {
         if self.is_under_pressure != is_short {
             self.is_under_pressure = is_short;
             self.driver.metrics.space.pressure.set(is_short.into());
-            let _ = self.driver.inbox.send(Mail::DiskPressure(is_short));
+            let _ = self
+                .driver
+                .inbox
+                .send(Mail::Input(Input::DiskPressure(is_short)));
         }
     }
 }

@@ -4,8 +4,9 @@ use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_core::replica::Input;
 use quorate_core::wal::{Wal, WalError};
-use quorate_core::{Index, Input, LogId, Write};
+use quorate_core::{Index, LogId, Write};
 use tracing::{error, info, warn};
 
 use crate::error::Fatal;

@@ -56,9 +56,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_core::raft::{Configuration, Entry, Raft};
+use quorate_core::replica::Input;
 use quorate_core::{
-    ClusterTime, Config, HardState, Index, Input, LogId, NodeId, Queues, Replica, RequestId,
-    Revision, Term,
+    ClusterTime, Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Revision,
+    Term,
 };
 
 pub(crate) use observe::without_backlog;
@@ -374,8 +375,18 @@ impl Checks {
         self.outages.stops(now, seat);
     }
 
-    /// A node is about to absorb an input.
-    pub fn absorbs(&mut self, now: Time, seat: usize, input: &Input, replica: &Replica) {
+    /// Records an input before the replica handles it.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "no checker needs the others"
+    )]
+    pub(crate) fn before_input(
+        &mut self,
+        now: Time,
+        seat: usize,
+        input: &Input,
+        replica: &Replica,
+    ) {
         let state = &mut self.seats[seat];
         let counter = replica.store().revision();
         match input {
@@ -432,14 +443,7 @@ impl Checks {
                 self.orders.ends(seat, *to);
                 self.windows.hears(seat, *to);
             }
-            Input::Deadline
-            | Input::Receive { .. }
-            | Input::Read { .. }
-            | Input::Cancel { .. }
-            | Input::Progress { .. }
-            | Input::Persisted { .. }
-            | Input::SnapshotReceived { .. }
-            | Input::Transfer { .. } => {}
+            _ => {}
         }
     }
 

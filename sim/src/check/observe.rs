@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use quorate_core::raft::Payload;
+use quorate_core::replica::Input;
 use quorate_core::{Index, Replica};
 
 use super::log::Marks;
@@ -158,7 +159,9 @@ impl Checks {
 pub(crate) fn without_backlog(replica: &Replica) -> Cow<'_, Replica> {
     let mut replica = Cow::Borrowed(replica);
     while replica.store().has_backlog() && !replica.store().is_mid_entry() {
-        replica.to_mut().work_off_backlog();
+        replica
+            .to_mut()
+            .handle_input(quorate_core::Instant::default(), Input::Deadline);
     }
     replica
 }

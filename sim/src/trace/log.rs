@@ -2,8 +2,12 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::{Input, Output};
+use quorate_core::protocol::PeerMessage;
+use quorate_core::replica::{Input, Output, Reply};
 
+use super::labels;
+#[doc(hidden)]
+pub use crate::compat::trace_log::{describe, describe_input};
 use crate::env::clock::Time;
 
 /// Lines kept for a failure's report.
@@ -76,8 +80,11 @@ impl Log {
 }
 
 /// An input, in one line.
-#[must_use]
-pub fn describe_input(seat: usize, input: &Input) -> String {
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the others are short enough"
+)]
+pub(crate) fn input_line(seat: usize, input: &Input) -> String {
     match input {
         Input::SnapshotReceived { store } => {
             format!("n{seat} < snapshot of {}", store.applied())
@@ -88,44 +95,35 @@ pub fn describe_input(seat: usize, input: &Input) -> String {
         Input::HistoryRead { slice, events } => {
             format!("n{seat} < slice {slice}: {}", events.is_ok())
         }
-        Input::Deadline
-        | Input::Receive { .. }
-        | Input::Propose { .. }
-        | Input::Read { .. }
-        | Input::Cancel { .. }
-        | Input::Watch { .. }
-        | Input::Credit { .. }
-        | Input::Progress { .. }
-        | Input::Unwatch { .. }
-        | Input::Persisted { .. }
-        | Input::Checkpointed { .. }
-        | Input::SnapshotStarted { .. }
-        | Input::SnapshotSent { .. }
-        | Input::Unreachable { .. }
-        | Input::DiskFull(_)
-        | Input::Transfer { .. }
-        | Input::Shutdown => format!("n{seat} < {input:?}"),
+        Input::CacheView(_) => format!("n{seat} < cache a view"),
+        _ => format!("n{seat} < {input:?}"),
     }
 }
 
 /// An output, in one line.
-#[must_use]
-pub fn describe(seat: usize, output: &Output) -> String {
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the others are short enough"
+)]
+pub(crate) fn output_line(seat: usize, output: &Output) -> String {
     match output {
         Output::Persist(write) => format!("n{seat} > persist {write}"),
-        Output::Send { to, message } => {
+        Output::Send {
+            to,
+            message: PeerMessage::Raft(message),
+        } => {
             format!("n{seat} > {to} @{} {:?}", message.term, message.body)
         }
         Output::Checkpoint(changes) => format!("n{seat} > checkpoint of {}", changes.applied),
-        Output::TrimLog { .. }
-        | Output::SendSnapshot { .. }
-        | Output::DropSnapshot { .. }
-        | Output::ReadHistory { .. }
-        | Output::Reply { .. }
-        | Output::Watching { .. }
-        | Output::Notify { .. }
-        | Output::Progress { .. }
-        | Output::WatchEnd { .. }
-        | Output::Fault { .. } => format!("n{seat} > {output:?}"),
+        Output::Reply { request, result } => {
+            let result = result.clone().map(Reply::into_response);
+            format!("n{seat} > {request} {result:?}")
+        }
+        Output::WatchUpdate(it) => {
+            let update = labels::v3_update(&it.update);
+            format!("n{seat} > stream {} {:?} {update}", it.stream, it.watch)
+        }
+        Output::Free(slices) => format!("n{seat} > free {} slices", slices.len()),
+        _ => format!("n{seat} > {output:?}"),
     }
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_core::DiskId;
 use quorate_core::membership::MembershipChange;
-use quorate_core::{DiskId, Input};
+use quorate_core::replica::Input;
 
 use super::World;
 use super::event::Event;

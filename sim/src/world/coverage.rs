@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{Entry, Message, MessageBody, Payload, Raft, Role};
+use quorate_core::replica::{Output, Reply};
 use quorate_core::store::{Action, Body, Content, Operation, Refusal, Response};
 use quorate_core::{
-    EndReason, HardState, Index, LogId, NodeId, Output, Replica, RequestError, RequestId, Revision,
-    Term, WatchId, Write,
+    EndReason, HardState, Index, LogId, NodeId, Replica, RequestError, RequestId, Revision, Term,
+    WatchId, Write,
 };
 
 use super::World;
@@ -451,6 +453,7 @@ impl World {
     }
 
     /// A member asks for this.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no mark")]
     pub(super) fn mark_output(&mut self, seat: usize, output: &Output) {
         let incarnation = self.nodes[seat].incarnation;
         let Some(process) = self.nodes[seat].process() else {
@@ -460,7 +463,10 @@ impl World {
         let marking = &mut self.marking;
         match output {
             Output::Persist(write) => marking.writes(seat, write),
-            Output::Send { message, .. } => match &message.body {
+            Output::Send {
+                message: PeerMessage::Raft(message),
+                ..
+            } => match &message.body {
                 MessageBody::Propose { requests } => {
                     for request in requests {
                         let name = (seat, incarnation, RequestId(request.ticket));
@@ -484,7 +490,8 @@ impl World {
             Output::Reply { request, result } => {
                 let caller = process.requests.get(request);
                 let is_write = caller.is_some_and(|caller| caller.handed.is_some());
-                marking.replies((seat, incarnation), *request, is_write, result, term);
+                let result = result.clone().map(Reply::into_response);
+                marking.replies((seat, incarnation), *request, is_write, &result, term);
             }
             Output::Watching { watch, .. } => {
                 marking.begun.insert(*watch);
@@ -497,11 +504,7 @@ impl World {
             Output::WatchEnd { watch, reason, .. } => marking.watch_ends(*watch, *reason),
             Output::DropSnapshot { .. } => marking.marks.add(Mark::SnapshotDropped),
             Output::ReadHistory { .. } => marking.marks.add(Mark::HistoryRead),
-            Output::TrimLog { .. }
-            | Output::Checkpoint(_)
-            | Output::SendSnapshot { .. }
-            | Output::Progress { .. }
-            | Output::Fault { .. } => {}
+            _ => {}
         }
     }
 

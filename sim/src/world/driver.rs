@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use quorate_core::codec::{decode_message, encode_message};
+use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::MessageBody;
+use quorate_core::replica::{Input, Output, Reply};
 use quorate_core::store::Consistency;
-use quorate_core::{Input, NodeId, Output, PeerFault, Term};
+use quorate_core::{NodeId, PeerFault, Term};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::World;
@@ -80,11 +82,11 @@ impl World {
             self.checks.before(local, replica, &message)
         };
         let heard = CoverageTracker::hears(from_id, &message, &process.replica);
-        process.replica.step(
+        process.replica.handle_input(
             local,
             Input::Receive {
                 from: from_id,
-                message,
+                message: message.into(),
             },
         );
         let raft = process.replica.raft();
@@ -106,11 +108,11 @@ impl World {
             return;
         };
         self.log.line(self.now, self.trace.steps(), &[seat], || {
-            trace::log::describe_input(seat, &input)
+            trace::log::input_line(seat, &input)
         });
         self.checks
-            .absorbs(self.now, seat, &input, &process.replica);
-        process.replica.step(local, input);
+            .before_input(self.now, seat, &input, &process.replica);
+        process.replica.handle_input(local, input);
     }
 
     pub(super) fn take_turn(&mut self, seat: usize) -> Verdict {
@@ -165,7 +167,7 @@ impl World {
             let Some(process) = self.nodes[seat].process_mut() else {
                 return Ok(());
             };
-            let output = process.replica.poll(local);
+            let output = process.replica.poll_output(local);
             self.checks.observe(self.now, seat, &process.replica)?;
             self.track_membership(seat);
             let Some(output) = output else {
@@ -188,7 +190,6 @@ impl World {
                 return Ok(());
             }
         }
-        self.drain_v3_updates(seat)?;
         if let Some(process) = self.nodes[seat].process() {
             let jobs = (process.received.len(), process.reading.len());
             self.checks.rests(self.now, seat, &process.replica, jobs)?;
@@ -258,7 +259,7 @@ impl World {
     fn output(&mut self, seat: usize, output: Output) -> Verdict {
         let step = self.trace.steps();
         self.log.line(self.now, step, &[seat], || {
-            trace::log::describe(seat, &output)
+            trace::log::output_line(seat, &output)
         });
         self.mark_output(seat, &output);
         match output {
@@ -282,7 +283,10 @@ impl World {
                 }
                 self.kick_log(seat)
             }
-            Output::Send { to, message } => {
+            Output::Send {
+                to,
+                message: PeerMessage::Raft(message),
+            } => {
                 if let Some(process) = self.nodes[seat].process_mut()
                     && let MessageBody::ReadIndex { nonce, .. } = message.body
                 {
@@ -334,7 +338,9 @@ impl World {
             }
             Output::Reply { request, result } => {
                 match self.operator.pending.remove(&(seat, request)) {
-                    Some((change, _)) => self.change_completed(seat, &change, &result),
+                    Some((change, _)) => {
+                        self.change_completed(seat, &change, &result.map(Reply::into_response))
+                    }
                     None => self.reply(seat, request, result),
                 }
             }
@@ -373,6 +379,9 @@ impl World {
                 let what = format!("n{seat} reports a protocol violation by {peer}: {fault}");
                 Err(Violation::new("peer-fault", &[seat], what))
             }
+            Output::WatchUpdate(notification) => self.on_v3_update(seat, &notification),
+            Output::Free(_) => Ok(()),
+            unknown => unreachable!("the simulator does not carry out {unknown:?}"),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::mem;
 use std::time::Duration;
 
-use quorate_core::Input;
+use quorate_core::replica::Input;
 
 use super::World;
 use crate::check::Verdict;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_core::{Input, Replica};
+use quorate_core::Replica;
+use quorate_core::replica::Input;
 
 use super::World;
 use crate::check::{Verdict, Violation};
@@ -112,7 +113,7 @@ impl World {
         let options = self.launch(seat, &opening);
         let mut replica =
             Replica::with_cluster(self.options.config.clone(), *opening, options, local);
-        replica.set_policy(self.policy(seat));
+        replica.handle_input(local, Input::SetPolicy(self.policy(seat)));
         self.marking.started(seat, &replica);
         self.nodes[seat].life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
         self.roster.machines[seat].has_led = false;

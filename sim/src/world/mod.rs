@@ -34,9 +34,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_core::replica::Input;
 use quorate_core::store::{ClientRequest, Command, Operation, Path};
 use quorate_core::wal::WalLimits;
-use quorate_core::{BirthRecord, Input, NodeId};
+use quorate_core::{BirthRecord, NodeId};
 
 use crate::check::blackbox::{Clocks, History, Tally, judge};
 use crate::check::linearizability::Asked;

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use quorate_core::membership::{Identity, MembershipChange};
+use quorate_core::replica::Input;
 use quorate_core::store::Response;
-use quorate_core::{DiskId, Input, RequestError, RequestId};
+use quorate_core::{DiskId, RequestError, RequestId};
 
 use super::World;
 use super::event::Event;
@@ -70,16 +71,16 @@ impl World {
         if !self.accepts_changes(seat) {
             return Ok(());
         }
-        let local = self.nodes[seat].clock.read(self.now);
         let process = self.nodes[seat].process_mut().expect("checked above");
         process.taken += 1;
         let request = RequestId(process.taken);
-        self.log.line(self.now, self.trace.steps(), &[seat], || {
-            format!("n{seat} < {request} {change:?}")
-        });
-        process
-            .replica
-            .change_membership(local, request, change.clone());
+        self.absorb(
+            seat,
+            Input::ChangeMembership {
+                request,
+                change: change.clone(),
+            },
+        );
         let deadline = self.now + self.options.unit() * 2;
         self.operator
             .pending

@@ -5,8 +5,9 @@
 
 use std::num::NonZeroUsize;
 
-use quorate_core::store::{Body, Event, Response, slices_to_evict};
-use quorate_core::{AutoCompaction, Input, Policy, RequestError, RequestId, WatchId};
+use quorate_core::replica::Input;
+use quorate_core::store::{Event, slices_to_evict};
+use quorate_core::{AutoCompaction, Policy, WatchId};
 
 use super::World;
 use crate::rng::{Draw, Purpose};
@@ -33,7 +34,6 @@ impl World {
             policy.removal_step = NonZeroUsize::new(*draw.pick(&[1, 1, 3, 1024]));
             policy.watch_credit_bytes = NonZeroUsize::new(*draw.pick(&[8, 100, 16 << 10]));
             policy.full_disk_allowance = *draw.pick(&[0, 200, 1_000]);
-            policy.lazy_listings = true;
             policy.reserve_first_indexes = true;
             if self.options.run.has_v3() && draw.one_in(4) {
                 policy.auto_compaction = Some(AutoCompaction::Periodic(self.options.unit() * 5));
@@ -53,25 +53,7 @@ impl World {
         if let Some(process) = self.nodes[write.seat].process_mut() {
             let mut policy = process.replica.policy().clone();
             policy.quota_bytes = applies.then(|| *draw.pick(&[1_000, 3_000, 10_000, 8 << 30]));
-            process.replica.set_policy(policy);
-        }
-    }
-
-    /// Adds the children that a lazy listing left out of a reply.
-    pub(super) fn complete_listing(
-        &mut self,
-        seat: usize,
-        request: RequestId,
-        result: &mut Result<Response, RequestError>,
-    ) {
-        if let Some(process) = self.nodes[seat].process_mut()
-            && let Some(listing) = process.replica.take_listing(request)
-            && let Ok(Response {
-                body: Body::Found(tree),
-                ..
-            }) = result
-        {
-            tree.children = listing.into_children();
+            self.absorb(write.seat, Input::SetPolicy(policy));
         }
     }
 
@@ -81,7 +63,9 @@ impl World {
         if let Some(process) = self.nodes[seat].process_mut() {
             let events = event.credits(process.replica.policy().watch_credit_bytes) - 1;
             if events > 0 {
-                process.replica.step(local, Input::Credit { watch, events });
+                process
+                    .replica
+                    .handle_input(local, Input::Credit { watch, events });
             }
         }
     }
@@ -104,8 +88,9 @@ impl World {
                 .take(count)
                 .last()
                 .map(|slice| slice.last_index);
-            process.replica.history_evicted(last.unwrap_or_default());
-            process.replica.set_disk_pressure(process.disk_full);
+            let (through, is_short) = (last.unwrap_or_default(), process.disk_full);
+            self.absorb(seat, Input::HistoryEvicted { through });
+            self.absorb(seat, Input::DiskPressure(is_short));
         }
     }
 }

@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_core::replica::{Input, Reply, ReplyBody};
 use quorate_core::store::{Body, Response};
-use quorate_core::{Input, NodeId, RequestError, RequestId};
+use quorate_core::{NodeId, RequestError, RequestId};
 
 use super::World;
 use crate::check::linearizability::{Asked, is_refusal};
@@ -286,9 +287,16 @@ impl World {
         &mut self,
         seat: usize,
         request: RequestId,
-        mut result: Result<Response, RequestError>,
+        result: Result<Reply, RequestError>,
     ) -> Verdict {
-        self.complete_listing(seat, request, &mut result);
+        let outcome = match &result {
+            Ok(Reply {
+                body: ReplyBody::V3(outcome),
+                ..
+            }) => Some(outcome.clone()),
+            Ok(_) | Err(_) => None,
+        };
+        let mut result = result.map(Reply::into_response);
         let process = self.nodes[seat].process_mut().expect("it just replied");
         let Some(Caller { letter, handed }) = process.requests.remove(&request) else {
             let what = format!("n{seat} responds to {request}, which is not pending: {result:?}");
@@ -299,7 +307,8 @@ impl World {
         let open = (is_read && result == Err(RequestError::Busy)).then(|| process.pending_reads());
         let (mut is_capable, mut is_v3_read) = (true, false);
         if let (Some(call), Ok(response)) = (letter.asked.v3(), &result) {
-            is_capable = self.complete_v3(seat, letter.client, request, call, response.header)?;
+            is_capable =
+                self.complete_v3(seat, letter.client, request, call, response.header, outcome)?;
             is_v3_read = is_read;
         }
         // Those two replies look like the acknowledgement of a write, but are none.

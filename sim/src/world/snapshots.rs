@@ -6,8 +6,9 @@ use std::time::Duration;
 use quorate_core::codec::{
     decode_snapshot, decode_snapshot_reply, encode_snapshot, encode_snapshot_reply,
 };
+use quorate_core::replica::Input;
 use quorate_core::snapshot::SnapshotFrame;
-use quorate_core::{Input, LogId, NodeId, Write};
+use quorate_core::{LogId, NodeId, Write};
 
 use super::World;
 use crate::check::{Verdict, Violation, integrity};

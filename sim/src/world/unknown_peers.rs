@@ -1,8 +1,9 @@
 //! Injects messages from another cluster or a replaced disk (P7).
 
 use quorate_core::raft::{Forwarded, Message, MessageBody};
+use quorate_core::replica::Input;
 use quorate_core::store::{ClientRequest, Command, Content, Operation, Path, Put, When};
-use quorate_core::{Index, Input, LogId, Term};
+use quorate_core::{Index, LogId, Term};
 
 use super::World;
 use super::node::disk_id;
@@ -94,8 +95,11 @@ impl World {
         let before = self.checks.strange(local, &process.replica);
         let from = from_id;
         process.strangers += 1;
-        let input = Input::Receive { from, message };
-        process.replica.step(local, input);
+        let input = Input::Receive {
+            from,
+            message: message.into(),
+        };
+        process.replica.handle_input(local, input);
         self.checks.spoke(seat, before, &process.replica)?;
         self.take_turn(seat)
     }

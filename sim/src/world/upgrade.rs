@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
+use quorate_core::Opening;
 use quorate_core::membership::{
     ClusterFormat, ClusterOptions, ClusterSecret, Membership, MembershipMessage,
 };
 use quorate_core::raft::{MessageBody, Payload};
-use quorate_core::{Input, Opening};
+use quorate_core::replica::Input;
 
 use super::World;
 use super::node::disk_id;
@@ -120,6 +121,7 @@ impl World {
     /// runtime, a member accepts a peer whose addition it missed only while it has no leader.
     fn handshake(&mut self, from: usize, to: usize) -> bool {
         let (id, format) = (self.nodes[from].id, self.versions[from].running);
+        let local = self.nodes[to].clock.read(self.now);
         let Some(process) = self.nodes[to].process_mut() else {
             return false;
         };
@@ -130,7 +132,12 @@ impl World {
             || directory.removed.contains(&id)
             || replica.raft().leader().is_none();
         if accepts && known != Some(format) {
-            replica.peer_connected(id, disk_id(from), format);
+            let hello = Input::PeerConnected {
+                peer: id,
+                disk: disk_id(from),
+                format_max: format,
+            };
+            replica.handle_input(local, hello);
         }
         accepts
     }
@@ -169,7 +176,7 @@ impl World {
         if let Some(process) = self.nodes[seat].process_mut()
             && process.replica.required_format() < self.versions[seat].running
         {
-            process.replica.step(local, Input::Deadline);
+            process.replica.handle_input(local, Input::Deadline);
         }
     }
 }

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use quorate_core::store::v3::{Call, Error, Notification, WatchUpdate};
+use quorate_core::replica::Input;
+use quorate_core::store::v3::{Call, Error, Notification, Outcome, WatchUpdate};
 use quorate_core::store::{Command, Header};
-use quorate_core::{EndReason, Input, RequestId, Revision, WatchId};
+use quorate_core::{EndReason, RequestId, Revision, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::World;
@@ -44,9 +45,17 @@ impl World {
                 request,
                 command: command.clone(),
             };
-            self.checks.absorbs(self.now, seat, &input, replica);
+            self.checks.before_input(self.now, seat, &input, replica);
         }
-        replica.submit_v3(local, request, call.clone(), command.admitted);
+        let (call, admitted) = (call.clone(), command.admitted);
+        replica.handle_input(
+            local,
+            Input::Call {
+                request,
+                call,
+                admitted,
+            },
+        );
         self.take_turn(seat)
     }
 
@@ -58,11 +67,12 @@ impl World {
         request: RequestId,
         call: &Call,
         header: Header,
+        outcome: Option<Outcome>,
     ) -> Result<bool, Violation> {
         let node = &mut self.nodes[seat];
         let (local, files) = (node.clock.read(self.now), SimFiles::new(node.disk.clone()));
         let replica = &mut node.process_mut().expect("it just replied").replica;
-        let Some(outcome) = replica.take_v3(request) else {
+        let Some(outcome) = outcome else {
             return Err(Violation::new(
                 "A1",
                 &[seat],
@@ -75,7 +85,7 @@ impl World {
             read_slice(&files, slice)
         });
         if let Some(view) = view {
-            replica.cache_v3(local, view);
+            replica.handle_input(local, Input::CacheView(Box::new(view)));
         }
         let response = (revision, reply);
         let encoded = postcard::to_allocvec(&response).expect("a response encodes");
@@ -110,16 +120,22 @@ impl World {
         );
         let credit = state.pace.0.saturating_mul(EVENT_BYTES);
         self.see_watch(seat, watch, || labels::cut(format!("v3 {filter:?}")));
-        self.log.line(self.now, self.trace.steps(), &[seat], || {
-            format!("n{seat} < {watch} {filter:?}")
-        });
         let replica = &mut self.nodes[seat]
             .process_mut()
             .expect("it took the watch")
             .replica;
         self.checks
             .v3_watch_opens(seat, client as u64, watch, &filter, credit, replica);
-        replica.watch_v3(client as u64, watch, filter, credit);
+        let stream = client as u64;
+        self.absorb(
+            seat,
+            Input::WatchV3 {
+                stream,
+                watch,
+                filter,
+                credit,
+            },
+        );
         self.plan_mark(seat, watch);
         self.take_turn(seat)
     }
@@ -145,35 +161,26 @@ impl World {
             .replica;
         self.checks
             .v3_progress_requested(seat, client as u64, replica.store().v3_revision());
-        replica.request_progress_v3(client as u64);
-        self.take_turn(seat)
+        let stream = client as u64;
+        self.input(seat, Input::StreamProgress { stream })
     }
 
-    pub(super) fn drain_v3_updates(&mut self, seat: usize) -> Verdict {
-        while let Some(process) = self.nodes[seat].process_mut()
-            && let Some(notification) = process.replica.poll_v3()
-        {
-            let Notification {
-                stream,
-                watch,
-                ref update,
-                ..
-            } = notification;
-            let watches = process.watches.iter().filter(|&(&id, &(client, _))| {
-                client as u64 == stream && watch.is_none_or(|watch| watch == id)
-            });
-            let watches: Vec<_> = watches.map(|(&id, _)| id).collect();
-            self.log.line(self.now, self.trace.steps(), &[seat], || {
-                format!(
-                    "n{seat} > stream {stream} {watch:?} {}",
-                    labels::v3_update(update)
-                )
-            });
-            self.checks.check_v3_update(seat, &notification)?;
-            for watch in watches {
-                self.see_watch(seat, watch, || labels::v3_update(update));
-                self.receive_v3_update(seat, watch, update);
-            }
+    pub(super) fn on_v3_update(&mut self, seat: usize, notification: &Notification) -> Verdict {
+        let Notification {
+            stream,
+            watch,
+            ref update,
+            ..
+        } = *notification;
+        let process = self.nodes[seat].process().expect("it sent the update");
+        let watches = process.watches.iter().filter(|&(&id, &(client, _))| {
+            client as u64 == stream && watch.is_none_or(|watch| watch == id)
+        });
+        let watches: Vec<_> = watches.map(|(&id, _)| id).collect();
+        self.checks.check_v3_update(seat, notification)?;
+        for watch in watches {
+            self.see_watch(seat, watch, || labels::v3_update(update));
+            self.receive_v3_update(seat, watch, update);
         }
         Ok(())
     }

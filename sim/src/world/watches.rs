@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_core::{EndReason, Input, Revision, WatchId};
+use quorate_core::replica::Input;
+use quorate_core::{EndReason, Revision, WatchId};
 
 use super::World;
 use crate::check::Verdict;

@@ -6,9 +6,9 @@
 use alloc::sync::Arc;
 
 use super::Record;
-use crate::codec;
+use crate::encoding;
 use crate::ids::Index;
-use crate::raft::{Entry, Payload};
+use crate::protocol::{Entry, Payload};
 use crate::store::ledger::Ledger;
 use crate::store::{Auth, AuthEdit, Operation, Store};
 use crate::time::Duration;
@@ -89,7 +89,7 @@ impl Record {
             Self::AuthEnabled => Some(AuthEdit::Enabled(true)),
             Self::User(name, user) => Some(AuthEdit::User(name.clone(), Some(user.clone()))),
             Self::Role(name, role) => Some(AuthEdit::Role(name.clone(), Some(role.clone()))),
-            Self::AuthRow(_, content) => codec::take(content).ok(),
+            Self::AuthRow(_, content) => encoding::take(content).ok(),
             Self::Key { .. }
             | Self::Directory { .. }
             | Self::Revision(_)

@@ -43,7 +43,7 @@ async fn a_large_message_arrives_whole() {
         Arrival::Message { message, .. } => Some(message),
         _ => None,
     });
-    assert_eq!(arrived.await, large);
+    assert_eq!(arrived.await, large.into());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -289,7 +289,7 @@ async fn forwarded_messages_travel_beside_the_others() {
     let link = a.transport().network.all_peers()[0].member();
     let link = link.expect("connected");
     for number in 1..=500 {
-        link.send_by(Lane::Forward, message(number));
+        link.send_by(Lane::Forward, message(number).into());
     }
     let mut numbers = Vec::new();
     for _ in 0..500 {
@@ -313,7 +313,7 @@ async fn forwarded_messages_that_nobody_takes_hold_up_nothing() {
     let link = a.transport().network.all_peers()[0].member();
     let link = link.expect("connected");
     for number in 1..=1000 {
-        link.send_by(Lane::Forward, message(number));
+        link.send_by(Lane::Forward, message(number).into());
     }
     until(|| b.dropped("received", "full") > 0).await;
     a.send(to_b, 4711);

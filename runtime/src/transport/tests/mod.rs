@@ -14,6 +14,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{Message, MessageBody};
 use quorate_core::{BirthRecord, DiskId, Founder, Index, LogId, NodeId, Term};
 use tokio::runtime::Handle;
@@ -165,7 +166,7 @@ impl Member {
         self.next(|arrival| match arrival {
             Arrival::Message {
                 from,
-                message,
+                message: PeerMessage::Raft(message),
                 permit,
             } => {
                 drop(permit);

@@ -5,10 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_core::codec::{decode_message, encode_message};
+use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{Entry, Message, Role};
+use quorate_core::replica::{Input, Output, Reply};
 use quorate_core::store::Store;
 use quorate_core::{
-    Config, HardState, Input, Instant, LogId, Opening, Output, Replica, RequestId, Write, WriteSeq,
+    Config, HardState, Instant, LogId, Opening, Replica, RequestId, Write, WriteSeq,
 };
 
 use super::cluster::Cluster;
@@ -16,7 +18,7 @@ use crate::check::durability::Image;
 use crate::check::linearizability::{Asked, is_refusal};
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
-use crate::trace::log::describe;
+use crate::trace::log::output_line;
 
 /// Clocks go on by this much, or not at all. It is the least election timeout.
 pub(super) const QUANTUM: Duration = Duration::from_secs(1);
@@ -124,7 +126,10 @@ impl Member {
                 let from = cluster.nodes[from];
                 let message = through_codec(seat, message)?;
                 let before = checks.before(self.now, &self.replica, &message);
-                self.step(Input::Receive { from, message });
+                self.step(Input::Receive {
+                    from,
+                    message: message.into(),
+                });
                 checks.after(seat, before, &self.replica)?;
             }
             Happening::TimesOut => {
@@ -183,7 +188,7 @@ impl Member {
     }
 
     fn step(&mut self, input: Input) {
-        self.replica.step(self.now, input);
+        self.replica.handle_input(self.now, input);
     }
 
     fn asked(&mut self, cluster: &Cluster, operation: usize, checks: &mut Checks) {
@@ -249,7 +254,7 @@ impl Member {
         outcome: &mut Outcome,
     ) -> Verdict {
         checks.observe(NOW, seat, &self.replica)?;
-        while let Some(output) = self.replica.poll(self.now) {
+        while let Some(output) = self.replica.poll_output(self.now) {
             checks.observe(NOW, seat, &self.replica)?;
             outcome.spoke = true;
             if let Some(lines) = &mut outcome.lines {
@@ -260,6 +265,10 @@ impl Member {
         checks.observe(NOW, seat, &self.replica)
     }
 
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "a search causes no other output"
+    )]
     fn output(
         &mut self,
         cluster: &Cluster,
@@ -279,12 +288,16 @@ impl Member {
                 }
                 Ok(())
             }
-            Output::Send { to, message } => {
+            Output::Send {
+                to,
+                message: PeerMessage::Raft(message),
+            } => {
                 checks.sends(NOW, seat, to, &self.replica, &message)?;
                 outcome.sent.push((cluster.seat_of(to), message));
                 Ok(())
             }
             Output::Reply { request, result } if checks.are_on() => {
+                let result = result.map(Reply::into_response);
                 let not_done = is_refusal(&result);
                 let Checks {
                     witness,
@@ -300,7 +313,7 @@ impl Member {
                 outcome.answered |= u64::from(result.is_ok()) << request.0;
                 Ok(())
             }
-            Output::Reply { .. } => Ok(()),
+            Output::Reply { .. } | Output::Free(_) => Ok(()),
             Output::Fault { peer, fault } => {
                 let what = format!(
                     "n{seat} reports a protocol violation by n{}: {fault}",
@@ -314,16 +327,10 @@ impl Member {
                 self.disk.take_received(last);
                 Ok(())
             }
-            Output::Checkpoint(_)
-            | Output::TrimLog { .. }
-            | Output::ReadHistory { .. }
-            | Output::Watching { .. }
-            | Output::Notify { .. }
-            | Output::Progress { .. }
-            | Output::WatchEnd { .. } => {
+            _ => {
                 let what = format!(
                     "unexpected output in an exhaustive search: {}",
-                    describe(seat, &output)
+                    output_line(seat, &output)
                 );
                 Err(Violation::new("search", &[seat], what))
             }
@@ -416,9 +423,16 @@ pub(super) fn config(batch: usize) -> Config {
 }
 
 /// What a member says, in one line.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a search causes no other output"
+)]
 fn told(cluster: &Cluster, seat: usize, output: &Output) -> String {
     match output {
-        Output::Send { to, message } => {
+        Output::Send {
+            to,
+            message: PeerMessage::Raft(message),
+        } => {
             let to = cluster.seat_of(*to);
             format!("sends to n{to} @{} {}", message.term, message.body)
         }
@@ -427,15 +441,6 @@ fn told(cluster: &Cluster, seat: usize, output: &Output) -> String {
             Ok(response) => format!("completes operation {}: {:?}", request.0, response.body),
             Err(error) => format!("rejects operation {}: {error}", request.0),
         },
-        Output::Checkpoint(_)
-        | Output::TrimLog { .. }
-        | Output::SendSnapshot { .. }
-        | Output::DropSnapshot { .. }
-        | Output::ReadHistory { .. }
-        | Output::Watching { .. }
-        | Output::Notify { .. }
-        | Output::Progress { .. }
-        | Output::WatchEnd { .. }
-        | Output::Fault { .. } => describe(seat, output),
+        _ => output_line(seat, output),
     }
 }

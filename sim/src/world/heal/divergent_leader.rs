@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Input;
+use quorate_core::replica::Input;
 
 use super::{Heal, Stage};
 use crate::check::liveness::Leader;

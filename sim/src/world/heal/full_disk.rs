@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Input;
+use quorate_core::replica::Input;
 use quorate_core::store::{Consistency, Path, Query};
 
 use super::{Heal, Stage};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_core::{Input, Term};
+use quorate_core::Term;
+use quorate_core::replica::Input;
 
 use super::probe::PROBES;
 use super::{Heal, Stage};

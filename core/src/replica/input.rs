@@ -1,0 +1,218 @@
+//! The events that a driver feeds to a replica.
+
+use alloc::boxed::Box;
+
+use super::Policy;
+use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Revision, WatchId, WriteSeq};
+use crate::membership::{ClusterFormat, MembershipChange};
+use crate::protocol::{Command, PeerMessage};
+use crate::store::{Changes, Filter, HistoryLost, Query, SliceEvents, SliceId, Store, v3};
+
+/// An event for [`Replica::handle_input`](super::Replica::handle_input).
+///
+/// Each input with a `request` gets exactly one [`Output::Reply`](super::Output::Reply). The driver
+/// chooses request and watch IDs, which must not be in use.
+#[derive(Clone, Debug)]
+#[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
+#[non_exhaustive]
+// `arbitrary` picks variants by position. It skips the newer ones, so that the saved fuzz corpora
+// keep their meaning, and those that return data from an output.
+pub enum Input {
+    /// The clock has reached [`Replica::deadline`](super::Replica::deadline). Harmless at any time.
+    Deadline,
+    /// A message has arrived from a peer. Its content is not trusted.
+    Receive {
+        /// The sender, as authenticated by the transport.
+        from: NodeId,
+        /// The decoded message.
+        message: PeerMessage,
+    },
+    /// Submits a write.
+    Propose {
+        /// The ID of the reply.
+        request: RequestId,
+        /// The command to apply.
+        command: Command,
+    },
+    /// Submits a v2 read.
+    Read {
+        /// The ID of the reply.
+        request: RequestId,
+        /// The node to read.
+        query: Query,
+    },
+    /// Cancels a request. It gets its reply now, unless it already has one.
+    Cancel {
+        /// The request to cancel.
+        request: RequestId,
+    },
+    /// Opens a v2 watch. [`Output::Watching`](super::Output::Watching) or
+    /// [`Output::WatchEnd`](super::Output::WatchEnd) follows at once.
+    Watch {
+        /// The watch's ID.
+        watch: WatchId,
+        /// The keys to watch.
+        filter: Filter,
+        /// The first v2 index to deliver; `None` means the next one.
+        since: Option<Revision>,
+        /// The number of events that may be delivered before more credit is granted.
+        credit: u32,
+    },
+    /// Grants a watch more credit.
+    Credit {
+        /// The watch's ID.
+        watch: WatchId,
+        /// Events for a v2 watch, and bytes for a v3 watch.
+        events: u32,
+    },
+    /// Requests a progress notification for one watch.
+    Progress {
+        /// The watch's ID. An unknown one is ignored.
+        watch: WatchId,
+    },
+    /// Closes a watch. No further output mentions it.
+    Unwatch {
+        /// The watch's ID. An unknown one is ignored.
+        watch: WatchId,
+    },
+    /// Completes [`Output::Persist`](super::Output::Persist).
+    Persisted {
+        /// This write and all earlier ones are synced.
+        through: WriteSeq,
+    },
+    /// The checkpoint in flight is durable.
+    Checkpointed {
+        /// The last entry that it contains.
+        applied: LogId,
+    },
+    /// The checkpoint in flight has failed. Its changes become part of the next one.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    CheckpointFailed {
+        /// The content of [`Output::Checkpoint`](super::Output::Checkpoint).
+        changes: Changes,
+    },
+    /// Completes [`Output::ReadHistory`](super::Output::ReadHistory).
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    HistoryRead {
+        /// The slice that was read.
+        slice: SliceId,
+        /// Its events, unless the file is missing or corrupt.
+        events: Result<SliceEvents, HistoryLost>,
+    },
+    /// A snapshot transfer has started, so the log after it must be retained.
+    SnapshotStarted {
+        /// The receiving member.
+        to: NodeId,
+        /// The last entry in the snapshot.
+        last: LogId,
+    },
+    /// Completes [`Output::SendSnapshot`](super::Output::SendSnapshot), even if the transfer never
+    /// started.
+    SnapshotSent {
+        /// The receiving member.
+        to: NodeId,
+        /// The last entry in the snapshot.
+        last: LogId,
+        /// Whether the member has received and verified all of it.
+        delivered: bool,
+    },
+    /// A snapshot from a peer is verified and durable in tables of its own. A write that installs
+    /// it follows, or [`Output::DropSnapshot`](super::Output::DropSnapshot).
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    SnapshotReceived {
+        /// The store in those tables.
+        store: Box<Store>,
+    },
+    /// The transport has lost its connection to a peer, or has dropped messages to it.
+    Unreachable {
+        /// The peer.
+        peer: NodeId,
+    },
+    /// Whether the disk has no space for more log. Meanwhile new data is refused, and a leader
+    /// transfers leadership.
+    DiskFull(bool),
+    /// Starts a leadership transfer without checking the target.
+    Transfer {
+        /// The next leader.
+        to: NodeId,
+    },
+    /// Refuses new requests, finishes those in progress and writes a last checkpoint. See
+    /// [`Replica::is_finished`](super::Replica::is_finished).
+    Shutdown,
+    /// Submits a v3 read or write.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Call {
+        /// The ID of the reply.
+        request: RequestId,
+        /// A request that has passed [`v3::Request::validate`], and its user.
+        call: v3::Call,
+        /// See [`Command::admitted`].
+        admitted: Option<Index>,
+    },
+    /// Keeps a view from [`v3::Outcome::evaluate`] for later pages of the same range.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    CacheView(Box<v3::View>),
+    /// Opens a v3 watch, which gets [`Output::WatchUpdate`](super::Output::WatchUpdate)s.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    WatchV3 {
+        /// The stream to which the watch belongs.
+        stream: u64,
+        /// The watch's ID.
+        watch: WatchId,
+        /// The keys and revisions to watch.
+        filter: v3::Watch,
+        /// The bytes that may be delivered before more credit is granted.
+        credit: u32,
+    },
+    /// Requests one progress notification, for when every watch of a v3 stream has caught up.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    StreamProgress {
+        /// The stream's ID.
+        stream: u64,
+    },
+    /// Requests a membership change at any member. It succeeds once this member has applied the
+    /// whole change.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    ChangeMembership {
+        /// The ID of the reply.
+        request: RequestId,
+        /// The change to make.
+        change: MembershipChange,
+    },
+    /// Asks the leader to transfer leadership (thesis §3.10). A successful reply means that the
+    /// transfer has started; it is abandoned after an election timeout.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    TransferLeadership {
+        /// The ID of the reply.
+        request: RequestId,
+        /// The next leader.
+        to: NodeId,
+    },
+    /// A peer has proved that it belongs to this cluster. Its messages are accepted from now on,
+    /// even if this member has missed its addition.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    PeerConnected {
+        /// The peer.
+        peer: NodeId,
+        /// The ID of its data directory.
+        disk: DiskId,
+        /// The highest cluster format that it supports.
+        format_max: ClusterFormat,
+    },
+    /// An authenticated peer has applied this member's removal.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Removed,
+    /// Replaces the member's resource policy.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    SetPolicy(Policy),
+    /// The driver is about to delete history slices. Watches that need them end as cleared.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    HistoryEvicted {
+        /// The last v2 index in those slices.
+        through: Revision,
+    },
+    /// Whether the disk is short of space even without history. Meanwhile the member checkpoints
+    /// sooner and keeps less log.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    DiskPressure(bool),
+}

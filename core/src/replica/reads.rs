@@ -1,0 +1,98 @@
+//! Admits reads of both APIs, and serves each once the store is recent enough.
+
+use alloc::boxed::Box;
+
+use super::{Replica, ReplyBody};
+use crate::ids::{Index, RequestId, Revision};
+use crate::protocol::{Refusal, RequestError, StoreError};
+use crate::store::v3::Call;
+use crate::store::{Consistency, Query};
+use crate::time::Instant;
+
+/// A read that has not been served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Read {
+    V2(Query),
+    V3 {
+        call: Box<Call>,
+        /// The version of the users and roles under which it was authorized.
+        admitted: Option<Index>,
+    },
+}
+
+impl Read {
+    fn consistency(&self) -> Consistency {
+        match self {
+            Self::V2(query) => query.consistency,
+            Self::V3 { call, .. } if call.request.is_local() => Consistency::Local {
+                at_least: Revision::ZERO,
+            },
+            Self::V3 { .. } => Consistency::Linearizable,
+        }
+    }
+}
+
+impl Replica {
+    pub(super) fn on_read(&mut self, now: Instant, request: RequestId, read: Read) {
+        if self.stopping {
+            return self.reply(request, Err(RequestError::Stopping));
+        }
+        if self.reads() >= self.config.reads_max {
+            return self.reply(request, Err(RequestError::Busy));
+        }
+        match read.consistency() {
+            Consistency::Local { at_least }
+                if at_least <= self.store.revision() && !self.store.is_mid_entry() =>
+            {
+                self.serve_read(now, request, read);
+            }
+            Consistency::Local { at_least } => {
+                self.requests.wait_for_revision(at_least, request, read);
+            }
+            Consistency::Linearizable => self.rounds.add(request, read),
+        }
+    }
+
+    /// Serves one read whose index has been applied, and returns whether there was one.
+    pub(super) fn serve_next_read(&mut self, now: Instant) -> bool {
+        if self.store.is_mid_entry() {
+            return false;
+        }
+        if !self.store.has_backlog()
+            && let Some((request, read)) = self.requests.unpark()
+        {
+            self.serve_read(now, request, read);
+            return true;
+        }
+        let (applied, revision) = (self.store.applied().index, self.store.revision());
+        let Some((request, read)) = self.requests.answerable(applied, revision) else {
+            return false;
+        };
+        self.serve_read(now, request, read);
+        true
+    }
+
+    fn serve_read(&mut self, now: Instant, request: RequestId, read: Read) {
+        let result = match &read {
+            Read::V2(query) => {
+                let found = self.store.list(&query.path, query.recursive);
+                found.map(|(node, children)| ReplyBody::Found { node, children })
+            }
+            Read::V3 {
+                admitted: Some(at), ..
+            } if *at != self.store.auth().changed() => Err(StoreError {
+                reason: Refusal::AuthChanged,
+                revision: self.store.revision(),
+            }),
+            Read::V3 { call, .. } if self.store.awaits_history(&call.request) => {
+                return self.requests.park(request, read);
+            }
+            Read::V3 { call, .. } => {
+                let clock = self.header(now).now;
+                let outcome = self.store.read_cached(call, clock, &mut self.v3.views, now);
+                Ok(ReplyBody::V3(outcome))
+            }
+        };
+        self.reply_applied(now, request, result);
+    }
+}

@@ -1,0 +1,61 @@
+//! The result of a successful request.
+
+use alloc::sync::Arc;
+
+use crate::protocol::Header;
+use crate::store::v3::Outcome;
+use crate::store::{Body, Event, Listing, Response, Tree};
+
+/// The result of a successful request.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Reply {
+    /// The position in the log at which the request took effect.
+    pub header: Header,
+    /// The result.
+    pub body: ReplyBody,
+}
+
+/// The content of a [`Reply`].
+///
+/// A large result holds a copy-on-write snapshot of the store, so that the caller can evaluate it
+/// on another thread.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum ReplyBody {
+    /// A request without a result has taken effect.
+    Done,
+    /// A v2 write has caused this event.
+    Changed(Arc<Event>),
+    /// A v2 read has found a node.
+    Found {
+        /// The node, without children.
+        node: Tree,
+        /// The children, if the node is a directory.
+        children: Option<Listing>,
+    },
+    /// The result of a v3 request, which may be one of the API's errors.
+    V3(Outcome),
+}
+
+impl Reply {
+    /// Converts this to a v2 response. It collects a directory's children on the calling thread,
+    /// and discards a v3 result.
+    #[must_use]
+    pub fn into_response(self) -> Response {
+        let body = match self.body {
+            ReplyBody::Done | ReplyBody::V3(_) => Body::Done,
+            ReplyBody::Changed(event) => Body::Changed(event),
+            ReplyBody::Found { mut node, children } => {
+                if let Some(children) = children {
+                    node.children = children.into_children();
+                }
+                Body::Found(node)
+            }
+        };
+        Response {
+            header: self.header,
+            body,
+        }
+    }
+}
