@@ -660,11 +660,14 @@ impl Replica {
     }
 
     /// When the next checkpoint is due: not while there is a snapshot to install, which takes the
-    /// place of the tables, or while the store has a backlog.
+    /// place of the tables, or while the store has a backlog. A removed member creates no files,
+    /// because an installer may already be emptying its directory.
     fn checkpoint_deadline(&self) -> Option<Instant> {
         let is_free =
             self.arrived.is_none() && !self.raft.is_installing() && !self.store.has_backlog();
-        self.schedule.deadline().filter(|_| is_free)
+        self.schedule
+            .deadline()
+            .filter(|_| is_free && !self.is_removed())
     }
 
     fn checkpoint_if_due(&mut self, now: Instant) -> Option<Output> {

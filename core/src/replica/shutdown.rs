@@ -71,6 +71,6 @@ impl Replica {
             && self.requests.proposals() == 0
             && self.raft.is_settled()
             && !self.schedule.in_flight()
-            && (self.schedule.is_failing() || !self.schedule.is_behind())
+            && (self.is_removed() || self.schedule.is_failing() || !self.schedule.is_behind())
     }
 }

@@ -281,6 +281,7 @@ impl Saved {
             revision: head.revision,
             before: head.revision,
             stats: StoreStats::default(),
+            lease_stats: super::LeaseStats::default(),
         };
         // Before anything is looked at closely: damage shows here.
         if store.hash() != head.hash {

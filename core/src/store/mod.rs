@@ -70,7 +70,7 @@ pub use reserved::SystemTable;
 pub use row::{Head, Row, RowKey};
 pub use snapshot::Snapshot;
 pub use space::slices_to_evict;
-pub use stats::{Count, StoreStats};
+pub use stats::{Count, LeaseStats, StoreStats};
 pub use tag::RevisionTag;
 pub use watch::{Filter, WatchOutput};
 pub use watches::Watches;
@@ -142,6 +142,7 @@ pub struct Store {
     /// The counter before the last entry.
     before: Revision,
     stats: StoreStats,
+    lease_stats: LeaseStats,
 }
 
 impl Default for Store {
@@ -180,6 +181,7 @@ impl Store {
             revision: Revision::ZERO,
             before: Revision::ZERO,
             stats: StoreStats::default(),
+            lease_stats: LeaseStats::default(),
         }
     }
 
@@ -253,6 +255,7 @@ impl Store {
         state.history_evicted(self.history.evicted);
         *self = Self {
             stats: self.stats,
+            lease_stats: self.lease_stats,
             ..state
         };
     }

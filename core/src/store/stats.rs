@@ -41,6 +41,20 @@ pub struct StoreStats {
     pub expired: u64,
 }
 
+/// The counters of v3 leases.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LeaseStats {
+    /// Leases granted.
+    pub granted: u64,
+    /// Keepalives of existing leases.
+    pub renewed: u64,
+    /// Leases that ended, including the expired ones.
+    pub revoked: u64,
+    /// Leases that expired.
+    pub expired: u64,
+}
+
 impl StoreStats {
     pub(super) fn count(&mut self, operation: &Operation, done: bool) {
         let count = match operation {

@@ -69,6 +69,8 @@ impl Driver {
         if self.replica.is_removed() && !self.shared.is_removed.swap(true, Ordering::SeqCst) {
             warn!(
                 member = %self.shared.id,
+                // Scripts written for etcd wait for this phrase.
+                etcd_event = "the member has been permanently removed from the cluster",
                 "this member was removed from the cluster and is stopping; to use this host again, \
                  delete its data directory and run `member add`"
             );

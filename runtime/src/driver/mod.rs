@@ -137,7 +137,13 @@ impl Driver {
         self.watch_leader(now);
         self.watch_checkpoint(now);
         self.tend_store();
-        self.shared.metrics.paused(self.clock.now().since(now));
+        let heartbeat_interval = self
+            .replica
+            .raft()
+            .is_leader()
+            .then_some(2 * self.round_max);
+        let took = self.clock.now().since(now);
+        self.shared.metrics.round_ended(took, heartbeat_interval);
         self.is_over(now)
     }
 
@@ -442,6 +448,7 @@ impl Driver {
         let view = View::of(&self.replica, now, since, is_full, &self.traffic);
         let status = &view.status;
         metrics.raft.show(status, self.shared.inbox.len());
+        metrics.v3.publish(now, &self.replica);
         let (keys, _, _) = view.counts;
         let watchers = self.streams.len();
         metrics

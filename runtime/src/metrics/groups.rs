@@ -30,6 +30,8 @@ pub(crate) struct RaftMetrics {
     pub(crate) inbox: Gauge,
     pub(crate) faults: Counter,
     pub(crate) busy: Counter,
+    pub(crate) slow_rounds: Counter,
+    pub(crate) late_heartbeats: Counter,
 }
 
 /// etcd's `etcd_debugging_store_*`, as far as this crate sees it: reads are counted by who serves
@@ -159,6 +161,16 @@ impl RaftMetrics {
                 "Requests refused because the queue was full",
                 &all.busy,
             ),
+            (
+                "etcd_server_slow_apply",
+                "Iterations of the event loop, which applies entries, that took over 100 ms",
+                &all.slow_rounds,
+            ),
+            (
+                "etcd_server_heartbeat_send_failures",
+                "Iterations of the leader's event loop that took longer than a heartbeat interval",
+                &all.late_heartbeats,
+            ),
         ];
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());
@@ -280,6 +292,12 @@ impl LogMetrics {
             "Latency of writing and syncing one WAL batch",
             all.sync_seconds.clone(),
         );
+        // Requests wait for this sync as they do for etcd's commit, and never for a checkpoint.
+        registry.register(
+            "etcd_disk_backend_commit_duration_seconds",
+            "The same as etcd_disk_wal_fsync_duration_seconds",
+            all.sync_seconds.clone(),
+        );
         registry.register(
             "quorate_wal_batch_entries",
             "Entries per WAL sync",
@@ -356,7 +374,7 @@ impl CheckpointMetrics {
             all.seconds_max.clone(),
         );
         registry.register(
-            "etcd_mvcc_db_total_size_in_bytes",
+            "quorate_table_bytes",
             "Bytes of the tables on disk",
             all.table_bytes.clone(),
         );

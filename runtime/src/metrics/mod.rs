@@ -7,6 +7,7 @@ mod groups;
 mod peers;
 mod space;
 mod text;
+mod v3;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +22,10 @@ use groups::{CheckpointMetrics, LogMetrics, RaftMetrics, StoreMetrics};
 pub(crate) use peers::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
 use space::SpaceMetrics;
 pub use text::{CONTENT_TYPE, encode};
+use v3::V3Metrics;
+
+/// etcd's threshold for a slow apply.
+const SLOW_ROUND: Duration = Duration::from_millis(100);
 
 /// The metrics of one member.
 pub struct Metrics {
@@ -30,6 +35,7 @@ pub struct Metrics {
     pub(crate) log: LogMetrics,
     pub(crate) checkpoint: CheckpointMetrics,
     pub(crate) space: SpaceMetrics,
+    pub(crate) v3: V3Metrics,
     pub(crate) peers: Arc<PeerMetrics>,
     /// The longest time the driver was busy without looking at its inbox, since start: what a
     /// request may have waited for nothing. In nanoseconds.
@@ -46,6 +52,7 @@ impl Metrics {
         let log = LogMetrics::registered(&mut registry);
         let checkpoint = CheckpointMetrics::registered(&mut registry);
         let space = SpaceMetrics::registered(&mut registry);
+        let v3 = V3Metrics::registered(&mut registry);
         let peers = Arc::new(PeerMetrics::registered(&mut registry));
         let longest_pause_gauge = Gauge::<f64, AtomicU64>::default();
         registry.register(
@@ -60,6 +67,7 @@ impl Metrics {
             log,
             checkpoint,
             space,
+            v3,
             peers,
             longest_pause: AtomicU64::new(0),
             longest_pause_gauge,
@@ -103,6 +111,17 @@ impl Metrics {
     #[must_use]
     pub fn checkpoint_time(&self) -> Duration {
         Duration::from_nanos(self.checkpoint.nanos.load(Ordering::Relaxed))
+    }
+
+    /// Counts a round of the driver that was slow enough to delay requests or heartbeats.
+    pub(crate) fn round_ended(&self, took: Duration, heartbeat_interval: Option<Duration>) {
+        self.paused(took);
+        if took > SLOW_ROUND {
+            self.raft.slow_rounds.inc();
+        }
+        if heartbeat_interval.is_some_and(|interval| took > interval) {
+            self.raft.late_heartbeats.inc();
+        }
     }
 
     /// One round of the driver.
@@ -174,6 +193,16 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line}: {text}");
         }
+    }
+
+    #[test]
+    fn slow_rounds_are_counted_and_delay_only_a_leaders_heartbeats() {
+        let (metrics, interval) = (Metrics::new(), Some(Duration::from_millis(50)));
+        for (millis, interval) in [(1, interval), (60, interval), (150, None), (200, None)] {
+            metrics.round_ended(Duration::from_millis(millis), interval);
+        }
+        assert_eq!(metrics.raft.slow_rounds.get(), 2);
+        assert_eq!(metrics.raft.late_heartbeats.get(), 1);
     }
 
     #[test]

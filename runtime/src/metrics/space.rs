@@ -36,7 +36,18 @@ impl SpaceMetrics {
                 &all.live_bytes,
             ),
             (
+                "etcd_mvcc_db_total_size_in_bytes",
+                "The same as quorate_live_bytes",
+                &all.live_bytes,
+            ),
+            // Alerts advise a defragmentation if this is much smaller.
+            (
                 "etcd_mvcc_db_total_size_in_use_in_bytes",
+                "The same as quorate_live_bytes",
+                &all.live_bytes,
+            ),
+            (
+                "quorate_table_row_bytes",
                 "Bytes of current rows in the tables, as of the last checkpoint",
                 &all.row_bytes,
             ),

@@ -240,7 +240,9 @@ impl Network {
         self.show_connected();
         let (disk, address) = (link.disk, link.connection.remote_address());
         if may_be_member {
-            info!(peer = %peer.name, %disk, %address, dialed, "peer connected");
+            // Scripts written for etcd wait for this phrase.
+            let etcd_event = "established TCP streaming connection with remote peer";
+            info!(peer = %peer.name, %disk, %address, dialed, etcd_event, "peer connected");
         } else {
             debug!(peer = %peer.name, %disk, %address, dialed, "unknown peer connected");
         }

@@ -184,6 +184,8 @@ impl Store {
             }
         }
         self.keyspace.leases.write(&mut self.ledger, id, None);
+        self.lease_stats.revoked += 1;
+        self.lease_stats.expired += u64::from(action == Action::Expire);
         self.v3.progress.revoking = None;
         true
     }

@@ -11,7 +11,7 @@ use crate::store::SystemTable;
 use crate::store::btree::{BTree, ByteSize};
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::ledger::Ledger;
-use crate::store::{Command, Lease, Operation, Row, RowKey, Store, Value, reserved};
+use crate::store::{Command, Lease, LeaseStats, Operation, Row, RowKey, Store, Value, reserved};
 use crate::time::{ClusterTime, Duration};
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -73,6 +73,11 @@ impl SharedLeases {
 
     pub(in crate::store) fn iter(&self) -> impl Iterator<Item = (i64, SharedLease)> {
         self.rows.iter().copied()
+    }
+
+    /// The IDs, beginning with the lease that expires first.
+    pub(super) fn ids_by_expiry(&self) -> impl Iterator<Item = i64> {
+        self.due.iter().map(|&((_, id), _)| id)
     }
 
     pub(in crate::store) const fn bytes(&self) -> u64 {
@@ -184,6 +189,12 @@ impl Store {
         self.keyspace.leases.rows.len()
     }
 
+    /// What has happened to v3 leases since this member started.
+    #[must_use]
+    pub const fn lease_stats(&self) -> LeaseStats {
+        self.lease_stats
+    }
+
     /// The deadlines of v3 leases from `since` on, each with the time of the last renewal.
     pub(crate) fn v3_due_from(
         &self,
@@ -211,6 +222,7 @@ impl Store {
         ensure(id != 0, Error::LeaseNotFound)?;
         ensure(ttl <= TTL_MAX, Error::TtlTooLarge)?;
         ensure(self.keyspace.leases.get(id).is_none(), Error::LeaseExists)?;
+        self.lease_stats.granted += 1;
         Ok(Reply::Lease {
             id,
             ttl: self.start_lease(id, ttl.max(1)),
@@ -221,6 +233,7 @@ impl Store {
     pub(super) fn renew_lease(&mut self, call: &Call, id: i64) -> Result<i64, Error> {
         self.check_lease_access(call, id)?;
         let lease = self.keyspace.leases.get(id);
+        self.lease_stats.renewed += u64::from(lease.is_some());
         Ok(lease.map_or(0, |lease| self.start_lease(id, lease.ttl)))
     }
 

@@ -19,6 +19,9 @@ use crate::time::ClusterTime;
 /// The most keys that a cheap evaluation visits.
 const CHEAP_KEYS_MAX: usize = 1024;
 
+/// The result of HashKV for a store without keys, which is the same as in etcd.
+const EMPTY_HASH: u32 = 1_084_519_789;
+
 /// How much more than the whole store the ranges of a transaction may return. Only overlapping
 /// ranges can reach this; without it, a small request could list the store thousands of times.
 const OVERLAP_BYTES_MAX: u64 = 256 << 20;
@@ -268,13 +271,12 @@ impl Read {
                     hash = crc32c::crc32c_append(hash, &bytes);
                 }
                 Reply::Hash {
-                    hash,
+                    // Tools take 0 for a missing hash.
+                    hash: if hash == 0 { EMPTY_HASH } else { hash },
                     compact_revision,
                 }
             }
-            Self::Leases(keyspace) => {
-                Reply::Leases(keyspace.leases.iter().map(|(id, _)| id).collect())
-            }
+            Self::Leases(keyspace) => Reply::Leases(keyspace.leases.ids_by_expiry().collect()),
             Self::LeaseKeys {
                 keyspace,
                 auth,

@@ -96,6 +96,20 @@ impl Watches {
         self.resume(watch);
     }
 
+    /// The v3 watches that are behind `store`, and the revisions that they have yet to scan. Takes
+    /// time in proportion to the number of watches.
+    #[must_use]
+    pub fn backlog_v3(&self, store: &Store) -> (usize, u64) {
+        let end = position(store.v3_revision() + 1);
+        let behind = self
+            .cursors
+            .values()
+            .filter(|it| it.filter.is_v3() && it.state != State::Live && it.next < end);
+        behind.fold((0, 0), |(watches, revisions), cursor| {
+            (watches + 1, revisions.saturating_add(end.0 - cursor.next.0))
+        })
+    }
+
     /// Requests one progress notification, for when every watch of `stream` has caught up.
     pub fn request_progress_v3(&mut self, stream: u64) {
         self.ranges.awaiting.entry(stream).or_default();

@@ -110,7 +110,11 @@ impl Checks {
         Ok(match *request {
             _ if revision == 0 => return Err(Error::NotCapable),
             Request::Kv(ref op) => Reply::Kv(model.read(at, op)?),
-            Request::Leases => Reply::Leases(model.leases(at).map(|(id, _)| id).collect()),
+            Request::Leases => {
+                let mut leases: Vec<_> = model.leases(at).collect();
+                leases.sort_by_key(|&(id, lease)| (lease.deadline, id));
+                Reply::Leases(leases.into_iter().map(|(id, _)| id).collect())
+            }
             Request::TimeToLive { id, keys } => {
                 let lease = model.lease(at, id);
                 Reply::TimeToLive {
