@@ -151,7 +151,7 @@ impl Server {
             |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
         let given = client_tls.filter(|tls| tls.pair.is_some());
         let given = given.map(load).transpose()?;
-        let (router, tls) = (Router::starting(options), DeferredTls::default());
+        let (router, tls) = (Router::starting(options)?, DeferredTls::default());
         let mut serving = Serving::begin(options, &router, &tls)?;
         if let Some(given) = given {
             serving.secure(&tls, given);
@@ -180,6 +180,7 @@ impl Server {
         if let Some(made) = made.map(load).transpose()? {
             serving.secure(&tls, made);
         }
+        router.set_starting_member(node.clone());
         let (tell, told) = oneshot::channel();
         tokio::spawn(announce(node.clone(), options.clone(), tell));
         tokio::select! {
@@ -259,7 +260,11 @@ impl Server {
             info!(%address, "serving metrics");
         }
         let mut running = match self.behind {
-            Behind::Member(running) => running,
+            Behind::Member(running) => {
+                // Test containers wait for this phrase of etcd.
+                info!("ready to serve client requests");
+                running
+            }
             Behind::Removed => return Ok(()),
             Behind::Proxy(_following) => {
                 stop.await;
@@ -313,6 +318,7 @@ impl Serving {
                 metrics.serve(&for_metrics, &tls, OTHERS_MAX, ending, GRACE),
                 peers.serve(&for_peers, &peer_tls, OTHERS_MAX, stopped, GRACE)
             );
+            for_all.flush_audit_log().await;
         });
         let sockets = options.listen.iter().filter_map(|url| url.socket_path());
         Ok(Self {

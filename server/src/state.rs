@@ -6,10 +6,11 @@ use std::time::SystemTime;
 use http::HeaderValue;
 use http::request::Parts;
 use quorate_core::store::Access;
-use quorate_runtime::Node;
+use quorate_runtime::{Diagnostics, Node};
 
 use crate::auth::authorize::{Authorizer, Denied, Permit};
 use crate::auth::passwords::Passwords;
+use crate::auth::token::TokenLifetimes;
 use crate::calendar::Calendar;
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Options};
 use crate::http::access::AccessPolicy;
@@ -64,6 +65,7 @@ impl App {
         let intake = BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX);
         node.metrics()
             .register(|registry| intake.streamer.register_metrics(registry));
+        let v3 = &options.extended().v3;
         Self {
             gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             name: options.cluster.name.clone(),
@@ -78,7 +80,9 @@ impl App {
             slow: SlowRequests::new(options.slow_requests),
             started: SystemTime::now(),
             log_level,
-            passwords: Passwords::default(),
+            passwords: Passwords::new(TokenLifetimes::new(
+                v3.extends_tokens.then_some(v3.token_ttl),
+            )),
         }
     }
 
@@ -117,4 +121,9 @@ impl App {
             passwords: &self.passwords,
         }
     }
+}
+
+/// Whether this member lists the alarm `NOSPACE`.
+pub(crate) fn is_out_of_space(node: &Node, diagnostics: &Diagnostics) -> bool {
+    diagnostics.disk.is_full || diagnostics.is_quorum_full || node.is_quota_exceeded()
 }

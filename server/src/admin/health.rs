@@ -10,15 +10,26 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
 use quorate_core::store::{Consistency, Path, Query};
+use quorate_runtime::Node;
 
 use crate::http::reply::{self, Reply};
-use crate::state::App;
+use crate::state::{App, is_out_of_space};
 
 /// How long a healthy member takes for a read.
 const HEALTHY: Duration = Duration::from_secs(1);
 
 /// A member that is busy says something within this time. One that does not is stuck.
 const STUCK: Duration = Duration::from_secs(10);
+
+const STARTING: &str = "starting, or waiting for the other initial members";
+
+/// etcd's names for the checks, and the checks that they stand for.
+const ALIASES: [(&str, &str); 4] = [
+    ("serializable_read", "member"),
+    ("linearizable_read", "leader"),
+    ("linearizable_read", "read"),
+    ("data_corruption", "log"),
+];
 
 /// One thing that was looked at, and what is wrong with it.
 struct Check {
@@ -40,41 +51,75 @@ pub fn is_probe(path: &str) -> bool {
     probes.iter().any(|probe| path.starts_with(probe))
 }
 
-/// `GET /health`: whether a linearizable read is answered in time. JSON that calls itself text, as
-/// etcd's.
+/// `GET /health` without parameters.
 pub async fn health(app: &App, method: &Method) -> Reply {
+    counted_health(app, method, "").await
+}
+
+/// `GET /health`, with etcd's parameters `serializable` and `exclude`.
+pub(crate) async fn health_with_query(app: &App, head: &Parts) -> Reply {
+    counted_health(app, &head.method, head.uri.query().unwrap_or_default()).await
+}
+
+async fn counted_health(app: &App, method: &Method, query: &str) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let is_well = read(app).await.is_ok();
-    app.counts.health(is_well);
-    if is_well {
-        return reply::full(StatusCode::OK, reply::TEXT, r#"{"health":"true"}"#);
+    let reply = check_health(&app.node, query).await;
+    app.counts.health(reply.status().is_success());
+    reply
+}
+
+/// Whether no alarm is listed and a read succeeds in time. As in etcd, the JSON is labeled as text.
+async fn check_health(node: &Node, query: &str) -> Reply {
+    if !has_parameter(query, "exclude", "NOSPACE")
+        && let Ok(Ok(diagnostics)) = tokio::time::timeout(HEALTHY, node.diagnostics()).await
+        && is_out_of_space(node, &diagnostics)
+    {
+        let document = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
+        return reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document);
     }
-    unhealthy()
+    let is_well = if is_serializable(query) {
+        !is_stuck(node).await
+    } else {
+        read(node).await.is_ok()
+    };
+    if is_well { healthy() } else { unhealthy() }
 }
 
 /// `GET /livez`: whether the process does its work. `which` is what follows in the path: one check
 /// alone, after a slash.
 pub async fn live(app: &App, head: &Parts, which: &[u8]) -> Reply {
-    // One that has stopped or died ends its process by itself.
-    let is_stuck = tokio::time::timeout(STUCK, app.node.view()).await.is_err();
-    let failure = is_stuck.then_some("not responding");
+    let failure = is_stuck(&app.node).await.then_some("not responding");
     report("livez", head, which, &[Check::new("member", failure)])
+}
+
+/// A member that has stopped or failed ends its process by itself, so it does not count as stuck.
+async fn is_stuck(node: &Node) -> bool {
+    tokio::time::timeout(STUCK, node.view()).await.is_err()
 }
 
 /// `GET /readyz`: whether clients are served, and if not, why.
 pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
-    let Ok(Ok(view)) = tokio::time::timeout(HEALTHY, app.node.view()).await else {
-        let failure = Some("shutting down or not responding");
-        return report("readyz", head, which, &[Check::new("member", failure)]);
+    check_ready(&app.node, head, which, false).await
+}
+
+async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool) -> Reply {
+    let Ok(Ok(view)) = tokio::time::timeout(HEALTHY, node.view()).await else {
+        return not_ready(head, which, "shutting down or not responding");
     };
     let status = &view.status;
+    if which == b"/non_learner" {
+        // Learners serve every request, so this check is not part of the whole probe.
+        let is_learner = node.membership().is_learner(status.id);
+        let check = Check::new("non_learner", is_learner.then_some("not a voter"));
+        return report("readyz", head, which, &[check]);
+    }
     let nobody = status.leader.is_none().then_some("no leader");
     let damage = status.repairing.map(|through| {
         format!("corrupted; cannot vote until the leader has repaired it through index {through}")
     });
-    let diagnostics = tokio::time::timeout(HEALTHY, app.node.diagnostics()).await;
+    let diagnostics = tokio::time::timeout(HEALTHY, node.diagnostics()).await;
     let full = if view.is_full {
         Some("full; writes are refused")
     } else if matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full) {
@@ -82,14 +127,40 @@ pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
     } else {
         None
     };
+    // Without a quorum, the read takes as long as a probe's default timeout.
+    let unreadable = if !is_selected("read", which) || is_excluded("read", head) {
+        None
+    } else if is_starting {
+        Some(STARTING.to_owned())
+    } else {
+        read(node).await.err()
+    };
     let checks = [
         Check::new("member", None::<&str>),
         Check::new("leader", nobody),
-        Check::new("read", read(app).await.err()),
+        Check::new("read", unreadable),
         Check::new("log", damage),
         Check::new("disk", full),
     ];
     report("readyz", head, which, &checks)
+}
+
+/// Fails `/readyz` and each of its checks, for a member that cannot be examined.
+fn not_ready(head: &Parts, which: &[u8], reason: &str) -> Reply {
+    let names = ["member", "leader", "read", "log", "disk", "non_learner"];
+    let name = names.into_iter().find(|name| is_selected(name, which));
+    let checks = Vec::from_iter(name.map(|name| Check::new(name, Some(reason))));
+    report("readyz", head, which, &checks)
+}
+
+/// Like [`early`], but examines the member if it has loaded its state.
+pub(crate) async fn while_starting(node: Option<&Node>, head: &Parts) -> Option<Reply> {
+    match (node, head.uri.path().strip_prefix("/readyz")) {
+        (Some(node), Some(which)) if which.is_empty() || which.starts_with('/') => {
+            Some(check_ready(node, head, which.as_bytes(), true).await)
+        }
+        _ => early(head),
+    }
 }
 
 /// The answer to a probe that comes before the member serves; `None` to everything else. It may
@@ -98,34 +169,68 @@ pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
 pub fn early(head: &Parts) -> Option<Reply> {
     let path = head.uri.path();
     if path == "/health" {
-        return Some(unhealthy());
+        // The serializable form is a liveness probe.
+        let is_alive = is_serializable(head.uri.query().unwrap_or_default());
+        return Some(if is_alive { healthy() } else { unhealthy() });
     }
     let (probe, which) = match path.get(1..)?.split_once('/') {
-        Some((probe, _)) => (probe, &path[1 + probe.len()..]),
-        None => (&path[1..], ""),
+        Some((probe, _)) => (probe, &path.as_bytes()[1 + probe.len()..]),
+        None => (&path[1..], &[][..]),
     };
-    let failure = match probe {
-        "livez" => None,
-        "readyz" => Some("starting, or waiting for the other initial members"),
-        _ => return None,
-    };
-    let checks = [Check::new("member", failure)];
-    Some(report(probe, head, which.as_bytes(), &checks))
+    match probe {
+        "livez" => Some(report(
+            probe,
+            head,
+            which,
+            &[Check::new("member", None::<&str>)],
+        )),
+        "readyz" => Some(not_ready(head, which, STARTING)),
+        _ => None,
+    }
 }
 
 /// Whether a linearizable read is answered in time, or why not.
-async fn read(app: &App) -> Result<(), String> {
+async fn read(node: &Node) -> Result<(), String> {
     let query = Query {
         path: Path::root().child(b"_health"),
         recursive: false,
         consistency: Consistency::Linearizable,
     };
-    match tokio::time::timeout(HEALTHY, app.node.read(query)).await {
+    match tokio::time::timeout(HEALTHY, node.read(query)).await {
         // That nothing is there is an answer as good as any.
         Ok(Ok(_) | Err(RequestError::Store { .. })) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err(format!("timed out after {HEALTHY:?}")),
     }
+}
+
+fn is_serializable(query: &str) -> bool {
+    has_parameter(query, "serializable", "true")
+}
+
+fn has_parameter(query: &str, name: &str, value: &str) -> bool {
+    form_urlencoded::parse(query.as_bytes()).any(|(n, v)| n == name && v == value)
+}
+
+/// A check's own name, and etcd's.
+fn names(check: &str) -> impl Iterator<Item = &str> {
+    let aliases = ALIASES.into_iter().filter(move |(_, own)| *own == check);
+    aliases.map(|(alias, _)| -> &str { alias }).chain([check])
+}
+
+/// Whether the path after the probe's name asks for a check.
+fn is_selected(check: &str, which: &[u8]) -> bool {
+    let alone = which.strip_prefix(b"/").filter(|name| !name.is_empty());
+    alone.is_none_or(|wanted| names(check).any(|name| name.as_bytes() == wanted))
+}
+
+fn is_excluded(check: &str, head: &Parts) -> bool {
+    let query = head.uri.query().unwrap_or_default();
+    names(check).any(|name| has_parameter(query, "exclude", name))
+}
+
+fn healthy() -> Reply {
+    reply::full(StatusCode::OK, reply::TEXT, r#"{"health":"true"}"#)
 }
 
 fn unhealthy() -> Reply {
@@ -139,26 +244,19 @@ fn report(probe: &str, head: &Parts, which: &[u8], checks: &[Check]) -> Reply {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return reply::not_allowed("GET,HEAD");
     }
-    let alone = which.strip_prefix(b"/").filter(|name| !name.is_empty());
-    let is_meant = |check: &&Check| alone.is_none_or(|name| name == check.name.as_bytes());
+    let is_meant = |check: &&Check| is_selected(check.name, which);
     let checks: Vec<_> = checks.iter().filter(is_meant).collect();
     if checks.is_empty() {
         return reply::not_found();
     }
     let query = head.uri.query().unwrap_or_default();
-    let parameters = || {
-        query
-            .split('&')
-            .map(|p| p.split_once('=').unwrap_or((p, "")))
-    };
-    let is_excluded = |check: &Check| parameters().any(|p| p == ("exclude", check.name));
 
     let mut text = String::new();
     let mut passed = true;
     for check in checks {
         let name = check.name;
         let _ = match &check.failure {
-            _ if is_excluded(check) => writeln!(text, "[+]{name} excluded: ok"),
+            _ if is_excluded(name, head) => writeln!(text, "[+]{name} excluded: ok"),
             None => writeln!(text, "[+]{name} ok"),
             Some(why) => {
                 passed = false;
@@ -171,7 +269,7 @@ fn report(probe: &str, head: &Parts, which: &[u8], checks: &[Check]) -> Reply {
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "failed")
     };
-    if passed && !parameters().any(|(name, _)| name == "verbose") {
+    if passed && !form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "verbose") {
         return reply::full(status, reply::TEXT, "ok");
     }
     let _ = writeln!(text, "{probe} check {outcome}");

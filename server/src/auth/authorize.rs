@@ -14,7 +14,7 @@ use quorate_core::store::{Access, Auth, NodeKinds, Refusal};
 use quorate_core::{Index, RequestError};
 use quorate_runtime::Node;
 
-use super::caller::{Caller, certificate_name, try_catch_up};
+use super::caller::{Caller, certificate_name, token_user, try_catch_up};
 use super::passwords::{PasswordError, Passwords};
 use crate::http::reply::Failure;
 
@@ -88,7 +88,8 @@ impl Authorizer<'_> {
     /// Authorizes a request that needs the root role. It may also carry a v3 token.
     pub(crate) async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
         if Credentials::read(&head.headers).is_err() {
-            let admission = Caller::new(head).authorize_root(self.node).await;
+            let caller = Caller::new(head, self.node, self.passwords);
+            let admission = caller.authorize_root(self.node).await;
             return Ok(Permit::unrestricted(
                 admission.map_err(|_| Denied::Credentials)?.auth,
             ));
@@ -102,12 +103,24 @@ impl Authorizer<'_> {
     /// Like [`Self::admit_root`], against the given users and roles.
     pub(crate) async fn check_root(&self, head: &Parts, auth: Arc<Auth>) -> Result<(), Denied> {
         if Credentials::read(&head.headers).is_err() {
-            let admission = Caller::new(head).check_against(auth, |user| user.is_root());
+            let caller = Caller::new(head, self.node, self.passwords);
+            let admission = caller.check_against(auth, |user| user.is_root());
             return admission.map(drop).map_err(|_| Denied::Credentials);
         }
         let is_root =
             |auth: &Auth, user: Option<&str>| auth.is_root(user?).then_some(NodeKinds::ALL);
         self.decide(head, auth, &is_root).await.map(drop)
+    }
+
+    /// Admits any user with a password or a token, and any trusted certificate.
+    pub(crate) async fn admit_identified(&self, head: &Parts) -> Result<(), Denied> {
+        if matches!(Credentials::read(&head.headers), Ok(Some(_))) {
+            let admitted = self.admit_if(head, |_, user| user.map(|_| NodeKinds::ALL));
+            return admitted.await.map(drop);
+        }
+        let caller = Caller::new(head, self.node, self.passwords);
+        let identified = caller.identify(self.node).await;
+        identified.map_err(|_| Denied::Credentials)
     }
 
     /// Authorizes a completed read again if users or roles changed after `permit` was granted.
@@ -208,6 +221,14 @@ pub fn claimed(head: &Parts) -> Option<String> {
         || certificate_name(head),
         |credentials| Some(credentials.name),
     )
+}
+
+/// Like [`claimed`], but also reads the name in a v3 token, which the `/admin` routes accept.
+pub(crate) fn claimed_by_any_credential(head: &Parts) -> Option<String> {
+    match Credentials::read(&head.headers) {
+        Ok(_) => claimed(head),
+        Err(_) => token_user(head),
+    }
 }
 
 /// Whether a command was refused only because users or roles have changed since it was let in. This

@@ -12,6 +12,7 @@ use quorate_runtime::Node;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
+use super::passwords::Passwords;
 use super::token::Token;
 use crate::tls::CommonName;
 
@@ -24,6 +25,8 @@ pub(crate) struct Caller(Result<Credential, AuthError>);
 #[derive(Clone)]
 enum Credential {
     Token(Token),
+    ExpiredToken(Token),
+    /// The common name, which may be empty.
     Certificate(String),
 }
 
@@ -46,19 +49,52 @@ pub(crate) struct Admission {
 }
 
 impl Caller {
-    /// Reads the credentials. A token's expiry is checked only here, so a stream outlives it.
-    pub(crate) fn new(head: &Parts) -> Self {
-        let token = ["token", "authorization"]
-            .into_iter()
-            .find_map(|name| head.headers.get(name).filter(|value| !value.is_empty()));
-        Self(match token {
-            Some(token) => Token::parse(token.to_str().unwrap_or_default())
-                .map(Credential::Token)
-                .ok_or(AuthError::InvalidToken),
+    /// Reads the credentials of a new request, which counts as a use of its token.
+    ///
+    /// The checks below disregard the token's expiry, so that an open watch outlives it.
+    pub(crate) fn new(head: &Parts, node: &Node, passwords: &Passwords) -> Self {
+        Self(match token_header(head) {
+            Some(token) => match Token::parse(token) {
+                Some(token) if passwords.tokens().touch(&token, node) => {
+                    Ok(Credential::Token(token))
+                }
+                Some(token) => Ok(Credential::ExpiredToken(token)),
+                None => Err(AuthError::InvalidToken),
+            },
             None => certificate_name(head)
                 .map(Credential::Certificate)
                 .ok_or(AuthError::Anonymous),
         })
+    }
+
+    /// Counts a further request on an open stream as a use of the token, unless it has expired.
+    pub(crate) fn renew(&self, node: &Node, passwords: &Passwords) -> Result<(), AuthError> {
+        match &self.0 {
+            Ok(Credential::Token(token))
+                if !passwords.tokens().touch(token, node) && node.auth().is_enabled() =>
+            {
+                Err(AuthError::InvalidToken)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The name in the credentials, for logs. A token that nothing checks may name anyone.
+    pub(crate) fn claimed_user(&self, is_checked: bool) -> Option<String> {
+        match self.0.as_ref().ok()? {
+            Credential::Token(token) | Credential::ExpiredToken(token) => {
+                is_checked.then(|| token.claimed_user().to_owned())
+            }
+            Credential::Certificate(name) => Some(name.clone()),
+        }
+    }
+
+    /// Admits any authenticated user, and any trusted certificate even if it names no user.
+    pub(crate) async fn identify(&self, node: &Node) -> Result<(), AuthError> {
+        if matches!(self.0, Ok(Credential::Certificate(_))) {
+            return Ok(());
+        }
+        self.authenticate(node).await.map(drop)
     }
 
     /// Admits any authenticated user.
@@ -105,6 +141,7 @@ impl Caller {
         }
         let name = match self.0.as_ref().map_err(|&error| error)? {
             Credential::Token(token) => token.verify(&auth).ok_or(AuthError::InvalidToken)?,
+            Credential::ExpiredToken(_) => return Err(AuthError::InvalidToken),
             Credential::Certificate(name) if auth.users().contains_key(name) => name,
             Credential::Certificate(_) => return Err(AuthError::PermissionDenied),
         };
@@ -151,8 +188,20 @@ pub(crate) async fn try_catch_up(node: &Node) {
     let _ = timeout(CATCH_UP_TIMEOUT, node.catch_up()).await;
 }
 
+fn token_header(head: &Parts) -> Option<&str> {
+    let value = ["token", "authorization"]
+        .into_iter()
+        .find_map(|name| head.headers.get(name).filter(|value| !value.is_empty()))?;
+    Some(value.to_str().unwrap_or_default())
+}
+
+/// The unverified name in a request's token.
+pub(super) fn token_user(head: &Parts) -> Option<String> {
+    Some(Token::parse(token_header(head)?)?.claimed_user().to_owned())
+}
+
 /// The common name of the client's certificate. A proxy's certificate never identifies its clients.
-pub(super) fn certificate_name(head: &Parts) -> Option<String> {
+pub(crate) fn certificate_name(head: &Parts) -> Option<String> {
     let CommonName(name) = head.extensions.get()?;
     (!head.headers.contains_key(header::VIA)).then(|| name.to_string())
 }

@@ -26,6 +26,8 @@ use bcrypt::HashParts;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::token::TokenLifetimes;
+
 /// Outcomes remembered of each kind, at least.
 const REMEMBERED: usize = 8192;
 
@@ -63,7 +65,7 @@ pub enum PasswordError {
     Unfit,
 }
 
-/// Checks passwords. Clones share their queues and cache.
+/// Checks passwords, and tracks the use of the tokens issued for them. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Passwords(Arc<Shared>);
 
@@ -77,6 +79,7 @@ struct Shared {
     /// Of new passwords.
     new: Lane,
     bench: Arc<Bench>,
+    tokens: TokenLifetimes,
 }
 
 /// Where the work is done, one password at a time, and what came of it.
@@ -96,6 +99,12 @@ struct Lane {
 
 impl Default for Passwords {
     fn default() -> Self {
+        Self::new(TokenLifetimes::default())
+    }
+}
+
+impl Passwords {
+    pub(crate) fn new(tokens: TokenLifetimes) -> Self {
         let random = ring::rand::SystemRandom::new();
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &random);
         Self(Arc::new(Shared {
@@ -109,11 +118,14 @@ impl Default for Passwords {
                 right: Mutex::default(),
                 wrong: Mutex::default(),
             }),
+            tokens,
         }))
     }
-}
 
-impl Passwords {
+    pub(super) fn tokens(&self) -> &TokenLifetimes {
+        &self.0.tokens
+    }
+
     /// Whether this is the password of `name`, whose hash is `hash`; `None` where there is nobody
     /// of that name.
     ///

@@ -1,36 +1,51 @@
 //! Signed v3 tokens, in the form `USER.EXPIRY.SIGNATURE`.
 //!
-//! The signing key is replicated, so a token works on every member and across restarts. The
-//! signature also covers the user's password hash, so a password change invalidates the token.
+//! The signing key is replicated, so a token works on every member and across restarts until its
+//! expiry. The signature also covers the user's password hash, so a password change invalidates the
+//! token. As in etcd, use extends a token beyond that expiry only in the memory of the member that
+//! sees it, so that a read causes no write to the log.
 
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_core::store::{Auth, AuthEdit, Value};
+use quorate_runtime::Node;
 use ring::hmac;
+use tracing::warn;
 
 use crate::random;
 
-/// A token that had not expired when it was parsed. Its signature is not yet verified.
+/// The most tokens that a member extends at a time, which take about 16 MiB.
+const EXTENDED_MAX: usize = 200_000;
+
+/// The time between searches for expired extensions.
+const PURGE_INTERVAL_MILLIS: u64 = 10_000;
+
+/// A well-formed token. Neither its expiry nor its signature has been checked.
 #[derive(Clone)]
 pub(super) struct Token {
     user: String,
     /// Milliseconds since the Unix epoch.
-    expiry: u128,
-    signature: Vec<u8>,
+    expiry: u64,
+    signature: [u8; 32],
 }
 
 impl Token {
-    /// `None` if the token is malformed or has expired.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix("Bearer ").unwrap_or(text).splitn(3, '.');
-        let token = Self {
+        Some(Self {
             user: String::from_utf8(BASE64.decode(parts.next()?).ok()?).ok()?,
             expiry: parts.next()?.parse().ok()?,
-            signature: BASE64.decode(parts.next()?).ok()?,
-        };
-        (now_millis() < token.expiry).then_some(token)
+            signature: BASE64.decode(parts.next()?).ok()?.try_into().ok()?,
+        })
+    }
+
+    pub(super) fn claimed_user(&self) -> &str {
+        &self.user
     }
 
     /// The token's user, if the signature is valid.
@@ -41,9 +56,90 @@ impl Token {
     }
 }
 
+/// Decides whether tokens have expired on this member. The default extends no token.
+#[derive(Default)]
+pub(crate) struct TokenLifetimes {
+    /// How long a token stays valid after a use.
+    idle_ttl: Option<Duration>,
+    extensions: Mutex<Extensions>,
+}
+
+#[derive(Default)]
+struct Extensions {
+    /// Maps verified signatures to their extended expiry.
+    expiries: BTreeMap<[u8; 32], u64>,
+    purged_at: u64,
+}
+
+impl TokenLifetimes {
+    pub(crate) fn new(idle_ttl: Option<Duration>) -> Self {
+        Self {
+            idle_ttl,
+            ..Self::default()
+        }
+    }
+
+    /// Records a use of `token`. Returns false if it has expired.
+    pub(super) fn touch(&self, token: &Token, node: &Node) -> bool {
+        self.touch_at(token, now_millis(), || token.verify(&node.auth()).is_some())
+    }
+
+    fn touch_at(&self, token: &Token, now: u64, is_genuine: impl FnOnce() -> bool) -> bool {
+        let Some(ttl) = self.idle_ttl.map(millis) else {
+            return now < token.expiry;
+        };
+        let extended = now.saturating_add(ttl);
+        // A client that logs in for each command needs no entry.
+        if extended.saturating_sub(ttl / 100) <= token.expiry && now < token.expiry {
+            return true;
+        }
+        let mut extensions = self
+            .extensions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(expiry) = extensions.expiries.get_mut(&token.signature)
+            && now < *expiry
+        {
+            *expiry = extended;
+            return true;
+        }
+        // Forged tokens must not use up the entries.
+        if now < token.expiry && is_genuine() {
+            extensions.insert(token.signature, extended, now);
+        }
+        now < token.expiry
+    }
+}
+
+impl Extensions {
+    /// Never evicts a valid entry, because the client of that token may be unable to log in again.
+    fn insert(&mut self, signature: [u8; 32], expiry: u64, now: u64) {
+        if now.abs_diff(self.purged_at) >= PURGE_INTERVAL_MILLIS {
+            self.purged_at = now;
+            self.expiries.retain(|_, expiry| now < *expiry);
+            if self.expiries.len() >= EXTENDED_MAX {
+                warn!(
+                    limit = EXTENDED_MAX,
+                    "too many tokens are in use, so new ones are not extended; make clients reuse \
+                     their tokens, or lower --auth-token-ttl"
+                );
+            }
+        }
+        if self.expiries.len() < EXTENDED_MAX {
+            self.expiries.insert(signature, expiry);
+        }
+    }
+}
+
+impl fmt::Debug for TokenLifetimes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TokenLifetimes").finish_non_exhaustive()
+    }
+}
+
 /// Signs a token. `None` if the user or the signing key does not exist.
 pub(crate) fn issue(auth: &Auth, user: &str, ttl: Duration) -> Option<String> {
-    let expiry = now_millis() + ttl.as_millis();
+    let expiry = now_millis().saturating_add(millis(ttl));
     let (key, message) = signing_input(auth, user, expiry)?;
     let signature = BASE64.encode(hmac::sign(&key, message.as_bytes()));
     Some(format!("{}.{expiry}.{signature}", BASE64.encode(user)))
@@ -54,13 +150,84 @@ pub(crate) fn new_secret() -> AuthEdit {
     AuthEdit::TokenSecret(Value::new(&random::bytes::<32>()))
 }
 
-fn signing_input(auth: &Auth, user: &str, expiry: u128) -> Option<(hmac::Key, String)> {
+fn signing_input(auth: &Auth, user: &str, expiry: u64) -> Option<(hmac::Key, String)> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, auth.token_secret()?);
     let hash = &auth.users().get(user)?.password;
     Some((key, format!("{expiry}.{}.{user}{hash}", user.len())))
 }
 
-fn now_millis() -> u128 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default().as_millis()
+fn now_millis() -> u64 {
+    millis(
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default(),
+    )
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: u64 = 300_000;
+
+    fn token(number: usize, issued: u64) -> Token {
+        let mut signature = [0; 32];
+        signature[..8].copy_from_slice(&(number as u64).to_be_bytes());
+        Token {
+            user: "user".to_owned(),
+            expiry: issued + TTL,
+            signature,
+        }
+    }
+
+    fn extending() -> TokenLifetimes {
+        TokenLifetimes::new(Some(Duration::from_millis(TTL)))
+    }
+
+    fn entries(lifetimes: &TokenLifetimes) -> usize {
+        lifetimes.extensions.lock().unwrap().expiries.len()
+    }
+
+    #[test]
+    fn use_extends_a_token_until_it_is_idle_for_its_lifetime() {
+        let (lifetimes, token) = (extending(), token(0, 0));
+        for round in 1..=10 {
+            assert!(lifetimes.touch_at(&token, round * (TTL - 1), || true));
+        }
+        for _ in 0..2 {
+            assert!(!lifetimes.touch_at(&token, 11 * TTL, || true));
+        }
+    }
+
+    #[test]
+    fn a_fixed_lifetime_is_not_extended() {
+        let (lifetimes, token) = (TokenLifetimes::default(), token(0, 0));
+        assert!(lifetimes.touch_at(&token, TTL - 1, || true));
+        assert!(!lifetimes.touch_at(&token, TTL, || true));
+    }
+
+    #[test]
+    fn forged_and_new_tokens_take_no_memory() {
+        let lifetimes = extending();
+        lifetimes.touch_at(&token(0, 0), TTL / 2, || false);
+        assert!(lifetimes.touch_at(&token(1, 0), 50, || true));
+        assert_eq!(entries(&lifetimes), 0);
+    }
+
+    #[test]
+    fn a_full_table_keeps_the_tokens_in_use_and_recovers() {
+        let lifetimes = extending();
+        for number in 0..=EXTENDED_MAX {
+            assert!(lifetimes.touch_at(&token(number, 0), TTL / 2, || true));
+        }
+        assert_eq!(entries(&lifetimes), EXTENDED_MAX);
+        assert!(lifetimes.touch_at(&token(0, 0), TTL + 1, || true));
+        assert!(!lifetimes.touch_at(&token(EXTENDED_MAX, 0), TTL + 1, || true));
+        assert!(lifetimes.touch_at(&token(EXTENDED_MAX + 1, TTL + 1), 2 * TTL, || true));
+        assert_eq!(entries(&lifetimes), 2);
+    }
 }

@@ -290,7 +290,10 @@ impl Failover {
     }
 
     async fn check_health(&self, endpoint: &Url) {
-        let request = Outgoing::get(PathAndQuery::from_static("/health"), HeaderMap::new());
+        let request = Outgoing::get(
+            PathAndQuery::from_static("/health?exclude=NOSPACE"),
+            HeaderMap::new(),
+        );
         let response = self
             .send_to(endpoint, &request.with_timeout(SUSPECT_AFTER))
             .await;

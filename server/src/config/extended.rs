@@ -3,6 +3,8 @@
 //! Callers can construct [`Options`](super::Options), so it cannot gain fields. These settings
 //! travel in a private field of its `cluster` instead.
 
+use std::path::PathBuf;
+
 use quorate_core::membership::ClusterFormat;
 use quorate_runtime::PeerTlsOptions;
 use rustls::SupportedProtocolVersion;
@@ -33,6 +35,8 @@ pub struct Extended {
     pub enable_ui: bool,
     /// Whether `https` client URLs also serve HTTP/3.
     pub http3: bool,
+    /// The file that records every write, if any.
+    pub audit_log_file: Option<PathBuf>,
     pub(crate) http2: Http2Options,
     /// Settings of the v3 API.
     pub v3: V3Options,
@@ -57,6 +61,7 @@ impl Extended {
             enable_v2: flags.is_on("enable-v2"),
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),
+            audit_log_file: flags.path("audit-log-file"),
             http2: Http2Options::check(flags)?,
             v3: V3Options::check(flags, warnings)?,
         })

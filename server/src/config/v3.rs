@@ -27,6 +27,8 @@ pub struct V3Options {
     pub auto_compaction: Option<AutoCompaction>,
     /// The lifetime of an authentication token.
     pub token_ttl: Duration,
+    /// Whether each use of a token restarts its lifetime.
+    pub extends_tokens: bool,
 }
 
 /// Settings of HTTP/2 client connections.
@@ -58,6 +60,7 @@ impl V3Options {
             progress_interval: progress_interval.max(PROGRESS_INTERVAL_MIN),
             auto_compaction: flags.read("auto-compaction-retention", retention)?,
             token_ttl: token_ttl.min(INTERVAL_MAX),
+            extends_tokens: flags.text("auth-token").starts_with("simple"),
         })
     }
 }

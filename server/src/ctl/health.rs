@@ -84,7 +84,10 @@ async fn check(
         );
     }
     for url in &member.client_urls {
-        match client.send_to(url, Request::get("/health")).await {
+        match client
+            .send_to(url, Request::get("/health?exclude=NOSPACE"))
+            .await
+        {
             Ok(response) => {
                 let is_healthy = response
                     .json::<Value>()

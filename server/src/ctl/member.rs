@@ -294,7 +294,9 @@ impl Replace {
                 other.id
             )));
         }
-        let health = cluster.client.send_to_member(&old, Request::get("/health"));
+        let health = cluster
+            .client
+            .send_to_member(&old, Request::get("/health?exclude=NOSPACE"));
         if !self.force && health.await.and_then(Response::success).is_ok() {
             return Err(Error::new(format!(
                 "member {} is healthy; use --force to replace it anyway",

@@ -105,6 +105,13 @@ impl BodyReader {
         let _share = share;
         Ok(Bytes::from_owner(Held { whole, _share }))
     }
+
+    /// Counts a decompressed body against the memory for all bodies, for as long as it is kept.
+    pub(crate) fn hold(&self, whole: Vec<u8>) -> Result<Bytes, BodyError> {
+        let mut _share = Share::of(self);
+        _share.add(whole.capacity())?;
+        Ok(Bytes::from_owner(Held { whole, _share }))
+    }
 }
 
 /// A body that came in several pieces.

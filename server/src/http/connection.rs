@@ -3,9 +3,10 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -27,8 +28,10 @@ use super::authority::LenientAuthority;
 use super::body::{Aborted, Body};
 use super::handle::Connection;
 use super::lenient::LenientStream;
+use super::pacing::{Pacer, TURN_BYTES};
 use super::reply::{self, Reply};
 use super::streaming::AbortHook;
+use super::websocket::{Messages, Upgrade};
 use crate::config::Http2Options;
 use crate::net::socket::Stream;
 use crate::tls::{CommonName, DeferredTls};
@@ -44,14 +47,19 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// The longest headers of HTTP/2 and HTTP/3, after decompression.
 pub(super) const HEADER_LIST_BYTES: u32 = 64 << 10;
 
-/// Streams that a client may cancel before the server has accepted them. gRPC clients cancel many
-/// calls at once when their deadlines pass.
-const EARLY_RESETS_MAX: usize = 1024;
+/// Streams that a client may cancel before the server has accepted them. A canceled stream takes
+/// more than 20 bytes, so one turn and the read that overshoots it cannot reach this limit.
+const EARLY_RESETS_MAX: usize = 2 * TURN_BYTES / 20;
+
+/// Streams that h2 may reset in the lifetime of a connection, as it does when a request's data
+/// arrives after its early refusal. The limit bounds the resets queued for a client that never
+/// reads.
+const ERROR_RESETS_MAX: usize = 32_768;
 
 /// Receive windows. h2 closes a connection whose unread small frames, counted as 256 bytes each,
-/// exceed half its window. At this ratio, flow control stops a burst of keepalives before that.
+/// exceed half its window. At this ratio, flow control stops a stream of keepalives before that.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
+const CONNECTION_WINDOW_BYTES: u32 = 80 * STREAM_WINDOW_BYTES;
 
 /// What HTTP/2 holds of one answer that its client does not take.
 const SEND_BYTES: usize = 64 << 10;
@@ -114,13 +122,17 @@ pub(super) async fn connection(
         alt_svc,
         stop,
     } = service;
+    // A connection that is already reset has no address, and its requests could not be traced.
+    let Ok(client) = stream.remote() else {
+        return;
+    };
     let begun = until_shutdown(stop.clone(), timeout(HEAD_TIMEOUT, opening(&stream))).await;
     let Some(Ok(Ok(opening))) = begun else {
         return;
     };
     let session = Session {
         handler,
-        connection: Connection::default(),
+        connection: Connection::new(client),
         http2,
         alt_svc,
         speaks_tls: false,
@@ -226,10 +238,14 @@ pub(super) struct Session<H> {
 }
 
 impl<H: Handler> Session<H> {
-    pub(super) fn over_quic(service: &Service<H>, name: Option<CommonName>) -> Self {
+    pub(super) fn over_quic(
+        service: &Service<H>,
+        name: Option<CommonName>,
+        client: SocketAddr,
+    ) -> Self {
         Self {
             handler: Arc::clone(&service.handler),
-            connection: Connection::default(),
+            connection: Connection::new(Some(client)),
             http2: service.http2,
             alt_svc: service.alt_svc.clone(),
             speaks_tls: true,
@@ -264,20 +280,29 @@ async fn serve_http1<S>(
     mut stop: watch::Receiver<bool>,
 ) -> hyper::Result<()>
 where
-    S: AsyncRead + AsyncWrite + Unpin,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let socket = LenientStream::new(stream);
     let turn = socket.turn();
     let handle = session.connection.clone();
     let session = Arc::new(session);
-    let service = service_fn(move |request: Request<Incoming>| {
-        let session = Arc::clone(&session);
+    let accepted = Arc::new(Mutex::new(None));
+    let shared = (Arc::clone(&session), Arc::clone(&accepted));
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        let session = Arc::clone(&shared.0);
+        let upgrade = Upgrade::of(&mut request).map(|it| (it, Arc::clone(&shared.1)));
         let turn = turn.clone();
         let cancels_on_eof = session.handler.cancels_on_eof(request.uri().path());
         let answering = (!cancels_on_eof).then(|| turn.answer());
         let request = request.map(|body| turn.hear(body));
         async move {
             let reply = session.respond(request).await;
+            if let Some((upgrade, accepted)) = upgrade
+                && let Some(&messages) = reply.extensions().get::<Messages>()
+            {
+                *accepted.lock().unwrap_or_else(PoisonError::into_inner) =
+                    Some((upgrade, messages));
+            }
             let answering = answering.unwrap_or_else(|| turn.answer());
             // A client that said its last may still wait for all of its answer. Of one that watches
             // nothing else tells that it has gone.
@@ -301,16 +326,31 @@ where
         .max_buf_size(BUFFER_BYTES)
         // Scripts look for X-Etcd-Index as etcd spells it.
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(socket), service);
+        .serve_connection(TokioIo::new(socket), service)
+        .with_upgrades();
     let mut connection = pin!(connection);
-    tokio::select! {
+    let is_stopping = tokio::select! {
         // What has come already is read before the connection is asked to end.
         biased;
-        served = connection.as_mut() => return served,
+        served = connection.as_mut() => served.map(|()| false)?,
         () = handle.closed() => return Ok(()),
-        _ = stop.wait_for(|&stop| stop) => connection.as_mut().graceful_shutdown(),
+        _ = stop.wait_for(|&stop| stop) => true,
+    };
+    if is_stopping {
+        connection.as_mut().graceful_shutdown();
+        return connection.await;
     }
-    connection.await
+    let accepted = accepted
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .take();
+    if let Some((upgrade, messages)) = accepted {
+        tokio::select! {
+            () = Box::pin(upgrade.serve(messages, &session)) => {}
+            () = handle.closed() => {}
+        }
+    }
+    Ok(())
 }
 
 async fn serve_http2<S>(
@@ -333,25 +373,31 @@ where
             Ok::<_, Infallible>(reply.map(|body| Held { body, _open: open }))
         }
     });
+    let pacer = Pacer::default();
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(options.ping_interval)
         .keep_alive_timeout(options.ping_timeout)
         .max_concurrent_streams(options.streams_max)
         .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
+        .max_local_error_reset_streams(ERROR_RESETS_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES)
         .max_send_buf_size(SEND_BYTES)
-        .serve_connection(TokioIo::new(LenientAuthority::new(stream)), service);
+        .serve_connection(
+            TokioIo::new(LenientAuthority::new(pacer.pace(stream))),
+            service,
+        );
     let mut connection = pin!(connection);
     tokio::select! {
-        served = connection.as_mut() => return served,
+        served = pacer.drive(connection.as_mut()) => return served,
         _ = stop.wait_for(|&stop| stop) => {}
         () = handle.closed() => return Ok(()),
         () = requests.idle(&handle) => {}
     }
     connection.as_mut().graceful_shutdown();
+    let connection = pacer.drive(connection);
     if requests.begun.load(Ordering::Relaxed) > 0 {
         return connection.await;
     }

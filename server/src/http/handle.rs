@@ -1,5 +1,6 @@
 //! Lets request handlers account for the memory of their connection, and control its lifetime.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -17,9 +18,22 @@ pub(super) struct State {
     /// Whether the buffer budget lists this connection.
     pub(super) is_tracked: AtomicBool,
     stays_open: AtomicBool,
+    client: Option<SocketAddr>,
 }
 
 impl Connection {
+    pub(super) fn new(client: Option<SocketAddr>) -> Self {
+        Self(Arc::new(State {
+            client: client.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port())),
+            ..State::default()
+        }))
+    }
+
+    /// The client's address; `None` on a Unix socket.
+    pub(crate) fn client(&self) -> Option<SocketAddr> {
+        self.0.client
+    }
+
     /// Exempts the connection from the idle timeout.
     pub(crate) fn keep_open(&self) {
         self.0.stays_open.store(true, Ordering::Relaxed);

@@ -56,7 +56,8 @@ pub(crate) async fn get_members(
 
 async fn poll(client: ApiClient, url: String, rest: String) -> (MemberUrls, String) {
     loop {
-        if let Ok(response) = get_members(&client, &url, &rest, POLL_TIMEOUT).await
+        let response = get_members(&client, &url, &rest, POLL_TIMEOUT).await;
+        if let Ok(response) = &response
             && let Some(version) = response.body["version"].as_str()
         {
             let urls = MemberUrls::read(&response.body);
@@ -64,6 +65,8 @@ async fn poll(client: ApiClient, url: String, rest: String) -> (MemberUrls, Stri
                 return (urls, version.to_owned());
             }
         }
-        sleep(RETRY_DELAY).await;
+        // Each refusal is a line in the member's security log.
+        let is_denied = response.is_ok_and(|it| it.status == StatusCode::UNAUTHORIZED);
+        sleep(if is_denied { POLL_TIMEOUT } else { RETRY_DELAY }).await;
     }
 }

@@ -13,8 +13,10 @@ pub(crate) mod json;
 pub mod lenient;
 mod listener;
 pub(crate) mod member_watch;
+mod pacing;
 pub mod reply;
 pub(crate) mod streaming;
+pub(crate) mod websocket;
 
 pub use connection::{Handler, RequestBody};
 pub use handle::Connection;

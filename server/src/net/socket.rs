@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, IoSlice};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -73,6 +73,14 @@ impl Stream {
                 let peek = || Ok(recv(stream, &mut *buffer, RecvFlags::PEEK)?.0);
                 stream.async_io(Interest::READABLE, peek).await
             }
+        }
+    }
+
+    /// The remote address of a TCP connection.
+    pub(crate) fn remote(&self) -> io::Result<Option<SocketAddr>> {
+        match self {
+            Self::Tcp(stream) => stream.peer_addr().map(Some),
+            Self::Unix(_) => Ok(None),
         }
     }
 

@@ -1,14 +1,18 @@
 //! Dispatches requests to the member or proxy, and queues them while the server is starting.
 
+mod audit;
 mod routes;
 mod starting;
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode, header};
+use quorate_runtime::Node;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
 
@@ -20,9 +24,11 @@ use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, RequestBody};
 use crate::proxy::Proxy;
 use crate::state::App;
+use crate::telemetry::security::SecurityLog;
 use crate::tls::CommonName;
 use crate::v2::members;
-use crate::v3;
+use crate::{v3, version};
+use audit::PendingRecord;
 use routes::Enabled;
 use starting::Starting;
 
@@ -36,6 +42,7 @@ pub struct Router {
     backend: Arc<SetOnce<Opened>>,
     audience: Audience,
     starting: Option<Arc<Starting>>,
+    security_log: Arc<SecurityLog>,
 }
 
 /// Who answers.
@@ -77,15 +84,31 @@ impl Router {
             backend: Arc::new(SetOnce::new()),
             audience: Audience::Clients,
             starting: None,
+            security_log: Arc::default(),
         }
     }
 
     /// Like [`Router::new`], but also serves `/version` and `/metrics` before it is opened.
-    pub(crate) fn starting(options: &Options) -> Self {
-        Self {
+    /// Fails if the audit log cannot be opened.
+    pub(crate) fn starting(options: &Options) -> io::Result<Self> {
+        let audit_file = options.extended().audit_log_file.as_deref();
+        Ok(Self {
             starting: Some(Arc::new(Starting::new(options))),
+            security_log: Arc::new(SecurityLog::open(audit_file)?),
             ..Self::new()
+        })
+    }
+
+    /// Lets probes check a member that has loaded its state but does not serve clients yet.
+    pub(crate) fn set_starting_member(&self, node: Node) {
+        if let Some(starting) = &self.starting {
+            let _ = starting.node.set(node);
         }
+    }
+
+    /// Waits briefly until the audit log is written.
+    pub(crate) async fn flush_audit_log(&self) {
+        self.security_log.flush().await;
     }
 
     /// Another one to the same member, with metrics and probes alone.
@@ -131,7 +154,12 @@ impl Router {
             v2: extended.enable_v2,
             ui: extended.enable_ui,
         };
-        let v3 = Some(v3::start(Arc::clone(&app), options));
+        version::register_metrics(&app);
+        let log = Arc::clone(&self.security_log);
+        app.node
+            .metrics()
+            .register(|registry| log.register_metrics(registry));
+        let v3 = Some(v3::start(Arc::clone(&app), options, log));
         self.set(Opened::Member { app, enabled, v3 });
     }
 
@@ -145,9 +173,16 @@ impl Router {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
+        self.respond_to(request, None).await
+    }
+
+    async fn respond_to<B>(&self, request: Request<B>, client: Option<SocketAddr>) -> Reply
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
         let (head, mut body) = request.into_parts();
         let waits = head.headers.contains_key(header::EXPECT);
-        let reply = self.answer(Request::from_parts(head, &mut body)).await;
+        let reply = self.answer(head, &mut body, client).await;
         if !waits {
             pass_over(&mut body).await;
         }
@@ -156,7 +191,8 @@ impl Router {
 
     /// Waits until the router is opened, or returns the response to send instead.
     async fn wait_for_backend(&self, head: &Parts) -> Result<&Opened, Box<Reply>> {
-        if let Some(reply) = health::early(head) {
+        let node = self.starting.as_ref().and_then(|it| it.node.get());
+        if let Some(reply) = health::while_starting(node, head).await {
             return Err(reply.into());
         }
         let opened = self.backend.wait();
@@ -172,11 +208,10 @@ impl Router {
         Err(reply::signed(starting.respond(head, is_client).await).into())
     }
 
-    async fn answer<B>(&self, request: Request<B>) -> Reply
+    async fn answer<B>(&self, head: Parts, body: B, client: Option<SocketAddr>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        let (head, body) = request.into_parts();
         if let Some(status) = beyond(&head) {
             return reply::signed(reply::empty(status));
         }
@@ -207,7 +242,13 @@ impl Router {
             (Opened::Member { app, .. }, Audience::Peers(_)) => {
                 reply::signed(members::for_peers(app, &head).await)
             }
-            _ => backend.respond(Request::from_parts(head, body)).await,
+            (Opened::Member { app, enabled, .. }, Audience::Clients) => {
+                let record = PendingRecord::begin(&self.security_log, app, &head, client);
+                let reply = app.respond_with(&head, body, *enabled).await;
+                record.finish(&reply);
+                reply
+            }
+            (Opened::Proxy(proxy), _) => proxy.respond(Request::from_parts(head, body)).await,
         }
     }
 }
@@ -231,18 +272,6 @@ fn beyond(head: &Parts) -> Option<StatusCode> {
 fn not_yet() -> Reply {
     let text = "quorate: the member is starting, or waiting for the other initial members";
     reply::signed(Failure::busy(text).reply())
-}
-
-impl Opened {
-    async fn respond<B>(&self, request: Request<B>) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
-        match self {
-            Self::Member { app, enabled, .. } => app.respond_with(request, *enabled).await,
-            Self::Proxy(proxy) => proxy.respond(request).await,
-        }
-    }
 }
 
 impl Audience {
@@ -275,7 +304,7 @@ impl Handler for Router {
             }
         }
         // Both futures are boxed, because spawning an HTTP/2 stream copies this one several times.
-        Box::pin(self.respond(Request::from_parts(head, body))).await
+        Box::pin(self.respond_to(Request::from_parts(head, body), connection.client())).await
     }
 
     /// A client that disconnects while it waits for a v3 lock must leave the queue.

@@ -6,7 +6,7 @@ use http::{Method, Request, StatusCode, Version, header};
 
 use crate::admin::{backup, debug, health, metrics, status};
 use crate::http::body::Body;
-use crate::http::reply::{self, Reply};
+use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::telemetry::timing::RequestTimer;
 use crate::v2::{auth, keys, members, path, stats, token};
@@ -29,19 +29,19 @@ impl App {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        self.respond_with(request, Enabled::ALL).await
+        let (head, body) = request.into_parts();
+        self.respond_with(&head, body, Enabled::ALL).await
     }
 
-    pub(super) async fn respond_with<B>(&self, request: Request<B>, enabled: Enabled) -> Reply
+    pub(super) async fn respond_with<B>(&self, head: &Parts, body: B, enabled: Enabled) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        let (head, body) = request.into_parts();
-        let reply = match self.gatekeeper.refuse(&head) {
+        let reply = match self.gatekeeper.refuse(head) {
             Some(refusal) => refusal,
             None => {
-                let mut reply = self.serve(&head, body, enabled).await;
-                self.gatekeeper.allow(&head, reply.headers_mut());
+                let mut reply = self.serve(head, body, enabled).await;
+                self.gatekeeper.allow(head, reply.headers_mut());
                 reply
             }
         };
@@ -95,6 +95,13 @@ impl App {
             return keys::serve(self, head, key, body, progress).await;
         }
         if let Some(rest) = below(&path, b"/v2/members").or(below(&path, b"/admin/members")) {
+            // The v2 API lists the members to anyone. Without it, v3's rule applies.
+            if !enabled.v2
+                && head.method == Method::GET
+                && let Err(denied) = self.authorizer().admit_identified(head).await
+            {
+                return Failure::from(denied).reply();
+            }
             return members::serve(self, head, rest, body).await;
         }
         if let Some(rest) = below(&path, b"/v2/auth") {
@@ -141,7 +148,7 @@ impl App {
         } else if let Some(which) = below(path, b"/readyz") {
             health::ready(self, head, which).await
         } else {
-            health::health(self, &head.method).await
+            health::health_with_query(self, head).await
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Serves `/version` and `/metrics` while a member starts or waits for the other initial members.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::request::Parts;
@@ -8,7 +8,7 @@ use http::{HeaderValue, StatusCode};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use quorate_core::membership::ClusterFormat;
-use quorate_runtime::{CONTENT_TYPE, encode_metrics};
+use quorate_runtime::{CONTENT_TYPE, Node, encode_metrics};
 use tokio::time::Instant;
 
 use crate::config::Options;
@@ -25,6 +25,8 @@ const ORDINARY_START: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Starting {
     pub(super) responds_from: Instant,
+    /// The member, once it has loaded its state.
+    pub(super) node: OnceLock<Node>,
     offers_v3: bool,
     access: AccessPolicy,
     registry: Registry,
@@ -42,6 +44,7 @@ impl Starting {
             responds_from: Instant::now() + ORDINARY_START,
             access: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
             offers_v3: options.extended().cluster_format >= ClusterFormat::V3,
+            node: OnceLock::new(),
             registry,
             process: Arc::new(process),
         }

@@ -1,9 +1,11 @@
 //! Logging, and the metrics that the server adds to those of the member.
 
+mod audit_file;
 pub(crate) mod certificates;
 pub mod counters;
 pub mod logging;
 pub mod process;
+pub(crate) mod security;
 pub mod systemd;
 pub mod timing;
 

@@ -51,7 +51,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const H2: &[u8] = b"h2";
 
 /// The subject common name of the certificate that a client has shown: an extension of each of its
-/// requests, where `--client-cert-auth` makes it the client's user.
+/// requests, where `--client-cert-auth` makes it the client's user. It is empty if the
+/// certificate has none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommonName(pub Arc<str>);
 
@@ -190,7 +191,7 @@ impl Tls {
         let cert = chain
             .first()
             .filter(|_| self.files.source().tls.client_cert_auth)?;
-        Some(CommonName(common_name(cert)?.into()))
+        Some(CommonName(common_name(cert).unwrap_or_default().into()))
     }
 
     fn tell(&self, client: IpAddr, refusal: &Refusal) {

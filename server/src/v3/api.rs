@@ -14,6 +14,7 @@ use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
 use crate::http::body_reader::BodyReader;
 use crate::http::budget::BufferBudget;
 use crate::state::App;
+use crate::telemetry::security::SecurityLog;
 
 /// How far etcd's transport limit lies above `--max-request-bytes`.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
@@ -38,6 +39,7 @@ pub(crate) struct Api {
     pub(super) bodies: BodyReader,
     pub(super) budget: Arc<BufferBudget>,
     pub(super) metrics: Metrics,
+    pub(super) security_log: Arc<SecurityLog>,
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     pub(super) availability: watch::Sender<Availability>,
     workers: Arc<Semaphore>,
@@ -54,7 +56,12 @@ pub(super) enum Availability {
 }
 
 impl Api {
-    pub(super) fn new(app: Arc<App>, options: &Options, metrics: Metrics) -> Self {
+    pub(super) fn new(
+        app: Arc<App>,
+        options: &Options,
+        metrics: Metrics,
+        security_log: Arc<SecurityLog>,
+    ) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let message_bytes_max = options.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
         Self {
@@ -66,6 +73,7 @@ impl Api {
             bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
             budget: BufferBudget::new(BUFFER_BYTES_MAX),
             metrics,
+            security_log,
             leader: app.node.leader_changes(),
             availability: watch::Sender::new(Availability::Serving),
             workers: Arc::new(Semaphore::new((cores / 2).clamp(2, 4))),

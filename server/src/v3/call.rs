@@ -1,6 +1,6 @@
 //! The context of one call, and the encoding of its responses.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::api::Api;
 use super::{error, grpc, json};
-use crate::auth::caller::{Admission, Caller};
+use crate::auth::caller::{Admission, AuthError, Caller};
 use crate::http::Connection;
 use crate::http::budget::Charge;
 use crate::proto as pb;
@@ -34,12 +34,16 @@ pub(super) struct Call {
     pub(super) caller: Caller,
     pub(super) connection: Connection,
     pub(super) format: Format,
+    /// The position in the method table.
+    pub(super) method: usize,
+    /// For the audit log: the revision of a KV call, and the branch that a transaction took.
+    pub(super) kv_result: OnceLock<(i64, Option<bool>)>,
 }
 
 /// The wire format of a call.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Format {
-    Grpc,
+    Grpc(grpc::Encoding),
     Json(&'static MethodDescriptor),
 }
 
@@ -79,6 +83,11 @@ impl Call {
     pub(super) async fn authorize_root_with_quorum(&self) -> Result<Admission, Status> {
         self.node().catch_up().await.map_err(error::from_request)?;
         Ok(self.caller.check(self.node(), |user| user.is_root())?)
+    }
+
+    /// Counts a further request on this stream as a use of its token, unless that has expired.
+    pub(super) fn renew_token(&self) -> Result<(), AuthError> {
+        self.caller.renew(self.node(), &self.app().passwords)
     }
 
     /// Whether the client prefers an error to waiting for a leader.
@@ -122,9 +131,12 @@ impl Format {
     pub(super) fn encode(self, message: &impl Message) -> Result<Encoded, Status> {
         let mut bytes = grpc::begin_message(message.encoded_len())?;
         message.encode_raw(&mut bytes);
-        if let Self::Json(method) = self {
-            bytes = json::encode_response(method, Bytes::from(bytes).slice(grpc::PREFIX_BYTES..))?;
-        }
+        let bytes = match self {
+            Self::Grpc(encoding) => encoding.compress(bytes),
+            Self::Json(method) => {
+                json::encode_response(method, Bytes::from(bytes).slice(grpc::PREFIX_BYTES..))?
+            }
+        };
         Ok(Encoded {
             bytes,
             charge: None,

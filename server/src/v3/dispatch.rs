@@ -1,14 +1,15 @@
 //! Routes a gRPC or gateway request to its handler, and applies the checks common to all methods.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
 use super::api::Api;
+use super::audit::PendingRecord;
 use super::call::{Call, Encoded, Format, Messages};
 use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method};
 use super::metrics::{MethodMetrics, Metrics};
@@ -17,19 +18,20 @@ use crate::auth::caller::Caller;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
 use crate::http::reply::{self, Reply};
-use crate::http::{Connection, RequestBody};
+use crate::http::{Connection, RequestBody, websocket};
 use crate::state::App;
+use crate::telemetry::security::SecurityLog;
 use crate::telemetry::timing::Times;
 use crate::version::is_v3_active;
 
 /// Creates the v3 API of a member and starts its background work.
-pub(crate) fn start(app: Arc<App>, options: &Options) -> Arc<Api> {
+pub(crate) fn start(app: Arc<App>, options: &Options, security_log: Arc<SecurityLog>) -> Arc<Api> {
     let methods = METHODS.iter().map(Method::labels);
     let metrics = app
         .node
         .metrics()
         .register(|registry| Metrics::new(registry, methods));
-    let api = Arc::new(Api::new(app, options, metrics));
+    let api = Arc::new(Api::new(app, options, metrics, security_log));
     tokio::spawn(tasks::run(Arc::clone(&api), options.extended().enable_v2));
     api
 }
@@ -50,13 +52,15 @@ pub(crate) async fn respond(
     mut body: impl RequestBody,
     connection: &Connection,
 ) -> Reply {
-    let new_call = |head: Parts, format| {
+    let new_call = |head: Parts, format, method| {
         Arc::new(Call {
             api: Arc::clone(api),
-            caller: Caller::new(&head),
+            caller: Caller::new(&head, &api.app.node, &api.app.passwords),
             head,
             connection: connection.clone(),
             format,
+            method,
+            kv_result: OnceLock::new(),
         })
     };
     // `--cors` and `--host-whitelist` restrict web pages, which cannot send gRPC without TLS and a
@@ -64,22 +68,30 @@ pub(crate) async fn respond(
     if grpc::is_grpc(&head) {
         connection.keep_open();
         let path = head.uri.path();
-        return match METHODS.iter().position(|method| method.path == path) {
-            Some(method) => serve(new_call(head, Format::Grpc), method, body).await,
-            None => grpc::refusal(Status::unimplemented(format!("unknown method {path:.200}"))),
+        let Some(method) = METHODS.iter().position(|method| method.path == path) else {
+            return grpc::refusal(Status::unimplemented(format!("unknown method {path:.200}")));
         };
+        let encoding = grpc::Encoding::of(&head.headers);
+        let (mut reply, gzip_header) = match encoding {
+            Ok(encoding) => (
+                serve(new_call(head, Format::Grpc(encoding), method), body).await,
+                (encoding == grpc::Encoding::Gzip).then_some("grpc-encoding"),
+            ),
+            Err(status) => (grpc::refusal(status), Some("grpc-accept-encoding")),
+        };
+        if let Some(name) = gzip_header {
+            let gzip = HeaderValue::from_static("gzip");
+            reply.headers_mut().insert(name, gzip);
+        }
+        return reply;
     }
     let mut cors = HeaderMap::new();
     api.app.gatekeeper.allow(&head, &mut cors);
     let mut reply = match route_gateway(api, &head) {
         Ok(method) => {
             json::adopt_metadata(&mut head.headers);
-            serve(
-                new_call(head, Format::Json(&METHOD_DESCRIPTORS[method])),
-                method,
-                body,
-            )
-            .await
+            let format = Format::Json(&METHOD_DESCRIPTORS[method]);
+            serve(new_call(head, format, method), body).await
         }
         Err(reply) => {
             pass_over(&mut body).await;
@@ -103,6 +115,13 @@ fn route_gateway(api: &Api, head: &Parts) -> Result<usize, Box<Reply>> {
     match (method.filter(|_| api.options.enable_gateway), &head.method) {
         (_, &http::Method::OPTIONS) => Err(reply::empty(StatusCode::OK).into()),
         (Some(method), &http::Method::POST) => Ok(method),
+        (Some(method), _) if websocket::is_requested(&head.method, head.version, &head.headers) => {
+            let messages = match METHODS[method].handler {
+                Handler::BidiStream(_) => websocket::Messages::Many,
+                Handler::Unary(_) | Handler::ServerStream(_) => websocket::Messages::One,
+            };
+            Err(websocket::accept(head, messages).into())
+        }
         (Some(_), _) => Err(reply::not_allowed("POST").into()),
         (None, _) => Err(reply::not_found().into()),
     }
@@ -114,12 +133,13 @@ enum Output {
 }
 
 /// Runs a call under its deadline, and records its outcome.
-async fn serve(call: Arc<Call>, method: usize, body: impl RequestBody) -> Reply {
-    let mut metrics = call.api.metrics.begin(method);
-    let method = &METHODS[method];
+async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
+    let mut metrics = call.api.metrics.begin(call.method, &call.head.headers);
+    let method = &METHODS[call.method];
+    let mut record = PendingRecord::begin(&call);
     let mut deadline = None;
     let output = {
-        let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method));
+        let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method, &mut record));
         match grpc::timeout(&call.head.headers) {
             Ok(None) => invocation.await,
             Ok(Some(timeout)) => {
@@ -131,6 +151,7 @@ async fn serve(call: Arc<Call>, method: usize, body: impl RequestBody) -> Reply 
             Err(status) => Err(status),
         }
     };
+    record.finish(output.as_ref().err());
     let (status, reply) = match output {
         Ok(Output::Stream(messages)) => {
             return Box::pin(response::streaming(call, messages, deadline, metrics)).await;
@@ -164,29 +185,33 @@ async fn invoke(
     method: &Method,
     mut body: impl RequestBody,
     metrics: &Arc<MethodMetrics>,
+    record: &mut PendingRecord,
 ) -> Result<Output, Status> {
     match method.handler {
         Handler::Unary(handler) => {
             let request = requests::read_one(call, &mut body).await?;
             metrics.received(request.len());
+            record.request = Some(request.clone());
             check_available(call, method).await?;
             handler(call, request).await.map(Output::Unary)
         }
         Handler::ServerStream(handler) => {
             let request = requests::read_one(call, &mut body).await?;
             metrics.received(request.len());
+            record.request = Some(request.clone());
             check_available(call, method).await?;
             handler(Arc::clone(call), request).await.map(Output::Stream)
         }
         Handler::BidiStream(handler) => {
             check_available(call, method).await?;
             let metrics = Arc::clone(metrics);
-            let requests = requests::read_stream(call, body)
+            let stream = requests::RequestStream::new(call, body);
+            let requests = stream
+                .messages()
                 .inspect_ok(move |request| metrics.received(request.len()))
                 .boxed();
-            handler(Arc::clone(call), requests)
-                .await
-                .map(Output::Stream)
+            let responses = handler(Arc::clone(call), requests).await?;
+            Ok(Output::Stream(stream.read_ahead_of(responses)))
         }
     }
 }

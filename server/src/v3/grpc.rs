@@ -1,20 +1,20 @@
-//! The gRPC wire format. tonic decodes request streams and encodes statuses.
+//! The gRPC wire format: framing, compression, deadlines and statuses.
 //!
-//! Unary requests and all responses bypass tonic's codec, whose buffers would copy each message
-//! and lie outside the server's memory limits.
+//! Messages bypass tonic's codec, whose buffers would copy each message and lie outside the
+//! server's memory limits.
 
+use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
-use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use flate2::Compression;
+use flate2::bufread::MultiGzDecoder;
+use flate2::write::GzEncoder;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Version};
 use http_body::Frame;
-use http_body_util::StreamBody;
-use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
-use tonic::{Code, Status, Streaming};
+use tonic::Status;
 
 use super::error;
 use crate::http::body::Body;
@@ -22,6 +22,9 @@ use crate::http::reply::Reply;
 
 /// A message is preceded by a compression flag and a 32-bit length.
 pub(super) const PREFIX_BYTES: usize = 5;
+
+/// Smaller responses are sent uncompressed, which gRPC allows for each message.
+const COMPRESSED_BYTES_MIN: usize = 1024;
 
 /// Whether a request is a gRPC call.
 pub(crate) fn is_grpc(head: &Parts) -> bool {
@@ -55,48 +58,105 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
         .transpose()
 }
 
+/// The compression of a call. As with Go's server, responses use the encoding of the request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Encoding {
+    Identity,
+    Gzip,
+}
+
+/// A request message as it was sent.
+pub(super) enum Payload {
+    Plain(Bytes),
+    Gzip(Bytes),
+}
+
+impl Encoding {
+    pub(super) fn of(headers: &HeaderMap) -> Result<Self, Status> {
+        match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
+            None | Some(b"identity") => Ok(Self::Identity),
+            Some(b"gzip") => Ok(Self::Gzip),
+            Some(other) => Err(Status::unimplemented(format!(
+                "grpc: Decompressor is not installed for grpc-encoding \"{:.64}\"",
+                other.escape_ascii().to_string()
+            ))),
+        }
+    }
+
+    /// Compresses a prefixed response message, unless that would gain little.
+    pub(super) fn compress(self, plain: Vec<u8>) -> Vec<u8> {
+        if self == Self::Identity || plain.len() < COMPRESSED_BYTES_MIN {
+            return plain;
+        }
+        let mut encoder = GzEncoder::new(vec![1, 0, 0, 0, 0], Compression::fast());
+        let written = encoder.write_all(&plain[PREFIX_BYTES..]);
+        match written.and_then(|()| encoder.finish()) {
+            Ok(mut compressed) if compressed.len() < plain.len() => {
+                let length = (compressed.len() - PREFIX_BYTES) as u64;
+                (&mut compressed[1..PREFIX_BYTES]).put_uint(length, 4);
+                compressed
+            }
+            _ => plain,
+        }
+    }
+
+    fn payload(self, flag: u8, bytes: Bytes) -> Result<Payload, Status> {
+        match (flag, self) {
+            (0, _) => Ok(Payload::Plain(bytes)),
+            (1, Self::Gzip) => Ok(Payload::Gzip(bytes)),
+            (1, Self::Identity) => Err(Status::internal(
+                "grpc: compressed flag set with identity or empty encoding",
+            )),
+            _ => Err(Status::internal(format!(
+                "grpc: received unexpected payload format {flag}"
+            ))),
+        }
+    }
+}
+
+/// Decompresses a message, and stops as soon as it exceeds `bytes_max`.
+pub(super) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
+    let mut message = Vec::new();
+    let mut decoder = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1);
+    match decoder.read_to_end(&mut message) {
+        Ok(length) if length > bytes_max => Err(error::oversized(None, bytes_max)),
+        Ok(_) => Ok(message),
+        Err(error) => Err(Status::internal(format!(
+            "grpc: failed to decompress the received message: {error}"
+        ))),
+    }
+}
+
 /// Extracts the message from the body of a unary call.
-pub(super) fn single_message(mut body: Bytes) -> Result<Bytes, Status> {
+pub(super) fn single_message(mut body: Bytes, encoding: Encoding) -> Result<Payload, Status> {
     match (body.try_get_u8(), body.try_get_u32()) {
-        (Ok(0), Ok(length)) if length as usize == body.len() => Ok(body),
-        (Ok(1), _) => Err(Status::unimplemented("grpc: compression is not supported")),
+        (Ok(flag), Ok(length)) if length as usize == body.len() => encoding.payload(flag, body),
         _ => Err(Status::internal(
             "grpc: expected exactly one request message",
         )),
     }
 }
 
-/// Splits the body of a streaming call into messages.
-pub(super) fn split(
-    chunks: BoxStream<'static, Result<Bytes, Status>>,
+/// Removes the first message of a stream from `buffer`, if it is complete.
+pub(super) fn take_message(
+    buffer: &mut BytesMut,
+    encoding: Encoding,
     bytes_max: usize,
-) -> BoxStream<'static, Result<Bytes, Status>> {
-    let body = StreamBody::new(chunks.map_ok(Frame::data));
-    Streaming::new_request(RawDecoder, body, None, Some(bytes_max))
-        .map_err(move |status| {
-            if status.code() == Code::OutOfRange {
-                error::oversized(None, bytes_max)
-            } else {
-                status
-            }
-        })
-        .boxed()
-}
-
-struct RawDecoder;
-
-impl Decoder for RawDecoder {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+) -> Result<Option<Payload>, Status> {
+    let mut rest = &buffer[..];
+    let (Ok(flag), Ok(length)) = (rest.try_get_u8(), rest.try_get_u32()) else {
+        return Ok(None);
+    };
+    let length = length as usize;
+    if length > bytes_max {
+        return Err(error::oversized(None, bytes_max));
     }
-
-    /// Most streams are idle watches, which should not hold the default 8 KiB.
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(128, 128)
-    }
+    // A copy, so that a message does not keep the whole buffer alive.
+    let Some(message) = rest.get(..length).map(Bytes::copy_from_slice) else {
+        return Ok(None);
+    };
+    buffer.advance(PREFIX_BYTES + length);
+    encoding.payload(flag, message).map(Some)
 }
 
 /// A buffer with the prefix of a message, and capacity for the rest.

@@ -28,12 +28,12 @@ pub(super) fn adopt_metadata(headers: &mut HeaderMap) {
     }
 }
 
-/// Transcodes the body of a unary call. An empty body is an empty message.
+/// Transcodes the body of a unary call. An empty body is an empty message. As in etcd, text after
+/// the message is ignored.
 pub(super) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
-    if body.trim_ascii().is_empty() {
-        return Ok(Bytes::new());
-    }
-    transcode(method, serde_json::from_slice(body).map_err(malformed)?)
+    let first = Deserializer::from_slice(body).into_iter().next();
+    let value = first.transpose().map_err(malformed)?;
+    transcode(method, value.unwrap_or_default())
 }
 
 /// Removes the first message of a stream from `buffer`, if it is complete, and transcodes it.
@@ -62,8 +62,8 @@ fn transcode(method: &MethodDescriptor, mut value: Value) -> Result<Bytes, Statu
     Ok(message.encode_to_vec().into())
 }
 
-/// Removes nulls and unknown fields. The library's lenient mode would also drop a misspelled enum
-/// value, and so turn a comparison into `EQUAL`.
+/// Removes nulls, unknown fields and line breaks in base64. The library's lenient mode would also
+/// drop a misspelled enum value, and so turn a comparison into `EQUAL`.
 fn remove_ignored(message: &MessageDescriptor, value: &mut Value) {
     if let Value::Array(items) = value {
         for item in items {
@@ -77,6 +77,10 @@ fn remove_ignored(message: &MessageDescriptor, value: &mut Value) {
             let kind = field.map(|field| field.kind());
             if let Some(Kind::Message(inner)) = &kind {
                 remove_ignored(inner, value);
+            } else if let (Some(Kind::Bytes), Value::String(base64)) = (&kind, &mut *value)
+                && memchr::memchr2(b'\r', b'\n', base64.as_bytes()).is_some()
+            {
+                base64.retain(|character| !matches!(character, '\r' | '\n'));
             }
             kind.is_some() && !value.is_null()
         });

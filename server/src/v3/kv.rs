@@ -30,6 +30,11 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         return Err(error::unexpected_reply());
     };
     count(&call.api.metrics, &result);
+    let branch = match result {
+        OpResult::Txn { succeeded, .. } => Some(succeeded),
+        OpResult::Range { .. } | OpResult::Put { .. } | OpResult::Delete { .. } => None,
+    };
+    let _ = call.kv_result.set((response.header.revision, branch));
     let is_small = spare_bytes(INLINE_BYTES_MAX, &result).is_some();
     let (header, format) = (call.header(response.header), call.format);
     let encode = move || match convert::result(result, header) {

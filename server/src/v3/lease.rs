@@ -51,7 +51,10 @@ pub(super) fn keep_alive(
 ) -> Messages<Encoded> {
     let renewals = requests.map(move |request| {
         let call = Arc::clone(&call);
-        async move { renew(&call, request?.id).await }
+        async move {
+            call.renew_token()?;
+            renew(&call, request?.id).await
+        }
     });
     renewals.buffered(KEEPALIVES_MAX).boxed()
 }

@@ -7,7 +7,6 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use quorate_core::store::v3::{Reply, Request};
 use quorate_core::{NodeId, RequestError};
-use quorate_runtime::{Diagnostics, Node};
 use tonic::{Code, Status};
 use tracing::warn;
 
@@ -19,6 +18,7 @@ use crate::backup_stream;
 use crate::config::ETCD_VERSION;
 use crate::proto as pb;
 use crate::proto::alarm_request::AlarmAction;
+use crate::state::is_out_of_space;
 
 pub(super) async fn status(
     call: &Call,
@@ -59,9 +59,11 @@ pub(super) async fn alarm(
     let node = call.node();
     let action =
         AlarmAction::try_from(request.action).map_err(|_| invalid("unknown alarm action"))?;
-    call.caller
-        .authorize(node, |_| action == AlarmAction::Get)
-        .await?;
+    if action == AlarmAction::Get {
+        call.caller.identify(node).await?;
+    } else {
+        call.caller.authorize_root(node).await?;
+    }
     let diagnostics = node.diagnostics().await.map_err(from_request)?;
     let own = pb::AlarmMember {
         member_id: node.id().0,
@@ -87,10 +89,6 @@ pub(super) async fn alarm(
         header: call.local_header(),
         alarms: Vec::from_iter(is_listed.then_some(own)),
     })
-}
-
-fn is_out_of_space(node: &Node, diagnostics: &Diagnostics) -> bool {
-    diagnostics.disk.is_full || diagnostics.is_quorum_full || node.is_quota_exceeded()
 }
 
 /// Does nothing, because the tables reclaim space in the background.

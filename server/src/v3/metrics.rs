@@ -1,8 +1,9 @@
 //! Metrics of the v3 API under etcd's names. Gateway calls count as gRPC calls.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use http::HeaderMap;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -14,11 +15,20 @@ use super::error::code_name;
 
 type Labels = Vec<(&'static str, String)>;
 
+/// The values of the label `client_api_version`. Clients choose it, so others count as `unknown`.
+const API_VERSIONS: [&str; 9] = [
+    "unknown", "3.0", "3.1", "3.2", "3.3", "3.4", "3.5", "3.6", "3.7",
+];
+
+/// A range that takes longer counts as slow. etcd repeats its read index request after this time.
+const SLOW_READ: Duration = Duration::from_millis(500);
+
 /// The metrics of all services.
 #[derive(Debug)]
 pub(super) struct Metrics {
     /// In the order of the method table.
     methods: Vec<Arc<MethodMetrics>>,
+    client_requests: Family<[(&'static str, &'static str); 2], Counter>,
     pub(super) ranges: Counter,
     pub(super) puts: Counter,
     pub(super) deletes: Counter,
@@ -32,6 +42,9 @@ pub(super) struct Metrics {
 #[derive(Debug)]
 pub(super) struct MethodMetrics {
     labels: Labels,
+    is_unary: bool,
+    /// Only for Range.
+    slow_reads: Option<Counter>,
     started: Counter,
     succeeded: Counter,
     handled: Family<Labels, Counter>,
@@ -94,6 +107,11 @@ impl Metrics {
             "Duration of v3 calls",
             durations.clone(),
         );
+        let help = "v3 ranges that took longer than 500 ms, including the wait for the leader";
+        let slow_reads: Counter = register(registry, "etcd_server_slow_read_indexes", help);
+        let ranges: Counter = register(registry, "etcd_mvcc_range", "v3 ranges served");
+        let help = "The same as etcd_mvcc_range_total";
+        registry.register("etcd_debugging_mvcc_range", help, ranges.clone());
         let methods = methods.map(|[service, method, kind]| {
             let labels = vec![
                 ("grpc_method", method.to_owned()),
@@ -101,6 +119,8 @@ impl Metrics {
                 ("grpc_type", kind.to_owned()),
             ];
             Arc::new(MethodMetrics {
+                is_unary: kind == "unary",
+                slow_reads: (method == "Range").then(|| slow_reads.clone()),
                 started: started.get_or_create_owned(&labels),
                 succeeded: handled.get_or_create_owned(&with_code(&labels, Code::Ok)),
                 handled: handled.clone(),
@@ -115,7 +135,12 @@ impl Metrics {
         });
         Self {
             methods: methods.collect(),
-            ranges: register(registry, "etcd_mvcc_range", "v3 ranges served"),
+            client_requests: register(
+                registry,
+                "etcd_server_client_requests",
+                "v3 calls, by type and the client's API version",
+            ),
+            ranges,
             puts: register(registry, "etcd_mvcc_put", "v3 puts served"),
             deletes: register(registry, "etcd_mvcc_delete", "v3 deletes served"),
             txns: register(registry, "etcd_mvcc_txn", "v3 transactions served"),
@@ -134,9 +159,16 @@ impl Metrics {
     }
 
     /// Counts the start of a call to the method at this position of the table.
-    pub(super) fn begin(&self, method: usize) -> CallMetrics {
+    pub(super) fn begin(&self, method: usize, headers: &HeaderMap) -> CallMetrics {
         let method = Arc::clone(&self.methods[method]);
         method.started.inc();
+        let sent = headers.get("client-api-version");
+        let version = sent.and_then(|sent| API_VERSIONS.into_iter().find(|&known| sent == known));
+        let labels = [
+            ("client_api_version", version.unwrap_or(API_VERSIONS[0])),
+            ("type", if method.is_unary { "unary" } else { "stream" }),
+        ];
+        self.client_requests.get_or_create(&labels).inc();
         CallMetrics {
             method,
             started: Instant::now(),
@@ -168,10 +200,14 @@ impl Drop for CallMetrics {
                 .get_or_create(&with_code(&method.labels, self.code))
                 .inc();
         }
+        let elapsed = self.started.elapsed();
+        if let Some(slow_reads) = method.slow_reads.as_ref().filter(|_| elapsed > SLOW_READ) {
+            slow_reads.inc();
+        }
         let create = || method.durations.get_or_create_owned(&method.labels);
         method
             .duration
             .get_or_init(create)
-            .observe(self.started.elapsed().as_secs_f64());
+            .observe(elapsed.as_secs_f64());
     }
 }

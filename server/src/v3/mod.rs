@@ -6,6 +6,7 @@
 //! This module is public only for the fuzz targets. It is not a stable API.
 
 mod api;
+mod audit;
 mod auth;
 mod call;
 mod cluster;

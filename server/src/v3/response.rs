@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use super::api::Availability;
 use super::call::{Call, Encoded, Format, Messages};
 use super::metrics::CallMetrics;
-use super::{error, grpc, json};
+use super::{audit, error, grpc, json};
 use crate::http::body::{Aborted, Body};
 use crate::http::reply::{self, Reply};
 
@@ -30,7 +30,7 @@ const BATCH_BYTES_MAX: usize = 16 << 10;
 /// The response to a call that failed before its first message.
 pub(super) fn failure(format: Format, status: Status) -> Reply {
     match format {
-        Format::Grpc => grpc::refusal(status),
+        Format::Grpc(_) => grpc::refusal(status),
         Format::Json(method) if method.is_server_streaming() => {
             reply::json(json::http_status(&status), json::stream_error(&status))
         }
@@ -45,7 +45,7 @@ pub(super) fn unary(call: &Call, message: Encoded) -> Reply {
         message.into_charged(call)
     };
     match call.format {
-        Format::Grpc => {
+        Format::Grpc(_) => {
             let frames = [Ok(Frame::data(bytes)), Ok(grpc::trailers(None))];
             grpc::reply(Body::streamed(StreamBody::new(stream::iter(frames))))
         }
@@ -69,7 +69,7 @@ pub(super) async fn streaming(
         metrics,
     };
     let reply = match format {
-        Format::Grpc => grpc::reply(Body::Empty),
+        Format::Grpc(_) => grpc::reply(Body::Empty),
         // JSON clients expect an early error in the HTTP status.
         Format::Json(_) => match std::future::poll_fn(|context| stream.poll_message(context)).await
         {
@@ -133,7 +133,10 @@ impl ResponseStream {
         let item = ready!(self.messages.poll_next_unpin(context));
         match &item {
             Some(Ok(message)) => self.metrics.method.sent(message.bytes.len()),
-            Some(Err(status)) => self.metrics.code = status.code(),
+            Some(Err(status)) => {
+                self.metrics.code = status.code();
+                audit::record_stream_error(&self.call, status, None);
+            }
             None => self.metrics.code = Code::Ok,
         }
         Poll::Ready(item)
@@ -174,7 +177,7 @@ impl http_body::Body for StreamingBody {
         let error = match ready!(stream.poll_message(context)) {
             Some(Ok(mut message)) => {
                 // JSON clients expect exactly one message per HTTP chunk.
-                if matches!(format, Format::Grpc) {
+                if matches!(format, Format::Grpc(_)) {
                     stream.fill(&mut message.bytes, context);
                 }
                 return Poll::Ready(Some(Ok(Frame::data(message.into_charged(&stream.call)))));
@@ -183,7 +186,7 @@ impl http_body::Body for StreamingBody {
         };
         self.0 = None;
         Poll::Ready(match format {
-            Format::Grpc => Some(Ok(grpc::trailers(error.as_ref()))),
+            Format::Grpc(_) => Some(Ok(grpc::trailers(error.as_ref()))),
             Format::Json(_) => error.map(|status| Ok(Frame::data(json::stream_error(&status)))),
         })
     }

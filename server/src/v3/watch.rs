@@ -15,7 +15,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tonic::Status;
 
 use super::call::{Call, Encoded, INLINE_BYTES_MAX, Messages};
-use super::{convert, error};
+use super::{audit, convert, error};
 use crate::proto::watch_request::RequestUnion;
 use crate::proto::{self as pb, WatchResponse};
 
@@ -129,11 +129,15 @@ impl Session {
     async fn create(&mut self, request: &pb::WatchCreateRequest) -> Result<Option<String>, Status> {
         let watch = convert::watch(request);
         let keys = watch.keys.clone();
-        let admission = self
-            .call
-            .caller
-            .authorize(self.call.node(), |user| user.can_read(&keys.key, &keys.end));
+        let admission = async {
+            self.call.renew_token()?;
+            let (caller, node) = (&self.call.caller, self.call.node());
+            caller
+                .authorize(node, |user| user.can_read(&keys.key, &keys.end))
+                .await
+        };
         if let Err(error) = admission.await {
+            audit::record_stream_error(&self.call, &error.into(), Some(&keys.key));
             return Ok(Some(cancel_reason(error)));
         }
         if keys.is_empty() {

@@ -162,7 +162,7 @@ async fn accept(
                 return;
             };
             drop(handshake);
-            let session = Arc::new(Session::over_quic(&service, name));
+            let session = Arc::new(Session::over_quic(&service, name, quic.remote_address()));
             tokio::select! {
                 served = connection(quic, &session, service.stop) => {
                     if let Err(error) = served {

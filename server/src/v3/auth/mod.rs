@@ -15,6 +15,8 @@ use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX, token};
 use crate::proto as pb;
 
+const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password";
+
 const NO_PASSWORD_USER: &str =
     "auth: authentication failed, password was given for no password user";
 
@@ -82,9 +84,7 @@ pub(super) async fn authenticate(
             .passwords
             .is_right(&request.name, request.password.as_bytes(), hash);
         if !check.await.map_err(from_password)? || hash.is_none() {
-            return Err(invalid(
-                "authentication failed, invalid user ID or password",
-            ));
+            return Err(invalid(WRONG_PASSWORD));
         }
         if let Some(token) = token::issue(&auth, &request.name, call.api.options.token_ttl) {
             return Ok(pb::AuthenticateResponse {
@@ -99,6 +99,12 @@ pub(super) async fn authenticate(
             .map_err(super::error::from_v3)?;
         propose(call, &auth, vec![token::new_secret()]).await?;
     }
+}
+
+/// Whether an error of [`authenticate`] refuses the credentials.
+pub(super) fn is_failed_login(status: &Status) -> bool {
+    status.message() == NO_PASSWORD_USER
+        || status.message().strip_prefix("etcdserver: ") == Some(WRONG_PASSWORD)
 }
 
 /// Admits root, and other users if `is_own` says that they are reading about themselves.

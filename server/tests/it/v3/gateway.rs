@@ -36,6 +36,16 @@ async fn input_is_lenient_and_output_is_etcds() {
 }
 
 #[tokio::test]
+async fn line_breaks_in_base64_are_skipped() {
+    let server = Served::start(&[]).await;
+    let put = json!({"key": "YQ==\n", "value": "aGVs\r\nbG8=\r\n"});
+    let request = json!({"success": [{"request_put": put}]});
+    assert_eq!(post(server.address, "kv/txn", &[], request).await.0, 200);
+    let stored = get(&connect(server.address), "a").await.unwrap();
+    assert_eq!(stored.value, "hello");
+}
+
+#[tokio::test]
 async fn routes_and_errors() {
     let server = Served::start(&[]).await;
     let misspelled = r#"{"compare":[{"key":"YQ==","result":"GRATER"}]}"#;
@@ -51,6 +61,7 @@ async fn routes_and_errors() {
             400,
             r#""error":"etcdserver: key is not provided""#,
         ),
+        ("POST", "/v3/kv/range", r#"{"key":"YQ=="}}"#, 200, "header"),
         ("POST", "/v3/kv/put", "{", 400, r#""code":3"#),
         ("POST", "/v3/kv/put", r#"{"key":"!"}"#, 400, "base64"),
         ("POST", "/v3/kv/txn", misspelled, 400, "GRATER"),

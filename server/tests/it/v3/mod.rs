@@ -3,15 +3,21 @@
 mod admin;
 mod auth;
 mod codegen;
+mod compression;
 mod flags;
 mod gateway;
 mod kv;
 mod locks;
+mod logins;
 mod mixed;
+mod monitoring;
+mod pauses;
 mod permissions;
+mod security_log;
 mod session;
 mod transport;
 mod watch;
+mod websocket;
 
 use std::net::SocketAddr;
 

@@ -24,7 +24,7 @@ func normalize(responses [2]object) {
 				header[field] = "set"
 			}
 		}
-		// Leases, and the keys of a lease, have no specified order.
+		// The order of leases depends on timing, and their keys have no specified order.
 		for _, field := range []string{"leases", "keys"} {
 			list, _ := response[field].([]any)
 			sort.Slice(list, func(a, b int) bool {
@@ -57,7 +57,7 @@ func convertGatewayError(etcd object) {
 }
 
 // Each JSON parser has its own texts. The status and the code are still compared. Parsers also
-// disagree on a null body, repeated fields, unknown enum names and trailing text; none is sent.
+// disagree on a null body, repeated fields and unknown enum names; none is sent.
 func ignoreParserMessages(responses [2]object) {
 	for _, response := range responses {
 		if text, failed := response["error"].(string); failed && !strings.HasPrefix(text, "etcd") {

@@ -1,0 +1,118 @@
+//! Describes the requests of the v2 API and the `/admin` routes for the security log.
+
+use std::net::SocketAddr;
+
+use http::request::Parts;
+use http::{Method, StatusCode};
+use serde_json::{Value, json};
+
+use crate::auth::authorize::claimed_by_any_credential;
+use crate::auth::caller::certificate_name;
+use crate::http::body::Body;
+use crate::http::reply::Reply;
+use crate::state::App;
+use crate::telemetry::security::{Details, Kind, Outcome, SecurityLog};
+use crate::v2::path;
+
+/// A request in progress. Dropping it records the request, also if its client has left.
+pub(super) struct PendingRecord<'a> {
+    log: &'a SecurityLog,
+    head: &'a Parts,
+    client: Option<SocketAddr>,
+    kind: Kind,
+    checks_credentials: bool,
+    status: Option<StatusCode>,
+    /// What the response says about the effect of the request.
+    effect: Option<(&'static str, Value)>,
+}
+
+impl<'a> PendingRecord<'a> {
+    pub(super) fn begin(
+        log: &'a SecurityLog,
+        app: &App,
+        head: &'a Parts,
+        client: Option<SocketAddr>,
+    ) -> Self {
+        Self {
+            log,
+            head,
+            client,
+            kind: kind(head),
+            checks_credentials: app.node.auth().is_enabled(),
+            status: None,
+            effect: None,
+        }
+    }
+
+    pub(super) fn finish(mut self, reply: &Reply) {
+        self.status = Some(reply.status());
+        if !reply.status().is_success() {
+            return;
+        }
+        self.effect = match (self.kind, reply.body()) {
+            // The resulting user, role or member, which never includes a password.
+            (Kind::Admin, Body::Full(body)) => {
+                serde_json::from_slice(body).ok().map(|it| ("response", it))
+            }
+            (Kind::Write, _) if self.log.audits_writes() => {
+                let index = reply.headers().get("x-etcd-index");
+                let index = index.and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
+                index.map(|index| ("index", index.into()))
+            }
+            _ => None,
+        };
+    }
+
+    /// Any name can be sent while authentication is off, so only a certificate counts then.
+    fn user(&self) -> Option<String> {
+        if self.checks_credentials || self.status == Some(StatusCode::UNAUTHORIZED) {
+            return claimed_by_any_credential(self.head);
+        }
+        certificate_name(self.head)
+    }
+}
+
+impl Drop for PendingRecord<'_> {
+    fn drop(&mut self) {
+        let outcome = match self.status {
+            Some(status) if status.is_success() => Outcome::Ok,
+            Some(StatusCode::UNAUTHORIZED) => Outcome::Denied,
+            // A write that timed out gets this status.
+            Some(StatusCode::INTERNAL_SERVER_ERROR | StatusCode::SERVICE_UNAVAILABLE) | None => {
+                Outcome::Unknown
+            }
+            Some(_) => Outcome::Failed,
+        };
+        let effect = self.effect.take();
+        self.log.record(self.kind, outcome, self.client, || {
+            let mut result = json!(self.status.map(|it| json!({"status": it.as_u16()})));
+            if let Some((name, value)) = effect {
+                result[name] = value;
+            }
+            Details {
+                user: self.user(),
+                // The query may hold a value.
+                action: format!("{} {}", self.head.method, self.head.uri.path()),
+                headers: &self.head.headers,
+                request: Value::Null,
+                result,
+            }
+        });
+    }
+}
+
+/// Decodes the path as the route table does, so that escaping it does not evade the log.
+fn kind(head: &Parts) -> Kind {
+    let path = path::decode(head.uri.path().as_bytes()).unwrap_or_default();
+    let is_below = |prefixes: &[&str]| prefixes.iter().any(|it| path.starts_with(it.as_bytes()));
+    let is_change = !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
+    if is_change && is_below(&["/v2/keys"]) || *path == *b"/new" {
+        Kind::Write
+    } else if is_change && is_below(&["/v2/auth", "/v2/members", "/admin/", "/config/"])
+        || head.method == Method::GET && is_below(&["/admin/backup"])
+    {
+        Kind::Admin
+    } else {
+        Kind::Read
+    }
+}

@@ -1,0 +1,99 @@
+//! gRPC with gzip.
+
+use std::io::{Read as _, Write as _};
+
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use http::HeaderMap;
+use http_body_util::{BodyExt as _, Full};
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use tokio::net::TcpStream;
+
+use super::*;
+use crate::harness::Served;
+
+fn frame(flag: u8, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).expect("a small message");
+    [&[flag][..], &length.to_be_bytes(), payload].concat()
+}
+
+fn gzip(message: &impl Message) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let written = encoder.write_all(&message.encode_to_vec());
+    frame(1, &written.and_then(|()| encoder.finish()).expect("gzip"))
+}
+
+/// Returns the headers together with the trailers, and the body.
+async fn call(server: &Served, path: &str, encoding: &str, body: Vec<u8>) -> (HeaderMap, Bytes) {
+    let socket = TokioIo::new(TcpStream::connect(server.address).await.expect("a server"));
+    let handshake = http2::handshake(TokioExecutor::new(), socket).await;
+    let (mut sender, connection) = handshake.expect("HTTP/2");
+    tokio::spawn(connection);
+    let request = http::Request::post(format!("http://test/etcdserverpb.{path}"))
+        .header("content-type", "application/grpc")
+        .header("grpc-encoding", encoding)
+        .body(Full::new(Bytes::from(body)));
+    let response = sender.send_request(request.expect("a request")).await;
+    let (mut head, body) = response.expect("a response").into_parts();
+    let body = body.collect().await.expect("a body");
+    head.headers
+        .extend(body.trailers().cloned().unwrap_or_default());
+    (head.headers, body.to_bytes())
+}
+
+#[tokio::test]
+async fn requests_and_responses_are_compressed() {
+    let server = Served::start(&[]).await;
+    for length in [5000, 1 << 20] {
+        let value = "v".repeat(length);
+        let (headers, _) = call(&server, "KV/Put", "gzip", gzip(&put_request("a", &value))).await;
+        assert_eq!(headers["grpc-status"], "0");
+        let (headers, body) =
+            call(&server, "KV/Range", "gzip", gzip(&range_request("a", ""))).await;
+        assert_eq!(headers["grpc-encoding"], "gzip");
+        assert_eq!(body, frame(1, &body[5..]));
+        assert!(body.len() < length / 10);
+        let mut message = Vec::new();
+        GzDecoder::new(&body[5..])
+            .read_to_end(&mut message)
+            .unwrap();
+        assert_eq!(
+            pb::RangeResponse::decode(&*message).unwrap().kvs[0].value,
+            value
+        );
+    }
+
+    // Each message of a stream is compressed or not.
+    let renewal = |id| pb::LeaseKeepAliveRequest { id };
+    let stream = [gzip(&renewal(1)), frame(0, &renewal(2).encode_to_vec())].concat();
+    let (headers, body) = call(&server, "Lease/LeaseKeepAlive", "gzip", stream).await;
+    assert_eq!(headers["grpc-status"], "0");
+    let ids: Vec<_> = body
+        .chunks(body.len() / 2)
+        .map(|it| pb::LeaseKeepAliveResponse::decode(&it[5..]).unwrap().id)
+        .collect();
+    assert_eq!(ids, [1, 2]);
+}
+
+#[tokio::test]
+async fn oversized_corrupt_and_unknown_compression_is_refused() {
+    let server = Served::start(&[]).await;
+    let put = |length| gzip(&put_request("a", &"v".repeat(length)));
+    let truncated = frame(1, &put(100)[5..20]);
+    for (path, encoding, body, code) in [
+        ("KV/Put", "gzip", put(8 << 20), "8"),
+        ("KV/Put", "gzip", put(1_700_000), "3"),
+        ("Watch/Watch", "gzip", put(200_000), "8"),
+        ("KV/Put", "gzip", truncated.clone(), "13"),
+        ("Watch/Watch", "gzip", truncated, "13"),
+        ("KV/Put", "identity", put(1), "13"),
+        ("KV/Put", "snappy", put(1), "12"),
+    ] {
+        let (headers, _) = call(&server, path, encoding, body).await;
+        assert_eq!(headers["grpc-status"], code, "{path} {headers:?}");
+    }
+    assert_eq!(get(&connect(server.address), "a").await, None);
+}

@@ -1,0 +1,164 @@
+//! The lifetime of tokens, and what a client may see without being a user.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use futures_util::stream;
+use serde_json::json;
+use tokio::time::sleep;
+use tonic::Code;
+
+use super::session::Session;
+use super::*;
+use crate::authority::Authority;
+use crate::harness::{Scratch, Served};
+
+const TTL: Duration = Duration::from_secs(4);
+
+/// Opens a keepalive stream.
+async fn keepalives(
+    client: &GrpcClient,
+) -> (
+    mpsc::Sender<pb::LeaseKeepAliveRequest>,
+    Streaming<pb::LeaseKeepAliveResponse>,
+) {
+    let (sender, mut receiver) = mpsc::channel(1);
+    let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let responses = client.streaming("/etcdserverpb.Lease/LeaseKeepAlive", requests);
+    (sender, responses.await.expect("a stream"))
+}
+
+async fn login(server: &Served) -> GrpcClient {
+    let mut client = connect(server.address);
+    let login = client.authenticate("root", "secret").await;
+    login.expect("a token");
+    client
+}
+
+#[tokio::test]
+async fn use_extends_a_simple_token_and_an_expired_one_starts_nothing_on_open_streams() {
+    let simple = Served::start(&["--auth-token-ttl=4"]).await;
+    let jwt = Served::start(&["--auth-token=jwt,ttl=4s"]).await;
+    for server in [&simple, &jwt] {
+        Session::anonymous(server.address).enable_auth().await;
+    }
+    let (fixed, idle) = (login(&jwt).await, login(&simple).await);
+    let (reader, renewer) = (login(&simple).await, login(&simple).await);
+    let mut watches = Watches::open(&idle, watch_request("a", "", 0)).await;
+    let (idle_renewals, mut idle_responses) = keepalives(&idle).await;
+    let (renewals, mut responses) = keepalives(&renewer).await;
+    let renewal = pb::LeaseKeepAliveRequest { id: 1 };
+
+    let start = Instant::now();
+    while start.elapsed() < TTL + Duration::from_millis(500) {
+        get(&reader, "a").await;
+        let _ = fixed.range(range_request("a", "")).await;
+        renewals.send(renewal).await.unwrap();
+        responses.message().await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+    }
+    put(&renewer, "a", "1").await;
+    for client in [&fixed, &idle] {
+        let result = client.range(range_request("a", "")).await;
+        assert_fails(result, 16, "invalid auth token");
+    }
+
+    assert_eq!(watches.next().await.unwrap().events.len(), 1);
+    let create = RequestUnion::CreateRequest(watch_request("b", "", 0));
+    watches.send(create).await;
+    let rejection = watches.next().await.unwrap();
+    assert!(rejection.canceled, "{rejection:?}");
+    assert!(rejection.cancel_reason.ends_with("invalid auth token"));
+    idle_renewals.send(renewal).await.unwrap();
+    assert_fails(idle_responses.message().await, 16, "invalid auth token");
+}
+
+#[tokio::test]
+async fn a_trusted_certificate_without_a_user_lists_only_alarms_and_members() {
+    let (scratch, authority) = (Scratch::new(), Authority::new("CA"));
+    let save = |name: &str, pem: String| {
+        fs::write(scratch.join(name), pem).expect("a file");
+        scratch.join(name)
+    };
+    let ca = save("ca", authority.pem());
+    let (cert, key) = authority.sign("server", |_| {});
+    let named = (save("cert", cert), save("key", key));
+    let (cert, key) = authority.sign("", |params| {
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        let organization = rcgen::DnType::OrganizationName;
+        params.distinguished_name.push(organization, "probes");
+    });
+    let unnamed = (save("cert2", cert), save("key2", key));
+    let server = Served::start(&[
+        "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
+        "--client-cert-auth",
+        &format!("--trusted-ca-file={}", ca.display()),
+        &format!("--cert-file={}", named.0.display()),
+        &format!("--key-file={}", named.1.display()),
+    ])
+    .await;
+    Session::anonymous(server.address).enable_auth().await;
+
+    let list = async |client: &GrpcClient, path| {
+        let result = client.unary::<(), ()>(path, ()).await;
+        result.err().map(|status| status.code())
+    };
+    let lists = [
+        "/etcdserverpb.Maintenance/Alarm",
+        "/etcdserverpb.Cluster/MemberList",
+    ];
+    for pair in [named, unnamed] {
+        let trust = Trust {
+            pair: Some(pair),
+            trusted_ca: Some(ca.clone()),
+        };
+        let client = GrpcClient::new(&format!("https://{}", server.address), &trust).unwrap();
+        for path in lists {
+            assert_eq!(list(&client, path).await, None, "{path}");
+        }
+        // `etcdctl endpoint health` accepts exactly this error.
+        let read = client.range(range_request("health", "")).await;
+        assert_fails(read, 7, "permission denied");
+        let disable = list(&client, "/etcdserverpb.Auth/AuthDisable").await;
+        assert_eq!(disable, Some(Code::PermissionDenied));
+        let disarm = pb::AlarmRequest {
+            action: pb::alarm_request::AlarmAction::Deactivate.into(),
+            ..Default::default()
+        };
+        let disarmed = client.unary::<_, ()>(lists[0], disarm).await;
+        assert_fails(disarmed, 7, "permission denied");
+    }
+    for path in lists {
+        let anonymous = list(&connect(server.address), path).await;
+        assert_eq!(anonymous, Some(Code::InvalidArgument));
+    }
+}
+
+#[tokio::test]
+async fn without_v2_the_member_list_needs_a_login() {
+    let server = Served::start(&["--enable-v2=false"]).await;
+    assert_eq!(server.ask("GET", "/admin/members", "").await.status, 200);
+    let root = Session::anonymous(server.address).enable_auth().await;
+    root.add_user("user", &[]).await;
+    let user = root.login("user").await;
+    let wrong = format!("Basic {}", b64("user:wrong"));
+    for (path, admitted) in [
+        ("/admin/members", 200),
+        ("/admin/members/", 200),
+        ("/admin/members/leader", 200),
+        ("/admin/members/changes?after=0", 409),
+    ] {
+        for (credential, status) in [
+            ("", 401),
+            (&*wrong, 401),
+            (&*user.basic, admitted),
+            (&*user.token, admitted),
+        ] {
+            let mut client = server.client().await;
+            let headers = [("Authorization", credential)];
+            let response = client.open_with(path, &headers).await;
+            assert_eq!(response.status, status, "{path} {credential}");
+        }
+    }
+    user.ok("cluster/member/list", json!({})).await;
+}
