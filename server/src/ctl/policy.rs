@@ -122,6 +122,11 @@ impl Policy {
         Ok(self)
     }
 
+    /// Whether any client is refused anything.
+    pub(crate) fn restricts(&self) -> bool {
+        self.auth.is_enabled() || self.needs_certificate
+    }
+
     /// What an export records of these rules; `None` if every client may do everything.
     pub(crate) fn to_protection(&self, cluster_id: String) -> Option<Protection> {
         let guest = self.auth.roles().get(Auth::GUEST);

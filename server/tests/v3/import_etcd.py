@@ -104,6 +104,12 @@ def tls_and_authentication(server):
         tls = [f"--from-{name}-file={files}/{name}" for name in ("ca", "cert", "key")]
         result = run_import(quorate, url, *tls, succeeds=False)
         assert "require client certificates" in result.stderr, result
+        secured_url = f"https://127.0.0.1:{free_port()}"
+        with Cluster(server, 1, [flag.replace(url, secured_url) for flag in flags]) as secured:
+            own = [flag.replace("--from-", "--") for flag in tls]
+            quoratectl = [f"{server}ctl", f"--endpoints={secured_url}", *own]
+            run(*quoratectl, "import", f"--from-v3={url}", *tls)
+            equal(contents(secured), expected)
         etcd.enable_auth("secret")
         for flags, message in [
             ([*tls[1:], "--total-timeout=100ms"], "certificate"),

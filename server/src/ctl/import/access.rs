@@ -31,7 +31,7 @@ pub(super) struct AccessCheck {
 impl AccessCheck {
     /// Reads the target's rules. Returns `None` if the source restricts nothing.
     pub(super) async fn new(source: Policy, target: &Client) -> Result<Option<Self>> {
-        if !source.auth.is_enabled() && !source.needs_certificate {
+        if !source.restricts() {
             return Ok(None);
         }
         let importer = user_name(target.options());

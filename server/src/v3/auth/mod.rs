@@ -6,8 +6,9 @@ pub(super) mod users;
 use quorate_core::store::{Auth, AuthEdit, Command, Operation};
 use tonic::{Code, Status};
 
+use super::api::Availability;
 use super::call::Call;
-use super::error::{etcd, from_request, invalid, precondition};
+use super::error::{etcd, from_request, from_v3, invalid, precondition};
 use crate::auth::authorize::is_outdated;
 use crate::auth::caller::{Admission, AuthError, try_catch_up};
 use crate::auth::outage::local_auth;
@@ -66,7 +67,10 @@ pub(super) async fn authenticate(
     call: &Call,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
-    try_catch_up(call.node()).await;
+    // etcdctl allows a login two seconds, so a known outage must not use them up.
+    if *call.api.availability.borrow() != Availability::Leaderless {
+        try_catch_up(call.node()).await;
+    }
     loop {
         let auth = match call.api.has_leader() {
             true => call.node().auth(),
@@ -93,10 +97,7 @@ pub(super) async fn authenticate(
             });
         }
         // There is no secret yet after a restore, or if authentication was enabled through v2.
-        call.node()
-            .v3_ready()
-            .await
-            .map_err(super::error::from_v3)?;
+        call.node().v3_ready().await.map_err(from_v3)?;
         propose(call, &auth, vec![token::new_secret()]).await?;
     }
 }

@@ -63,13 +63,14 @@ impl Migration<'_> {
             kvs,
             leases,
         } = &snapshot;
-        if !self.allow_wider_access {
-            let client = Client::connect(target.options()).await?;
-            if let Some(access) = AccessCheck::new(policy::read(&source).await?, &client).await? {
-                access
-                    .check(kvs.iter().map(|kv| &*kv.key))
-                    .map_err(unchanged)?;
-            }
+        if !self.allow_wider_access
+            && let rules = policy::read(&source).await?
+            && rules.restricts()
+            && let client = Client::connect(target.options()).await?
+            && let Some(access) = AccessCheck::new(rules, &client).await?
+        {
+            let keys = kvs.iter().map(|kv| &*kv.key);
+            access.check(keys).map_err(unchanged)?;
         }
         let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
         plan.check(self.overwrite)?;
