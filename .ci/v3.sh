@@ -117,6 +117,13 @@ gate_v3_import() {
     timeout 600 "$v3_tests/import_etcd.py" "$quorate" --short
 }
 
+gate_certificate_chains() {
+    local PATH=$PATH
+    need_etcd_3_5
+    cached aioquic-1 from_pypi 'aioquic>=1.2,<2'
+    timeout 600 "$tools/aioquic-1/bin/python" server/tests/chains/compare.py "$quorate"
+}
+
 # Not run by default: the full forms of the tests above.
 gate_v3_full() {
     local PATH=$PATH test

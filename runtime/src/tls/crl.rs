@@ -1,62 +1,132 @@
 //! Certificate revocation lists of version 1 or 2.
 //!
+//! A list belongs to the CA whose key signed it. Names cannot decide that: two CAs may share one,
+//! and tools encode the same name in different ways. A name counts only against a certificate, when
+//! the list's signer is unknown.
+//!
 //! As in etcd, a CA without a list has revoked nothing, and a list stays in force after its
 //! `nextUpdate` time.
 
 use std::collections::BTreeSet;
 
-use rustls::pki_types::SubjectPublicKeyInfoDer;
-use webpki::RawPublicKeyEntity;
+use rustls::{CertificateError, Error};
+use tracing::warn;
+use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::num_bigint::BigUint;
+use x509_parser::x509::X509Name;
 
-use super::crypto::ALGORITHMS;
-use super::x509::split;
+use super::error::reject;
+use super::pem::PemFile;
+use super::x509::{Signed, display, is_self_issued};
 
-/// One CA's list.
+/// The lists in one file.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Crls(Vec<Crl>);
+
 #[derive(Clone, Debug)]
-pub(super) struct Crl {
-    issuer: Vec<u8>,
+struct Crl {
+    der: Vec<u8>,
+    issuer: NormalName,
     serials: BTreeSet<BigUint>,
-    signed: Vec<u8>,
-    algorithm: Vec<u8>,
-    signature: Vec<u8>,
+    /// The public key of the trusted CA that signed the list, if any did.
+    signer: Option<Vec<u8>>,
 }
 
-impl Crl {
-    pub(super) fn parse(der: &[u8]) -> Option<Self> {
-        let (_, list) = x509_parser::parse_x509_crl(der).ok()?;
-        let (_, after_signed) = split(split(der).ok()?.0).ok()?;
-        let entries = list.iter_revoked_certificates();
-        Some(Self {
-            issuer: list.issuer().as_raw().to_vec(),
-            serials: entries.map(|entry| entry.serial().clone()).collect(),
-            signed: list.tbs_cert_list.as_ref().to_vec(),
-            algorithm: split(after_signed).ok()?.0.to_vec(),
-            signature: list.signature_value.data.to_vec(),
+/// The attribute types and values of a name, regardless of order, string type, case and spaces.
+type NormalName = BTreeSet<(Vec<u8>, Vec<u8>)>;
+
+impl Crls {
+    /// Adds the lists in `file`, and warns of those that none of the `trusted` public keys signed.
+    pub(super) fn add(&mut self, file: &PemFile, trusted: &[&[u8]]) -> Result<(), String> {
+        for der in file.revocations()? {
+            let (_, list) = x509_parser::parse_x509_crl(&der)
+                .map_err(|_| file.wrong("not a certificate revocation list in PEM or DER"))?;
+            let signer = trusted.iter().find(|key| is_signed_by(&der, key));
+            if signer.is_none() {
+                let text = format!(
+                    "the revocation list of {} matches no trusted CA by its signature; unless it \
+                     comes from an intermediate CA or the issuer of a pinned certificate, replace \
+                     it",
+                    display(list.issuer())
+                );
+                warn!("{}", file.wrong(text));
+            }
+            let entries = list.iter_revoked_certificates();
+            self.0.push(Crl {
+                der: der.to_vec(),
+                issuer: normalize(list.issuer()),
+                serials: entries.map(|entry| entry.serial().clone()).collect(),
+                signer: signer.map(|key| key.to_vec()),
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks a certificate that `issuer` has signed.
+    pub(super) fn check(
+        &self,
+        cert: &X509Certificate<'_>,
+        issuer: &X509Certificate<'_>,
+    ) -> Result<(), Error> {
+        let (key, name) = (issuer.public_key().raw, normalize(issuer.subject()));
+        let (mut has_valid_list, mut has_invalid_list) = (false, false);
+        for list in &self.0 {
+            let is_listed = list.serials.contains(&cert.serial);
+            let is_claimed = list.signer.is_none() && list.issuer == name;
+            let is_valid = match &list.signer {
+                Some(signer) => signer == key,
+                None => (is_listed || is_claimed) && is_signed_by(&list.der, key),
+            };
+            if is_listed && (is_valid || is_claimed) {
+                return Err(CertificateError::Revoked.into());
+            }
+            has_valid_list |= is_valid;
+            has_invalid_list |= is_claimed && !is_valid;
+        }
+        // A list that the issuer did not sign may be missing entries.
+        if has_invalid_list && !has_valid_list {
+            return Err(reject(
+                "the revocation list for the certificate's CA has an invalid or unsupported \
+                 signature; replace the CRL file",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether a certificate in the trusted file is revoked. Its issuer may be unknown. A
+    /// self-signed certificate has no CA to revoke it, so any list can.
+    pub(super) fn revoke_trusted(&self, cert: &X509Certificate<'_>) -> bool {
+        let lists = self.0.iter();
+        let mut lists = lists.filter(|list| list.serials.contains(&cert.serial));
+        lists.any(|list| {
+            is_self_issued(cert)
+                || match &list.signer {
+                    // The signature on a trusted certificate may use an unsupported algorithm.
+                    Some(key) if is_signed_by(cert.as_raw(), key) => true,
+                    Some(_) | None => list.issuer == normalize(cert.issuer()),
+                }
         })
     }
+}
 
-    /// Whether this list names the issuer of `cert` as its own.
-    pub(super) fn covers(&self, cert: &X509Certificate<'_>) -> bool {
-        self.issuer == cert.issuer().as_raw()
-    }
+fn is_signed_by(der: &[u8], key: &[u8]) -> bool {
+    Signed::parse(der).is_some_and(|signed| signed.verify(key).is_ok())
+}
 
-    /// A self-signed certificate has no CA to revoke it, so any list can.
-    pub(super) fn revokes(&self, cert: &X509Certificate<'_>) -> bool {
-        (self.covers(cert) || cert.subject() == cert.issuer())
-            && self.serials.contains(&cert.serial)
-    }
-
-    pub(super) fn is_signed_by(&self, key: &SubjectPublicKeyInfoDer<'_>) -> bool {
-        let Ok(key) = RawPublicKeyEntity::try_from(key) else {
-            return false;
+fn normalize(name: &X509Name<'_>) -> NormalName {
+    let attributes = name.iter_attributes().map(|attribute| {
+        let value = attribute.attr_value();
+        let mut text = if value.tag() == Tag::BmpString {
+            let units = value.data.as_chunks().0.iter();
+            let units: Vec<_> = units.map(|&unit| u16::from_be_bytes(unit)).collect();
+            String::from_utf16_lossy(&units).into_bytes()
+        } else {
+            value.data.to_vec()
         };
-        ALGORITHMS.all.iter().any(|&algorithm| {
-            algorithm.signature_alg_id().as_ref() == self.algorithm.as_slice()
-                && key
-                    .verify_signature(algorithm, &self.signed, &self.signature)
-                    .is_ok()
-        })
-    }
+        text.retain(|&byte| byte != b' ');
+        text.make_ascii_lowercase();
+        (attribute.attr_type().as_bytes().to_vec(), text)
+    });
+    attributes.collect()
 }

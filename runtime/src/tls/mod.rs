@@ -1,12 +1,16 @@
 //! TLS code shared by peer and client connections: PEM files, reloading and verification.
 
+mod chain;
 mod compat;
+mod constraints;
 mod crl;
 mod crypto;
 mod error;
 mod names;
 mod pem;
+mod policies;
 mod reload;
+mod usage;
 mod verify;
 mod x509;
 

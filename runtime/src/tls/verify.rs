@@ -1,70 +1,47 @@
 //! Decides whether the certificate of a client, peer or server is trusted.
 //!
-//! A certificate is trusted if webpki finds a valid chain from it to a CA in the trusted file, or
-//! if it is pinned, that is, itself in that file. Either way it must be within its validity period,
-//! allowed for its role and not revoked, and must carry the required names. The same goes for the
-//! validity and revocation of the CA, which webpki does not check.
-
-use std::cell::Cell;
-use std::time::Duration;
+//! A certificate is trusted if a valid chain leads from it to a CA in the trusted file, or if it is
+//! pinned, that is, itself in that file. Either way it must be within its validity period, allowed
+//! for its role and not revoked, and must carry the required names.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{
-    CertificateDer, ServerName, SignatureVerificationAlgorithm, TrustAnchor, UnixTime,
-};
+use rustls::crypto::verify_tls13_signature_with_raw_key;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
-use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage, VerifiedPath};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved,
+    SignatureScheme,
+};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
-use super::crl::Crl;
+use super::chain::Search;
+use super::crl::Crls;
 use super::crypto::ALGORITHMS;
-use super::error::{from_webpki, reject};
 use super::names::{NameRule, verify_host};
 use super::pem::PemFile;
-use super::x509::{Leaf, parse, sequence};
+use super::usage::{self, Role};
+use super::x509::{is_self_issued, is_valid_signature, parse};
 
 /// A certificate verifier for either side of a connection. The default one trusts nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Verifier {
     pinned: Vec<CertificateDer<'static>>,
-    anchors: Vec<TrustAnchor<'static>>,
-    /// The certificate of each anchor, in the same order.
-    anchor_certs: Vec<CertificateDer<'static>>,
+    anchors: Vec<Anchor>,
     /// Sent to clients, which choose their certificate by them.
     issuers: Vec<DistinguishedName>,
-    crls: Vec<Crl>,
+    crls: Crls,
     rules: Vec<NameRule>,
     /// Checked in place of the handshake's server name.
     host: Option<String>,
 }
 
-#[derive(Clone, Copy)]
-enum Role {
-    Client,
-    Server,
-}
-
-impl ExtendedKeyUsageValidator for Role {
-    /// Applies webpki's rule, but also accepts `anyExtendedKeyUsage`, as etcd does.
-    fn validate(&self, purposes: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
-        const ANY: [usize; 5] = [2, 5, 29, 37, 0];
-        let usage = match self {
-            Self::Client => KeyUsage::client_auth(),
-            Self::Server => KeyUsage::server_auth(),
-        };
-        match usage.validate(purposes) {
-            Err(webpki::Error::RequiredEkuNotFoundContext(found))
-                if found.present.iter().any(|purpose| *purpose == ANY) =>
-            {
-                Ok(())
-            }
-            result => result,
-        }
-    }
+/// A trusted CA.
+#[derive(Clone, Debug)]
+struct Anchor {
+    der: CertificateDer<'static>,
+    subject: Vec<u8>,
+    public_key: Vec<u8>,
 }
 
 impl Verifier {
@@ -75,13 +52,15 @@ impl Verifier {
     pub fn new(trusted: &PemFile) -> Result<Self, String> {
         let mut verifier = Self::default();
         for der in trusted.certificates()? {
-            let (Ok(cert), Ok(anchor)) = (parse(&der), webpki::anchor_from_trusted_cert(&der))
-            else {
+            let Ok(cert) = parse(&der) else {
                 continue;
             };
             let issuer = if may_issue(&cert) {
-                verifier.anchors.push(anchor.to_owned());
-                verifier.anchor_certs.push(der.clone());
+                verifier.anchors.push(Anchor {
+                    der: der.clone(),
+                    subject: cert.subject().as_raw().to_vec(),
+                    public_key: cert.public_key().raw.to_vec(),
+                });
                 cert.subject()
             } else {
                 cert.issuer()
@@ -95,16 +74,15 @@ impl Verifier {
         Ok(verifier)
     }
 
-    /// Also refuses the certificates that `file` revokes.
+    /// Also refuses the certificates that `file` revokes. Logs a warning for each list that no
+    /// trusted CA has signed.
     ///
     /// # Errors
     /// The file does not hold revocation lists.
     pub fn with_crls(mut self, file: Option<&PemFile>) -> Result<Self, String> {
         if let Some(file) = file {
-            let invalid = || file.wrong("not a certificate revocation list in PEM or DER");
-            for der in file.revocations()? {
-                self.crls.push(Crl::parse(&der).ok_or_else(invalid)?);
-            }
+            let keys: Vec<_> = self.anchors.iter().map(|ca| &*ca.public_key).collect();
+            self.crls.add(file, &keys)?;
         }
         Ok(self)
     }
@@ -131,122 +109,66 @@ impl Verifier {
         role: Role,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let leaf = Leaf::new(cert)?;
-        let end_entity = EndEntityCert::try_from(&leaf.der).map_err(from_webpki)?;
+        let leaf = parse(cert)?;
+        usage::check(&leaf, role, now)?;
         if self.pinned.iter().any(|pinned| pinned == cert) {
-            self.check_pinned(&leaf.parsed, role, now)?;
+            if self.crls.revoke_trusted(&leaf) {
+                return Err(CertificateError::Revoked.into());
+            }
         } else {
-            let adapted = leaf.algorithms();
-            let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
-                adapted.iter().map(|algorithm| algorithm as _).collect();
-            // webpki's errors cannot say that the CA is at fault.
-            let ca_error: Cell<Option<Error>> = Cell::new(None);
-            let check = |path: &VerifiedPath<'_>| -> Result<(), webpki::Error> {
-                self.check_revocation(path)?;
-                self.check_anchor(path.anchor(), now).map_err(|error| {
-                    ca_error.set(Some(error));
-                    webpki::Error::UnknownIssuer
-                })
+            let intermediates = intermediates.iter().map(|der| parse(der));
+            let intermediates = intermediates.collect::<Result<Vec<_>, _>>()?;
+            // A system bundle has over a hundred CAs, so parse only those that the chain names.
+            let is_named = |ca: &&Anchor| {
+                let mut presented = intermediates.iter().chain([&leaf]);
+                presented.any(|cert| cert.issuer().as_raw() == ca.subject)
             };
-            end_entity
-                .verify_for_usage(
-                    &algorithms,
-                    &self.anchors,
-                    intermediates,
-                    now,
-                    role,
-                    None,
-                    Some(&check),
-                )
-                .map_err(|error| ca_error.take().unwrap_or_else(|| from_webpki(error)))?;
+            let anchors = self.anchors.iter().filter(is_named);
+            let anchors = anchors.map(|ca| parse(&ca.der));
+            let search = Search {
+                anchors: &anchors.collect::<Result<Vec<_>, _>>()?,
+                intermediates: &intermediates,
+                crls: &self.crls,
+                role,
+                now,
+            };
+            search.run(&leaf)?;
         }
         self.rules.iter().try_for_each(|rule| rule.check(cert))
-    }
-
-    /// Checks that a trusted CA is valid and not revoked. A CA that was renewed with the same key
-    /// may have several certificates in the file, and one good one is enough.
-    fn check_anchor(&self, anchor: &TrustAnchor<'_>, now: UnixTime) -> Result<(), Error> {
-        let mut error = Error::from(CertificateError::UnknownIssuer);
-        for (known, der) in self.anchors.iter().zip(&self.anchor_certs) {
-            if known != anchor {
-                continue;
-            }
-            let ca = parse(der)?;
-            let (from, to) = (ca.validity().not_before, ca.validity().not_after);
-            // A root may share its serial number with a certificate that it has revoked.
-            let is_root = ca.subject() == ca.issuer();
-            let cause = if now < unix_time(from) {
-                format!("is not valid before {from}")
-            } else if now > unix_time(to) {
-                format!("expired on {to}")
-            } else if !is_root && self.crls.iter().any(|crl| crl.revokes(&ca)) {
-                "is revoked".to_owned()
-            } else {
-                return Ok(());
-            };
-            error = reject(format!("the trusted CA {} {cause}", ca.subject()));
-        }
-        Err(error)
-    }
-
-    fn check_pinned(
-        &self,
-        cert: &X509Certificate<'_>,
-        role: Role,
-        time: UnixTime,
-    ) -> Result<(), CertificateError> {
-        let not_before = unix_time(cert.validity().not_before);
-        let not_after = unix_time(cert.validity().not_after);
-        let usage = cert
-            .extended_key_usage()
-            .map_err(|_| CertificateError::BadEncoding)?;
-        let allows_role = usage.is_none_or(|usage| match role {
-            Role::Client => usage.value.any || usage.value.client_auth,
-            Role::Server => usage.value.any || usage.value.server_auth,
-        });
-        if time < not_before {
-            Err(CertificateError::NotValidYetContext { time, not_before })
-        } else if time > not_after {
-            Err(CertificateError::ExpiredContext { time, not_after })
-        } else if !allows_role {
-            Err(CertificateError::InvalidPurpose)
-        } else if self.crls.iter().any(|crl| crl.revokes(cert)) {
-            Err(CertificateError::Revoked)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Checks each certificate of a valid chain against the lists of its issuer.
-    fn check_revocation(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
-        let mut issuer_key = sequence(&[path.anchor().subject_public_key_info.as_ref()]).into();
-        let leaf: &webpki::Cert<'_> = path.end_entity();
-        for link in path.intermediate_certificates().rev().chain([leaf]) {
-            let der = link.der();
-            let cert = parse(&der).map_err(|_| webpki::Error::BadDer)?;
-            if self.crls.iter().any(|crl| crl.revokes(&cert)) {
-                return Err(webpki::Error::CertRevoked);
-            }
-            // A list that the issuer did not sign may be missing entries.
-            let mut lists = self.crls.iter().filter(|crl| crl.covers(&cert)).peekable();
-            if lists.peek().is_some() && !lists.any(|crl| crl.is_signed_by(&issuer_key)) {
-                return Err(webpki::Error::InvalidCrlSignatureForPublicKey);
-            }
-            issuer_key = link.subject_public_key_info();
-        }
-        Ok(())
     }
 }
 
 /// Whether a trusted certificate is a CA. Pinning a client's certificate must not let that client
 /// issue certificates for other users. Version 1 roots have no extension that could say so.
 fn may_issue(cert: &X509Certificate<'_>) -> bool {
-    cert.is_ca() || cert.version() == X509Version::V1 && cert.subject() == cert.issuer()
+    cert.is_ca() || cert.version() == X509Version::V1 && is_self_issued(cert)
 }
 
-fn unix_time(time: ASN1Time) -> UnixTime {
-    let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
-    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+/// rustls's own function would refuse certificates that webpki cannot parse.
+fn verify_tls12_signature(
+    message: &[u8],
+    cert: &CertificateDer<'_>,
+    dss: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let mut schemes = ALGORITHMS.mapping.iter();
+    let (_, algorithms) = schemes
+        .find(|(scheme, _)| *scheme == dss.scheme)
+        .ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
+    let key = parse(cert)?.tbs_certificate.subject_pki.raw;
+    if is_valid_signature(algorithms.iter().copied(), key, message, dss.signature()) {
+        Ok(HandshakeSignatureValid::assertion())
+    } else {
+        Err(CertificateError::BadSignature.into())
+    }
+}
+
+fn verify_tls13_signature(
+    message: &[u8],
+    cert: &CertificateDer<'_>,
+    dss: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = parse(cert)?.tbs_certificate.subject_pki.raw;
+    verify_tls13_signature_with_raw_key(message, &key.into(), dss, &ALGORITHMS)
 }
 
 impl ServerCertVerifier for Verifier {
@@ -269,7 +191,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
+        verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -278,7 +200,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
+        verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -307,7 +229,7 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
+        verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -316,7 +238,7 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, &Leaf::new(cert)?.der, dss, &ALGORITHMS)
+        verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

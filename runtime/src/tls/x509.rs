@@ -1,30 +1,18 @@
-//! Certificate parsing, and an adapter for end-entity certificates that etcd accepts and webpki
-//! does not: version 1, `CA:TRUE`, or critical certificate policies.
-//!
-//! [`Leaf`] inserts the version field or removes those extensions, and has the issuer's signature
-//! verified over the original bytes. All path validation thus stays in webpki.
-//! Intermediates are never adapted, so a version 1 certificate cannot act as one.
+//! Parses certificates, and verifies the signatures on certificates and revocation lists.
 
-use rustls::pki_types::{
-    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
-};
+use rustls::pki_types::{SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer};
 use rustls::{CertificateError, Error};
+use webpki::RawPublicKeyEntity;
 use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::oid_registry::OID_X509_EXT_CERTIFICATE_POLICIES;
-use x509_parser::x509::X509Version;
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::x509::X509Name;
 
 use super::crypto::ALGORITHMS;
+use super::error::reject;
 
-/// The DER encoding of `version [0] EXPLICIT INTEGER 2`, which means version 3.
-const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
-
-/// The first byte of the field `extensions [3] EXPLICIT`.
-const EXTENSIONS_TAG: u8 = 0xa3;
-
-/// The encoded IDs of the basic constraints and certificate policies extensions. Neither limits
-/// what an end entity may do here, because no policy is ever required.
-const IGNORED_EXTENSIONS: [&[u8]; 2] = [&[6, 3, 0x55, 0x1d, 0x13], &[6, 3, 0x55, 0x1d, 0x20]];
+const BIT_STRING: u8 = 0x03;
+const SEQUENCE: u8 = 0x30;
 
 /// Parses a certificate of any version.
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
@@ -34,134 +22,104 @@ pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     }
 }
 
-/// Splits off the first DER value: its contents, and the bytes after it.
-pub(super) fn split(der: &[u8]) -> Result<(&[u8], &[u8]), Error> {
-    let (rest, value) = Any::from_der(der).map_err(|_| CertificateError::BadEncoding)?;
-    Ok((value.data, rest))
+/// The parsed extensions of a certificate.
+pub(super) fn extensions<'c, 'a>(
+    cert: &'c X509Certificate<'a>,
+) -> impl Iterator<Item = &'c ParsedExtension<'a>> {
+    cert.extensions()
+        .iter()
+        .map(X509Extension::parsed_extension)
 }
 
-/// Wraps encoded values in a DER sequence.
-pub(super) fn sequence(parts: &[&[u8]]) -> Vec<u8> {
-    yasna::construct_der(|writer| {
-        writer.write_sequence(|writer| writer.next().write_der(&parts.concat()));
+/// The subject alternative names of a certificate.
+pub(super) fn alternative_names<'c>(cert: &'c X509Certificate<'_>) -> &'c [GeneralName<'c>] {
+    match cert.subject_alternative_name() {
+        Ok(Some(names)) => &names.value.general_names,
+        Ok(None) | Err(_) => &[],
+    }
+}
+
+/// Whether the subject and the issuer have the same name.
+pub(super) fn is_self_issued(cert: &X509Certificate<'_>) -> bool {
+    cert.subject().as_raw() == cert.issuer().as_raw()
+}
+
+/// A name for the log. The remote side chooses it, so it is escaped and shortened.
+pub(super) fn display(name: &X509Name<'_>) -> String {
+    name.to_string().escape_debug().take(200).collect()
+}
+
+/// The parts of a certificate or revocation list that its signature involves.
+pub(super) struct Signed<'a> {
+    data: &'a [u8],
+    algorithm: &'a [u8],
+    signature: &'a [u8],
+}
+
+impl<'a> Signed<'a> {
+    pub(super) fn parse(der: &'a [u8]) -> Option<Self> {
+        let [data, algorithm, signature] = elements(der)?[..] else {
+            return None;
+        };
+        // The signed data repeats the algorithm, as its first sequence.
+        let mut fields = elements(data)?.into_iter();
+        if fields.find(|field| field.starts_with(&[SEQUENCE]))? != algorithm {
+            return None;
+        }
+        Some(Self {
+            data,
+            algorithm: contents(algorithm, SEQUENCE)?,
+            signature: contents(signature, BIT_STRING)?.strip_prefix(&[0])?,
+        })
+    }
+
+    /// Checks the signature against an encoded `SubjectPublicKeyInfo`.
+    pub(super) fn verify(&self, key: &[u8]) -> Result<(), Error> {
+        let all = ALGORITHMS.all.iter().copied();
+        let mut algorithms = all
+            .filter(|known| known.signature_alg_id().as_ref() == self.algorithm)
+            .peekable();
+        if algorithms.peek().is_none() {
+            Err(reject(
+                "the certificate's signature algorithm is unsupported (SHA-1, for example)",
+            ))
+        } else if is_valid_signature(algorithms, key, self.data, self.signature) {
+            Ok(())
+        } else {
+            Err(reject(
+                "the certificate's signature does not verify: it comes from another CA of the \
+                 same name, or the CA's RSA key is shorter than 2048 bits",
+            ))
+        }
+    }
+}
+
+/// Whether `key`, a `SubjectPublicKeyInfo`, signed `message` with one of `algorithms`.
+pub(super) fn is_valid_signature(
+    mut algorithms: impl Iterator<Item = &'static dyn SignatureVerificationAlgorithm>,
+    key: &[u8],
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    RawPublicKeyEntity::try_from(&SubjectPublicKeyInfoDer::from(key)).is_ok_and(|key| {
+        algorithms.any(|algorithm| key.verify_signature(algorithm, message, signature).is_ok())
     })
 }
 
-/// Splits concatenated DER values, keeping their headers.
-fn values(mut der: &[u8]) -> Result<Vec<&[u8]>, Error> {
-    let mut values = Vec::new();
+/// The contents of `der`, which must be exactly one value with this tag.
+fn contents(der: &[u8], tag: u8) -> Option<&[u8]> {
+    let (rest, value) = Any::from_der(der).ok()?;
+    (rest.is_empty() && der.starts_with(&[tag])).then_some(value.data)
+}
+
+/// The elements of a sequence, with their headers.
+pub(super) fn elements(der: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut der = contents(der, SEQUENCE)?;
+    let mut elements = Vec::new();
     while !der.is_empty() {
-        let (value, rest) = der.split_at(der.len() - split(der)?.1.len());
-        values.push(value);
+        let (rest, _) = Any::from_der(der).ok()?;
+        elements.push(&der[..der.len() - rest.len()]);
         der = rest;
     }
-    Ok(values)
-}
-
-/// Whether webpki would refuse an end entity for one of [`IGNORED_EXTENSIONS`]. A self-signed CA
-/// keeps that refusal, whose message suggests pinning it.
-fn has_ignored_extension(cert: &X509Certificate<'_>) -> bool {
-    let mut extensions = cert.iter_extensions();
-    cert.is_ca() && cert.subject() != cert.issuer()
-        || extensions.any(|it| it.critical && it.oid == OID_X509_EXT_CERTIFICATE_POLICIES)
-}
-
-/// Encodes the to-be-signed `fields` without [`IGNORED_EXTENSIONS`].
-fn without_ignored_extensions(fields: &[u8]) -> Result<Vec<u8>, Error> {
-    let mut fields = values(fields)?;
-    let Some(list @ [EXTENSIONS_TAG, ..]) = fields.pop() else {
-        return Err(CertificateError::BadEncoding.into());
-    };
-    let mut kept = Vec::new();
-    for extension in values(split(split(list)?.0)?.0)? {
-        let (contents, _) = split(extension)?;
-        if !IGNORED_EXTENSIONS.iter().any(|id| contents.starts_with(id)) {
-            kept.push(extension);
-        }
-    }
-    let list = yasna::construct_der(|writer| {
-        writer.write_tagged(yasna::Tag::context(3), |writer| {
-            writer.write_der(&sequence(&kept));
-        });
-    });
-    if !kept.is_empty() {
-        fields.push(&list);
-    }
-    Ok(sequence(&fields))
-}
-
-/// An end-entity certificate in a form that webpki parses.
-#[derive(Debug)]
-pub(super) struct Leaf<'a> {
-    pub(super) parsed: X509Certificate<'a>,
-    /// The encoding to pass to webpki.
-    pub(super) der: CertificateDer<'a>,
-    /// The to-be-signed part of `der`, if it differs from the original.
-    adapted_tbs: Option<Vec<u8>>,
-}
-
-impl<'a> Leaf<'a> {
-    pub(super) fn new(original: &'a [u8]) -> Result<Self, Error> {
-        let mut leaf = Self {
-            parsed: parse(original)?,
-            der: original.into(),
-            adapted_tbs: None,
-        };
-        let version = leaf.parsed.version();
-        let is_version_1 = version == X509Version::V1 && leaf.parsed.extensions().is_empty();
-        if is_version_1 || has_ignored_extension(&leaf.parsed) {
-            let (fields, signature) = split(split(original)?.0)?;
-            // Re-encoding must not repair a header that webpki would refuse.
-            if sequence(&[&sequence(&[fields]), signature]) != original {
-                return Err(CertificateError::BadEncoding.into());
-            }
-            let tbs = if is_version_1 {
-                sequence(&[VERSION_3, fields])
-            } else {
-                without_ignored_extensions(fields)?
-            };
-            leaf.der = sequence(&[&tbs, signature]).into();
-            leaf.adapted_tbs = Some(tbs);
-        }
-        Ok(leaf)
-    }
-
-    /// The algorithms with which to validate a chain that starts at this certificate.
-    pub(super) fn algorithms(&self) -> Vec<OverOriginal<'_>> {
-        let adapt = |&inner| OverOriginal {
-            inner,
-            adapted: self.adapted_tbs.as_deref(),
-            original: self.parsed.tbs_certificate.as_ref(),
-        };
-        ALGORITHMS.all.iter().map(adapt).collect()
-    }
-}
-
-/// Verifies a signature over `original` when asked about `adapted`, and others unchanged.
-#[derive(Debug)]
-pub(super) struct OverOriginal<'a> {
-    inner: &'static dyn SignatureVerificationAlgorithm,
-    adapted: Option<&'a [u8]>,
-    original: &'a [u8],
-}
-
-impl SignatureVerificationAlgorithm for OverOriginal<'_> {
-    fn verify_signature(
-        &self,
-        public_key: &[u8],
-        message: &[u8],
-        signature: &[u8],
-    ) -> Result<(), InvalidSignature> {
-        let is_adapted = self.adapted == Some(message);
-        let message = if is_adapted { self.original } else { message };
-        self.inner.verify_signature(public_key, message, signature)
-    }
-
-    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        self.inner.public_key_alg_id()
-    }
-
-    fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.inner.signature_alg_id()
-    }
+    Some(elements)
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use quorate_runtime::tls::{PemFile, Verifier, explain, provider, verify_host};
 use rcgen::{
-    BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CustomExtension, DnType,
+    DnValue, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyIdMethod, KeyPair,
+    KeyUsagePurpose, NameConstraints, RevokedCertParams, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
@@ -144,12 +145,16 @@ fn valid_certificates_are_accepted_and_refusals_name_their_cause() {
 
 /// Verifies `cert` against the PEM text `trusted` and ca.crl.
 fn verdict(cert: &CertificateDer<'_>, trusted: &str) -> String {
+    chain_verdict(std::slice::from_ref(cert), trusted)
+}
+
+fn chain_verdict(chain: &[CertificateDer<'_>], trusted: &str) -> String {
     let scratch = Scratch::new();
     let bundle = scratch.join("trusted.pem");
     std::fs::write(&bundle, trusted).expect("a writable directory");
     let verifier = Verifier::new(&PemFile::read(&bundle).expect("a file")).expect("a CA");
     let verifier = verifier.with_crls(Some(&file("ca.crl"))).expect("a CRL");
-    match verifier.verify_client_cert(cert, &[], UnixTime::now()) {
+    match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => "accepted".to_owned(),
         Err(error) => explain(&error.to_string()).to_owned(),
     }
@@ -198,7 +203,150 @@ fn any_list_can_revoke_a_pinned_self_signed_certificate() {
 }
 
 #[test]
-fn an_adapted_certificate_with_any_byte_changed_is_refused() {
+fn a_list_belongs_to_the_ca_that_signed_it_however_it_spells_the_name() {
+    let [own_key, other_key, key] = [(); 3].map(|()| KeyPair::generate().expect("a key"));
+    let ca = |name: DnValue| {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, name);
+        params
+    };
+    let printable = || ca(DnValue::PrintableString("root".try_into().expect("ASCII")));
+    let [own, namesake] =
+        [&own_key, &other_key].map(|key| ca("root".into()).self_signed(key).expect("a CA").pem());
+    let both = format!("{own}{namesake}");
+    let mut leaf = CertificateParams::new(["localhost".to_owned()]).expect("a name");
+    leaf.serial_number = Some(7.into());
+    let leaf = leaf.signed_by(&key, &Issuer::new(ca("root".into()), &own_key));
+    let leaf = leaf.expect("a certificate");
+    let pinned = leaf.pem();
+    let scratch = Scratch::new();
+    let stored = |text: &str| {
+        std::fs::write(scratch.join("file"), text).expect("a writable directory");
+        PemFile::read(&scratch.join("file")).expect("a file")
+    };
+    for (issuer, signer, serial, trusted, expected) in [
+        (printable(), &own_key, 7, &own, "revoked"),
+        (printable(), &own_key, 8, &own, "accepted"),
+        (printable(), &own_key, 7, &pinned, "revoked"),
+        (ca("renamed".into()), &own_key, 7, &own, "revoked"),
+        (printable(), &other_key, 8, &own, "replace the CRL"),
+        (printable(), &other_key, 7, &both, "accepted"),
+        (ca("other".into()), &other_key, 7, &own, "accepted"),
+    ] {
+        let list = CertificateRevocationListParams {
+            this_update: date_time_ymd(2001, 1, 1),
+            next_update: date_time_ymd(2002, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: date_time_ymd(2001, 1, 1),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let list = list
+            .signed_by(&Issuer::new(issuer, signer))
+            .expect("a list");
+        let list = stored(&list.pem().expect("PEM"));
+        let verifier = Verifier::new(&stored(trusted)).expect("a CA");
+        let verifier = verifier.with_crls(Some(&list)).expect("a list");
+        let result = verifier.verify_client_cert(leaf.der(), &[], UnixTime::now());
+        let result = result.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
+        assert!(explain(&result).contains(expected), "{expected}: {result}");
+    }
+}
+
+#[test]
+fn a_list_that_matches_no_ca_is_logged() {
+    for (list, is_logged) in [("ca.crl", false), ("ca-same-name.crl", true)] {
+        let crl = format!("--client-crl-file={}", path(list));
+        let scratch = Scratch::new();
+        let flags = flags("", "leaf", "ca", &[BOTH, &crl]);
+        let (_server, log) = Process::start_with_words(&scratch.join("data"), &borrowed(&flags));
+        assert_eq!(log.contains("matches no trusted CA"), is_logged, "{log}");
+    }
+}
+
+/// The `certificate_chains` gate compares many more chains with etcd.
+#[test]
+fn restrictions_on_trusted_and_intermediate_cas_are_enforced_and_named() {
+    type Change = fn(&mut CertificateParams);
+    fn permit(params: &mut CertificateParams, domain: &str) {
+        params.name_constraints = Some(NameConstraints {
+            permitted_subtrees: vec![GeneralSubtree::DnsName(domain.to_owned())],
+            excluded_subtrees: Vec::new(),
+        });
+    }
+    fn critical(params: &mut CertificateParams, id: &[u64]) {
+        let one_policy = vec![0x30, 7, 0x30, 5, 6, 3, 0x2a, 3, 4];
+        let mut extension = CustomExtension::from_oid_content(id, one_policy);
+        extension.set_criticality(true);
+        params.custom_extensions.push(extension);
+    }
+    let cases: [(Change, &str); 7] = [
+        (
+            |ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
+            "without clientAuth",
+        ),
+        (
+            |ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)),
+            "pathlen",
+        ),
+        (
+            |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign],
+            "without keyCertSign",
+        ),
+        (|ca| critical(ca, &[1, 2, 3, 4]), "critical extension"),
+        (|ca| permit(ca, "other.test"), "do not allow DNSName"),
+        (|ca| permit(ca, "etcd.test"), "accepted"),
+        (|ca| critical(ca, &[2, 5, 29, 32]), "accepted"),
+    ];
+    for ((change, expected), restricted) in cases.iter().flat_map(|it| [(it, 0), (it, 1)]) {
+        let mut chain = Vec::new();
+        let mut issuer = None;
+        for depth in 0..4 {
+            let mut params = CertificateParams::new(["*.etcd.test".to_owned()]).expect("a name");
+            let name = format!("level {depth}");
+            params.distinguished_name.push(DnType::CommonName, name);
+            if depth < 3 {
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            }
+            if depth == restricted {
+                change(&mut params);
+            }
+            let key = KeyPair::generate().expect("a key");
+            let cert = match &issuer {
+                Some(issuer) => params.signed_by(&key, issuer),
+                None => params.self_signed(&key),
+            };
+            chain.insert(0, cert.expect("a certificate"));
+            issuer = Some(Issuer::new(params, key));
+        }
+        let trusted = chain.pop().expect("a root").pem();
+        let chain: Vec<_> = chain.iter().map(|cert| cert.der().clone()).collect();
+        let result = chain_verdict(&chain, &trusted);
+        assert!(result.contains(expected), "level {restricted}: {result}");
+    }
+}
+
+#[test]
+fn the_search_ends_among_cas_that_all_sign_each_other() {
+    let key = KeyPair::generate().expect("a key");
+    let chain = (0..40).map(|number| {
+        let mut params = CertificateParams::new([format!("ca{number}")]).expect("a name");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.self_signed(&key).expect("a CA").der().clone()
+    });
+    let trusted = std::fs::read_to_string(path("ca")).expect("a fixture");
+    let result = chain_verdict(&chain.collect::<Vec<_>>(), &trusted);
+    assert!(result.contains("too many possible issuers"), "{result}");
+}
+
+#[test]
+fn a_certificate_with_any_byte_changed_is_refused() {
     let verifier = Verifier::new(&file("ca")).expect("a CA");
     for name in ["v1", "intermediate"] {
         let original = file(name).certificates().expect("a chain").remove(0);
