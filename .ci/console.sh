@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Gates for JavaScript, the web console and HTTP/3. The first two need Node.js 20.11 or later.
+# Gates for JavaScript, browsers and HTTP/3. All but the last need Node.js 20.11 or later.
 
 # Installs the packages in package-lock.json, once per run.
 need_node_modules() {
@@ -19,6 +19,16 @@ gate_console() {
     need python3 python3
     need_node_modules
     QUORATE_BINARY=${quorate:?} timeout 600 npm test --silent
+}
+
+gate_cross_site() {
+    need chromium chromium
+    need certutil libnss3-tools
+    need openssl openssl
+    need python3 python3
+    need_node_modules
+    QUORATE_BINARY=${quorate:?} timeout 600 node --test --test-reporter=spec \
+        server/tests/cross-site/browser.test.mjs
 }
 
 gate_http3() {

@@ -1,14 +1,16 @@
-//! Enforces `--cors` and `--host-whitelist`. Both protect against foreign web pages in a browser
-//! that can reach this server; neither restricts other programs.
+//! Protects against foreign web pages in a browser that can reach this server: enforces `--cors`
+//! and `--host-whitelist`, and refuses ambient credentials. None of this restricts other programs.
 
 use std::time::{Duration, Instant};
 
-use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
+use http::{Method, StatusCode};
 use quorate_runtime::LogThrottle;
 use tracing::warn;
 
+pub use super::cross_site::OverTls;
+use super::cross_site::{self, Certified};
 use super::reply::{self, Reply};
 use crate::config::{Hosts, Origins, origin};
 
@@ -27,9 +29,17 @@ const CORS: [(header::HeaderName, &str); 2] = [
 /// The longest name that can be one (RFC 1035 §2.3.4), and so the longest repeated to its sender.
 const NAME_BYTES_MAX: usize = 255;
 
-/// An extension of requests that came by TLS: no page gets a certificate for a name of this server.
-#[derive(Clone, Copy, Debug)]
-pub struct OverTls;
+/// The kinds of route for which the rules on cross-site requests differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// A static page that cannot be framed. Any site may link to it.
+    Page,
+    /// Reveals no data, so `--cors` only hides the response.
+    Probe,
+    /// Writes even when the method is GET.
+    WritesOnGet,
+    Other,
+}
 
 /// What the flags say, applied to requests.
 #[derive(Debug)]
@@ -57,6 +67,7 @@ impl AccessPolicy {
         let Hosts::Listed(names) = &self.hosts else {
             return None;
         };
+        // A foreign page cannot get a certificate for its name onto this server.
         if head.extensions.get::<OverTls>().is_some() {
             return None;
         }
@@ -73,30 +84,37 @@ impl AccessPolicy {
         Some(reply::misdirected(&host))
     }
 
-    /// Refuses a request from a foreign page that `--cors` does not list. Browsers send a plain
-    /// POST without a preflight request, so hiding the response would not prevent a write.
-    pub(crate) fn refuse_origin(&self, head: &Parts) -> Option<Reply> {
-        let Origins::Listed(origins) = &self.origins else {
-            return None;
-        };
-        let page = head
-            .headers
-            .get(header::ORIGIN)?
-            .to_str()
-            .unwrap_or_default();
-        let own = head.uri.authority().map(|authority| authority.as_str());
-        let own = own.or_else(|| head.headers.get(header::HOST)?.to_str().ok());
-        let is_own = page
-            .split_once("://")
-            .is_some_and(|(_, host)| Some(host) == own);
-        if is_own || origin(page).is_some_and(|page| origins.contains(&page)) {
+    /// Refuses a cross-site request that would use the browser's credentials, or whose page
+    /// `--cors` does not list. Hiding the response is not enough: browsers send form posts and
+    /// WebSocket handshakes without a preflight request.
+    pub(crate) fn refuse_cross_site(&self, head: &Parts, route: Route) -> Option<Reply> {
+        if route == Route::Page || !cross_site::is_cross_site(head) {
             return None;
         }
-        Some(reply::full(
-            StatusCode::FORBIDDEN,
-            reply::TEXT,
-            "The request's origin is not listed in --cors.\n",
-        ))
+        let page = cross_site::page(head);
+        let is_listed = match &self.origins {
+            Origins::Any => true,
+            Origins::Listed(origins) => page.as_ref().is_some_and(|page| origins.contains(page)),
+        };
+        // The certificate is a credential even if it names no user: it opened the connection.
+        let reason = if head.extensions.get::<Certified>().is_some() {
+            "A page of another origin may not use the browser's client certificate."
+        } else if !is_listed && route != Route::Probe && head.method != Method::OPTIONS {
+            "The request's origin is not listed in --cors."
+        } else if cross_site::may_use_cached_password(head, route == Route::WritesOnGet) {
+            "A page of another origin may not use a password that the browser could have cached. \
+             Use fetch() with Content-Type: application/json, and put v2 parameters in the query."
+        } else {
+            return None;
+        };
+        if let Some(left_out) = self.complaints.admit(Instant::now()) {
+            let page = page.as_deref().unwrap_or("hidden");
+            let origin = format!("{page:.NAME_BYTES_MAX$}");
+            warn!(origin, left_out, reason, "refused a cross-site request");
+        }
+        let mut reply = reply::full(StatusCode::FORBIDDEN, reply::TEXT, format!("{reason}\n"));
+        self.allow(head, reply.headers_mut());
+        Some(reply)
     }
 
     /// Tells the browser whether the page may read the answer.

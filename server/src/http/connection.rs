@@ -23,9 +23,9 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::access::OverTls;
 use super::authority::LenientAuthority;
 use super::body::{Aborted, Body};
+use super::cross_site::{Certified, OverTls};
 use super::handle::Connection;
 use super::lenient::LenientStream;
 use super::pacing::{Pacer, TURN_BYTES};
@@ -136,6 +136,7 @@ pub(super) async fn connection(
         http2,
         alt_svc,
         speaks_tls: false,
+        is_certified: false,
         name: None,
         needs_tls: !http,
     };
@@ -167,6 +168,7 @@ async fn secured(
     };
     let session = Session {
         speaks_tls: true,
+        is_certified: requires_certificate(tls),
         name: secured.name,
         needs_tls: false,
         ..session
@@ -176,6 +178,10 @@ async fn secured(
     } else {
         serve_http1(secured.stream, session, stop).await
     }
+}
+
+fn requires_certificate(tls: &DeferredTls) -> bool {
+    tls.get().is_some_and(|tls| tls.requires_certificate())
 }
 
 /// What comes of `beginning`, unless the server stops and has waited a little for it.
@@ -231,6 +237,8 @@ pub(super) struct Session<H> {
     http2: Http2Options,
     alt_svc: Option<HeaderValue>,
     speaks_tls: bool,
+    /// Whether the client had to present a certificate.
+    is_certified: bool,
     /// Whom the client's certificate names.
     name: Option<CommonName>,
     /// Whether the client should have spoken TLS.
@@ -249,6 +257,7 @@ impl<H: Handler> Session<H> {
             http2: service.http2,
             alt_svc: service.alt_svc.clone(),
             speaks_tls: true,
+            is_certified: service.tls.as_ref().is_some_and(requires_certificate),
             name,
             needs_tls: false,
         }
@@ -260,6 +269,9 @@ impl<H: Handler> Session<H> {
         }
         if self.speaks_tls {
             request.extensions_mut().insert(OverTls);
+        }
+        if self.is_certified {
+            request.extensions_mut().insert(Certified);
         }
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());

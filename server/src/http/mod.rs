@@ -7,6 +7,7 @@ pub mod body_reader;
 pub(crate) mod budget;
 pub(crate) mod client;
 mod connection;
+pub(crate) mod cross_site;
 mod handle;
 pub(crate) mod http3;
 pub(crate) mod json;

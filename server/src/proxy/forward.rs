@@ -18,6 +18,7 @@ use tokio::time::{Sleep, sleep};
 use super::Proxy;
 use crate::client::{Outgoing, ResponseBody, SendError};
 use crate::http::body::{Aborted, Body};
+use crate::http::cross_site::PAGE_HEADERS;
 use crate::http::reply::{Failure, Reply};
 use crate::v2::headers;
 use crate::v3;
@@ -42,8 +43,10 @@ impl Proxy {
         // The body is already buffered.
         headers.remove(header::EXPECT);
         headers.remove(header::CONTENT_LENGTH);
-        // The proxy has applied its own `--cors`.
-        headers.remove(header::ORIGIN);
+        // The proxy has applied its own `--cors`, and its certificate is not the browser's.
+        for name in PAGE_HEADERS {
+            headers.remove(name);
+        }
         // HTTP/2 carries the host in the URL. Members check it, and build URLs from it.
         if let Some(host) = head.uri.authority()
             && let Ok(host) = HeaderValue::from_str(host.as_str())

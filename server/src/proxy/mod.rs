@@ -29,7 +29,7 @@ use tracing::{info, warn};
 use crate::client::{Connector, Failover, is_discovery};
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
 use crate::config::{Options, Trust};
-use crate::http::access::AccessPolicy;
+use crate::http::access::{AccessPolicy, Route};
 use crate::http::body_reader::BodyReader;
 use crate::http::client::ApiClient;
 use crate::http::reply::{self, Failure, Reply};
@@ -76,7 +76,7 @@ pub struct Proxy {
     enable_gateway: bool,
     enable_ui: bool,
     read_timeout: Option<Duration>,
-    gatekeeper: AccessPolicy,
+    pub(crate) gatekeeper: AccessPolicy,
     intake: BodyReader,
     failover: Arc<Failover>,
     /// Requests that may be under way to members, each of which takes a connection.
@@ -201,7 +201,9 @@ impl Proxy {
         {
             return reply::signed(reply::not_found());
         }
-        if let Some(refusal) = v3_path.and_then(|_| self.gatekeeper.refuse_origin(head)) {
+        // The router has checked this already, unless a program calls `respond` directly.
+        let refusal = |_| self.gatekeeper.refuse_cross_site(head, Route::Other);
+        if let Some(refusal) = v3_path.and_then(refusal) {
             return reply::signed(refusal);
         }
         let changes = match v3_path {

@@ -1,6 +1,7 @@
 //! Dispatches requests to the member or proxy, and queues them while the server is starting.
 
 mod audit;
+mod cross_site;
 mod routes;
 mod starting;
 
@@ -20,6 +21,7 @@ use crate::admin::health;
 use crate::admin::metrics;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
+use crate::http::cross_site::is_cross_site;
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, RequestBody};
 use crate::proxy::Proxy;
@@ -291,7 +293,12 @@ impl Audience {
 
 impl Handler for Router {
     async fn handle(&self, request: Request<impl RequestBody>, connection: &Connection) -> Reply {
-        let (head, body) = request.into_parts();
+        let (mut head, mut body) = request.into_parts();
+        if is_cross_site(&head)
+            && let Some(refusal) = Box::pin(self.screen(&mut head, &mut body)).await
+        {
+            return refusal;
+        }
         let is_v3 = v3::is_grpc(&head) || v3::gateway_path(head.uri.path()).is_some();
         if is_v3 && self.audience == Audience::Clients && beyond(&head).is_none() {
             if !self.backend.initialized()

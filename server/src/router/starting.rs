@@ -28,7 +28,7 @@ pub(super) struct Starting {
     /// The member, once it has loaded its state.
     pub(super) node: OnceLock<Node>,
     offers_v3: bool,
-    access: AccessPolicy,
+    pub(super) access: AccessPolicy,
     registry: Registry,
     process: Arc<ProcessMetrics>,
 }

@@ -120,6 +120,11 @@ impl Tls {
         })
     }
 
+    /// Whether every client must present a trusted certificate.
+    pub(crate) fn requires_certificate(&self) -> bool {
+        self.files.source().tls.asks()
+    }
+
     /// Looks at the files again and again, and at once on SIGHUP.
     pub(crate) async fn refresh_for_ever(self: Arc<Self>) {
         let mut ticks = interval(LOOK_INTERVAL);

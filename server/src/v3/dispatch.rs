@@ -63,8 +63,7 @@ pub(crate) async fn respond(
             kv_result: OnceLock::new(),
         })
     };
-    // `--cors` and `--host-whitelist` restrict web pages, which cannot send gRPC without TLS and a
-    // successful preflight request.
+    // `--host-whitelist` restricts web pages without TLS, which cannot send gRPC.
     if grpc::is_grpc(&head) {
         connection.keep_open();
         let path = head.uri.path();
@@ -104,8 +103,7 @@ pub(crate) async fn respond(
 
 /// Finds the method of a gateway request, or the response to send instead.
 fn route_gateway(api: &Api, head: &Parts) -> Result<usize, Box<Reply>> {
-    let policy = &api.app.gatekeeper;
-    if let Some(refusal) = policy.refuse(head).or_else(|| policy.refuse_origin(head)) {
+    if let Some(refusal) = api.app.gatekeeper.refuse(head) {
         return Err(refusal.into());
     }
     let path = json::gateway_path(head.uri.path()).unwrap_or_default();

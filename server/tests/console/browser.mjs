@@ -10,9 +10,17 @@ const OFFLINE = [
   '--no-first-run', '--disable-quic',
 ];
 
-export function launchBrowser() {
+function options(flags) {
   const candidates = (process.env.PATH ?? '').split(delimiter).map(it => join(it, 'chromium'));
   const executablePath = process.env.CHROMIUM ?? candidates.find(existsSync);
   if (!executablePath) throw new Error('chromium is not on PATH; install it or set CHROMIUM');
-  return chromium.launch({ executablePath, args: ['--disable-gpu', ...OFFLINE] });
+  return { executablePath, args: ['--disable-gpu', ...OFFLINE, ...flags] };
 }
+
+export const launchBrowser = () => chromium.launch(options([]));
+
+/** Launches with the preferences in `profile` and the certificate database in `home`. */
+export const launchProfile = (profile, home, flags) =>
+  chromium.launchPersistentContext(profile, {
+    ...options(flags), env: { ...process.env, HOME: home },
+  });

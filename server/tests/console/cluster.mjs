@@ -9,7 +9,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 const root = join(import.meta.dirname, '../../..');
-const binary = process.env.QUORATE_BINARY ?? join(root, 'target/debug/quorate');
+export const binary = process.env.QUORATE_BINARY ?? join(root, 'target/debug/quorate');
 
 /** @param {string | Buffer} data */
 export const base64 = data => Buffer.from(data).toString('base64');
@@ -95,7 +95,7 @@ class Member {
 }
 
 /** @param {number} count */
-const freeUrls = count =>
+export const freeUrls = count =>
   execFileSync('python3', [join(root, '.ci/cluster.py'), 'urls', `${count}`])
     .toString().trim().split(' ');
 

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::auth::{as_root, people};
 use crate::authority::{Authority, replace};
-use crate::caller::{Caller, certificates};
+use crate::caller::{Caller, Requests, certificates};
 use crate::client::Client;
 use crate::harness::Scratch;
 use crate::process::{Process, check_refused};
@@ -328,6 +328,32 @@ async fn quoratectl_closes_its_connection_before_it_exits() {
     let (status, log) = server.end("-TERM");
     assert_eq!(status, Some(0), "{log}");
     assert!(!log.contains("grace period expired"), "{log}");
+}
+
+#[tokio::test]
+async fn no_version_of_http_lends_the_client_certificate_to_another_site() {
+    let site = Site::new();
+    // The certificate names no user here, but nobody can connect without one.
+    let server = site.start("--http3 --trusted-ca-file=@ca --cors=https://a.example");
+    let http3 = site.connect(&server).await.expect("a connection");
+    for (header, status) in [
+        (("origin", "https://a.example"), 403),
+        (("origin", "http://localhost"), 403),
+        (("sec-fetch-site", "same-site"), 403),
+        (("origin", "https://localhost"), 201),
+    ] {
+        let head = request("POST", "/v2/keys/a").header(header.0, header.1);
+        http3.call(head, &["value=1"], status).await;
+        for protocol in ["http/1.1", "h2"] {
+            let pair = site.authority.sign("client", |_| {});
+            let mut caller = Caller::new(&site.authority.pem()).with(pair);
+            caller.protocols = vec![protocol.into()];
+            let stream = caller.connect(server.address).await.expect("TLS");
+            let mut requests = Requests::over(stream).await.expect("HTTP");
+            let response = requests.ask_with(header, "POST", "value=1").await;
+            assert_eq!(response.expect("a response").0, status, "{protocol}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ mod client;
 mod client_tls;
 mod cluster;
 mod crash;
+mod cross_site;
 mod ctl;
 mod dist;
 mod drop_in;

@@ -1,0 +1,57 @@
+//! Applies the rules for cross-site requests before routing, so that no API or protocol can miss
+//! them.
+
+use http::request::Parts;
+use http::{Method, header};
+use tokio::time::timeout;
+
+use super::{Audience, Opened, Router, STARTUP_TIMEOUT, not_yet};
+use crate::admin::health;
+use crate::client::is_discovery;
+use crate::http::RequestBody;
+use crate::http::access::{AccessPolicy, Route};
+use crate::http::body_reader::pass_over;
+use crate::http::reply::{self, Reply};
+
+impl Router {
+    /// Returns the refusal of a cross-site request, or prepares it for its handler.
+    pub(super) async fn screen(
+        &self,
+        head: &mut Parts,
+        body: &mut impl RequestBody,
+    ) -> Option<Reply> {
+        // Browsers send a host's cookies to all of its ports, so their presence is no mistake.
+        head.headers.remove(header::COOKIE);
+        let refusal = match self.access_policy().await {
+            Some(policy) => reply::signed(policy.refuse_cross_site(head, self.route(head))?),
+            None => not_yet(),
+        };
+        if !head.headers.contains_key(header::EXPECT) {
+            pass_over(body).await;
+        }
+        Some(refusal)
+    }
+
+    async fn access_policy(&self) -> Option<&AccessPolicy> {
+        if let Some(starting) = &self.starting {
+            return Some(&starting.access);
+        }
+        match timeout(STARTUP_TIMEOUT, self.backend.wait()).await.ok()? {
+            Opened::Member { app, .. } => Some(&app.gatekeeper),
+            Opened::Proxy(proxy) => Some(&proxy.gatekeeper),
+        }
+    }
+
+    fn route(&self, head: &Parts) -> Route {
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+        match head.uri.path() {
+            _ if self.audience != Audience::Clients => Route::Probe,
+            "/ui" | "/ui/" if is_read => Route::Page,
+            "/version" => Route::Probe,
+            // Dots and escapes could lead elsewhere.
+            path if health::is_probe(path) && !path.contains(['.', '%']) => Route::Probe,
+            path if is_discovery(path) => Route::WritesOnGet,
+            _ => Route::Other,
+        }
+    }
+}

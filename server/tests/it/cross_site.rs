@@ -1,0 +1,107 @@
+//! Requests as browsers send them for pages of other origins. The `cross_site` gate uses a real
+//! browser.
+
+use crate::auth::{as_root, people};
+use crate::client::Client;
+use crate::cluster::Cluster;
+use crate::harness::Served;
+
+type Headers = &'static [(&'static str, &'static str)];
+
+const FOREIGN: (&str, &str) = ("Origin", "http://b.example");
+const LISTED: (&str, &str) = ("Origin", "http://a.example");
+const CROSS_SITE: (&str, &str) = ("Sec-Fetch-Site", "cross-site");
+const NO_CORS: (&str, &str) = ("Sec-Fetch-Mode", "no-cors");
+/// root:rp
+const PASSWORD: (&str, &str) = ("Authorization", "Basic cm9vdDpycA==");
+
+async fn status(client: &mut Client, request: &str, headers: &[(&str, &str)]) -> u16 {
+    let (method, target) = request.split_once(' ').expect("a method and a target");
+    client.ask_with(method, target, headers, "").await.status
+}
+
+#[tokio::test]
+async fn unlisted_sites_reach_no_route_of_a_member_or_a_proxy() {
+    let cors = "--cors=http://a.example";
+    let member = Served::start(&[cors]).await;
+    let cluster = Cluster::start(1, &[]).await;
+    let proxy = crate::proxy::start(&cluster, 1, &[cors]).await;
+    let foreign: [Headers; 8] = [
+        &[FOREIGN],
+        &[("Origin", "null")],
+        &[("Origin", "http://test:8080")],
+        &[("Referer", "http://b.example/http://a.example")],
+        &[CROSS_SITE, NO_CORS],
+        &[("Sec-Fetch-Site", "same-site")],
+        &[CROSS_SITE, ("Origin", "http://test")],
+        &[FOREIGN, ("Upgrade", "websocket")],
+    ];
+    let allowed: [Headers; 7] = [
+        &[],
+        &[LISTED, CROSS_SITE],
+        &[("Referer", "http://a.example/page"), CROSS_SITE],
+        &[("Origin", "http://test")],
+        // Behind a reverse proxy.
+        &[("Origin", "https://test")],
+        &[FOREIGN, ("Sec-Fetch-Site", "same-origin")],
+        &[("Sec-Fetch-Site", "none")],
+    ];
+    for server in [member, proxy] {
+        let mut client = server.client().await;
+        for headers in foreign {
+            for request in [
+                "POST /v2/keys/queue?value=1",
+                "GET /v2/keys/",
+                "GET /new",
+                "GET /admin/status",
+                "GET /%61dmin/backup",
+                "GET /health/../admin/backup",
+                "GET /metrics",
+                "POST /v3/auth/disable",
+                "GET /v3/watch",
+            ] {
+                let status = status(&mut client, request, headers).await;
+                assert_eq!(status, 403, "{request} {headers:?}");
+            }
+            assert_eq!(status(&mut client, "GET /ui/", headers).await, 200);
+        }
+        assert_eq!(status(&mut client, "GET /v2/keys/queue", &[]).await, 404);
+        for headers in allowed {
+            let status = status(&mut client, "POST /v2/keys/queue?value=1", headers).await;
+            assert_eq!(status, 201, "{headers:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_password_counts_only_if_the_page_itself_must_have_sent_it() {
+    let server = Served::start(&[]).await;
+    let mut client = server.client().await;
+    people(&mut client).await;
+    as_root(&mut client, "PUT", "/v2/auth/enable", "").await;
+    let cases: [(&str, Headers, u16); 10] = [
+        ("POST /v2/keys/a", &[], 201),
+        ("POST /v2/keys/a", &[FOREIGN], 403),
+        ("POST /v2/keys/a", &[FOREIGN, CROSS_SITE, NO_CORS], 403),
+        ("GET /new", &[FOREIGN], 403),
+        ("GET /admin/backup", &[CROSS_SITE, NO_CORS], 403),
+        ("GET /v2/keys/a", &[("Referer", "http://b.example/")], 403),
+        ("GET /v3/watch", &[FOREIGN, ("Upgrade", "websocket")], 403),
+        ("GET /v2/keys/a", &[FOREIGN, CROSS_SITE], 200),
+        ("PUT /v2/keys/b", &[FOREIGN, CROSS_SITE], 201),
+        (
+            "POST /v2/keys/a",
+            &[FOREIGN, ("Content-Type", "application/json")],
+            201,
+        ),
+    ];
+    for (request, headers, expected) in cases {
+        let status = status(&mut client, request, &[headers, &[PASSWORD]].concat()).await;
+        assert_eq!(status, expected, "{request} {headers:?}");
+    }
+    // The reasoning above depends on this.
+    let preflight = client.ask_with("OPTIONS", "/v2/keys/a", &[FOREIGN], "");
+    let preflight = preflight.await;
+    assert_eq!(preflight.header("Access-Control-Allow-Origin"), Some("*"));
+    assert_eq!(preflight.header("Access-Control-Allow-Credentials"), None);
+}
