@@ -19,11 +19,11 @@ COPY --from=tools /bin/wget /usr/local/bin/wget
 USER nonroot
 VOLUME /data
 EXPOSE 2379/tcp 2380/tcp 2380/udp
-# ETCD_* has the lowest precedence, so `-e ETCD_…`, `-e QUORATE_…` and flags all override these.
-ENV ETCD_DATA_DIR=/data \
-    ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
-    ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379 \
-    ETCD_LISTEN_METRICS_URLS=http://127.0.0.1:2381
+# These have the lowest precedence, so a configuration file, variables and flags all override them.
+ENV QUORATE_DEFAULT_DATA_DIR=/data \
+    QUORATE_DEFAULT_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
+    QUORATE_DEFAULT_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379 \
+    QUORATE_DEFAULT_LISTEN_METRICS_URLS=http://127.0.0.1:2381
 STOPSIGNAL SIGTERM
 HEALTHCHECK --start-period=10s --interval=10s --timeout=5s \
     CMD ["/usr/local/bin/wget", "-q", "-O", "/dev/null", "http://127.0.0.1:2381/livez"]

@@ -1,63 +1,80 @@
-//! Reads flags from `QUORATE_*` and `ETCD_*` environment variables.
+//! Reads flags from `QUORATE_*`, `ETCD_*` and `QUORATE_DEFAULT_*` environment variables.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use super::flags::{Layer, Setting};
-use super::{UsageError, hints, table};
+use super::table::Flag;
+use super::{UsageError, hints, table, values};
 
-/// The flags that the environment gives, and a warning of variables that name none.
+/// Returns the settings in the environment, and warnings about variables that name no flag.
 ///
 /// # Errors
-/// A variable that names none was probably meant to keep somebody out.
+/// A variable is a misspelling of one that restricts access.
 pub(super) fn read(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<(Vec<Setting>, Option<String>), UsageError> {
-    let mut given = Vec::new();
-    let mut unknown = Vec::new();
+) -> Result<(Vec<Setting>, Vec<String>), UsageError> {
+    let (mut given, mut unknown, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     for (variable, value) in environment {
         let Some((variable, layer, name)) = variable.to_str().and_then(name) else {
             continue;
         };
-        match table::find(&name) {
+        if let Some(flag) = table::find(&name) {
             // Images set ETCD_VERSION to something else. An empty variable counts as not set.
-            Some(flag) if matches!(flag.current_name(), "version" | "help") || value.is_empty() => {
+            if !matches!(flag.current_name(), "version" | "help") && !value.is_empty() {
+                given.push(Setting {
+                    flag,
+                    value,
+                    layer,
+                    origin: format!("{variable} is set"),
+                });
             }
-            Some(flag) => given.push(Setting {
-                flag,
-                value,
-                layer,
-                origin: format!("{variable} is set"),
-            }),
-            None => unknown.push(match hints::near(&name) {
-                Some(flag) => {
-                    let (prefix, _) = variable.split_once('_').unwrap_or_default();
-                    let meant = flag.name.to_ascii_uppercase().replace('-', "_");
-                    if table::restricts(flag) {
-                        return Err(UsageError::new(format!(
-                            "unknown environment variable {variable}: did you mean \
-                             {prefix}_{meant}?"
-                        )));
-                    }
-                    format!("{variable} (not {prefix}_{meant}?)")
-                }
-                None => variable.to_owned(),
-            }),
+            continue;
+        }
+        let misspelled = hints::misspelled(&name);
+        let meant = misspelled.or_else(|| embedded_restriction(&name));
+        let Some(flag) = meant.or_else(|| hints::near(&name)) else {
+            unknown.push(variable.to_owned());
+            continue;
+        };
+        let meant = layer.spell(flag);
+        if !table::restricts(flag) || is_off(&value) {
+            unknown.push(format!("{variable} (not {meant}?)"));
+        } else if misspelled.is_some() {
+            return Err(UsageError::new(format!(
+                "unknown environment variable {variable}: did you mean {meant}?"
+            )));
+        } else {
+            warnings.push(format!(
+                "ignoring {variable}, as etcd does: it names no flag and restricts nothing. \
+                 Unless a script reads it, set {meant} instead"
+            ));
         }
     }
+    warnings.sort();
     unknown.sort();
-    let unknown = (!unknown.is_empty()).then(|| {
+    if !unknown.is_empty() {
         let unknown = unknown.join(" ");
-        format!("ignoring unknown environment variables: {unknown}")
-    });
-    Ok((given, unknown))
+        warnings.push(format!("ignoring unknown environment variables: {unknown}"));
+    }
+    Ok((given, warnings))
 }
 
-/// The flag that a variable gives, in its words.
+/// Splits a variable into its layer and the flag name that it spells.
 fn name(variable: &str) -> Option<(&str, Layer, String)> {
-    let (layer, name) = match variable.split_once('_')? {
-        ("ETCD", name) => (Layer::Etcd, name),
-        ("QUORATE", name) => (Layer::Quorate, name),
-        _ => return None,
-    };
+    let mut layers = [Layer::Default, Layer::Quorate, Layer::Etcd].into_iter();
+    let (layer, name) = layers.find_map(|it| Some((it, variable.strip_prefix(it.prefix())?)))?;
     Some((variable, layer, name.to_ascii_lowercase().replace('_', "-")))
+}
+
+/// The longest security flag within `name`. Images pass such variables to their own scripts, as in
+/// `ETCD_CFG_TRUSTED_CA_FILE`.
+fn embedded_restriction(name: &str) -> Option<&'static Flag> {
+    let words = format!("-{name}-");
+    let flags = table::all().filter(|flag| table::restricts(flag));
+    let embedded = flags.filter(|flag| words.contains(&format!("-{}-", flag.name)));
+    embedded.max_by_key(|flag| flag.name.len())
+}
+
+fn is_off(value: &OsStr) -> bool {
+    value.is_empty() || values::boolean(&value.to_string_lossy()) == Ok(false)
 }

@@ -37,6 +37,11 @@ const SECTIONS: [Section; 3] = [
     },
 ];
 
+/// An unknown key with one of these words may be meant to restrict access.
+const SECURITY_WORDS: [&str; 8] = [
+    "allowed", "auth", "ca", "cert", "cipher", "cors", "crl", "tls",
+];
+
 /// Reads the settings in a file: TOML if its name ends in `.toml`, otherwise YAML.
 ///
 /// # Errors
@@ -138,7 +143,11 @@ impl File<'_> {
             let near = near.filter(|flag| can_be_in_a_file(flag));
             let near = near.and_then(|flag| flag.name.strip_prefix(prefixes[0]));
             let hint = near.map_or_else(String::new, |key| format!(": did you mean {key}?"));
-            if !is_off {
+            // Experiments come and go with etcd's versions, and each ignores those of the others.
+            let is_experiment = key.starts_with("experimental-")
+                && section.is_none()
+                && !key.split('-').any(|word| SECURITY_WORDS.contains(&word));
+            if !is_off && !is_experiment {
                 return Err(self.error(format_args!("unknown key {place}{hint}")));
             }
             self.warn(format_args!("ignoring unknown key {place}{hint}"));

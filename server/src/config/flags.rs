@@ -19,13 +19,49 @@ pub(super) struct Setting {
     pub origin: String,
 }
 
+impl Setting {
+    /// The variable or command-line flag that sets it.
+    pub(super) fn source(&self) -> String {
+        self.layer.spell(self.flag)
+    }
+}
+
 /// Where flags are given. A later layer beats an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layer {
+    /// Variables for images and service units, which must not override a user's file.
+    Default,
     File,
     Etcd,
     Quorate,
     Line,
+}
+
+impl Layer {
+    /// What precedes a flag's name in this layer.
+    pub(super) const fn prefix(self) -> &'static str {
+        match self {
+            Self::Default => "QUORATE_DEFAULT_",
+            Self::File => "",
+            Self::Etcd => "ETCD_",
+            Self::Quorate => "QUORATE_",
+            Self::Line => "--",
+        }
+    }
+
+    /// The name of a flag in this layer.
+    pub(super) fn spell(self, flag: &Flag) -> String {
+        let name = format!("{}{}", self.prefix(), flag.name);
+        if self.is_environment() {
+            name.to_ascii_uppercase().replace('-', "_")
+        } else {
+            name
+        }
+    }
+
+    const fn is_environment(self) -> bool {
+        matches!(self, Self::Default | Self::Etcd | Self::Quorate)
+    }
 }
 
 /// Flags for which an empty value also cancels the value of a lower layer.
@@ -91,6 +127,23 @@ impl Flags {
             .find(|setting| setting.layer == layer)
     }
 
+    /// The setting of a flag that is in effect, if it comes from the environment.
+    pub(super) fn set_by_variable(&self, name: &str) -> Option<&Setting> {
+        let setting = self.current.get(name);
+        setting.filter(|setting| setting.layer.is_environment())
+    }
+
+    /// The scheme for a URL flag that is given as `HOST:PORT`. As in etcd 2, a certificate implies
+    /// TLS.
+    pub(super) fn implied_scheme(&self, name: &str) -> &'static str {
+        let side = if name.contains("peer") { "peer-" } else { "" };
+        if self.is_given(&format!("{side}cert-file")) {
+            "https"
+        } else {
+            "http"
+        }
+    }
+
     /// Warns of empty flags, and of overrides of the file, which etcd would not apply.
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -101,12 +154,7 @@ impl Flags {
             if lost.value == used.value || used.flag.state == State::Ignored {
                 continue;
             }
-            let variable = used.flag.name.to_ascii_uppercase().replace('-', "_");
-            let source = match used.layer {
-                Layer::Etcd => format!("ETCD_{variable}"),
-                Layer::Quorate => format!("QUORATE_{variable}"),
-                Layer::Line | Layer::File => format!("--{}", used.flag.name),
-            };
+            let source = used.source();
             warnings.push(format!(
 "{source}={:?} overrides the configuration file ({}: {:?}); etcd would use the file's value",
 used.value, lost.origin, lost.value));
@@ -125,15 +173,13 @@ used.value, lost.origin, lost.value));
     pub(super) fn settle(&mut self) -> Result<Vec<&'static str>, UsageError> {
         self.current
             .retain(|name, given| !(given.value.is_empty() && CLEARABLE.contains(name)));
-        // As in etcd 2, who has a certificate speaks TLS.
-        let scheme = |certificate| {
-            if self.is_given(certificate) {
-                "https"
-            } else {
-                "http"
-            }
-        };
-        let (clients, peers) = (scheme("cert-file"), scheme("peer-cert-file"));
+        // A default for the advertised URLs would contradict the listen URLs of a file.
+        let is_default = |setting: &Setting| setting.layer == Layer::Default;
+        if self.in_layer("listen-client-urls", Layer::File).is_some() {
+            self.current
+                .retain(|&name, given| !(name == "advertise-client-urls" && is_default(given)));
+        }
+        let [clients, peers] = ["client", "peer"].map(|side| self.implied_scheme(side));
         let mut without_effect = Vec::new();
         for (name, given) in &mut self.current {
             match given.flag.state {

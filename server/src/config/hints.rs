@@ -11,6 +11,11 @@ pub(super) fn near(name: &str) -> Option<&'static Flag> {
     (far(near) * 4 <= name.len()).then_some(near)
 }
 
+/// Like [`near`], but only for a slip of one or two letters, which cannot be another word.
+pub(super) fn misspelled(name: &str) -> Option<&'static Flag> {
+    near(name).filter(|flag| edits(name, flag.name) <= 2)
+}
+
 /// What shells, unit files and editors leave in a value, in words of what to do.
 pub(super) fn leftover(value: &str, is_path: bool) -> Option<String> {
     const QUOTES: [char; 2] = ['"', '\''];

@@ -10,6 +10,7 @@ mod command_line;
 mod data_dir;
 mod document;
 mod environment;
+mod exposure;
 mod extended;
 mod file;
 mod flags;
@@ -101,7 +102,7 @@ pub fn parse(
 fn collect(
     flags: &mut Flags,
     given: impl Iterator<Item = Setting>,
-    unknown: Option<String>,
+    unknown: Vec<String>,
 ) -> Result<Vec<String>, UsageError> {
     for given in given {
         flags.add(given)?;
@@ -114,6 +115,7 @@ fn collect(
     }
     warnings.extend(flags.warnings());
     let without_effect = flags.settle()?;
+    exposure::check(flags)?;
     if !without_effect.is_empty() {
         let without_effect = without_effect.join(" --");
         warnings.push(format!(

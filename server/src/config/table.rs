@@ -262,7 +262,7 @@ const SECURITY: &[Flag] = &[
         "simple tokens are extended by use and jwt tokens are not; ttl=TIME sets the lifetime."),
     flag(Supported, "auth-token-ttl", "SECONDS", "300", "Lifetime of a v3 token."),
     flag(Supported, "cors", "ORIGINS", "*",
-        "Comma-separated origins allowed by CORS."),
+        "Comma-separated origins of the web pages that may use this server."),
     flag(Supported, "host-whitelist", "HOSTS", "*",
         "Comma-separated Host header values accepted without TLS."),
 ];
@@ -350,6 +350,7 @@ const EXPERIMENTS: &[Flag] = &[
     ignored("experimental-memory-mlock", ""),
     ignored("experimental-peer-skip-client-san-verification", ""),
     ignored("experimental-set-member-localaddr", ""),
+    ignored("experimental-snapshot-catch-up-entries", "COUNT"),
     ignored("experimental-snapshot-catchup-entries", "COUNT"),
     ignored("experimental-stop-grpc-service-on-defrag", ""),
     ignored("experimental-txn-mode-write-with-shared-buffer", ""),

@@ -221,7 +221,8 @@ fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     }
 }
 
-fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageError> {
+/// The addresses that a listen URL stands for; none for a Unix socket.
+pub(super) fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageError> {
     if socket_path(url).is_some() {
         return Ok(Vec::new());
     }

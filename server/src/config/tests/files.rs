@@ -6,17 +6,17 @@ use std::time::Duration;
 use super::*;
 
 /// A file that is removed when it is not used any more.
-struct File(PathBuf);
+pub(super) struct File(PathBuf);
 
 impl File {
-    fn new(name: &str, text: impl AsRef<[u8]>) -> Self {
+    pub(super) fn new(name: &str, text: impl AsRef<[u8]>) -> Self {
         let name = format!("quorate-args-{}-{name}", std::process::id());
         let path = std::env::temp_dir().join(name);
         std::fs::write(&path, text).expect("a file for tests");
         Self(path)
     }
 
-    fn flag(&self) -> String {
+    pub(super) fn flag(&self) -> String {
         format!("--config-file={}", self.0.display())
     }
 }
@@ -111,6 +111,11 @@ fn mistakes_in_a_file_name_it_and_the_key() {
             "FILE: unknown key cret-file in peer-transport-security: did you mean cert-file?",
         ),
         ("c.toml", "zzzzzz = 1", "FILE: unknown key zzzzzz"),
+        (
+            "m.yml",
+            "experimental-allowed-networks: a",
+            "FILE: unknown key experimental-allowed-networks",
+        ),
         ("d.yml", "config-file: x", "FILE: unknown key config-file"),
         (
             "e.yml",
@@ -287,6 +292,8 @@ fn keys_of_later_etcd_versions_are_accepted() {
 listen-client-urls: HTTP://127.0.0.1:1
 listen-client-http-urls: http://127.0.0.1:2
 max-learners: 2
+experimental-snapshot-catch-up-entries: 5000
+experimental-of-a-later-version: 1
 socket-options:
   reuse-address: true
   reuse-port: true
