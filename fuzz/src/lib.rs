@@ -9,6 +9,8 @@
 //! | [`store()`] | commands, checkpoints | the hash is that of all rows, also loaded back |
 //! | [`v2()`] | query, form, path | nothing panics; decoding undoes encoding |
 //! | [`v3()`] | requests as JSON and protobuf | reads, watches and checkpoints agree |
+//! | [`http1()`] | a connection, in pieces | only request lines change; EOF waits for responses |
+//! | [`http2()`] | a connection, in pieces | only invalid authorities change, however it is split |
 //! | [`backup()`], [`etcd()`], [`export()`] | files to import | what is accepted round-trips |
 //!
 //! A target reports failure by panicking. Changing a target can change the meaning of its corpus;
@@ -16,6 +18,7 @@
 #![forbid(unsafe_code)]
 
 mod codec;
+mod http_streams;
 mod import;
 mod numbers;
 mod raft;
@@ -25,6 +28,7 @@ mod v3;
 mod wal;
 
 pub use codec::codec;
+pub use http_streams::{http1, http2};
 pub use import::{backup, etcd, export};
 pub use raft::raft;
 pub use store::store;
@@ -35,7 +39,7 @@ pub use wal::wal;
 /// A target: its name, which is that of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// The targets that take random bytes. `v3` and the file parsers need a valid input to start from.
+/// The targets that take random bytes. The others need a valid input to start from.
 pub const TARGETS: [Target; 5] = [
     ("codec", codec),
     ("wal", wal),

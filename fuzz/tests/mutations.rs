@@ -1,5 +1,5 @@
-//! The file parsers and v3 requests over their corpora, and over seeded mutations of them. Random
-//! bytes would not get past the first header.
+//! The file parsers, HTTP streams and v3 requests over their corpora, and over seeded mutations of
+//! them. Random bytes would not get past the first header.
 
 use std::fs;
 use std::path::Path;
@@ -45,6 +45,16 @@ fn etcd() {
 #[test]
 fn export() {
     mutate("export", quorate_fuzz::export, 3000);
+}
+
+#[test]
+fn http1() {
+    mutate("http1", quorate_fuzz::http1, 10_000);
+}
+
+#[test]
+fn http2() {
+    mutate("http2", quorate_fuzz::http2, 10_000);
 }
 
 #[test]

@@ -8,6 +8,7 @@ pub(crate) mod budget;
 pub(crate) mod client;
 mod connection;
 pub(crate) mod cross_site;
+pub mod fuzzing;
 mod handle;
 pub(crate) mod http3;
 pub(crate) mod json;

@@ -1,0 +1,8 @@
+//! libFuzzer over [`quorate_fuzz::http1`].
+#![cfg_attr(fuzzing, no_main)]
+
+#[cfg(fuzzing)]
+libfuzzer_sys::fuzz_target!(|data: &[u8]| quorate_fuzz::http1(data));
+
+#[cfg(not(fuzzing))]
+fn main() {}

@@ -1,0 +1,232 @@
+//! Fuzzes the adapters that rewrite HTTP/1 and HTTP/2 input before hyper parses it.
+
+use std::cell::RefCell;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+use quorate::http::fuzzing::lenient_authority;
+use quorate::http::lenient::LenientStream;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEAD_BYTES: usize = 9;
+const HEADERS: u8 = 1;
+
+/// Separates the requests in an input of [`http1`].
+const SEPARATOR: u8 = 0x1e;
+
+/// Two bytes choose the sizes of the client's writes and the server's reads. Requests follow, each
+/// sent after the response to the previous one. Then the client closes its sending side.
+pub fn http1(data: &[u8]) {
+    let Some((&sizes, requests)) = data.split_first_chunk() else {
+        return;
+    };
+    let [write_size, read_size] = sizes.map(|size| usize::from(size) + 1);
+    let unread = RefCell::new(&[][..]);
+    let mut stream = LenientStream::new(Socket::new(&unread, write_size));
+    for request in requests.split(|&byte| byte == SEPARATOR) {
+        unread.replace(request);
+        let received = read_all(&mut stream, read_size);
+        let end = request.iter().position(|&byte| byte == b'\n');
+        let (line, rest) = request.split_at(end.unwrap_or(request.len()));
+        let escaped = [&escape(line), rest].concat();
+        let mut method = line.iter().take_while(|&&byte| byte != b' ').peekable();
+        let is_request = method.peek().is_some() && method.all(u8::is_ascii_uppercase);
+        assert!(
+            received == escaped || received == request && !is_request,
+            "{} became {}",
+            request.escape_ascii(),
+            received.escape_ascii()
+        );
+        if end.is_none() {
+            // hyper responds only to a complete request line.
+            break;
+        }
+        check_that_eof_waits_for_the_response(&mut stream);
+    }
+}
+
+fn escape(line: &[u8]) -> Vec<u8> {
+    let escape = |&byte: &u8| {
+        if byte.is_ascii() && !b"\"<>`#".contains(&byte) {
+            vec![byte]
+        } else {
+            format!("%{byte:02X}").into_bytes()
+        }
+    };
+    line.iter().flat_map(escape).collect()
+}
+
+fn check_that_eof_waits_for_the_response(stream: &mut LenientStream<Socket<'_, '_>>) {
+    let woken = Arc::new(Flag::default());
+    let waker = Waker::from(Arc::clone(&woken));
+    let context = &mut Context::from_waker(&waker);
+    let answering = stream.turn().answer();
+    let mut stream = Pin::new(stream);
+    let mut bytes = [0];
+    let buffer = &mut ReadBuf::new(&mut bytes);
+    assert!(stream.as_mut().poll_read(context, buffer).is_pending());
+    drop(answering);
+    assert!(stream.as_mut().poll_read(context, buffer).is_pending());
+    assert!(stream.as_mut().poll_flush(context).is_ready());
+    assert!(woken.0.load(Ordering::Relaxed), "the reader would hang");
+    assert!(stream.poll_read(context, buffer).is_ready());
+    assert!(buffer.filled().is_empty());
+}
+
+/// Two bytes choose the sizes of the client's writes and the server's reads. The frames that follow
+/// the preface are the rest.
+pub fn http2(data: &[u8]) {
+    let Some((&sizes, frames)) = data.split_first_chunk() else {
+        return;
+    };
+    let [write_size, read_size] = sizes.map(|size| usize::from(size) + 1);
+    let rewrite = |input: &[u8], write_size, read_size| {
+        let unread = RefCell::new(input);
+        let mut stream = lenient_authority(Socket::new(&unread, write_size));
+        read_all(&mut stream, read_size)
+    };
+    let input = [PREFACE, frames].concat();
+    let output = rewrite(&input, input.len(), input.len());
+    let split = rewrite(&input, write_size, read_size);
+    assert_eq!(
+        split, output,
+        "the result depends on how the input is split"
+    );
+
+    let mut sent = frames;
+    let mut received = output.strip_prefix(PREFACE).expect("the same preface");
+    while let Some(frame) = take_frame(&mut sent) {
+        check_frame(frame, take_frame(&mut received).expect("no frame is lost"));
+    }
+    assert!(sent.starts_with(received), "an incomplete frame changed");
+}
+
+fn take_frame<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let &[a, b, c] = bytes.first_chunk()?;
+    bytes.split_off(..FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize)
+}
+
+/// A frame may differ only by one HPACK string in a header block, which becomes `-`.
+fn check_frame(sent: &[u8], received: &[u8]) {
+    if sent == received {
+        return;
+    }
+    assert_eq!(sent[3], HEADERS, "another type of frame changed");
+    assert!(received.len() <= sent.len(), "a frame grew");
+    // After the length.
+    let (sent, received) = (&sent[3..], &received[3..]);
+    let is_replaced_at = |start: usize| {
+        let (before, after) = received.split_at(start);
+        after.strip_prefix(b"\x01-").is_some_and(|after| {
+            let Some(rest) = sent.strip_prefix(before) else {
+                return false;
+            };
+            rest.strip_suffix(after).is_some_and(is_invalid_authority)
+        })
+    };
+    assert!(
+        (FRAME_HEAD_BYTES - 3..received.len()).any(is_replaced_at),
+        "{} became {}",
+        sent.escape_ascii(),
+        received.escape_ascii()
+    );
+}
+
+/// Judges the text of a string only if it is short and not Huffman-coded.
+fn is_invalid_authority(string: &[u8]) -> bool {
+    match string {
+        [] => false,
+        [0x7f | 0xff, rest @ ..] => rest.len() > 0x7f,
+        [length @ 0x80..=0xfe, text @ ..] => usize::from(length & 0x7f) == text.len(),
+        [length, text @ ..] => {
+            usize::from(*length) == text.len() && http::uri::Authority::try_from(text).is_err()
+        }
+    }
+}
+
+/// Reads until the input ends.
+fn read_all(stream: &mut (impl AsyncRead + Unpin), read_size: usize) -> Vec<u8> {
+    let context = &mut Context::from_waker(Waker::noop());
+    let (mut all, mut bytes) = (Vec::new(), vec![0; read_size]);
+    // The socket pauses at most once for each byte of an input.
+    for _ in 0..1 << 24 {
+        let mut buffer = ReadBuf::new(&mut bytes);
+        let is_pending = Pin::new(&mut *stream)
+            .poll_read(context, &mut buffer)
+            .map(|result| result.expect("the socket never fails"))
+            .is_pending();
+        if is_pending {
+            assert!(buffer.filled().is_empty(), "a pending read returned data");
+        } else if buffer.filled().is_empty() {
+            return all;
+        }
+        all.extend_from_slice(buffer.filled());
+    }
+    panic!("the input never ends");
+}
+
+/// Delivers its input in pieces, with a pause after each, and discards its output.
+struct Socket<'a, 'b> {
+    unread: &'a RefCell<&'b [u8]>,
+    piece_size: usize,
+    pauses: bool,
+}
+
+impl<'a, 'b> Socket<'a, 'b> {
+    const fn new(unread: &'a RefCell<&'b [u8]>, piece_size: usize) -> Self {
+        Self {
+            unread,
+            piece_size,
+            pauses: false,
+        }
+    }
+}
+
+impl AsyncRead for Socket<'_, '_> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.pauses) {
+            return Poll::Pending;
+        }
+        let unread = *self.unread.borrow();
+        let length = unread.len().min(self.piece_size).min(buffer.remaining());
+        buffer.put_slice(&unread[..length]);
+        self.unread.replace(&unread[length..]);
+        self.pauses = length > 0;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket<'_, '_> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[derive(Default)]
+struct Flag(AtomicBool);
+
+impl Wake for Flag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
