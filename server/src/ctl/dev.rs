@@ -227,7 +227,7 @@ async fn supervise(
 async fn wait_until_healthy(client: &Client) {
     let progress = output::count_progress("starting members", Some(client.seeds().len() as u64));
     for url in client.seeds() {
-        let probe = || client.send_to(url, Request::get("/health?exclude=NOSPACE"));
+        let probe = || client.send_to(url, Request::health());
         while probe().await.and_then(Response::success).is_err() {
             sleep(POLL_INTERVAL).await;
         }

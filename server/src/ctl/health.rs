@@ -84,10 +84,7 @@ async fn check(
         );
     }
     for url in &member.client_urls {
-        match client
-            .send_to(url, Request::get("/health?exclude=NOSPACE"))
-            .await
-        {
+        match client.send_to(url, Request::health()).await {
             Ok(response) => {
                 let is_healthy = response
                     .json::<Value>()

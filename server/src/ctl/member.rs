@@ -294,9 +294,7 @@ impl Replace {
                 other.id
             )));
         }
-        let health = cluster
-            .client
-            .send_to_member(&old, Request::get("/health?exclude=NOSPACE"));
+        let health = cluster.client.send_to_member(&old, Request::health());
         if !self.force && health.await.and_then(Response::success).is_ok() {
             return Err(Error::new(format!(
                 "member {} is healthy; use --force to replace it anyway",

@@ -44,6 +44,11 @@ impl Request {
         Self::new(Method::GET, path)
     }
 
+    /// Asks whether a member serves requests. One at its quota still does.
+    pub(crate) fn health() -> Self {
+        Self::get("/health").query("exclude", "NOSPACE")
+    }
+
     /// A request for a key. `..` is resolved here, so that a key cannot name another route.
     pub(crate) fn key(method: Method, key: &str) -> Self {
         Self::new(method, format!("/v2/keys{}", clean_path(key)))
