@@ -1,4 +1,5 @@
-//! A linearizability checker (L1, L2) that relies only on the clients' [`History`].
+//! A linearizability checker (L1, L2) that relies only on the clients' [`History`] of v2
+//! requests. [`v3`] checks histories with v3 requests and watches.
 //!
 //! **Compared.** Actions, paths, values, node kinds, granted TTLs, previous nodes, children and
 //!   error causes must match exactly. v2 indexes must agree with the order of the changes. Terms
@@ -30,6 +31,7 @@ mod search;
 mod spec;
 #[cfg(test)]
 mod tests;
+pub mod v3;
 
 pub use history::{History, Record, Said};
 pub use prepare::Clocks;

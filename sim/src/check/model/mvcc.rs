@@ -71,7 +71,7 @@ impl Mvcc {
     }
 
     /// Stores a key without an event.
-    pub(super) fn insert(&mut self, kv: KeyValue) {
+    pub(crate) fn insert(&mut self, kv: KeyValue) {
         self.keys
             .entry(kv.key.clone())
             .or_default()
@@ -100,7 +100,7 @@ impl Mvcc {
     }
 
     /// Deletes a key if it exists.
-    pub(super) fn delete(&mut self, key: &Value) {
+    pub(crate) fn delete(&mut self, key: &Value) {
         let prev_kv = self.get(key).cloned();
         if prev_kv.is_some() {
             self.revision = self.next;
@@ -165,7 +165,7 @@ impl Mvcc {
             .collect()
     }
 
-    pub(super) fn scan(&self, revision: i64, range: &KeyRange) -> Vec<KeyValue> {
+    pub(crate) fn scan(&self, revision: i64, range: &KeyRange) -> Vec<KeyValue> {
         let keys = self
             .keys
             .range(range.key.clone()..)
@@ -198,7 +198,7 @@ impl Mvcc {
     }
 
     /// Whether the comparisons hold at `revision`, and the branch that this selects.
-    pub(super) fn branch<'a>(&self, revision: i64, txn: &'a Txn) -> (bool, &'a [Op]) {
+    pub(crate) fn branch<'a>(&self, revision: i64, txn: &'a Txn) -> (bool, &'a [Op]) {
         let succeeded = txn
             .compare
             .iter()
@@ -275,7 +275,7 @@ impl Mvcc {
     }
 
     /// Counts, filters, sorts and limits, in that order. `revision` is the current one.
-    pub(super) fn range(&self, revision: i64, range: &Range) -> OpResult {
+    pub(crate) fn range(&self, revision: i64, range: &Range) -> OpResult {
         let at = if range.revision > 0 {
             range.revision
         } else {

@@ -1,0 +1,136 @@
+//! Finds a cause for each revision that no acknowledged write created.
+
+use std::collections::BTreeMap;
+
+use quorate_core::store::v3::Request;
+
+use super::history::{Call, History, Record, Response};
+use super::leases::Leases;
+use super::log::Log;
+use super::order::Order;
+use super::responses::{contenders, created_revision};
+use crate::check::model::KeyEvent;
+use crate::check::{Verdict, Violation};
+use crate::env::clock::Time;
+
+enum Cause {
+    /// The call at this position among those without a response.
+    Unanswered(usize),
+    LeaseEnded(i64),
+    /// A lock call or the expiry of a v2 key. The events themselves show that these happen once.
+    Other,
+}
+
+pub(super) fn check(
+    history: &History,
+    log: &Log,
+    order: &Order,
+    leases: &mut Leases<'_>,
+) -> Verdict {
+    let mut acknowledged = BTreeMap::new();
+    let mut v2_deadlines = BTreeMap::new();
+    for record in &history.records {
+        if let Some(revision) = created_revision(record, log)
+            && let Some(other) = acknowledged.insert(revision, record)
+        {
+            let what = format!("two writes created revision {revision}: {other}; {record}");
+            return Err(Violation::new("A1", &[], what));
+        }
+        if let Call::V2Set { key, value, ttl } = &record.call {
+            v2_deadlines.extend(ttl.map(|ttl| ((key, value), record.invoked + ttl)));
+        }
+    }
+    let (locks, mut unanswered): (Vec<_>, Vec<_>) =
+        (history.records.iter()).partition(|record| matches!(record.call, Call::Lock { .. }));
+    unanswered.retain(|record| record.response.is_none());
+
+    for (&revision, events) in &log.revisions {
+        if acknowledged.contains_key(&revision) {
+            continue;
+        }
+        let observed = order.observed(revision);
+        let mut causes = Vec::new();
+        for (position, record) in unanswered.iter().enumerate() {
+            if record.invoked <= observed && produces(record, log, revision, events) {
+                causes.push(Cause::Unanswered(position));
+            }
+        }
+        if locks
+            .iter()
+            .any(|lock| lock.invoked <= observed && is_from_lock(lock, events))
+        {
+            causes.push(Cause::Other);
+        }
+        let expiry = match (ended_lease(log, revision, events), &events[..]) {
+            (Some(id), _) => Some((Cause::LeaseEnded(id), leases.earliest_end(id))),
+            (
+                None,
+                [
+                    KeyEvent {
+                        is_delete: true,
+                        prev_kv: Some(kv),
+                        ..
+                    },
+                ],
+            ) => {
+                let deadline = v2_deadlines.get(&(&kv.key, &kv.value));
+                deadline.map(|&deadline| (Cause::Other, deadline))
+            }
+            (None, _) => None,
+        };
+        let deadline = expiry.as_ref().map(|it| it.1);
+        causes.extend(expiry.filter(|it| it.1 <= observed).map(|it| it.0));
+        // With several possible causes, drawing conclusions from one could raise a false alarm.
+        match causes[..] {
+            [] => return Err(no_cause(events, observed, deadline)),
+            [Cause::Unanswered(position)] => _ = unanswered.swap_remove(position),
+            [Cause::LeaseEnded(id)] => leases.ended(id, observed, Some(revision)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn no_cause(events: &[KeyEvent], observed: Time, deadline: Option<Time>) -> Violation {
+    let seen = format!("{events:?} had happened by {observed}");
+    match deadline {
+        Some(deadline) => Violation::new("T1", &[], format!("{seen}, but is due at {deadline}")),
+        None => Violation::new("L5", &[], format!("{seen}, but no call accounts for it")),
+    }
+}
+
+/// Whether the call, applied as `revision`, has exactly these events.
+fn produces(record: &Record, log: &Log, revision: i64, events: &[KeyEvent]) -> bool {
+    match (&record.call, events) {
+        (Call::V3(Request::Kv(op)), _) => log.evaluate(revision - 1, op).1 == events,
+        (Call::V2Set { key, value, .. }, [KeyEvent { kv, .. }]) => {
+            (&kv.key, &kv.value, kv.lease) == (key, value, 0)
+        }
+        _ => false,
+    }
+}
+
+/// A lock call creates its key, and deletes it again unless it succeeds.
+fn is_from_lock(record: &Record, events: &[KeyEvent]) -> bool {
+    let (Call::Lock { name, lease }, [event]) = (&record.call, events) else {
+        return false;
+    };
+    let is_granted = matches!(record.response, Some((_, Response::Locked(..))));
+    let kv = match &event.prev_kv {
+        None => &event.kv,
+        Some(deleted) if event.is_delete && !is_granted => deleted,
+        Some(_) => return false,
+    };
+    kv.lease == *lease && contenders(name).contains(&kv.key)
+}
+
+/// The lease whose keys, all of them and no others, the events delete.
+fn ended_lease(log: &Log, revision: i64, events: &[KeyEvent]) -> Option<i64> {
+    let id = events.first()?.prev_kv.as_ref()?.lease;
+    let deleted = events
+        .iter()
+        .map(|it| it.is_delete.then(|| it.kv.key.clone()));
+    let mut deleted = deleted.collect::<Option<Vec<_>>>()?;
+    deleted.sort();
+    (log.attached(revision - 1, id) == deleted).then_some(id)
+}

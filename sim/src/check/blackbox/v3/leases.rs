@@ -1,0 +1,119 @@
+//! Checks that a lease lasts as long as it was promised, and that its end is final.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_core::store::v3::{Error, Reply, Request};
+
+use super::history::{Call, History, Record, Response};
+use super::log::Log;
+use super::responses::leases_of;
+use crate::check::{Verdict, ensure};
+use crate::env::clock::Time;
+
+pub(super) struct Leases<'a>(BTreeMap<i64, Lease<'a>>);
+
+#[derive(Default)]
+struct Lease<'a> {
+    /// The latest time that an acknowledged grant or keepalive promised, counted from its start.
+    deadline: Time,
+    /// When the first revocation was sent.
+    revoked: Option<Time>,
+    /// The last call to be sent among those that found the lease.
+    last_found: Option<&'a Record>,
+    /// The earliest time and the lowest revision at which it is known to have ended.
+    ended_at: Option<Time>,
+    ended_by: Option<i64>,
+}
+
+impl<'a> Leases<'a> {
+    pub(super) fn new(history: &'a History) -> Self {
+        let mut leases = Self(BTreeMap::new());
+        for record in &history.records {
+            if let [id] = leases_of(&record.call)[..] {
+                leases.learn(id, record);
+            }
+        }
+        leases
+    }
+
+    fn learn(&mut self, id: i64, record: &'a Record) {
+        let lease = self.0.entry(id).or_default();
+        if matches!(record.call, Call::V3(Request::Revoke(_))) {
+            lease.revoked = earliest(lease.revoked, Some(record.invoked));
+        }
+        let Some((at, response)) = &record.response else {
+            return;
+        };
+        match *response {
+            Response::V3(revision, Reply::Done | Reply::TimeToLive { granted: 0, .. }) => {
+                return self.ended(id, *at, Some(revision));
+            }
+            Response::V3(_, Reply::Lease { ttl: ..=0, .. })
+            | Response::Rejected(Error::LeaseNotFound) => return self.ended(id, *at, None),
+            Response::V3(_, Reply::Lease { ttl, .. }) => {
+                let promised = record.invoked + Duration::from_secs(ttl.unsigned_abs());
+                lease.deadline = lease.deadline.max(promised);
+            }
+            Response::V3(_, Reply::TimeToLive { .. }) | Response::Locked(..) => {}
+            // A transaction's events show whether it used the lease.
+            Response::V3(..) | Response::Rejected(_) | Response::V2Done | Response::V2Found(_) => {
+                return;
+            }
+        }
+        if lease
+            .last_found
+            .is_none_or(|last| last.invoked < record.invoked)
+        {
+            lease.last_found = Some(record);
+        }
+    }
+
+    /// Notes that the lease had ended by the time `at`, and by `revision` if that is known.
+    pub(super) fn ended(&mut self, id: i64, at: Time, revision: Option<i64>) {
+        let lease = self.0.entry(id).or_default();
+        lease.ended_at = earliest(lease.ended_at, Some(at));
+        lease.ended_by = earliest(lease.ended_by, revision);
+    }
+
+    /// The first moment at which the lease may end.
+    pub(super) fn earliest_end(&self, id: i64) -> Time {
+        let end = |lease: &Lease<'_>| earliest(lease.revoked, Some(lease.deadline));
+        self.0.get(&id).and_then(end).unwrap_or_default()
+    }
+
+    pub(super) fn check(&self, log: &Log) -> Verdict {
+        for (&id, lease) in &self.0 {
+            let Some(ended) = lease.ended_at else {
+                continue;
+            };
+            let due = self.earliest_end(id);
+            ensure(due <= ended, "T1", &[], || {
+                format!("lease {id} had ended by {ended}, but is due at {due}")
+            })?;
+            if let Some(record) = lease.last_found {
+                ensure(record.invoked <= ended, "L3", &[], || {
+                    format!("{record}, but the lease had ended by {ended}")
+                })?;
+            }
+            let Some(revision) = lease.ended_by else {
+                continue;
+            };
+            let later = log.revisions.range(revision + 1..).flat_map(|it| it.1);
+            let mut keys = log.attached(revision, id);
+            keys.extend(
+                later
+                    .filter(|it| it.kv.lease == id)
+                    .map(|it| it.kv.key.clone()),
+            );
+            ensure(keys.is_empty(), "A2", &[], || {
+                format!("lease {id} had ended by revision {revision}, but still has {keys:?}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn earliest<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
+    a.into_iter().chain(b).min()
+}

@@ -1,0 +1,204 @@
+//! The store's past as the watches report it, and the checks of the watches against it.
+
+use std::collections::BTreeMap;
+
+use quorate_core::store::Value;
+use quorate_core::store::v3::{KeyRange, KeyValue, Op, OpResult, Range, Watch};
+
+use super::history::{History, Update, V2Event, WatchRecord};
+use crate::check::model::{KeyEvent, Mvcc};
+use crate::check::{Verdict, Violation, ensure};
+
+pub(super) struct Log {
+    /// A watch without filters on all keys of the history.
+    everything: Watch,
+    /// The last revision up to which the past is complete.
+    pub(super) last: i64,
+    /// The events of each revision that has any. Other revisions changed keys outside the history.
+    pub(super) revisions: BTreeMap<i64, Vec<KeyEvent>>,
+    /// The first revision that wrote each key and value.
+    written: BTreeMap<(Value, Value), i64>,
+    model: Mvcc,
+}
+
+impl Log {
+    /// Merges the unfiltered watches. Fails if they disagree, or if an event's version, creation
+    /// revision or previous state does not follow from the earlier events.
+    pub(super) fn from_watches(history: &History) -> Result<Self, Violation> {
+        let mut log = Self {
+            everything: Watch {
+                keys: history.keys.clone(),
+                ..Watch::default()
+            },
+            last: history.base,
+            revisions: BTreeMap::new(),
+            written: BTreeMap::new(),
+            model: Mvcc::default(),
+        };
+        let mut watches = Vec::from_iter(history.watches.iter().filter(|watch| {
+            let filter = &watch.filter;
+            filter.keys == history.keys && !filter.no_put && !filter.no_delete
+        }));
+        watches.sort_by_key(|watch| watch.filter.start_revision);
+        for watch in watches {
+            log.merge(watch)?;
+        }
+        for (&revision, events) in &log.revisions {
+            log.model.revision = revision - 1;
+            log.model.begin();
+            for KeyEvent { is_delete, kv, .. } in events {
+                if *is_delete {
+                    log.model.delete(&kv.key);
+                } else {
+                    log.model.put(&kv.key, kv.value.clone(), kv.lease);
+                    let written = (kv.key.clone(), kv.value.clone());
+                    log.written.entry(written).or_insert(revision);
+                }
+            }
+            let expected = Vec::from_iter(log.model.events(&log.everything, revision, revision));
+            ensure(
+                events.iter().eq(expected.iter().copied()),
+                "A4",
+                &[],
+                || format!("a watch delivered {events:?}; the earlier events imply {expected:?}"),
+            )?;
+        }
+        Ok(log)
+    }
+
+    fn merge(&mut self, watch: &WatchRecord) -> Verdict {
+        for (_, update) in &watch.updates {
+            if watch.filter.start_revision <= self.last + 1 {
+                self.last = self.last.max(update.revision());
+            }
+            let Update::Events(events) = update else {
+                continue;
+            };
+            for events in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
+                let revision = events[0].kv.mod_revision;
+                let known = self.revisions.entry(revision);
+                let known = known.or_insert_with(|| events.to_vec());
+                ensure(known == events, "A4", &[], || {
+                    format!("revision {revision} was delivered as {known:?} and as {events:?}")
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_watches(&self, history: &History) -> Verdict {
+        history
+            .watches
+            .iter()
+            .try_for_each(|it| self.check_watch(it))?;
+        let mut v2_watches = history.v2_watches.iter();
+        v2_watches.try_for_each(|events| self.check_v2_watch(events))
+    }
+
+    fn check_watch(&self, WatchRecord { filter, updates }: &WatchRecord) -> Verdict {
+        let mut next = filter.start_revision;
+        for (at, update) in updates {
+            let (id, found) = match update {
+                Update::Events(events) => ("A4", &events[..]),
+                Update::Progress(_) => ("A5", &[][..]),
+            };
+            let expected = Vec::from_iter(self.model.events(filter, next, update.revision()));
+            ensure(found.iter().eq(expected.iter().copied()), id, &[], || {
+                format!(
+                    "{filter:?} needed revision {next} next and received {update:?} at {at}; \
+                     the events up to there are {expected:?}"
+                )
+            })?;
+            next = next.max(update.revision() + 1);
+        }
+        Ok(())
+    }
+
+    fn check_v2_watch(&self, events: &[V2Event]) -> Verdict {
+        let mut all = self.revisions.values().flatten();
+        events.iter().try_for_each(|found| {
+            let next = all.next();
+            let expected = next.map(|KeyEvent { is_delete, kv, .. }| {
+                (kv.key.clone(), (!is_delete).then(|| kv.value.clone()))
+            });
+            ensure(expected.as_ref() == Some(found), "W1", &[], || {
+                format!("a v2 watch received {found:?} where v3 watches received {next:?}")
+            })
+        })
+    }
+
+    /// The first revision that wrote `value` to `key`.
+    pub(super) fn written(&self, key: &Value, value: &Value) -> Option<i64> {
+        self.written.get(&(key.clone(), value.clone())).copied()
+    }
+
+    /// The first revision from `from` on at which `key` has `value`, or is missing for `None`.
+    pub(super) fn first_with(&self, from: i64, key: &Value, value: Option<&Value>) -> Option<i64> {
+        let keys = KeyRange::new(key, b"");
+        let later = self.revisions.range(from..).map(|(&revision, _)| revision);
+        [from]
+            .into_iter()
+            .chain(later)
+            .find(|&revision| self.scan(revision, &keys).first().map(|kv| &kv.value) == value)
+    }
+
+    pub(super) fn scan(&self, revision: i64, keys: &KeyRange) -> Vec<KeyValue> {
+        self.model.scan(revision, keys)
+    }
+
+    pub(super) fn attached(&self, revision: i64, lease: i64) -> Vec<Value> {
+        self.model.attached(revision, lease)
+    }
+
+    /// The result and the events that `op` has if it runs on the state at `revision`.
+    pub(super) fn evaluate(&self, revision: i64, op: &Op) -> (OpResult, Vec<KeyEvent>) {
+        let mut state = Mvcc::default();
+        state.revision = revision;
+        for kv in self.model.all(revision) {
+            state.insert(kv.clone());
+        }
+        state.begin();
+        let result = self.execute(&mut state, revision, op);
+        let events = state.events(&self.everything, revision + 1, revision + 1);
+        (result, events.cloned().collect())
+    }
+
+    fn execute(&self, state: &mut Mvcc, before: i64, op: &Op) -> OpResult {
+        match op {
+            Op::Range(range @ Range { revision: 1.., .. }) => {
+                self.model.range(state.revision, range)
+            }
+            Op::Range(range) => state.range(state.revision, range),
+            Op::Put(put) => {
+                let old = state
+                    .scan(state.revision, &KeyRange::new(&put.key, b""))
+                    .pop();
+                let kept = |is_kept| old.as_ref().filter(|_| is_kept);
+                let value = kept(put.ignore_value).map_or(&put.value, |old| &old.value);
+                let lease = kept(put.ignore_lease).map_or(put.lease, |old| old.lease);
+                state.put(&put.key, value.clone(), lease);
+                OpResult::Put {
+                    revision: state.revision,
+                    prev_kv: old.filter(|_| put.prev_kv),
+                }
+            }
+            Op::Delete(delete) => {
+                let found = state.scan(state.revision, &delete.keys);
+                found.iter().for_each(|kv| state.delete(&kv.key));
+                OpResult::Delete {
+                    revision: state.revision,
+                    deleted: found.len() as i64,
+                    prev_kvs: if delete.prev_kv { found } else { Vec::new() },
+                }
+            }
+            Op::Txn(txn) => {
+                let (succeeded, ops) = self.model.branch(before, txn);
+                let results = ops.iter().map(|op| self.execute(state, before, op));
+                OpResult::Txn {
+                    succeeded,
+                    results: results.collect(),
+                }
+            }
+        }
+    }
+}

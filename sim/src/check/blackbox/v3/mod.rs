@@ -1,0 +1,46 @@
+//! Checks a [`History`] of v3 and v2 calls on shared keys, using only what the clients observed.
+//!
+//! v3 needs no search, because revisions give the order. The checker rebuilds the store's past from
+//! the watch events, and then requires that:
+//!
+//! - every watch of either API delivered exactly its part of that past (A4, A5, W1);
+//! - every acknowledged write is in it, and every response matches it at its revision (A1);
+//! - every other revision has a cause: a call without a response, which takes effect at most once
+//!   (L5), or an expiry that is not early (T1);
+//! - no call saw an older revision than any client had observed before the call began (L3);
+//! - a lease ends once and with all its keys, and a lock is granted only to its oldest key.
+//!
+//! All clients must share one clock, and write unique values to the keys that v2 calls use. Lease
+//! IDs must not be reused. Compactions, imports and permissions are not modeled.
+
+mod causes;
+mod history;
+mod leases;
+mod log;
+mod order;
+mod responses;
+#[cfg(test)]
+mod tests;
+
+pub use history::{Call, Event, History, Response, WatchId};
+
+use self::leases::Leases;
+use self::log::Log;
+use self::order::Order;
+use crate::check::Verdict;
+
+/// Checks `history`. Its watches on all keys must together cover every revision in its responses.
+///
+/// # Errors
+/// The first violation found.
+pub fn check(history: &History) -> Verdict {
+    let log = Log::from_watches(history)?;
+    log.check_watches(history)?;
+    let order = Order::new(history, &log);
+    for record in &history.records {
+        responses::check(record, &log, &order)?;
+    }
+    let mut leases = Leases::new(history);
+    causes::check(history, &log, &order, &mut leases)?;
+    leases.check(&log)
+}

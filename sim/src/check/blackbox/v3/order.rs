@@ -1,0 +1,62 @@
+//! Relates revisions to real time. Once any client has observed a revision, it is committed, and
+//! every call that begins later must reflect it.
+
+use super::history::{Call, History, Record, Response};
+use super::log::Log;
+use crate::env::clock::Time;
+
+pub(super) struct Order {
+    /// The times at which the highest observed revision rose, with that revision.
+    observations: Vec<(Time, i64)>,
+}
+
+impl Order {
+    pub(super) fn new(history: &History, log: &Log) -> Self {
+        let updates = history.watches.iter().flat_map(|watch| &watch.updates);
+        let mut observations = Vec::from_iter(updates.map(|(at, update)| (*at, update.revision())));
+        observations.push((Time(0), history.base));
+        observations.extend(history.records.iter().filter_map(|it| observation(it, log)));
+        // A v2 read of a missing key names no revision. It saw at least the first one that fits.
+        let order = Self::from_observations(observations.clone());
+        for record in &history.records {
+            if let (Call::V2Get(key), Some((at, Response::V2Found(None)))) =
+                (&record.call, &record.response)
+                && let Some(revision) = log.first_with(order.floor(record.invoked), key, None)
+            {
+                observations.push((*at, revision));
+            }
+        }
+        Self::from_observations(observations)
+    }
+
+    fn from_observations(mut observations: Vec<(Time, i64)>) -> Self {
+        observations.sort_unstable();
+        observations.dedup_by(|later, earlier| later.1 <= earlier.1);
+        Self { observations }
+    }
+
+    /// The highest revision that a client observed before `time`.
+    pub(super) fn floor(&self, time: Time) -> i64 {
+        let before = self.observations.partition_point(|&(at, _)| at < time);
+        self.observations[before.saturating_sub(1)].1
+    }
+
+    /// When a client first observed `revision` or a later one.
+    pub(super) fn observed(&self, revision: i64) -> Time {
+        let below = self.observations.partition_point(|it| it.1 < revision);
+        self.observations
+            .get(below)
+            .map_or(Time(u64::MAX), |it| it.0)
+    }
+}
+
+fn observation(record: &Record, log: &Log) -> Option<(Time, i64)> {
+    let (at, response) = record.response.as_ref()?;
+    let revision = match (&record.call, response) {
+        (_, Response::V3(revision, _) | Response::Locked(revision, _)) => *revision,
+        (Call::V2Set { key, value, .. }, Response::V2Done)
+        | (Call::V2Get(key), Response::V2Found(Some(value))) => log.written(key, value)?,
+        _ => return None,
+    };
+    Some((*at, revision))
+}
