@@ -7,25 +7,41 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command};
 
 use crate::Result;
+use crate::disk::Disk;
 use crate::http::{get, wait_for};
 use crate::network::Network;
 
 const INITIAL_MEMBERS: u16 = 3;
 
-/// Fast elections, and so little log that lagging members need snapshots.
-const FLAGS: [&str; 6] = [
+const FLAGS: [&str; 3] = [
     "--heartbeat-interval=50",
     "--election-timeout=400",
+    "--disk-reserve-bytes=0",
+];
+
+/// So little log that lagging members need snapshots.
+const SHORT_LOG: [&str; 3] = [
     "--checkpoint-bytes=64KiB",
     // Must cover the writes made during a snapshot transfer, or the receiver never catches up.
     "--log-retention-bytes=256KiB",
     "--wal-segment-bytes=1MiB",
-    "--disk-reserve-bytes=0",
 ];
+
+/// How to run the members.
+pub(crate) struct Setup {
+    pub(crate) server: PathBuf,
+    /// Replaces `server` for the members with odd numbers.
+    pub(crate) old_server: Option<PathBuf>,
+    /// Whether each member gets its own [`Disk`].
+    pub(crate) has_disks: bool,
+    /// A library to preload that disables `fdatasync`.
+    pub(crate) sync_skipper: Option<PathBuf>,
+}
 
 pub(crate) struct Cluster {
     pub(crate) network: Network,
-    server: PathBuf,
+    setup: Setup,
+    disks: BTreeMap<u16, Disk>,
     directory: PathBuf,
     /// `None` for a member that is not running.
     processes: BTreeMap<u16, Option<Child>>,
@@ -55,11 +71,11 @@ pub(crate) fn peer_url(member: u16) -> String {
 }
 
 impl Cluster {
-    pub(crate) fn bootstrap(server: PathBuf, directory: &Path) -> Result<Self> {
-        fs::create_dir(directory)?;
+    pub(crate) fn bootstrap(setup: Setup, directory: &Path) -> Result<Self> {
         let mut cluster = Self {
             network: Network::default(),
-            server,
+            setup,
+            disks: BTreeMap::new(),
             directory: directory.to_owned(),
             processes: BTreeMap::new(),
             allocated: 0,
@@ -70,15 +86,22 @@ impl Cluster {
         }
         cluster.heal()?;
         cluster.wait_until_healthy()?;
+        if cluster.setup.sync_skipper.is_some() {
+            // Members must lose writes rather than their identity, which they would notice.
+            cluster.disks.values().try_for_each(Disk::flush)?;
+        }
         Ok(cluster)
     }
 
-    /// Reserves a number and a relay for a new member.
+    /// Reserves a number, a relay and a disk for a new member.
     pub(crate) fn allocate(&mut self) -> Result<u16> {
         let member = self.allocated;
         self.allocated += 1;
         self.network
             .relay(member, relay_address(member), listen_address(member))?;
+        if self.setup.has_disks {
+            self.disks.insert(member, Disk::create(self.home(member))?);
+        }
         Ok(member)
     }
 
@@ -102,14 +125,24 @@ impl Cluster {
         } else {
             "existing"
         };
-        let data_dir = self.directory.join(format!("m{member}"));
+        let home = self.home(member);
         let log = File::options()
             .create(true)
             .append(true)
-            .open(data_dir.with_extension("log"))?;
-        let child = Command::new(&self.server)
-            .env_clear()
-            .args(FLAGS)
+            .open(home.with_extension("log"))?;
+        let old_server = self.setup.old_server.as_ref();
+        let server = old_server.filter(|_| member % 2 == 1);
+        let server = server.unwrap_or(&self.setup.server);
+        let mut command = Command::new(server);
+        command.env_clear().args(FLAGS);
+        // An old member must be able to join even after the last one has been removed.
+        command.args(old_server.map(|_| "--cluster-format=3"));
+        match &self.setup.sync_skipper {
+            // A member would refuse to start with a checkpoint that is newer than its log.
+            Some(library) => command.env("LD_PRELOAD", library),
+            None => command.args(SHORT_LOG),
+        };
+        let child = command
             .arg(format!("--name=m{member}"))
             .arg(format!(
                 "--listen-client-urls=http://{}",
@@ -122,10 +155,10 @@ impl Cluster {
             .args(["--initial-advertise-peer-urls", &peer_url(member)])
             .args(["--initial-cluster", &members.join(",")])
             .args(["--initial-cluster-state", state, "--data-dir"])
-            .arg(data_dir)
+            .arg(home.join("data"))
             .stderr(log)
             .spawn()
-            .map_err(|error| format!("cannot run {}: {error}", self.server.display()))?;
+            .map_err(|error| format!("cannot run {}: {error}", server.display()))?;
         self.network.register(member, child.id());
         self.processes.insert(member, Some(child));
         Ok(())
@@ -173,9 +206,31 @@ impl Cluster {
     pub(crate) fn retire(&mut self, member: u16) -> Result<()> {
         self.reap(member)?;
         self.processes.remove(&member);
-        Ok(fs::remove_dir_all(
-            self.directory.join(format!("m{member}")),
-        )?)
+        match self.disks.remove(&member) {
+            Some(disk) => disk.remove(),
+            None => Ok(fs::remove_dir_all(self.home(member))?),
+        }
+    }
+
+    /// Kills `members`, and makes their disks lose everything that was not synced.
+    pub(crate) fn cut_power(&mut self, members: &[u16]) -> Result<()> {
+        // Killing comes first, so that no member acts on a sync that the shutdown interrupts.
+        for &member in members {
+            self.signal(member, "-KILL")?;
+        }
+        for member in members {
+            self.disks[member].cut_power()?;
+        }
+        for &member in members {
+            self.reap(member)?;
+            self.disks[&member].restore_power()?;
+        }
+        Ok(())
+    }
+
+    /// The parent of a member's data directory, and the mount point of its disk.
+    fn home(&self, member: u16) -> PathBuf {
+        self.directory.join(format!("m{member}"))
     }
 
     /// Ends all partitions, resumes paused members and restarts stopped ones.
@@ -218,6 +273,10 @@ impl Drop for Cluster {
         for child in self.processes.values_mut().flatten() {
             let _ = child.kill();
             let _ = child.wait();
+        }
+        // Unmounted, the images can be deleted or examined.
+        for disk in self.disks.values() {
+            let _ = disk.unmount();
         }
     }
 }

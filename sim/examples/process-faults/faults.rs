@@ -29,10 +29,13 @@ pub(crate) enum Fault {
     Split,
     /// The target and one peer lose only each other.
     CutLink,
+    /// The target is killed, and its disk loses everything that was not synced.
+    PowerLoss,
+    PowerLossAll,
 }
 
 impl Fault {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Kill,
         Self::KillAll,
         Self::Terminate,
@@ -41,7 +44,13 @@ impl Fault {
         Self::OneWay,
         Self::Split,
         Self::CutLink,
+        Self::PowerLoss,
+        Self::PowerLossAll,
     ];
+
+    pub(crate) const fn needs_disks(self) -> bool {
+        matches!(self, Self::PowerLoss | Self::PowerLossAll)
+    }
 
     pub(crate) fn inject(
         self,
@@ -64,6 +73,8 @@ impl Fault {
                 .for_each(|&peer| cluster.network.block(peer, target)),
             Self::Split => partition(cluster, &[target, peers[0]], &peers[1..]),
             Self::CutLink => partition(cluster, &[target], &peers[..1]),
+            Self::PowerLoss => cluster.cut_power(&[target])?,
+            Self::PowerLossAll => cluster.cut_power(&members)?,
         }
         Ok(())
     }
@@ -153,6 +164,6 @@ impl Change {
                 "",
             ),
         };
-        matches!(outcome, Outcome::Response(201 | 204, _)).then_some(())
+        matches!(outcome, Outcome::Response((201 | 204, _))).then_some(())
     }
 }

@@ -1,4 +1,4 @@
-//! The clients of one round, and the history of their requests.
+//! The clients of one round that use only v2, and the history of their requests.
 //!
 //! Each round has its own directories, which keeps the checker's search small. Every written value
 //! is unique. Half of the writes carry an idempotency key and are retried on other members.
@@ -62,11 +62,11 @@ impl Workload {
     }
 
     /// Runs the clients until `scenario` returns.
-    pub(crate) fn run_during(
+    pub(crate) fn run_during<T: Send>(
         &self,
         seed: u64,
-        scenario: impl FnOnce() -> Result<()> + Send,
-    ) -> Result<()> {
+        scenario: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
         thread::scope(|scope| {
             let spawn = |client| scope.spawn(move || self.run_client(client, seed));
             let clients: Vec<_> = (0..CLIENTS).map(spawn).collect();
@@ -185,7 +185,7 @@ impl Workload {
         if !matches!(outcome, Outcome::NotSent) {
             self.history().hands_in(call.id);
         }
-        let Outcome::Response(..500, json) = outcome else {
+        let Outcome::Response((..500, json)) = outcome else {
             return Ok(None);
         };
         let unexpected = || format!("unexpected response to {request}: {json}");
