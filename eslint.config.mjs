@@ -10,7 +10,7 @@ export default [
     ignores: [
       '**/target/',
       // Scripts that were in the first release are exempt.
-      'server/tests/clients/{discovery,node-etcd}.js',
+      'server/tests/clients/node-etcd.js',
       'sim/src/report/diagram/*.js',
     ],
   },

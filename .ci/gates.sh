@@ -1,9 +1,7 @@
 # shellcheck shell=bash
 # One function per gate. Gates that start a server use the binary that `tests` builds.
 
-release=db3e498
-# A CI machine may provide recorded etcd responses and sample programs here.
-external=${QUORATE_TEST_DATA:-../shared}
+conformance=server/tests/conformance
 
 gate_format() {
     cargo fmt --version || rustup component add rustfmt
@@ -17,13 +15,13 @@ gate_mutants_apply() {
     done
 }
 
-# Scripts that were in the release are exempt.
+# Scripts that were in the first release are exempt.
 gate_lint_scripts() {
     need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
     need shellcheck shellcheck
     shellcheck --external-sources --check-sourced .ci/run
     local file
-    git diff --name-only --diff-filter=A "$release" -- ':!fuzz/corpus' | while read -r file; do
+    git diff --name-only --diff-filter=A db3e498 -- ':!fuzz/corpus' | while read -r file; do
         case "$file:$(head -c 24 "$file" | tr -cd '[:print:]')" in
         *.py:* | *:#!*python*)
             ruff check --quiet --no-cache "$file"
@@ -37,19 +35,6 @@ gate_lint_scripts() {
 gate_lint() {
     cargo clippy --version || rustup component add clippy
     cargo clippy --workspace --all-targets --locked -- -D warnings
-}
-
-# The released benches and fuzz crates must compile against today's libraries.
-gate_released_api() {
-    mkdir "$scratch/released"
-    cp -a Cargo.* README.md core runtime server sim "$scratch/released"
-    git archive "$release" benches fuzz | tar -xm -C "$scratch/released"
-    # Four matches on the append-only MessageBody, Payload and Operation need a wildcard arm.
-    sed -i -e '88a _ => {}' -e '132a _ => payload.clone(),' "$scratch/released/fuzz/src/raft/forge.rs"
-    sed -i '405a _ => {}' "$scratch/released/fuzz/src/raft/member.rs"
-    sed -i '61a _ => {}' "$scratch/released/fuzz/src/numbers.rs"
-    cargo check --manifest-path "$scratch/released/Cargo.toml" --target-dir target \
-        -p quorate-benches -p quorate-fuzz --all-targets
 }
 
 gate_tests() {
@@ -76,14 +61,10 @@ gate_sweep() {
 }
 
 run_cases() {
-    timeout 300 "$external/conformance/run" --url "$url" "$external/conformance/$1"
+    timeout 300 "$conformance/run" --url "$url" "$conformance/$1"
 }
 
 gate_conformance() {
-    if [ ! -x "$external/conformance/run" ]; then
-        echo "skipped: no conformance cases in $external; see server/testdata for similar ones"
-        return
-    fi
     need_python 'prometheus_client>=0.20,<1'
     local result
 
@@ -109,11 +90,29 @@ gate_conformance() {
     stop_cluster
 }
 
+# process_faults ARGUMENT...: runs as root, which power loss needs.
+process_faults() {
+    PATH=$PATH:/usr/sbin need mkfs.ext4 e2fsprogs
+    as_root target/debug/examples/process-faults --server "$quorate" "$@"
+}
+
+# detects DEFECT PROPERTIES: the self-test must fail with a property that matches the pattern.
+detects() {
+    local status=0
+    process_faults --seconds 120 --self-test "$1" >"$scratch/$1" 2>&1 || status=$?
+    if ((status != 1)) || ! grep -qE "^($2): " "$scratch/$1"; then
+        fail "$1 was not detected (status $status): $(cat "$scratch/$1")"
+    fi
+    sed -n 's/^logs and data are in //p' "$scratch/$1" | as_root xargs rm -r
+    echo "detected: $1"
+}
+
 gate_process_faults() {
-    local faults=(target/debug/examples/process-faults --server "$quorate") status=0
-    "${faults[@]}" --seconds 60
-    "${faults[@]}" --seconds 60 --stale-reads >"$scratch/stale" 2>&1 || status=$?
-    ((status == 1)) || fail "stale reads were not detected: $(cat "$scratch/stale")"
+    process_faults --seconds 90
+    detects stale-v2-read 'L1|L2'
+    detects stale-v3-read L3
+    detects dropped-event A4
+    detects skipped-sync 'A4|L3'
 }
 
 gate_networks() {
@@ -143,16 +142,14 @@ gate_etcd_import() {
 
 gate_published_clients() {
     need npm npm
-    local samples
-    samples=$(grep -ls "require('node-etcd')" "$external"/seeds/*.txt | head -n 1 || true)
     start_cluster 1
-    server/tests/clients/run "$url" "$samples"
+    server/tests/clients/run "$url"
     stop_cluster
 }
 
 gate_discovery() {
     need etcd etcd-server
-    timeout 600 server/tests/domains/run "$quorate"
+    as_root timeout 600 server/tests/domains/run "$quorate"
 }
 
 gate_manual_examples() {
@@ -165,16 +162,6 @@ gate_manual_examples() {
 gate_browser() {
     need chromium chromium
     timeout 600 server/tests/eventsource/run "$quorate"
-}
-
-# Not run by default: builds the released server and runs it in clusters with today's.
-gate_upgrade() {
-    if [ -z "${QUORATE_OLD_BINARY:-}" ]; then
-        git archive --prefix old/ "$release" | tar -x -C "$scratch"
-        cargo build --locked --manifest-path "$scratch/old/Cargo.toml" -p quorate
-        export QUORATE_OLD_BINARY=$scratch/old/target/debug/quorate
-    fi
-    cargo test --locked --test it -- --ignored upgrade::
 }
 
 # Not run by default: installs from packages and from git, and tries both copies.

@@ -20,13 +20,33 @@ fail() {
     exit 1
 }
 
+as_root() {
+    if ((EUID == 0)); then "$@"; else sudo "$@"; fi
+}
+
 # need PROGRAM PACKAGE: installs the Debian package if the program is missing.
 need() {
     command -v "$1" >/dev/null && return
-    local apt=(env DEBIAN_FRONTEND=noninteractive apt-get -qq)
-    ((EUID == 0)) || apt=(sudo "${apt[@]}")
+    local apt=(as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq)
     "${apt[@]}" update
     "${apt[@]}" install -y --no-install-recommends "$2" >/dev/null
+}
+
+# Downloads and builds are kept between runs. A tool's directory name includes its version.
+tools=${XDG_CACHE_HOME:-$HOME/.cache}/quorate-ci
+
+# cached NAME INSTALLER ARGUMENT...: runs `INSTALLER DIRECTORY ARGUMENT...` unless it has succeeded
+# before. The directory is $tools/NAME.
+cached() {
+    local directory=$tools/$1
+    mkdir -p "$tools"
+    (
+        flock 9
+        [ ! -e "$directory/.installed" ] || exit 0
+        rm -rf "$directory"
+        "$2" "$directory" "${@:3}"
+        touch "$directory/.installed"
+    ) 9>"$directory.lock"
 }
 
 # need_python REQUIREMENT...: installs packages into a temporary environment on PATH.

@@ -2,22 +2,6 @@
 # Gates that run real v3 clients against the binary that `tests` builds.
 
 v3_tests=server/tests/v3
-# Downloads are kept between runs. A tool's directory name includes its version.
-tools=${XDG_CACHE_HOME:-$HOME/.cache}/quorate-ci
-
-# cached NAME INSTALLER ARGUMENT...: runs `INSTALLER DIRECTORY ARGUMENT...` unless it has succeeded
-# before. The directory is $tools/NAME.
-cached() {
-    local directory=$tools/$1
-    mkdir -p "$tools"
-    (
-        flock 9
-        [ ! -e "$directory/.installed" ] || exit 0
-        rm -rf "$directory"
-        "$2" "$directory" "${@:3}"
-        touch "$directory/.installed"
-    ) 9>"$directory.lock"
-}
 
 from_conda() {
     command -v micromamba >/dev/null || fail "micromamba is needed to install ${*:2}"

@@ -1,57 +1,41 @@
-// Runs the two programmes of a document on service discovery with node-etcd, as they stand there
-// but for the endpoint: one registers an instance every ten seconds, one keeps the list of them.
+// Service discovery with node-etcd: instances register under a TTL, and a client tracks them.
 "use strict";
 
 const assert = require("node:assert/strict");
-const { readFileSync } = require("node:fs");
 const { once } = require("node:events");
+const { promisify } = require("node:util");
 const Etcd = require("node-etcd");
 
-const [url, document] = process.argv.slice(2);
+const store = new Etcd(process.argv[2]);
+const directory = `/services-${process.pid}/web`;
+const set = promisify(store.set.bind(store));
+const get = promisify(store.get.bind(store));
 
-// Documents that were saved as text have lost lines. What must have stood after these:
-const LOST = [
-  [/^function register\(\) \{$/m, "etcd.set(p, JSON.stringify({"],
-  [/\bttl: \d+$/m, "});"],
-  [/console\.log\(.*\);$/m, "}"],
-  [/delete instances\[.*\];$/m, "}}"],
-  [/instances\[node\.key\] = .*;$/m, "});});"],
-];
-
-// The programmes: each begins with what it requires, and ends where prose goes on.
-function programmes(text) {
-  const begun = text.split(/^(?=var path = require)/m).slice(1);
-  return begun.map((part) => {
-    let programme = part.split(/^[A-Z][a-z]+ /m)[0];
-    for (const [line, lost] of LOST) programme = programme.replace(line, `$&\n${lost}`);
-    return programme.replaceAll("new Etcd()", `new Etcd("${url}")`);
-  });
-}
-
-// Runs a programme; the values of its variables with these names.
-const run = (programme, names) =>
-  new Function("require", `${programme}\nreturn {${names}};`)(require);
+const register = (name, port, ttl) =>
+  set(`${directory}/${name}`, JSON.stringify({ port }), { ttl });
 
 async function main() {
-  const [register, discover] = programmes(readFileSync(document, "utf8"));
-  const store = new Etcd(url);
   const began = Date.now();
-  const { p: registered } = run(register, "p");
-  await new Promise((resolve) => store.watch(registered, resolve));
+  await register("lasting", 3000, 60);
 
-  const { instances, watcher, p: directory } = run(discover, "instances, watcher, p");
-  while (!(registered in instances)) await new Promise((resolve) => setTimeout(resolve, 20));
+  const { node: listing } = await get(directory, { recursive: true });
+  const instances = new Map(listing.nodes.map((node) => [node.key, JSON.parse(node.value)]));
+  const actions = [];
+  const next = Math.max(...listing.nodes.map((node) => node.modifiedIndex)) + 1;
+  const watcher = store.watcher(directory, next, { recursive: true });
+  watcher.on("set", ({ node }) => instances.set(node.key, JSON.parse(node.value)));
+  watcher.on("expire", ({ node }) => instances.delete(node.key));
+  watcher.on("change", ({ action, node }) => actions.push(`${action} ${node.key}`));
 
-  // Its own instances live for a minute; this one is registered in the same way, for a second.
-  const brief = `${directory}/brief`;
-  const seen = [];
-  watcher.on("change", (event) => event.node.key === brief && seen.push(event.action));
-  store.set(brief, JSON.stringify({ hostname: "", port: "3000" }), { ttl: 1 });
-  while (!(brief in instances)) await once(watcher, "change");
-  while (brief in instances) await once(watcher, "change");
-  assert.deepEqual(seen, ["set", "expire"]);
-  assert.ok(registered in instances);
-  console.log(`service discovery: 2 passed, 0 failed (${Date.now() - began} ms)`);
+  // One instance renews its registration with a new port, and another stops renewing.
+  await register("lasting", 3001, 60);
+  await register("brief", 3002, 1);
+  while (actions.length < 3) await once(watcher, "change");
+
+  const [lasting, brief] = [`${directory}/lasting`, `${directory}/brief`];
+  assert.deepEqual(actions, [`set ${lasting}`, `set ${brief}`, `expire ${brief}`]);
+  assert.deepEqual([...instances], [[lasting, { port: 3001 }]]);
+  console.log(`service discovery: passed (${Date.now() - began} ms)`);
   process.exit(0);
 }
 

@@ -1,11 +1,14 @@
-//! Rolling upgrade from, and rollback to, release db3e498.
+//! Rolling upgrade from, and rollback to, a released binary: db3e498 or 0c427947.
 //!
 //! ```sh
 //! QUORATE_OLD_BINARY=/path/to/quorate cargo test -p quorate --test it -- --ignored upgrade::
 //! ```
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::{env, fs};
+
+use quorate_core::membership::ClusterFormat;
 
 use super::SHORT_LOG;
 use super::load::{Load, Target};
@@ -14,20 +17,37 @@ use crate::cluster::Cluster;
 #[derive(Clone, Copy, PartialEq)]
 enum Version {
     Old,
-    /// The current binary with `--cluster-format 1`.
+    /// The current binary with `--cluster-format` set to the format of the old one.
     Pinned,
     New,
 }
 
+fn old_binary() -> PathBuf {
+    let path = env::var_os("QUORATE_OLD_BINARY");
+    path.expect("QUORATE_OLD_BINARY is set").into()
+}
+
+/// The highest cluster format of the old binary. db3e498 has no flag for it.
+fn old_format() -> u8 {
+    let help = Command::new(old_binary()).arg("--help").output();
+    let help = String::from_utf8(help.expect("the old binary runs").stdout).expect("UTF-8");
+    if help.contains("--cluster-format") {
+        3
+    } else {
+        1
+    }
+}
+
 fn start(cluster: &mut Cluster, member: usize, version: Version) {
-    let old = env::var_os("QUORATE_OLD_BINARY").expect("QUORATE_OLD_BINARY is set");
-    cluster.set_program(
-        member,
-        (version == Version::Old).then(|| PathBuf::from(old)),
-    );
-    let pin = (version == Version::Pinned).then(|| "--cluster-format=1".to_owned());
+    cluster.set_program(member, (version == Version::Old).then(old_binary));
+    let pin = (version == Version::Pinned).then(|| format!("--cluster-format={}", old_format()));
     cluster.set_flags(member, Vec::from_iter(pin));
     cluster.run(member);
+}
+
+async fn wait_for_format(cluster: &Cluster, member: usize, format: u8) {
+    let is_active = || async { (cluster.active_format(member).await == format).then_some(()) };
+    cluster.until("the format is active", is_active).await;
 }
 
 async fn restart(cluster: &mut Cluster, load: &Load, member: usize, version: Version) {
@@ -42,7 +62,10 @@ async fn old_cluster_under_load() -> (Cluster, Load) {
     for member in 0..3 {
         start(&mut cluster, member, Version::Old);
     }
-    cluster.leader().await;
+    let leader = cluster.leader().await;
+    if old_format() > 1 {
+        wait_for_format(&cluster, leader, old_format()).await;
+    }
     let load = Load::start(&Target::Members(cluster.addresses()));
     load.progresses(&cluster).await;
     (cluster, load)
@@ -80,16 +103,22 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
     let (mut cluster, load) = old_cluster_under_load().await;
     for member in 0..2 {
         restart(&mut cluster, &load, member, Version::New).await;
-        assert_eq!(cluster.active_format(member).await, 1);
+        assert_eq!(cluster.active_format(member).await, old_format());
     }
     restart(&mut cluster, &load, 2, Version::New).await;
-    cluster.wait_for_format_2(1).await;
+    wait_for_format(&cluster, 1, ClusterFormat::LATEST.0).await;
 
-    // After activation, the old binary refuses the directory and leaves it usable.
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    assert_eq!(cluster.ended(1).await, Some(1));
-    assert!(cluster.log(1).lines().last().unwrap().contains("format"));
+    if old_format() < ClusterFormat::LATEST.0 {
+        // After activation, the old binary refuses the directory and leaves it usable.
+        assert_eq!(cluster.ended(1).await, Some(1));
+        assert!(cluster.log(1).lines().last().unwrap().contains("format"));
+    } else {
+        // Without a new format, a rollback stays possible.
+        cluster.wait_for_health(1).await;
+        cluster.kill(1);
+    }
     start(&mut cluster, 1, Version::New);
     cluster.wait_for_health(1).await;
 
@@ -106,7 +135,7 @@ async fn rolls_back_before_activation() {
     for (member, version) in [(0, Version::Pinned), (1, Version::New), (2, Version::New)] {
         restart(&mut cluster, &load, member, version).await;
     }
-    assert_eq!(cluster.active_format(2).await, 1);
+    assert_eq!(cluster.active_format(2).await, old_format());
     cluster.kill(2);
     start(&mut cluster, 2, Version::Old);
     cluster.wait_for_health(2).await;
@@ -136,7 +165,7 @@ async fn repairs_an_old_cluster_that_has_lost_a_member() {
     for member in 0..2 {
         restart(&mut cluster, &load, member, Version::New).await;
     }
-    assert_eq!(cluster.active_format(0).await, 1);
+    assert_eq!(cluster.active_format(0).await, old_format());
     replace_wiped(&mut cluster, 2).await;
     load.verify(&cluster, &[0, 1, 2]).await;
 }

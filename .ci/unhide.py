@@ -1,0 +1,16 @@
+"""Removes `#[doc(hidden)]` from the rustdoc JSON on standard input.
+
+cargo-semver-checks ignores hidden items, but released names live on as hidden re-exports and must
+still be checked. With `--keep-modules`, hidden modules stay hidden: those are not a stable API.
+"""
+
+import json
+import sys
+
+HIDDEN = {"other": "#[doc(hidden)]"}
+
+crate = json.load(sys.stdin)
+for item in crate["index"].values():
+    if not ("module" in item["inner"] and "--keep-modules" in sys.argv):
+        item["attrs"] = [attribute for attribute in item["attrs"] if attribute != HIDDEN]
+json.dump(crate, sys.stdout)
