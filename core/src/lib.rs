@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`replica`] | One member, and the inputs and outputs that drive it. Start here |
 //! | [`protocol`] | Commands, log entries, peer messages and errors |
+//! | [`session`] | Per-client machines: authorization, watch streams, locks and elections |
 //! | [`raft`] | Elections, replication, linearizable reads and durability tracking |
 //! | [`membership`] | Members, their identities, and the cluster format |
 //! | [`store`] | The state machine: keys, leases, history, watches and cached responses |
@@ -115,6 +116,7 @@ pub mod protocol;
 pub mod raft;
 pub mod replica;
 pub mod rng;
+pub mod session;
 pub mod snapshot;
 pub mod store;
 pub mod time;

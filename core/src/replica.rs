@@ -278,6 +278,7 @@ impl Replica {
                     .open_v3(&self.store, stream, watch, filter, credit);
             }
             Input::StreamProgress { stream } => self.watches.request_progress_v3(stream),
+            Input::CloseStream { stream } => self.watches.close_stream(stream),
             Input::Credit { watch, events } => self.watches.credit(&self.store, watch, events),
             Input::Progress { watch } => self.watches.progress(&self.store, watch),
             Input::Unwatch { watch } => {

@@ -5,7 +5,8 @@ use std::time::SystemTime;
 
 use http::HeaderValue;
 use http::request::Parts;
-use quorate_core::store::Access;
+use quorate_core::session::Need;
+use quorate_core::store::{Access, NodeKinds};
 use quorate_runtime::{Diagnostics, Node};
 
 use crate::auth::authorize::{Authorizer, Denied, Permit};
@@ -91,7 +92,8 @@ impl App {
     /// # Errors
     /// See [`Denied`].
     pub async fn admit(&self, head: &Parts, access: Access<'_>) -> Result<Permit, Denied> {
-        self.authorizer().admit(head, access).await
+        let need = Need::Kinds(access, NodeKinds::ALL);
+        self.authorizer(head).admit(need).await
     }
 
     /// Authorizes a request that needs the root role.
@@ -99,7 +101,7 @@ impl App {
     /// # Errors
     /// See [`Denied`].
     pub async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
-        self.authorizer().admit_root(head).await
+        self.authorizer(head).admit(Need::Root).await
     }
 
     /// Authorizes a completed read again if users or roles changed after `permit` was granted.
@@ -112,11 +114,12 @@ impl App {
         access: Access<'_>,
         permit: Permit,
     ) -> Result<(), Denied> {
-        self.authorizer().confirm(head, access, permit).await
+        self.authorizer(head).confirm(access, permit).await
     }
 
-    pub(crate) const fn authorizer(&self) -> Authorizer<'_> {
+    pub(crate) const fn authorizer<'a>(&'a self, head: &'a Parts) -> Authorizer<'a> {
         Authorizer {
+            head,
             node: &self.node,
             passwords: &self.passwords,
         }

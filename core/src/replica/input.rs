@@ -6,6 +6,7 @@ use super::Policy;
 use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Revision, WatchId, WriteSeq};
 use crate::membership::{ClusterFormat, MembershipChange};
 use crate::protocol::{Command, PeerMessage};
+use crate::session::WatchControl;
 use crate::store::{Changes, Filter, HistoryLost, Query, SliceEvents, SliceId, Store, v3};
 
 /// An event for [`Replica::handle_input`](super::Replica::handle_input).
@@ -170,6 +171,12 @@ pub enum Input {
         /// The stream's ID.
         stream: u64,
     },
+    /// Closes all watches of a v3 stream.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    CloseStream {
+        /// The stream's ID.
+        stream: u64,
+    },
     /// Requests a membership change at any member. It succeeds once this member has applied the
     /// whole change.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
@@ -215,4 +222,17 @@ pub enum Input {
     /// sooner and keeps less log.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DiskPressure(bool),
+}
+
+impl Input {
+    /// The input for a message from the v3 stream `stream`.
+    #[must_use]
+    pub const fn control(stream: u64, control: WatchControl) -> Self {
+        match control {
+            WatchControl::Credit(watch, events) => Self::Credit { watch, events },
+            WatchControl::Progress(watch) => Self::Progress { watch },
+            WatchControl::StreamProgress => Self::StreamProgress { stream },
+            WatchControl::Close(watch) => Self::Unwatch { watch },
+        }
+    }
 }

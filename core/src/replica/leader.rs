@@ -11,12 +11,15 @@ use crate::store::{ClientRequest, Command, Refusal, StoreError};
 use crate::time::Instant;
 
 impl Replica {
-    pub(super) fn on_propose(&mut self, now: Instant, request: RequestId, command: Command) {
+    pub(super) fn on_propose(&mut self, now: Instant, request: RequestId, mut command: Command) {
         if self.stopping {
             return self.reply(request, Err(RequestError::Stopping));
         }
         if self.writes() >= self.config.proposals_max {
             return self.reply(request, Err(RequestError::Busy));
+        }
+        if let Err(error) = self.unguard_refresh(&mut command) {
+            return self.reply_applied(now, request, Err(error));
         }
         if self.refuse_undecodable(now, request, &command) {
             return;

@@ -18,6 +18,11 @@ pub(super) enum Read {
         /// The version of the users and roles under which it was authorized.
         admitted: Option<Index>,
     },
+    /// A transaction that is proposed once its leases have been checked.
+    LeaseCheck {
+        call: Box<Call>,
+        admitted: Option<Index>,
+    },
 }
 
 impl Read {
@@ -27,7 +32,7 @@ impl Read {
             Self::V3 { call, .. } if call.request.is_local() => Consistency::Local {
                 at_least: Revision::ZERO,
             },
-            Self::V3 { .. } => Consistency::Linearizable,
+            Self::V3 { .. } | Self::LeaseCheck { .. } => Consistency::Linearizable,
         }
     }
 }
@@ -80,10 +85,16 @@ impl Replica {
             }
             Read::V3 {
                 admitted: Some(at), ..
+            }
+            | Read::LeaseCheck {
+                admitted: Some(at), ..
             } if *at != self.store.auth().changed() => Err(StoreError {
                 reason: Refusal::AuthChanged,
                 revision: self.store.revision(),
             }),
+            Read::LeaseCheck { call, admitted } => {
+                return self.propose_checked(now, request, Call::clone(call), *admitted);
+            }
             Read::V3 { call, .. } if self.store.awaits_history(&call.request) => {
                 return self.requests.park(request, read);
             }

@@ -11,7 +11,7 @@ use crate::membership::ClusterFormat;
 use crate::protocol::RequestError;
 use crate::rng::Rng;
 use crate::store::v3::{Call, Error, Outcome, Request, ViewCache};
-use crate::store::{Command, Operation};
+use crate::store::{Command, GuardedWrite, Operation, Refusal, StoreError};
 use crate::time::Instant;
 
 #[derive(Clone, Debug)]
@@ -58,12 +58,56 @@ impl Replica {
         }
         if let Request::KeepAlive(id) = call.request {
             self.queue_keepalive(request, id, (call.user, admitted));
+        } else if call.user.is_some() && !call.request.conditional_leases().is_empty() {
+            let call = Box::new(call);
+            self.on_read(now, request, Read::LeaseCheck { call, admitted });
         } else if call.request.is_write() {
             self.on_propose(now, request, command(call, admitted));
         } else {
             let call = Box::new(call);
             self.on_read(now, request, Read::V3 { call, admitted });
         }
+    }
+
+    /// Proposes a transaction if its user may use the leases in all of its branches.
+    ///
+    /// Applying an entry checks only the branch that runs, and members of every version must agree
+    /// on that. The other branches are therefore checked by a linearizable read beforehand.
+    pub(super) fn propose_checked(
+        &mut self,
+        now: Instant,
+        request: RequestId,
+        call: Call,
+        admitted: Option<Index>,
+    ) {
+        match self.store.check_conditional_leases(&call) {
+            Ok(()) => self.on_propose(now, request, command(call, admitted)),
+            Err(error) => {
+                let outcome = Outcome::ready(self.store.v3_revision(), Err(error));
+                self.reply_applied(now, request, Ok(ReplyBody::V3(outcome)));
+            }
+        }
+    }
+
+    /// The log has no guarded writes before cluster format 3. So that restricted users can still
+    /// refresh their keys during an upgrade, this checks the guard against the local state instead.
+    pub(super) fn unguard_refresh(&self, command: &mut Command) -> Result<(), StoreError> {
+        if let Operation::Guarded {
+            directory: false,
+            write: GuardedWrite::Put(put),
+        } = &command.operation
+            && put.may_expire_directory()
+            && self.membership().format() < ClusterFormat::V3
+        {
+            if let Ok((_, Some(_children))) = self.store.list(&put.path, false) {
+                return Err(StoreError {
+                    reason: Refusal::NotAKey(Some(put.path.clone())),
+                    revision: self.store.revision(),
+                });
+            }
+            command.operation = Operation::Put(put.clone());
+        }
+        Ok(())
     }
 
     /// Refuses a command that some member could not decode, and returns whether it did.

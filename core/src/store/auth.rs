@@ -1,6 +1,6 @@
 //! Users, roles and key permissions.
 //!
-//! The server authorizes a request against its local state, and records that state's version in
+//! A member authorizes a request against its local state, and records that state's version in
 //! [`Command::admitted`](super::Command::admitted). A command is refused if the version has changed
 //! when it is applied, so a lagging member cannot use outdated permissions. Changes to users and
 //! roles have the same guard, and are logged as their resulting state.

@@ -55,7 +55,6 @@ pub(crate) struct Driver {
     workers: Workers,
     pending: PendingRequests,
     streams: WatchStreams,
-    v3: v3::V3State,
     /// When the checkpoint in flight began, and when somebody is told that it takes long.
     checkpoint: Option<(Instant, Instant)>,
     checkpoint_patience: Duration,
@@ -93,7 +92,6 @@ impl Driver {
             peers,
             snapshots,
             traffic: Traffic::default(),
-            v3: v3::V3State::default(),
             membership: MembershipState::new(member_changes),
             recent_hashes: VecDeque::new(),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
@@ -405,7 +403,7 @@ impl Driver {
                     transport.send(to, message);
                 }
             }
-            Output::WatchUpdate(notification) => self.notify_v3(notification),
+            Output::WatchUpdate(notification) => self.streams.notify_v3(notification),
             Output::Free(garbage) => self.workers.free(garbage),
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),
             unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),

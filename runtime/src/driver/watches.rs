@@ -1,12 +1,10 @@
-//! The sending ends of open v2 watches.
-//!
-//! Waking a watcher costs a socket write, however many events it finds. After a delivery to many
-//! watchers, the next one therefore waits a few times as long as their writes take. Requests get
-//! their turn meanwhile, and the events that they cause share one write per watcher.
+//! The sending ends of open v2 watches and v3 streams. Core's [`Pacer`] decides when to deliver.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use quorate_core::session::{Outbox, Pacer, StreamLimits};
+use quorate_core::store::v3::Notification;
 use quorate_core::store::{Event, Header};
 use quorate_core::{Duration, Instant, Revision, WatchId};
 use tokio::sync::mpsc;
@@ -14,53 +12,23 @@ use tokio::sync::mpsc;
 use crate::mailbox::watcher::{CREDIT_BYTES, Notice, WatchEnd, WatchItem, Watcher};
 use crate::mailbox::{Shared, Started};
 
-/// The pause after a delivery, for each watcher that it woke.
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(25);
-/// Shorter pauses, for fewer than a hundred watchers, are skipped.
-const PAUSE_MIN: Duration = Duration::from_micros(2500);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
-
-/// Open watches by id. Looked up, never walked.
+/// Open watches and streams by ID. Looked up, never walked.
 pub(crate) struct WatchStreams {
     shared: Arc<Shared>,
     open: HashMap<WatchId, Stream>,
     last: WatchId,
-    /// The watches that have queued items since the last paced delivery.
-    waiting: Vec<WatchId>,
-    paused_until: Instant,
+    pacer: Pacer<WatchId>,
+    v3: HashMap<u64, (Outbox<Notification>, mpsc::UnboundedSender<Notification>)>,
+    /// Never pauses, because v3 streams share connections and so their socket writes.
+    v3_pacer: Pacer<u64>,
 }
 
-/// A watch that core knows of.
+/// A v2 watch that core knows of.
 enum Stream {
     /// Core has not accepted or refused it yet.
     Requested { credit: u32, started: Started },
-    /// Core has accepted it.
-    Started(Outbox),
-}
-
-/// The items on their way to one watcher, which its credit bounds.
-struct Outbox {
-    queued: Vec<WatchItem>,
-    /// The credit that the queued events use.
-    used: u32,
-    credit: u32,
-    /// Whether the watch is listed in [`WatchStreams::waiting`].
-    is_waiting: bool,
-    /// Has capacity for the credit, a progress report and the end.
-    channel: mpsc::Sender<WatchItem>,
-}
-
-impl Outbox {
-    fn deliver(&mut self, watch: WatchId) {
-        self.used = 0;
-        for item in self.queued.drain(..) {
-            if let Err(mpsc::error::TrySendError::Full(WatchItem::Event(_))) =
-                self.channel.try_send(item)
-            {
-                panic!("{watch} got an event beyond its credit");
-            }
-        }
-    }
+    /// Core has accepted it. The channel has capacity for the credit, a progress report and the end.
+    Started(Outbox<WatchItem>, mpsc::Sender<WatchItem>),
 }
 
 impl WatchStreams {
@@ -69,8 +37,27 @@ impl WatchStreams {
             shared,
             open: HashMap::new(),
             last: WatchId::ZERO,
-            waiting: Vec::new(),
-            paused_until: Instant::default(),
+            pacer: Pacer::default(),
+            v3: HashMap::new(),
+            v3_pacer: Pacer::new(Duration::ZERO),
+        }
+    }
+
+    pub(crate) fn open_v3(&mut self, stream: u64, channel: mpsc::UnboundedSender<Notification>) {
+        let outbox = Outbox::new(StreamLimits::default().credit_bytes);
+        self.v3.insert(stream, (outbox, channel));
+    }
+
+    pub(crate) fn close_v3(&mut self, stream: u64) {
+        self.v3.remove(&stream);
+    }
+
+    pub(crate) fn notify_v3(&mut self, notification: Notification) {
+        if let Some((outbox, channel)) = self.v3.get_mut(&notification.stream) {
+            let due = self.v3_pacer.push_v3(outbox, notification);
+            due.into_iter()
+                .flatten()
+                .for_each(|it| _ = channel.send(it));
         }
     }
 
@@ -89,14 +76,8 @@ impl WatchStreams {
         };
         let room = usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
         let (channel, receiver) = mpsc::channel(room.min(mpsc_max()));
-        let outbox = Outbox {
-            queued: Vec::new(),
-            used: 0,
-            credit,
-            is_waiting: false,
-            channel,
-        };
-        self.open.insert(watch, Stream::Started(outbox));
+        self.open
+            .insert(watch, Stream::Started(Outbox::new(credit), channel));
         let watcher = Watcher::new(watch, receiver, Arc::clone(&self.shared), credit);
         // A client that is gone drops the watcher here, which then says so to the driver.
         let _ = started.send(Ok((header, watcher)));
@@ -122,49 +103,37 @@ impl WatchStreams {
             Some(Stream::Requested { started, .. }) => {
                 let _ = started.send(Err(end));
             }
-            Some(Stream::Started(mut outbox)) => {
-                outbox.queued.push(WatchItem::End(end));
-                outbox.deliver(watch);
+            Some(Stream::Started(mut outbox, channel)) => {
+                send(watch, &channel, outbox.take_with(WatchItem::End(end)));
             }
             None => {}
         }
     }
 
-    /// Passes the queued items to their watchers, unless the pause after the last delivery is still
-    /// running.
+    /// Passes the queued items that are due to their receivers.
     pub(crate) fn deliver(&mut self, now: Instant) {
-        if self.deadline().is_none_or(|at| now < at) {
-            return;
+        for watch in self.pacer.poll(now).into_iter().flatten() {
+            if let Some(Stream::Started(outbox, channel)) = self.open.get_mut(&watch) {
+                send(watch, channel, outbox.take_due());
+            }
         }
-        let watchers = u32::try_from(self.waiting.len()).unwrap_or(u32::MAX);
-        let pause = (PAUSE_PER_WATCHER * watchers).min(PAUSE_MAX);
-        if pause >= PAUSE_MIN {
-            self.paused_until = now + pause;
-        }
-        for watch in self.waiting.drain(..) {
-            if let Some(Stream::Started(outbox)) = self.open.get_mut(&watch) {
-                outbox.is_waiting = false;
-                outbox.deliver(watch);
+        for stream in self.v3_pacer.poll(now).into_iter().flatten() {
+            if let Some((outbox, channel)) = self.v3.get_mut(&stream) {
+                outbox.take_due().for_each(|it| _ = channel.send(it));
             }
         }
     }
 
-    /// When [`WatchStreams::deliver`] has work.
+    /// When [`WatchStreams::deliver`] has work, if that is after the current round.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        (!self.waiting.is_empty()).then_some(self.paused_until)
+        self.pacer.deadline()
     }
 
     fn queue(&mut self, watch: WatchId, item: WatchItem, credits: u32) {
-        let Some(Stream::Started(outbox)) = self.open.get_mut(&watch) else {
-            return;
-        };
-        outbox.queued.push(item);
-        outbox.used = outbox.used.saturating_add(credits);
-        // Waiting longer would exhaust the credit, and so limit the watcher's event rate.
-        if outbox.used >= outbox.credit.div_ceil(2) {
-            outbox.deliver(watch);
-        } else if !std::mem::replace(&mut outbox.is_waiting, true) {
-            self.waiting.push(watch);
+        if let Some(Stream::Started(outbox, channel)) = self.open.get_mut(&watch)
+            && let Some(due) = self.pacer.push(watch, outbox, item, credits)
+        {
+            send(watch, channel, due);
         }
     }
 
@@ -176,6 +145,14 @@ impl WatchStreams {
     /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.open.len()
+    }
+}
+
+fn send(watch: WatchId, channel: &mpsc::Sender<WatchItem>, items: impl Iterator<Item = WatchItem>) {
+    for item in items {
+        if let Err(mpsc::error::TrySendError::Full(WatchItem::Event(_))) = channel.try_send(item) {
+            panic!("{watch} got an event beyond its credit");
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+use quorate_core::session::WatchControl;
 use quorate_core::store::v3::{Call, Notification, Outcome, View, Watch};
 use quorate_core::{Index, RequestError, Term, WatchId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -37,14 +38,14 @@ pub(crate) enum V3Mail {
     Cache(Box<View>),
     /// The channel is bounded by the credit of the stream's watches.
     OpenStream(u64, mpsc::UnboundedSender<Notification>),
-    CloseStream(u64, Vec<WatchId>),
+    CloseStream(u64),
     Watch {
         stream: u64,
         watch: WatchId,
         filter: Watch,
         credit: u32,
     },
-    Progress(u64),
+    Control(u64, WatchControl),
 }
 
 impl V3Mail {
@@ -52,7 +53,7 @@ impl V3Mail {
         match self {
             Self::Call { call, .. } => call.weight(),
             Self::Watch { filter, .. } => filter.keys.key.len() + filter.keys.end.len(),
-            Self::Cache(_) | Self::OpenStream(..) | Self::CloseStream(..) | Self::Progress(_) => 0,
+            Self::Cache(_) | Self::OpenStream(..) | Self::CloseStream(..) | Self::Control(..) => 0,
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use quorate_core::session::Credit;
 use quorate_core::store::{Event, Header};
 use quorate_core::{EndReason, Revision, WatchId};
 use tokio::sync::mpsc;
@@ -73,10 +74,7 @@ pub struct Watcher {
     id: WatchId,
     events: mpsc::Receiver<WatchItem>,
     shared: Arc<Shared>,
-    /// The credit it began with.
-    credit: u32,
-    /// The credit used by the events read since credit was last returned.
-    read: u32,
+    credit: Credit,
     /// How far it is was asked for, and has not been said yet.
     asks: bool,
 }
@@ -93,8 +91,7 @@ impl Watcher {
             id,
             events,
             shared,
-            credit,
-            read: 0,
+            credit: Credit::new(credit.div_ceil(2)),
             asks: false,
         }
     }
@@ -130,9 +127,7 @@ impl Watcher {
         let Some(WatchItem::Event(notice)) = item else {
             return;
         };
-        self.read += notice.event.credits(CREDIT_BYTES);
-        if self.read * 2 >= self.credit {
-            let events = std::mem::take(&mut self.read);
+        if let Some(events) = self.credit.consume(notice.event.credits(CREDIT_BYTES)) {
             let mail = Mail::Credit {
                 watch: self.id,
                 events,

@@ -11,7 +11,7 @@ use quorate_core::replica::Input;
 use quorate_core::store::{
     Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
 };
-use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision};
+use quorate_core::{BirthRecord, Duration, Index, NodeId, RequestError, Revision};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -221,6 +221,12 @@ impl Node {
     #[must_use]
     pub fn auth(&self) -> Arc<Auth> {
         self.shared.auth.load_full()
+    }
+
+    /// The version of [`Node::auth`], which is cheaper to read.
+    #[must_use]
+    pub fn auth_version(&self) -> Index {
+        self.shared.auth.load().changed()
     }
 
     /// Signals each later change of [`Node::auth`], before any watch receives an event that follows

@@ -25,13 +25,13 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
     let mut parameters = head.uri.query().unwrap_or_default().split('&');
     let allows_stale = parameters.any(|parameter| parameter == "quorum=false");
     let (snapshot, age) = if allows_stale && !backup_stream::reaches_quorum(&app.node).await {
-        let authorizer = app.authorizer();
+        let authorizer = app.authorizer(head);
         let auth = local_auth(&app.node).await.map_err(unavailable)?;
-        authorizer.check_root(head, auth).await?;
+        authorizer.check_root(auth).await?;
         let state = app.node.local_state().await.map_err(unavailable)?;
         let state = state.ok_or_else(|| Failure::busy(backup_stream::NO_DATA))?;
         let auth = with_signing_key(state.snapshot.auth());
-        authorizer.check_root(head, auth).await?;
+        authorizer.check_root(auth).await?;
         (state.snapshot, Some(state.age))
     } else {
         app.admit_root(head).await?;

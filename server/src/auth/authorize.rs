@@ -1,7 +1,5 @@
-//! Identifies the user of a request and checks that user's permissions.
-//!
-//! A read is authorized against users and roles at least as new as the state it returns. A write is
-//! authorized against those in force at its log position, whichever member receives it.
+//! Identifies the user of an HTTP request by password, token or certificate. Core decides what that
+//! user may do.
 
 use std::sync::Arc;
 
@@ -10,11 +8,13 @@ use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use http::header::{self, HeaderMap};
 use http::request::Parts;
-use quorate_core::store::{Access, Auth, NodeKinds, Refusal};
+use quorate_core::session::{self, Authorization, Completion, Denial, Identity, Need};
+use quorate_core::store::{Access, Auth, Refusal};
 use quorate_core::{Index, RequestError};
 use quorate_runtime::Node;
 
-use super::caller::{Caller, certificate_name, token_user, try_catch_up};
+use super::caller::{Caller, certificate_name, token_user};
+use super::driver::{self, Verifier};
 use super::passwords::{PasswordError, Passwords};
 use crate::http::reply::Failure;
 
@@ -32,146 +32,97 @@ pub enum Denied {
 
 /// That a request may go on, under the users and roles of one moment.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Permit {
-    auth: Arc<Auth>,
-    /// What may be at the path of a keys request.
-    pub(crate) kinds: NodeKinds,
-}
+pub struct Permit(session::Permit);
 
 impl Permit {
-    const fn unrestricted(auth: Arc<Auth>) -> Self {
-        Self {
-            auth,
-            kinds: NodeKinds::ALL,
-        }
-    }
-
     /// The users and roles that allow it.
     #[must_use]
     pub fn auth(&self) -> &Auth {
-        &self.auth
+        self.0.auth()
     }
 
     /// What a command says of them.
     #[must_use]
     pub fn at(&self) -> Index {
-        self.auth.changed()
+        self.0.version()
     }
 }
 
-/// Checks requests against the users and roles that a member knows.
+/// Checks one request against the users and roles that a member knows.
 pub(crate) struct Authorizer<'a> {
     pub(crate) node: &'a Node,
     pub(crate) passwords: &'a Passwords,
+    pub(crate) head: &'a Parts,
 }
 
 impl Authorizer<'_> {
-    /// Authorizes an access to a path, whether it is a key or a directory.
-    pub(crate) async fn admit(&self, head: &Parts, access: Access<'_>) -> Result<Permit, Denied> {
-        self.admit_kinds(head, access, |kinds| kinds == NodeKinds::ALL)
-            .await
-    }
-
-    /// Authorizes an access if the allowed kinds of node suffice. The caller must enforce them.
-    pub(crate) async fn admit_kinds(
+    /// See [`driver::run`].
+    pub(crate) fn run<F: Future>(
         &self,
-        head: &Parts,
-        access: Access<'_>,
-        suffice: impl Fn(NodeKinds) -> bool,
-    ) -> Result<Permit, Denied> {
-        self.admit_if(head, |auth, user| {
-            Some(auth.allowed_kinds(user, access)).filter(|&kinds| suffice(kinds))
-        })
-        .await
+        need: Need<'_>,
+        submit: impl FnMut(session::Permit) -> F,
+        completion: fn(&F::Output) -> Completion<'_>,
+    ) -> impl Future<Output = Result<F::Output, Denied>> {
+        driver::run(self.node, self, need, submit, completion)
     }
 
-    /// Authorizes a request that needs the root role. It may also carry a v3 token.
-    pub(crate) async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
-        if Credentials::read(&head.headers).is_err() {
-            let caller = Caller::new(head, self.node, self.passwords);
-            let admission = caller.authorize_root(self.node).await;
-            return Ok(Permit::unrestricted(
-                admission.map_err(|_| Denied::Credentials)?.auth,
-            ));
-        }
-        self.admit_if(head, |auth, user| {
-            auth.is_root(user?).then_some(NodeKinds::ALL)
-        })
-        .await
+    /// See [`driver::admit`].
+    pub(crate) async fn admit(&self, need: Need<'_>) -> Result<Permit, Denied> {
+        driver::admit(self.node, self, need).await.map(Permit)
     }
 
-    /// Like [`Self::admit_root`], against the given users and roles.
-    pub(crate) async fn check_root(&self, head: &Parts, auth: Arc<Auth>) -> Result<(), Denied> {
-        if Credentials::read(&head.headers).is_err() {
-            let caller = Caller::new(head, self.node, self.passwords);
-            let admission = caller.check_against(auth, |user| user.is_root());
-            return admission.map(drop).map_err(|_| Denied::Credentials);
-        }
-        let is_root =
-            |auth: &Auth, user: Option<&str>| auth.is_root(user?).then_some(NodeKinds::ALL);
-        self.decide(head, auth, &is_root).await.map(drop)
+    /// Requires the root role under the given users and roles.
+    pub(crate) async fn check_root(&self, auth: Arc<Auth>) -> Result<(), Denied> {
+        let (mut authorization, version) = (Authorization::default(), auth.changed());
+        self.verify(&mut authorization, auth, Need::Root).await?;
+        let is_allowed = matches!(authorization.poll(version), session::Step::Submit(_));
+        is_allowed.then_some(()).ok_or(Denied::Credentials)
     }
 
     /// Admits any user with a password or a token, and any trusted certificate.
-    pub(crate) async fn admit_identified(&self, head: &Parts) -> Result<(), Denied> {
-        if matches!(Credentials::read(&head.headers), Ok(Some(_))) {
-            let admitted = self.admit_if(head, |_, user| user.map(|_| NodeKinds::ALL));
-            return admitted.await.map(drop);
+    pub(crate) async fn admit_identified(&self) -> Result<(), Denied> {
+        if matches!(Credentials::read(&self.head.headers), Ok(Some(_))) {
+            return self.admit(Need::User).await.map(drop);
         }
-        let caller = Caller::new(head, self.node, self.passwords);
-        let identified = caller.identify(self.node).await;
+        let identified = self.caller().admit_identified(self.node).await;
         identified.map_err(|_| Denied::Credentials)
     }
 
     /// Authorizes a completed read again if users or roles changed after `permit` was granted.
-    ///
-    /// # Errors
-    /// See [`Denied`].
-    pub(crate) async fn confirm(
-        &self,
-        head: &Parts,
-        access: Access<'_>,
-        permit: Permit,
-    ) -> Result<(), Denied> {
-        if !Arc::ptr_eq(&permit.auth, &self.node.auth()) {
-            self.admit_kinds(head, access, |kinds| kinds.includes(permit.kinds))
-                .await?;
+    pub(crate) async fn confirm(&self, access: Access<'_>, permit: Permit) -> Result<(), Denied> {
+        if permit.at() != self.node.auth_version() {
+            self.admit(Need::Kinds(access, permit.0.kinds())).await?;
         }
         Ok(())
     }
 
-    async fn admit_if(
-        &self,
-        head: &Parts,
-        may: impl Fn(&Auth, Option<&str>) -> Option<NodeKinds>,
-    ) -> Result<Permit, Denied> {
-        let auth = self.node.auth();
-        let decided = self.decide(head, Arc::clone(&auth), &may).await;
-        if decided.is_ok() || decided == Err(Denied::Busy) {
-            return decided;
-        }
-        // This member may lag behind a change that allows the request.
-        try_catch_up(self.node).await;
-        let newer = self.node.auth();
-        if Arc::ptr_eq(&auth, &newer) {
-            return decided;
-        }
-        self.decide(head, newer, &may).await
+    fn caller(&self) -> Caller {
+        Caller::new(self.head, self.node, self.passwords)
     }
+}
 
-    async fn decide(
+impl Verifier for Authorizer<'_> {
+    type Error = Denied;
+
+    async fn verify(
         &self,
-        head: &Parts,
+        authorization: &mut Authorization,
         auth: Arc<Auth>,
-        may: &impl Fn(&Auth, Option<&str>) -> Option<NodeKinds>,
-    ) -> Result<Permit, Denied> {
+        need: Need<'_>,
+    ) -> Result<(), Denied> {
         if !auth.is_enabled() {
-            return Ok(Permit::unrestricted(auth));
+            authorization.identified(auth, Identity::Anonymous, need);
+        } else if matches!(need, Need::Root) && Credentials::read(&self.head.headers).is_err() {
+            // Administration also accepts a v3 token.
+            let caller = self.caller();
+            let identity = session::Credentials::identify(&caller, &auth);
+            authorization.identified(auth, identity, need);
+        } else {
+            let claim = Claim::of(self.head);
+            let identity = claim.verify(&auth, self.passwords).await?;
+            authorization.identified(auth, identity, need);
         }
-        let claim = Claim::of(head);
-        let user = claim.verify(&auth, self.passwords).await?;
-        let kinds = may(&auth, user).ok_or(Denied::Credentials)?;
-        Ok(Permit { auth, kinds })
+        Ok(())
     }
 }
 
@@ -189,25 +140,24 @@ impl Claim {
         }
     }
 
-    /// The authenticated user, or `None` for a guest.
+    /// Fails only if the password cannot be checked now.
     pub(super) async fn verify(
         &self,
         auth: &Auth,
         passwords: &Passwords,
-    ) -> Result<Option<&str>, Denied> {
-        let credentials = self.credentials.as_ref().map_err(|&denied| denied)?;
-        let Some(Credentials { name, password }) = credentials else {
-            return Ok(self
-                .certified
-                .as_deref()
-                .filter(|&name| auth.users().contains_key(name)));
+    ) -> Result<Identity<'_>, Denied> {
+        let Credentials { name, password } = match (&self.credentials, &self.certified) {
+            (Ok(Some(credentials)), _) if auth.is_enabled() => credentials,
+            (Ok(None), Some(name)) => return Ok(Identity::Certificate(name)),
+            (Ok(None), None) => return Ok(Identity::Anonymous),
+            (Ok(Some(_)) | Err(_), _) => return Ok(Identity::Invalid),
         };
         let user = auth.users().get(name);
         let hash = user.map(|user| &*user.password);
         match passwords.is_right(name, password, hash).await {
             // v3 can create a user with an empty password.
-            Ok(true) if user.is_some() && !password.is_empty() => Ok(Some(name)),
-            Ok(_) => Err(Denied::Credentials),
+            Ok(true) if user.is_some() && !password.is_empty() => Ok(Identity::User(name)),
+            Ok(_) => Ok(Identity::Invalid),
             Err(PasswordError::Busy | PasswordError::Unfit) => Err(Denied::Busy),
         }
     }
@@ -271,6 +221,12 @@ impl Credentials {
             name: String::from_utf8(name).ok()?,
             password,
         })
+    }
+}
+
+impl From<Denial> for Denied {
+    fn from(_: Denial) -> Self {
+        Self::Credentials
     }
 }
 

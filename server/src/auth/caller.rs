@@ -1,22 +1,20 @@
-//! Identifies the caller of a v3 request by token or certificate, and checks its permissions.
+//! Identifies the caller of a v3 request by token or certificate.
 
 use std::fmt;
+use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::header;
 use http::request::Parts;
-use quorate_core::Index;
-use quorate_core::store::{Auth, Permissions};
+use quorate_core::session::{Authorization, Credentials, Denial, Identity, Need, Permit};
+use quorate_core::store::Auth;
 use quorate_runtime::Node;
-use tokio::time::timeout;
 use tonic::{Code, Status};
 
+use super::driver::{Verifier, admit};
 use super::passwords::Passwords;
 use super::token::Token;
 use crate::tls::CommonName;
-
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The credentials of one call or stream.
 #[derive(Clone)]
@@ -39,13 +37,8 @@ pub(crate) enum AuthError {
     InvalidToken,
     #[error("etcdserver: permission denied")]
     PermissionDenied,
-}
-
-/// The result of a successful check against one version of the users and roles.
-#[derive(Clone, Debug)]
-pub(crate) struct Admission {
-    pub(crate) auth: Arc<Auth>,
-    user: Option<String>,
+    #[error("etcdserver: revision of auth store is old")]
+    Outdated,
 }
 
 impl Caller {
@@ -90,7 +83,7 @@ impl Caller {
     }
 
     /// Admits any authenticated user, and any trusted certificate even if it names no user.
-    pub(crate) async fn identify(&self, node: &Node) -> Result<(), AuthError> {
+    pub(crate) async fn admit_identified(&self, node: &Node) -> Result<(), AuthError> {
         if matches!(self.0, Ok(Credential::Certificate(_))) {
             return Ok(());
         }
@@ -98,59 +91,47 @@ impl Caller {
     }
 
     /// Admits any authenticated user.
-    pub(crate) async fn authenticate(&self, node: &Node) -> Result<Admission, AuthError> {
-        self.authorize(node, |_| true).await
+    pub(crate) async fn authenticate(&self, node: &Node) -> Result<Permit, AuthError> {
+        admit(node, self, Need::User).await
     }
 
     /// Admits users with the root role.
-    pub(crate) async fn authorize_root(&self, node: &Node) -> Result<Admission, AuthError> {
-        self.authorize(node, |user| user.is_root()).await
+    pub(crate) async fn authorize_root(&self, node: &Node) -> Result<Permit, AuthError> {
+        admit(node, self, Need::Root).await
     }
 
-    /// Like [`Caller::check`], but catches up before it refuses, in case this member lags.
-    pub(crate) async fn authorize(
-        &self,
-        node: &Node,
-        is_allowed: impl Fn(Permissions<'_>) -> bool,
-    ) -> Result<Admission, AuthError> {
-        if let Ok(admission) = self.check(node, &is_allowed) {
-            return Ok(admission);
+    /// Checks against the given users and roles, without catching up.
+    pub(crate) fn check(&self, auth: Arc<Auth>, need: Need<'_>) -> Result<Permit, AuthError> {
+        let identity = self.identify(&auth);
+        Ok(Permit::new(auth, identity, need)?)
+    }
+}
+
+impl Credentials for Caller {
+    fn identify(&self, auth: &Auth) -> Identity<'_> {
+        match &self.0 {
+            Ok(Credential::Token(token)) => {
+                token.verify(auth).map_or(Identity::Invalid, Identity::User)
+            }
+            Ok(Credential::Certificate(name)) => Identity::Certificate(name),
+            Err(AuthError::Anonymous) => Identity::Anonymous,
+            Ok(Credential::ExpiredToken(_)) | Err(_) => Identity::Invalid,
         }
-        // Boxed to keep the future of an admitted call small.
-        Box::pin(try_catch_up(node)).await;
-        self.check(node, is_allowed)
     }
+}
 
-    /// Checks against the users and roles that this member has applied. Root is always admitted.
-    pub(crate) fn check(
-        &self,
-        node: &Node,
-        is_allowed: impl FnOnce(Permissions<'_>) -> bool,
-    ) -> Result<Admission, AuthError> {
-        self.check_against(node.auth(), is_allowed)
-    }
+impl Verifier for Caller {
+    type Error = AuthError;
 
-    /// Like [`Caller::check`], against the given users and roles.
-    pub(crate) fn check_against(
+    fn verify(
         &self,
+        authorization: &mut Authorization,
         auth: Arc<Auth>,
-        is_allowed: impl FnOnce(Permissions<'_>) -> bool,
-    ) -> Result<Admission, AuthError> {
-        if !auth.is_enabled() {
-            return Ok(Admission { auth, user: None });
-        }
-        let name = match self.0.as_ref().map_err(|&error| error)? {
-            Credential::Token(token) => token.verify(&auth).ok_or(AuthError::InvalidToken)?,
-            Credential::ExpiredToken(_) => return Err(AuthError::InvalidToken),
-            Credential::Certificate(name) if auth.users().contains_key(name) => name,
-            Credential::Certificate(_) => return Err(AuthError::PermissionDenied),
-        };
-        let permissions = auth.permissions(Some(name));
-        let user = (!permissions.is_root()).then(|| name.to_owned());
-        if user.is_some() && !is_allowed(permissions) {
-            return Err(AuthError::PermissionDenied);
-        }
-        Ok(Admission { auth, user })
+        need: Need<'_>,
+    ) -> impl Future<Output = Result<(), AuthError>> + Send {
+        let identity = self.identify(&auth);
+        authorization.identified(auth, identity, need);
+        ready(Ok(()))
     }
 }
 
@@ -160,32 +141,37 @@ impl fmt::Debug for Caller {
     }
 }
 
-impl Admission {
-    /// The value for `Command::admitted`.
-    pub(crate) fn at(&self) -> Index {
-        self.auth.changed()
+impl From<Denial> for AuthError {
+    fn from(denial: Denial) -> Self {
+        match denial {
+            Denial::Anonymous => Self::Anonymous,
+            Denial::InvalidCredentials => Self::InvalidToken,
+            Denial::Outdated => Self::Outdated,
+            Denial::Forbidden | _ => Self::PermissionDenied,
+        }
     }
+}
 
-    /// The user, or `None` if the caller is unrestricted.
-    pub(crate) fn user(&self) -> Option<&str> {
-        self.user.as_deref()
+impl From<AuthError> for Denial {
+    fn from(error: AuthError) -> Self {
+        match error {
+            AuthError::Anonymous => Self::Anonymous,
+            AuthError::InvalidToken => Self::InvalidCredentials,
+            AuthError::PermissionDenied => Self::Forbidden,
+            AuthError::Outdated => Self::Outdated,
+        }
     }
 }
 
 impl From<AuthError> for Status {
     fn from(error: AuthError) -> Self {
         let code = match error {
-            AuthError::Anonymous => Code::InvalidArgument,
+            AuthError::Anonymous | AuthError::Outdated => Code::InvalidArgument,
             AuthError::InvalidToken => Code::Unauthenticated,
             AuthError::PermissionDenied => Code::PermissionDenied,
         };
         Self::new(code, error.to_string())
     }
-}
-
-/// Brings this member up to date, unless it cannot reach a quorum promptly.
-pub(crate) async fn try_catch_up(node: &Node) {
-    let _ = timeout(CATCH_UP_TIMEOUT, node.catch_up()).await;
 }
 
 fn token_header(head: &Parts) -> Option<&str> {

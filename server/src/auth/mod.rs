@@ -2,6 +2,7 @@
 
 pub mod authorize;
 pub(crate) mod caller;
+pub(crate) mod driver;
 pub(crate) mod guests;
 pub(crate) mod outage;
 pub mod passwords;

@@ -1,7 +1,4 @@
-//! Ends an open watch when its client loses access.
-//!
-//! After every change to users or roles, the watch's request is authorized again. Events are held
-//! back until that check passes, so no event that follows a revocation in the log is delivered.
+//! Runs core's [`WatchGuard`] for an open v2 watch, and holds events back while it checks.
 
 use std::fmt;
 use std::pin::Pin;
@@ -9,12 +6,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::request::Parts;
-use quorate_core::Index;
-use quorate_core::store::{Access, NodeKinds};
+use quorate_core::session::WatchGuard;
 use quorate_runtime::Node;
 use tokio::sync::watch;
 
-use super::authorize::{Claim, Denied, Permit};
+use super::authorize::{Claim, Denied};
 use super::passwords::Passwords;
 use crate::http::body::{Aborted, EventBody, EventSource};
 
@@ -23,32 +19,19 @@ pub(crate) struct WatchAccess {
     node: Node,
     passwords: Passwords,
     claim: Claim,
-    key: Box<[u8]>,
-    recursive: bool,
-    kinds: NodeKinds,
-    /// The version of the users and roles that last allowed the watch.
-    allowed_at: Index,
+    guard: WatchGuard,
 }
 
 /// Completes when the watch has been authorized against newer users and roles.
 type Recheck = Pin<Box<dyn Future<Output = Result<WatchAccess, Denied>> + Send + Sync>>;
 
 impl WatchAccess {
-    pub(crate) fn new(
-        node: &Node,
-        passwords: &Passwords,
-        head: &Parts,
-        access: Access<'_>,
-        permit: &Permit,
-    ) -> Self {
+    pub(crate) fn new(node: &Node, passwords: &Passwords, head: &Parts, guard: WatchGuard) -> Self {
         Self {
             node: node.clone(),
             passwords: passwords.clone(),
             claim: Claim::of(head),
-            key: access.key.into(),
-            recursive: access.recursive,
-            kinds: permit.kinds,
-            allowed_at: permit.at(),
+            guard,
         }
     }
 
@@ -65,7 +48,7 @@ impl WatchAccess {
     fn monitor(self) -> Monitor {
         // Subscribe before comparing, so that no change falls in between.
         let mut changes = self.node.auth_changes();
-        if self.node.auth().changed() != self.allowed_at {
+        if !self.guard.is_current(self.node.auth_version()) {
             changes.mark_changed();
         }
         Monitor {
@@ -77,19 +60,9 @@ impl WatchAccess {
     async fn recheck(mut self, mut changes: watch::Receiver<()>) -> Result<Self, Denied> {
         changes.changed().await.map_err(|_| Denied::Busy)?;
         let auth = self.node.auth();
-        if auth.is_enabled() {
-            // Boxed to keep idle watches small.
-            let user = Box::pin(self.claim.verify(&auth, &self.passwords)).await?;
-            let access = Access {
-                key: &self.key,
-                write: false,
-                recursive: self.recursive,
-            };
-            if !auth.allowed_kinds(user, access).includes(self.kinds) {
-                return Err(Denied::Credentials);
-            }
-        }
-        self.allowed_at = auth.changed();
+        // Boxed to keep idle watches small.
+        let identity = Box::pin(self.claim.verify(&auth, &self.passwords)).await?;
+        self.guard.check(&auth, identity)?;
         Ok(self)
     }
 }

@@ -98,7 +98,7 @@ impl App {
             // The v2 API lists the members to anyone. Without it, v3's rule applies.
             if !enabled.v2
                 && head.method == Method::GET
-                && let Err(denied) = self.authorizer().admit_identified(head).await
+                && let Err(denied) = self.authorizer(head).admit_identified().await
             {
                 return Failure::from(denied).reply();
             }

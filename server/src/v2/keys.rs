@@ -4,16 +4,19 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use quorate_core::RequestError;
+use quorate_core::session::{Completion, Need, Permit, WatchGuard};
 use quorate_core::store::{
-    Access, Action, Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete,
-    Event, NodeKinds, Operation, Path, Put, Query, Response, Scope, Value, When,
+    Access, Action, Append, Body, ClientRequest, Compare, Consistency, Content, Delete, Event,
+    Operation, Path, Put, Query, Response, Scope, Value, When,
 };
+use quorate_runtime::LazyRead;
 use ring::digest;
 
 use super::error::{Code, Error};
 use super::params::{self, Params};
 use super::{event_stream, headers, json, listing, watch};
 use crate::auth::authorize::{self, Denied};
+use crate::auth::driver::proposed;
 use crate::auth::revocation::WatchAccess;
 use crate::config::LocalReads;
 use crate::http::reply::{self, Reply};
@@ -68,70 +71,63 @@ where
         progress.understood(Kind::of(&head.method, params.quorum == Some(true)));
     }
     if !is_read {
-        return write(app, head, access, &path, &params, progress).await;
-    }
-    let watches_subtree = params.wait && params.recursive;
-    let suffice = |kinds: NodeKinds| kinds.directory || kinds.key && !watches_subtree;
-    let permit = match app.authorizer().admit_kinds(head, access, suffice).await {
-        Err(Denied::Busy) if params.wait && event_stream::is_wanted(&head.headers) => {
-            return Ok(watch::put_off(&Denied::Busy.into()));
-        }
-        admitted => admitted?,
-    };
-    let answered = if params.wait {
-        let access = WatchAccess::new(&app.node, &app.passwords, head, access, &permit);
-        let started =
-            watch::serve_restricted(app, path, &params, &head.headers, permit.kinds).await;
-        started.map(|reply| watch::revocable(reply, access, &head.headers))
+        write(app, head, access, path, &params, progress).await
+    } else if params.wait {
+        start_watch(app, head, access, &path, &params).await
     } else {
-        get(app, path, &params, permit.kinds, progress).await
-    };
-    app.confirm(head, access, permit).await?;
-    answered
+        get(app, head, access, &path, &params, progress).await
+    }
 }
 
-/// Proposes a write, and authorizes it again if users or roles change before it is applied.
-async fn write(
+async fn start_watch(
     app: &App,
     head: &Parts,
     access: Access<'_>,
     path: &Path,
     params: &Params,
+) -> Result<Reply, Error> {
+    let start = |permit: Permit| async move {
+        let guard = WatchGuard::new(access, &permit);
+        let access = WatchAccess::new(&app.node, &app.passwords, head, guard);
+        let started =
+            watch::serve_restricted(app, path.clone(), params, &head.headers, permit.kinds()).await;
+        started.map(|reply| watch::revocable(reply, access, &head.headers))
+    };
+    let authorizer = app.authorizer(head);
+    let started = authorizer.run(Need::Watch(access), start, |_| Completion::Done);
+    match started.await {
+        Err(Denied::Busy) if event_stream::is_wanted(&head.headers) => {
+            Ok(watch::put_off(&Denied::Busy.into()))
+        }
+        started => started?,
+    }
+}
+
+async fn write(
+    app: &App,
+    head: &Parts,
+    access: Access<'_>,
+    path: Path,
+    params: &Params,
     progress: &mut RequestTimer,
 ) -> Result<Reply, Error> {
-    loop {
-        let restricted =
-            |kinds: NodeKinds| kinds.restrict(operation(&head.method, path.clone(), params));
-        let suffice = |kinds| kinds == NodeKinds::ALL || restricted(kinds).is_some();
-        let permit = app.authorizer().admit_kinds(head, access, suffice).await?;
-        let client = client_request(head)?;
-        let is_named = client.is_some();
-        let command = Command {
-            client,
-            admitted: Some(permit.at()),
-            operation: restricted(permit.kinds).ok_or(Denied::Credentials)?,
-        };
-        let result = app.node.propose(command).await;
-        progress.answered();
-        match result {
-            Err(error) if authorize::is_outdated(&error) => {}
-            Err(RequestError::Store { error, .. })
-                if permit.kinds.is_denial(&error.reason, path) =>
-            {
-                return Err(Denied::Credentials.into());
-            }
-            answered => {
-                if is_named {
-                    // It may be the answer to what came before: for whoever is here as the same
-                    // user, and not just says so to a member that does not know of users yet.
-                    app.confirm(head, access, permit).await?;
-                }
-                let response = answered?;
-                app.calendar.observe(response.header.now);
-                return Ok(written(app, params, &response));
-            }
-        }
-    }
+    let operation = &operation(&head.method, path, params);
+    // A malformed ID is reported only to a client that may write.
+    let client = &client_request(head);
+    let need = Need::Write {
+        access,
+        operation,
+        has_id: matches!(client, Ok(Some(_))),
+    };
+    let propose = |permit: Permit| async move {
+        let command = permit.write(client.clone()?, operation.clone());
+        Ok::<_, Error>(app.node.propose(command.ok_or(Denied::Credentials)?).await)
+    };
+    let result = app.authorizer(head).run(need, propose, proposed).await??;
+    progress.answered();
+    let response = result?;
+    app.calendar.observe(response.header.now);
+    Ok(written(app, params, &response))
 }
 
 async fn read_params<B>(app: &App, head: &Parts, body: B) -> Result<Params, Error>
@@ -263,14 +259,15 @@ fn compare(params: &Params) -> Option<Compare> {
 
 async fn get(
     app: &App,
-    path: Path,
+    head: &Parts,
+    access: Access<'_>,
+    path: &Path,
     params: &Params,
-    kinds: NodeKinds,
     progress: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     let local = params.quorum == Some(false) && app.local_reads == LocalReads::Asked;
-    let query = Query {
-        path,
+    let query = || Query {
+        path: path.clone(),
         recursive: params.recursive,
         consistency: if local {
             Consistency::Local {
@@ -280,7 +277,9 @@ async fn get(
             Consistency::Linearizable
         },
     };
-    let result = app.node.read_lazy(query).await;
+    let read = |_| app.node.read_lazy(query());
+    let authorizer = app.authorizer(head);
+    let result = authorizer.run(Need::Read(access), read, found).await?;
     progress.answered();
     app.counts.read(params.recursive, result.is_ok());
     let read = result?;
@@ -289,9 +288,6 @@ async fn get(
     let Body::Found(top) = body else {
         unreachable!("a read returns a node")
     };
-    if !kinds.allows(top.node.is_directory()) {
-        return Err(Denied::Credentials.into());
-    }
     let mut reply = listing::respond(app, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
     // Of a member that has heard of no leader yet, nobody knows.
@@ -301,6 +297,14 @@ async fn get(
         fields.insert(headers::AGE_MS, HeaderValue::from(millis));
     }
     Ok(reply)
+}
+
+fn found(result: &Result<LazyRead, RequestError>) -> Completion<'_> {
+    result
+        .as_ref()
+        .map_or_else(Completion::Failed, |read| Completion::Found {
+            is_directory: read.listing.is_some(),
+        })
 }
 
 /// The answer to a write that was done.

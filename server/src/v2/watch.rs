@@ -93,7 +93,7 @@ pub(super) async fn serve_restricted(
     asked: &HeaderMap,
     kinds: NodeKinds,
 ) -> Result<Reply, Error> {
-    let denied_key = (!kinds.key).then(|| path.clone());
+    let denied_key = kinds.hidden_key(&path);
     let filter = Filter {
         path,
         recursive: params.recursive,
@@ -242,8 +242,8 @@ impl WatchStream {
     }
 
     fn is_denied(&self, event: &Event) -> bool {
-        let mut states = event.previous.iter().chain([&event.node]);
-        self.denied_key.as_ref() == Some(&event.path) && states.any(|node| node.value.is_some())
+        let denied_key = self.denied_key.as_ref();
+        denied_key.is_some_and(|path| NodeKinds::reveals_key(event, path))
     }
 
     /// An event, written once for all who watch it, in whichever form.

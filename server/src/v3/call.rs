@@ -8,12 +8,13 @@ use futures_util::stream::BoxStream;
 use http::request::Parts;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
+use quorate_core::session::{Need, Permit};
 use quorate_runtime::{Node, V3Header};
 use tonic::Status;
 
 use super::api::Api;
 use super::{error, grpc, json};
-use crate::auth::caller::{Admission, AuthError, Caller};
+use crate::auth::caller::{AuthError, Caller};
 use crate::http::Connection;
 use crate::http::budget::Charge;
 use crate::proto as pb;
@@ -80,9 +81,9 @@ impl Call {
     }
 
     /// Admits only root, by the cluster's current users and roles even if this member lags.
-    pub(super) async fn authorize_root_with_quorum(&self) -> Result<Admission, Status> {
+    pub(super) async fn authorize_root_with_quorum(&self) -> Result<Permit, Status> {
         self.node().catch_up().await.map_err(error::from_request)?;
-        Ok(self.caller.check(self.node(), |user| user.is_root())?)
+        Ok(self.caller.check(self.node().auth(), Need::Root)?)
     }
 
     /// Counts a further request on this stream as a use of its token, unless that has expired.

@@ -20,7 +20,7 @@ pub(super) async fn list(
     if request.linearizable {
         node.catch_up().await.map_err(from_request)?;
     }
-    call.caller.identify(node).await?;
+    call.caller.admit_identified(node).await?;
     let members = members(node, &node.view().await.map_err(from_request)?);
     Ok(pb::MemberListResponse {
         header: call.local_header(),

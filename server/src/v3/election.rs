@@ -1,17 +1,18 @@
 //! The Election service.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use quorate_core::session::{Observer, ObserverStep, Queue, QueueReply, StreamLimits, Ticket};
 use quorate_core::store::Value;
-use quorate_core::store::v3::{KeyRange, KeyValue};
+use quorate_core::store::v3::{KeyValue, Request};
+use quorate_runtime::WatchChannel;
 use tonic::Status;
 
 use super::call::{Call, Messages};
-use super::convert;
-use super::waiters::{self, Changes, Ticket};
+use super::execute::execute;
+use super::{convert, error, waiters};
 use crate::proto as pb;
 
 pub(super) async fn campaign(
@@ -36,10 +37,9 @@ pub(super) async fn proclaim(
     call: &Call,
     request: pb::ProclaimRequest,
 ) -> Result<pb::ProclaimResponse, Status> {
-    let outcome = ticket(request.leader)?
-        .update(call, Value::new(&request.value))
-        .await?;
-    if !outcome.succeeded {
+    let update = ticket(request.leader)?.update(Value::new(&request.value));
+    let outcome = execute(call, update).await?;
+    if !QueueReply::from(outcome.reply).succeeded {
         return Err(Status::unknown("election: not leader"));
     }
     Ok(pb::ProclaimResponse {
@@ -51,7 +51,7 @@ pub(super) async fn resign(
     call: &Call,
     request: pb::ResignRequest,
 ) -> Result<pb::ResignResponse, Status> {
-    let outcome = ticket(request.leader)?.delete(call).await?;
+    let outcome = execute(call, ticket(request.leader)?.delete()).await?;
     Ok(pb::ResignResponse {
         header: call.header(outcome.header),
     })
@@ -61,8 +61,8 @@ pub(super) async fn leader(
     call: &Call,
     request: pb::LeaderRequest,
 ) -> Result<pb::LeaderResponse, Status> {
-    let mut outcome = waiters::first(call, &waiters::keys_of(&request.name)).await?;
-    let kv = outcome
+    let outcome = execute(call, Queue::new(&request.name).read_first()).await?;
+    let kv = QueueReply::from(outcome.reply)
         .kvs
         .pop()
         .ok_or_else(|| Status::unknown("election: no leader"))?;
@@ -74,76 +74,46 @@ pub(super) async fn observe(
     call: Arc<Call>,
     request: pb::LeaderRequest,
 ) -> Result<Messages<pb::LeaderResponse>, Status> {
-    let mut observer = Observer {
+    let mut stream = Observation {
+        observer: Observer::new(Queue::new(&request.name), StreamLimits::default()),
+        channel: call.node().watch_channel(),
         call,
-        queue: waiters::keys_of(&request.name),
-        leader: None,
-        changes: None,
-        unsent: VecDeque::new(),
     };
-    observer.advance().await?;
-    let messages = stream::unfold(observer, |mut observer| async {
-        Some((observer.next().await, observer))
+    // An error of the first read fails the call instead of the stream.
+    if let ObserverStep::Call(read) = stream.observer.poll(&stream.channel, &stream.call.caller) {
+        stream.read(read).await?;
+    }
+    let messages = stream::unfold(stream, |mut stream| async {
+        Some((stream.next().await, stream))
     });
     Ok(messages.boxed())
 }
 
-struct Observer {
+struct Observation {
     call: Arc<Call>,
-    queue: KeyRange,
-    leader: Option<Value>,
-    /// `None` if the leader must be read again.
-    changes: Option<Changes>,
-    /// At most one batch of events.
-    unsent: VecDeque<pb::LeaderResponse>,
+    channel: WatchChannel,
+    observer: Observer,
 }
 
-impl Observer {
+impl Observation {
     async fn next(&mut self) -> Result<pb::LeaderResponse, Status> {
         loop {
-            if let Some(response) = self.unsent.pop_front() {
-                let KeyRange { key, end } = &self.queue;
-                self.call
-                    .caller
-                    .check(self.call.node(), |user| user.can_read(key, end))?;
-                return Ok(response);
+            match self.observer.poll(&self.channel, &self.call.caller) {
+                ObserverStep::Call(request) => self.read(request).await?,
+                ObserverStep::Wait => {
+                    let notification = self.channel.recv().await.ok_or_else(error::stopped)?;
+                    self.observer.on_notification(&self.channel, notification);
+                }
+                ObserverStep::Send(revision, kv) => return Ok(response(&self.call, revision, kv)),
+                ObserverStep::Failed(error) => return Err(waiters::status(error)),
             }
-            self.advance().await?;
         }
     }
 
-    /// Reads the leader, or processes the next batch of events.
-    async fn advance(&mut self) -> Result<(), Status> {
-        let Some(mut changes) = self.changes.take() else {
-            let mut outcome = waiters::first(&self.call, &self.queue).await?;
-            self.changes = Some(Changes::after(
-                &self.call,
-                outcome.header,
-                [self.queue.clone()],
-            )?);
-            self.leader = outcome.kvs.last().map(|kv| kv.key.clone());
-            self.unsent.extend(
-                outcome
-                    .kvs
-                    .pop()
-                    .map(|kv| response(&self.call, outcome.header.revision, kv)),
-            );
-            return Ok(());
-        };
-        let Some(events) = changes.next().await? else {
-            return Ok(());
-        };
-        for event in events {
-            if *self.leader.get_or_insert_with(|| event.kv.key.clone()) != event.kv.key {
-                continue;
-            }
-            if event.is_delete {
-                return Ok(());
-            }
-            self.unsent
-                .push_back(response(&self.call, event.kv.mod_revision, event.kv));
-        }
-        self.changes = Some(changes);
+    async fn read(&mut self, request: Request) -> Result<(), Status> {
+        let read = execute(&self.call, request).await?;
+        self.observer
+            .on_reply(&mut self.channel, read.header.revision, read.reply);
         Ok(())
     }
 }
@@ -159,9 +129,9 @@ fn response(call: &Call, revision: i64, kv: KeyValue) -> pb::LeaderResponse {
 
 fn ticket(leader: Option<pb::LeaderKey>) -> Result<Ticket, Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
-    Ok(Ticket {
-        key: Value::new(&leader.key),
-        revision: leader.rev,
-        lease: leader.lease,
-    })
+    Ok(Ticket::new(
+        Value::new(&leader.key),
+        leader.rev,
+        leader.lease,
+    ))
 }

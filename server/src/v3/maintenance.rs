@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
+use quorate_core::session::Need;
 use quorate_core::store::v3::{Reply, Request};
 use quorate_core::{NodeId, RequestError};
 use tonic::{Code, Status};
@@ -60,7 +61,7 @@ pub(super) async fn alarm(
     let action =
         AlarmAction::try_from(request.action).map_err(|_| invalid("unknown alarm action"))?;
     if action == AlarmAction::Get {
-        call.caller.identify(node).await?;
+        call.caller.admit_identified(node).await?;
     } else {
         call.caller.authorize_root(node).await?;
     }
@@ -132,7 +133,7 @@ pub(super) async fn snapshot(
     call: Arc<Call>,
     _: pb::SnapshotRequest,
 ) -> Result<Messages<pb::SnapshotResponse>, Status> {
-    let check = |auth| call.caller.check_against(auth, |user| user.is_root());
+    let check = |auth| call.caller.check(auth, Need::Root);
     // As in etcd, a member without a quorum serves what it holds.
     let (snapshot, age) = if backup_stream::reaches_quorum(call.node()).await {
         check(call.node().auth())?;

@@ -61,6 +61,19 @@ impl Request {
         has_range(true) && !has_range(false)
     }
 
+    /// The leases that the puts of a transaction name, in any branch.
+    pub(crate) fn conditional_leases(&self) -> BTreeSet<i64> {
+        let mut leases = BTreeSet::new();
+        if let Self::Kv(txn @ Op::Txn(_)) = self {
+            txn.visit(&mut |op| {
+                if let Op::Put(put) = op {
+                    leases.extend(Some(put.lease).filter(|&lease| lease != 0));
+                }
+            });
+        }
+        leases
+    }
+
     /// Whether peers would be unable to decode it.
     pub(crate) fn is_too_deep(&self) -> bool {
         matches!(self, Self::Kv(op) if op.is_deeper_than(DEPTH_MAX))

@@ -6,7 +6,8 @@ use alloc::vec::Vec;
 
 use super::ranges::{RangeSet, covers};
 use super::{Access, Auth, Role};
-use crate::protocol::Grant;
+use crate::protocol::{Grant, Operation, Path};
+use crate::store::Event;
 
 /// The permissions of one user in the v3 API.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +77,19 @@ impl NodeKinds {
     pub const fn includes(self, other: Self) -> bool {
         (self.key || !other.key) && (self.directory || !other.directory)
     }
+
+    /// The path whose events a watch of `watched` must check with [`NodeKinds::reveals_key`].
+    #[must_use]
+    pub fn hidden_key(self, watched: &Path) -> Option<Path> {
+        (!self.key).then(|| watched.clone())
+    }
+
+    /// Whether a v2 event shows the value of the key at `path`.
+    #[must_use]
+    pub fn reveals_key(event: &Event, path: &Path) -> bool {
+        let mut states = event.previous.iter().chain([&event.node]);
+        event.path == *path && states.any(|node| node.value.is_some())
+    }
 }
 
 /// An index of one role's permissions.
@@ -144,11 +158,8 @@ impl Auth {
         if self.allows(user, access) {
             return NodeKinds::ALL;
         }
-        let guest = self.admits_guests().then(|| Self::GUEST.into());
-        let permissions = Permissions {
-            auth: self,
-            roles: Some(user.map_or(guest.as_slice(), |name| self.roles_of(name))),
-        };
+        let guest = self.guest_roles();
+        let permissions = self.v2_permissions(user, guest.as_slice());
         let is_granted = |key: &[u8], end: &[u8]| {
             if access.write {
                 // A v2 write returns the previous value.
@@ -158,10 +169,44 @@ impl Auth {
                 permissions.covers(|role| &role.granted_read, key, end)
             }
         };
-        let path = access.key.strip_suffix(b"/").unwrap_or(access.key);
+        let (first, end) = children(access);
         NodeKinds {
-            key: is_granted(path, b""),
-            directory: is_granted(&[path, b"/"].concat(), &[path, b"0"].concat()),
+            key: is_granted(&first[..first.len() - 1], b""),
+            directory: is_granted(&first, &end),
         }
     }
+
+    /// Like [`Auth::allowed_kinds`], for a write. A directory's TTL deletes every key below it, so
+    /// setting one needs permission to write them all.
+    pub(crate) fn writable_kinds(
+        &self,
+        user: Option<&str>,
+        access: Access<'_>,
+        operation: &Operation,
+    ) -> NodeKinds {
+        let mut kinds = self.allowed_kinds(user, access);
+        if operation.may_expire_directory() && !user.is_some_and(|name| self.is_root(name)) {
+            let (guest, (first, end)) = (self.guest_roles(), children(access));
+            let permissions = self.v2_permissions(user, guest.as_slice());
+            kinds.directory &= permissions.can_write(&first, &end);
+        }
+        kinds
+    }
+
+    fn guest_roles(&self) -> Option<String> {
+        self.admits_guests().then(|| Self::GUEST.into())
+    }
+
+    fn v2_permissions<'a>(&'a self, user: Option<&str>, guest: &'a [String]) -> Permissions<'a> {
+        Permissions {
+            auth: self,
+            roles: Some(user.map_or(guest, |name| self.roles_of(name))),
+        }
+    }
+}
+
+/// The range of the keys below a path.
+fn children(access: Access<'_>) -> (Vec<u8>, Vec<u8>) {
+    let path = access.key.strip_suffix(b"/").unwrap_or(access.key);
+    ([path, b"/"].concat(), [path, b"0"].concat())
 }

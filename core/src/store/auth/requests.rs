@@ -3,7 +3,7 @@
 
 use super::{NodeKinds, Permissions};
 use crate::store::v3::{Delete, KeyRange, Op, Request};
-use crate::store::{Content, GuardedWrite, Operation, Path, Refusal, When};
+use crate::store::{Content, GuardedWrite, Operation, Path, Put, Refusal, When};
 
 impl Permissions<'_> {
     /// Whether the user may make a request, whichever branches of a transaction would run.
@@ -39,6 +39,34 @@ impl Permissions<'_> {
                     && ops.all(|op| self.allows_op(op))
             }
         }
+    }
+}
+
+impl Operation {
+    /// Whether it gives a TTL to a directory, or would if one were at its path.
+    pub(super) fn may_expire_directory(&self) -> bool {
+        match self {
+            Self::Put(put) => put.may_expire_directory(),
+            Self::Append(append) => append.ttl.is_some() && append.value.is_none(),
+            Self::Delete(_)
+            | Self::Configure(_)
+            | Self::Publish(_)
+            | Self::Authorize(_)
+            | Self::V3(_)
+            | Self::Guarded { .. } => false,
+        }
+    }
+}
+
+impl Put {
+    pub(crate) fn may_expire_directory(&self) -> bool {
+        let may_write_directory = match (&self.when, &self.content) {
+            (When::Matches(_), _) => false,
+            (When::Exists, Content::Value(value)) => value.is_empty(),
+            (When::Exists, _) => true,
+            (When::Always | When::Missing, content) => *content == Content::Directory,
+        };
+        self.ttl.is_some() && may_write_directory
     }
 }
 

@@ -52,6 +52,12 @@ impl Store {
         Ok(())
     }
 
+    /// Requires access to the leases in every branch of a transaction.
+    pub(crate) fn check_conditional_leases(&self, call: &Call) -> Result<(), Error> {
+        let mut leases = call.request.conditional_leases().into_iter();
+        leases.try_for_each(|lease| self.check_lease_access(call, lease))
+    }
+
     /// Requires write permission on every key of a lease.
     pub(super) fn check_lease_access(&self, call: &Call, lease: i64) -> Result<(), Error> {
         let permissions = self.permissions(call);

@@ -51,7 +51,11 @@ pub(super) enum Read {
         revision: i64,
         compact_revision: i64,
     },
-    Leases(Keyspace),
+    Leases {
+        keyspace: Keyspace,
+        auth: Arc<Auth>,
+        user: Option<String>,
+    },
     LeaseKeys {
         keyspace: Keyspace,
         auth: Arc<Auth>,
@@ -145,7 +149,7 @@ impl Outcome {
                 });
                 source
             }
-            Read::Hash { .. } | Read::Leases(_) | Read::LeaseKeys { .. } => return false,
+            Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => return false,
         };
         source.history.is_empty() && cost <= CHEAP_KEYS_MAX
     }
@@ -162,7 +166,7 @@ impl Outcome {
                 Read::Range(_, source) | Read::Txn(_, source) | Read::Hash { source, .. } => {
                     source.reads_disk()
                 }
-                Read::Leases(_) | Read::LeaseKeys { .. } => false,
+                Read::Leases { .. } | Read::LeaseKeys { .. } => false,
             },
         }
     }
@@ -276,7 +280,21 @@ impl Read {
                     compact_revision,
                 }
             }
-            Self::Leases(keyspace) => Reply::Leases(keyspace.leases.ids_by_expiry().collect()),
+            Self::Leases {
+                keyspace,
+                auth,
+                user,
+            } => {
+                let ids: Vec<_> = keyspace.leases.ids_by_expiry().collect();
+                // As in etcd, one key that the user may not read denies the whole list.
+                let permissions = auth.permissions(user.as_deref());
+                let mut keys = ids.iter().flat_map(|&id| keyspace.keys_of(id));
+                if !permissions.is_root() && !keys.all(|key| permissions.can_read(key, b"")) {
+                    return Err(Error::PermissionDenied);
+                }
+                drop(keys);
+                Reply::Leases(ids)
+            }
             Self::LeaseKeys {
                 keyspace,
                 auth,

@@ -56,7 +56,11 @@ impl Store {
                 revision,
                 compact_revision: self.v3_compacted(),
             },
-            Request::Leases => Read::Leases(self.keyspace.clone()),
+            Request::Leases => Read::Leases {
+                keyspace: self.keyspace.clone(),
+                auth: self.auth.clone(),
+                user: call.user.clone(),
+            },
             Request::TimeToLive { id, keys } => {
                 let (ttl, granted) = self.keyspace.leases.get(id).map_or((-1, 0), |lease| {
                     (

@@ -115,6 +115,15 @@ impl Watches {
         self.ranges.awaiting.entry(stream).or_default();
     }
 
+    /// Closes the watches of `stream`, and drops its progress request.
+    pub(crate) fn close_stream(&mut self, stream: u64) {
+        let all = (stream, WatchId::ZERO)..=(stream, WatchId(u64::MAX));
+        while let Some(&(_, watch)) = self.ranges.streams.range(all.clone()).next() {
+            self.remove(watch);
+        }
+        self.ranges.awaiting.remove(&stream);
+    }
+
     /// The next update for a v3 watch. Lagging watches advance in [`poll`](Self::poll).
     pub fn poll_v3(&mut self, store: &Store) -> Option<Notification> {
         let revision = self.ranges.seen;

@@ -10,13 +10,15 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, StatusCode, header};
 use quorate_core::RequestError;
-use quorate_core::store::{Auth, AuthEdit, Command, Operation, Role};
+use quorate_core::session::{Need, Permit};
+use quorate_core::store::{Auth, AuthEdit, Role};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{headers, json};
+use crate::auth::driver::proposed;
 use crate::auth::passwords::PasswordError;
-use crate::auth::{LIST_BYTES_MAX, LIST_MAX, authorize};
+use crate::auth::{LIST_BYTES_MAX, LIST_MAX};
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -161,27 +163,23 @@ async fn change(
     head: &Parts,
     decide: impl Fn(&Auth) -> Result<Change, Failure>,
 ) -> Result<Reply, Failure> {
-    loop {
-        let permit = app.admit_root(head).await?;
-        let Change {
-            edits,
-            status,
-            document,
-        } = decide(permit.auth())?;
-        let command = Command {
-            client: None,
-            admitted: Some(permit.at()),
-            operation: Operation::Authorize(edits),
-        };
-        match app.node.propose(command).await {
-            Ok(_) => return Ok(reply::json(status, document)),
-            Err(error) if authorize::is_outdated(&error) => {}
-            Err(error @ (RequestError::Busy | RequestError::DiskFull)) => {
-                return Err(Failure::busy(format!("quorate: {error}")));
-            }
-            Err(error) => return Err(Failure::refused(format!("quorate: {error}"))),
+    let propose = |permit: Permit| {
+        let change = decide(permit.auth());
+        async move {
+            let change = change?;
+            let result = app.node.propose(permit.edit(change.edits)).await;
+            Ok::<_, Failure>(result.map(|_| reply::json(change.status, change.document)))
         }
-    }
+    };
+    let authorizer = app.authorizer(head);
+    let result = authorizer.run(Need::Root, propose, proposed).await??;
+    result.map_err(|error| {
+        if matches!(error, RequestError::Busy | RequestError::DiskFull) {
+            Failure::busy(format!("quorate: {error}"))
+        } else {
+            Failure::refused(format!("quorate: {error}"))
+        }
+    })
 }
 
 /// Reads the first JSON document of a body, whatever its type claims to be. The case of its names
@@ -264,6 +262,7 @@ mod testing {
     use super::*;
     use quorate_core::Index;
     use quorate_core::store::Store;
+    use quorate_core::store::{Command, Operation};
     use quorate_core::{ClusterTime, LogId, Term};
 
     /// Users and roles on which changes are made as they would be through the log.

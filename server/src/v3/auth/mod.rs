@@ -3,14 +3,18 @@
 pub(super) mod roles;
 pub(super) mod users;
 
-use quorate_core::store::{Auth, AuthEdit, Command, Operation};
+use std::sync::Arc;
+
+use quorate_core::session::{Identity, Need, Permit};
+use quorate_core::store::{Auth, AuthEdit};
 use tonic::{Code, Status};
 
 use super::api::Availability;
 use super::call::Call;
 use super::error::{etcd, from_request, from_v3, invalid, precondition};
 use crate::auth::authorize::is_outdated;
-use crate::auth::caller::{Admission, AuthError, try_catch_up};
+use crate::auth::caller::AuthError;
+use crate::auth::driver::{self, proposed, try_catch_up};
 use crate::auth::outage::local_auth;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX, token};
@@ -53,7 +57,7 @@ pub(super) async fn status(
     call: &Call,
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
-    let auth = read(call, |_, _| false).await?.auth;
+    let auth = read(call, |_, _| false).await?;
     Ok(pb::AuthStatusResponse {
         header: call.local_header(),
         enabled: auth.is_enabled(),
@@ -98,7 +102,14 @@ pub(super) async fn authenticate(
         }
         // There is no secret yet after a restore, or if authentication was enabled through v2.
         call.node().v3_ready().await.map_err(from_v3)?;
-        propose(call, &auth, vec![token::new_secret()]).await?;
+        let permit = Permit::new(auth, Identity::User(&request.name), Need::User);
+        let command = permit
+            .map_err(AuthError::from)?
+            .edit(vec![token::new_secret()]);
+        match call.node().propose(command).await {
+            Err(error) if !is_outdated(&error) => return Err(from_request(error)),
+            Ok(_) | Err(_) => {}
+        }
     }
 }
 
@@ -109,12 +120,12 @@ pub(super) fn is_failed_login(status: &Status) -> bool {
 }
 
 /// Admits root, and other users if `is_own` says that they are reading about themselves.
-async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Admission, Status> {
+async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<Auth>, Status> {
     try_catch_up(call.node()).await;
-    let admission = call.caller.check(call.node(), |_| true)?;
-    match admission.user() {
-        Some(user) if !is_own(&admission.auth, user) => Err(AuthError::PermissionDenied.into()),
-        _ => Ok(admission),
+    let permit = call.caller.check(call.node().auth(), Need::User)?;
+    match permit.user() {
+        Some(user) if !is_own(permit.auth(), user) => Err(AuthError::PermissionDenied.into()),
+        _ => Ok(Arc::clone(permit.auth())),
     }
 }
 
@@ -125,31 +136,21 @@ async fn change(
     call: &Call,
     decide: &(dyn Fn(&Auth) -> Edits + Sync),
 ) -> Result<Option<pb::ResponseHeader>, Status> {
-    loop {
-        let auth = call.authorize_root_with_quorum().await?.auth;
-        if propose(call, &auth, decide(&auth)?).await? {
-            return Ok(call.local_header());
+    // An error from `decide` never reaches the log, so it must not rest on outdated users.
+    call.node().catch_up().await.map_err(from_request)?;
+    let propose = |permit: Permit| async move {
+        let command = permit.edit(decide(permit.auth())?);
+        if command.weight() > 2 * LIST_BYTES_MAX {
+            return Err(invalid(
+                "the change affects too many users; revoke the role from some first",
+            ));
         }
-    }
-}
-
-/// Returns false, and changes nothing, if `auth` is outdated.
-async fn propose(call: &Call, auth: &Auth, edits: Vec<AuthEdit>) -> Result<bool, Status> {
-    let command = Command {
-        client: None,
-        admitted: Some(auth.changed()),
-        operation: Operation::Authorize(edits),
+        Ok(call.node().propose(command).await)
     };
-    if command.weight() > 2 * LIST_BYTES_MAX {
-        return Err(invalid(
-            "the change affects too many users; revoke the role from some first",
-        ));
-    }
-    match call.node().propose(command).await {
-        Ok(_) => Ok(true),
-        Err(error) if is_outdated(&error) => Ok(false),
-        Err(error) => Err(from_request(error)),
-    }
+    driver::run(call.node(), &call.caller, Need::Root, propose, proposed)
+        .await??
+        .map_err(from_request)?;
+    Ok(call.local_header())
 }
 
 fn check_name(kind: &str, name: &str) -> Result<(), Status> {

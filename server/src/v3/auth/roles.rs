@@ -35,8 +35,7 @@ pub(in crate::v3) async fn get(
     let auth = read(call, |auth, user| {
         auth.roles_of(user).contains(&request.role)
     })
-    .await?
-    .auth;
+    .await?;
     let mut grants = find(&auth, &request.role)?.to_grants();
     grants.extend_from_slice(auth.grants(&request.role));
     grants.sort_by(|a, b| a.key.cmp(&b.key));
@@ -50,7 +49,7 @@ pub(in crate::v3) async fn list(
     call: &Call,
     _: pb::AuthRoleListRequest,
 ) -> Result<pb::AuthRoleListResponse, Status> {
-    let auth = read(call, |_, _| false).await?.auth;
+    let auth = read(call, |_, _| false).await?;
     Ok(pb::AuthRoleListResponse {
         header: call.local_header(),
         roles: auth.roles().keys().cloned().collect(),

@@ -43,7 +43,7 @@ pub(in crate::v3) async fn get(
     call: &Call,
     request: pb::AuthUserGetRequest,
 ) -> Result<pb::AuthUserGetResponse, Status> {
-    let auth = read(call, |_, user| user == request.name).await?.auth;
+    let auth = read(call, |_, user| user == request.name).await?;
     find(&auth, &request.name)?;
     Ok(pb::AuthUserGetResponse {
         header: call.local_header(),
@@ -55,7 +55,7 @@ pub(in crate::v3) async fn list(
     call: &Call,
     _: pb::AuthUserListRequest,
 ) -> Result<pb::AuthUserListResponse, Status> {
-    let auth = read(call, |_, _| false).await?.auth;
+    let auth = read(call, |_, _| false).await?;
     Ok(pb::AuthUserListResponse {
         header: call.local_header(),
         users: auth.users().keys().cloned().collect(),

@@ -41,6 +41,24 @@ async fn on_an_upgraded_directory_with_authentication_on() {
     check_table(&old_user.login("root").await).await;
 }
 
+#[tokio::test]
+async fn listing_leases_needs_read_permission_on_all_their_keys() {
+    let server = Served::start(&[]).await;
+    let root = Session::anonymous(server.address).enable_auth().await;
+    root.add_user("a", &[["READ", "/r/", "/r0"], ["WRITE", "/w/", "/w0"]])
+        .await;
+    let user = root.login("a").await;
+    root.ok("lease/grant", json!({"ID": 1, "TTL": 900})).await;
+    assert_eq!(user.ok("lease/leases", "{}").await["leases"][0]["ID"], "1");
+    root.ok("kv/put", json!({"key": "</r/1>", "lease": 1}))
+        .await;
+    assert_eq!(user.ok("lease/leases", "{}").await["leases"][0]["ID"], "1");
+    root.ok("kv/put", json!({"key": "</w/1>", "lease": 1}))
+        .await;
+    user.fails("lease/leases", "{}", "permission denied").await;
+    assert_eq!(root.ok("lease/leases", "{}").await["leases"][0]["ID"], "1");
+}
+
 async fn check_table(root: &Session) {
     let users = create_users(root).await;
     for line in TABLE
@@ -81,6 +99,7 @@ async fn create_users(root: &Session) -> Vec<(&'static str, Session)> {
         ("d", &[["READWRITE", "/key/", "/key0"]]),
         ("p", &[]),
         ("s", &[]),
+        ("e", &[]),
     ] {
         root.add_user(name, grants).await;
         users.push((name, root.login(name).await));
@@ -88,6 +107,7 @@ async fn create_users(root: &Session) -> Vec<(&'static str, Session)> {
     for (role, patterns) in [
         ("p", json!({"read": ["/app/*"], "write": ["/app/*"]})),
         ("s", json!({"read": ["*", "raw*"]})),
+        ("e", json!({"write": ["/app", "/app/", "/key", "/new"]})),
     ] {
         let body = json!({"role": role, "grant": {"kv": patterns}}).to_string();
         root.v2_ok("PUT", &format!("auth/roles/{role}"), &body)
@@ -97,7 +117,9 @@ async fn create_users(root: &Session) -> Vec<(&'static str, Session)> {
 }
 
 async fn reset_keys(root: &Session) {
-    root.v2("DELETE", "keys/key?recursive=true", "").await;
+    for path in ["keys/key?recursive=true", "keys/new?recursive=true"] {
+        root.v2("DELETE", path, "").await;
+    }
     root.ok("kv/deleterange", r#"{"key":"</>","range_end":"AA=="}"#)
         .await;
     for key in ["keys/app/a", "keys/key", "keys/secret"] {

@@ -1,0 +1,184 @@
+//! Authorizes one request of either API, and repeats that if users or roles change meanwhile.
+//!
+//! A member may lag, so its users and roles may be outdated in both directions:
+//!
+//! * They may forbid too much. The member therefore catches up before it denies a request.
+//! * They may allow too much. Writes and v3 reads carry their version, and the store refuses them
+//!   if it is not the current one. v2 reads and stored responses have no such guard, so they are
+//!   authorized again before the client sees them.
+
+use alloc::sync::Arc;
+use core::mem;
+
+use super::permit::{Denial, Identity, Need, Permit};
+use crate::ids::Index;
+use crate::protocol::{Operation, Refusal, RequestError};
+use crate::store::{Auth, NodeKinds};
+
+/// How often a v3 request is submitted before changes to users or roles make it fail. etcd's
+/// clients retry that error. Other requests have no such error, and are repeated until they finish.
+const CALL_ATTEMPTS_MAX: u32 = 16;
+
+/// The progress of one request. Call [`poll`](Self::poll) until it ends the request.
+#[derive(Clone, Debug, Default)]
+pub struct Authorization {
+    state: State,
+    attempts: u32,
+}
+
+/// What the caller of [`Authorization::poll`] does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Verify the credentials against the member's current users, and call
+    /// [`Authorization::identified`].
+    Identify,
+    /// Wait for a linearizable read, or until a short timeout.
+    CatchUp,
+    /// Submit the request, and call [`Authorization::completed`].
+    Submit(Permit),
+    /// Send the result of the last submission to the client.
+    Respond,
+    /// Refuse the request, and discard any result.
+    Deny(Denial),
+}
+
+/// How a submission ended.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Completion<'a> {
+    /// A v2 read found a node.
+    Found {
+        /// Its kind.
+        is_directory: bool,
+    },
+    /// The member returned an error.
+    Failed(&'a RequestError),
+    /// Any other result.
+    Done,
+}
+
+#[derive(Clone, Debug, Default)]
+enum State {
+    #[default]
+    Unchecked,
+    /// Denied by a version that may be outdated.
+    Refused(Index, Denial),
+    /// The same, after the member has tried to catch up.
+    CaughtUp(Index, Denial),
+    Allowed(Permit),
+    Submitted(Index, NodeKinds),
+    /// The result was produced under unknown permissions, and stands only if these still hold.
+    Unconfirmed {
+        version: Index,
+        kinds: NodeKinds,
+        verdict: Result<(), Denial>,
+    },
+    Finished(Result<(), Denial>),
+}
+
+impl Authorization {
+    /// The next step, given the version of the users and roles that the member has applied.
+    pub fn poll(&mut self, current: Index) -> Step {
+        let verdict = match mem::take(&mut self.state) {
+            State::Refused(version, denial) => {
+                self.state = State::CaughtUp(version, denial);
+                return Step::CatchUp;
+            }
+            State::Allowed(permit) => {
+                self.attempts = self.attempts.saturating_add(1);
+                self.state = State::Submitted(permit.version(), permit.kinds());
+                return Step::Submit(permit);
+            }
+            State::CaughtUp(version, denial) if version == current => Err(denial),
+            State::Unconfirmed {
+                version, verdict, ..
+            } if version == current => verdict,
+            State::Finished(verdict) => verdict,
+            State::Submitted(..) => unreachable!("the submission has not completed"),
+            state @ (State::Unchecked | State::CaughtUp(..) | State::Unconfirmed { .. }) => {
+                self.state = state;
+                return Step::Identify;
+            }
+        };
+        self.state = State::Finished(verdict);
+        verdict.map_or_else(Step::Deny, |()| Step::Respond)
+    }
+
+    /// Completes [`Step::Identify`]. `identity` must have been verified against `auth`.
+    pub fn identified(&mut self, auth: Arc<Auth>, identity: Identity<'_>, need: Need<'_>) {
+        let version = auth.changed();
+        self.state = match (&self.state, Permit::new(auth, identity, need)) {
+            (State::CaughtUp(..) | State::Unconfirmed { .. }, Err(denial)) => {
+                State::Finished(Err(denial))
+            }
+            (_, Err(denial)) => State::Refused(version, denial),
+            // A read is repeated if other kinds of node are allowed now. A write cannot be.
+            (&State::Unconfirmed { kinds, verdict, .. }, Ok(permit))
+                if kinds == permit.kinds() || matches!(need, Need::Write { .. }) =>
+            {
+                State::Finished(verdict)
+            }
+            (_, Ok(permit)) => State::Allowed(permit),
+        };
+    }
+
+    /// Completes [`Step::Submit`].
+    ///
+    /// # Panics
+    /// If nothing was submitted.
+    pub fn completed(&mut self, need: Need<'_>, completion: Completion<'_>) {
+        let State::Submitted(version, kinds) = self.state else {
+            unreachable!("nothing was submitted");
+        };
+        let refusal = match completion {
+            Completion::Failed(RequestError::Store { error, .. }) => Some(&error.reason),
+            Completion::Failed(_) | Completion::Found { .. } | Completion::Done => None,
+        };
+        if refusal == Some(&Refusal::AuthChanged) {
+            // The member has applied the newer users and roles by now.
+            let gives_up = matches!(need, Need::Call(_)) && self.attempts >= CALL_ATTEMPTS_MAX;
+            self.state = match gives_up {
+                true => State::Finished(Err(Denial::Outdated)),
+                false => State::Unchecked,
+            };
+            return;
+        }
+        let is_wrong_kind = match (completion, need, refusal) {
+            (Completion::Found { is_directory }, ..) => !kinds.allows(is_directory),
+            (_, Need::Write { operation, .. }, Some(refusal)) => {
+                is_wrong_kind(kinds, operation, refusal)
+            }
+            _ => false,
+        };
+        let verdict = match is_wrong_kind {
+            true => Err(Denial::Forbidden),
+            false => Ok(()),
+        };
+        let is_unguarded = matches!(
+            need,
+            Need::Read(_) | Need::Watch(_) | Need::Write { has_id: true, .. }
+        );
+        self.state = match is_unguarded {
+            true => State::Unconfirmed {
+                version,
+                kinds,
+                verdict,
+            },
+            false => State::Finished(verdict),
+        };
+    }
+}
+
+fn is_wrong_kind(kinds: NodeKinds, operation: &Operation, refusal: &Refusal) -> bool {
+    let path = match operation {
+        Operation::Put(put) => &put.path,
+        Operation::Append(append) => &append.directory,
+        Operation::Delete(delete) => &delete.path,
+        Operation::Configure(_)
+        | Operation::Publish(_)
+        | Operation::Authorize(_)
+        | Operation::V3(_)
+        | Operation::Guarded { .. } => return false,
+    };
+    kinds.is_denial(refusal, path)
+}

@@ -1,0 +1,35 @@
+//! The decisions that belong to one client request or stream: authorization, watch streams, locks
+//! and elections.
+//!
+//! These state machines are stepped by the task that serves the connection, so they add no work to
+//! the replica's thread. They see a member only through its published users and roles, the replies
+//! to their requests, and a [`WatchLink`]. Passwords, tokens and wire formats stay with the caller.
+//!
+//! | Machine | Decides |
+//! |---|---|
+//! | [`Authorization`] | Whether a request of either API may run, and when to submit it again |
+//! | [`WatchGuard`] | When a v2 watch has lost its permission |
+//! | [`WatchSet`] | Credit and progress requests for the v3 watches that share a queue |
+//! | [`WatchSession`] | The responses of one v3 Watch call: IDs, order and revocation |
+//! | [`Contender`], [`Observer`] | Locks and elections |
+//! | [`Credit`], [`Outbox`], [`Pacer`] | Flow control and pacing of the events of both APIs |
+
+mod authorization;
+mod contender;
+mod delivery;
+mod observer;
+mod permit;
+mod queue;
+mod watch_guard;
+mod watch_session;
+mod watch_set;
+
+pub use authorization::{Authorization, Completion, Step};
+pub use contender::{Contender, ContenderStep};
+pub use delivery::{Credit, Outbox, Pacer};
+pub use observer::{Observer, ObserverStep};
+pub use permit::{Credentials, Denial, Identity, Need, Permit};
+pub use queue::{Queue, QueueError, QueueReply, Ticket};
+pub use watch_guard::WatchGuard;
+pub use watch_session::{CancelReason, WatchOptions, WatchResponse, WatchSession};
+pub use watch_set::{StreamLimits, WatchControl, WatchLink, WatchSet};

@@ -1,0 +1,328 @@
+//! One call of the v3 Watch service: watch IDs, the order of responses, and revocation.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+use core::mem;
+
+use super::permit::{Credentials, Denial, Need};
+use super::watch_set::{StreamLimits, WatchLink, WatchSet};
+use crate::ids::Index;
+use crate::protocol::{EndReason, RequestError};
+use crate::store::v3::{Batch, KeyRange, Notification, Watch, WatchUpdate};
+
+/// The state of one stream.
+///
+/// After each input, [`poll`](Self::poll) until it returns `None`. Pass further inputs only while
+/// the client reads: its watches then run out of credit, and later catch up from history.
+#[derive(Clone, Debug)]
+pub struct WatchSession {
+    set: WatchSet,
+    watches: BTreeMap<i64, OpenWatch>,
+    next_id: i64,
+    /// The number of watches whose `Created` response is still to come.
+    creating: usize,
+    /// Waits for those responses, because clients match them to requests by order.
+    deferred: Option<Deferred>,
+    /// The version of the users and roles against which the created watches were checked.
+    checked: Option<Index>,
+    responses: VecDeque<WatchResponse>,
+}
+
+/// The fields of a create request besides the filter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchOptions {
+    /// The watch's ID, or 0 to have one assigned.
+    pub id: i64,
+    /// Whether events include the previous state.
+    pub prev_kv: bool,
+    /// Whether large responses are split.
+    pub fragment: bool,
+    /// Whether the watch gets periodic progress while it is idle.
+    pub progress_notify: bool,
+}
+
+/// A message to the client.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum WatchResponse {
+    /// The oldest unanswered create request has succeeded.
+    Created {
+        /// The watch's ID.
+        id: i64,
+        /// The member's revision at that moment.
+        revision: i64,
+    },
+    /// The oldest unanswered create request has failed.
+    Rejected(CancelReason),
+    /// The next events of a watch.
+    Events {
+        /// The watch's ID.
+        id: i64,
+        /// The options of its create request.
+        options: WatchOptions,
+        /// At least one event.
+        batch: Batch,
+    },
+    /// All events through a revision have been sent.
+    Progress {
+        /// The watch's ID, or [`WatchSet::ALL`].
+        id: i64,
+        /// The revision.
+        revision: i64,
+    },
+    /// A watch has ended, and its ID is free.
+    Canceled {
+        /// The watch's ID.
+        id: i64,
+        /// Why it ended.
+        reason: CancelReason,
+    },
+    /// The member is stopping. End the whole stream, which clients retry, unlike a cancellation.
+    Stopped,
+}
+
+/// Why a watch was rejected or canceled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CancelReason {
+    /// The client canceled it.
+    Requested,
+    /// Its next revision is below this one, the oldest that is available.
+    Compacted(i64),
+    /// History is unreadable. As after a compaction, the client must list the keys again.
+    HistoryLost,
+    /// The client may not read its keys.
+    Denied(Denial),
+    /// No key can be in its range.
+    EmptyRange,
+    /// Its ID is in use or reserved.
+    DuplicateId,
+    /// The member or the stream has reached a limit.
+    Busy,
+}
+
+#[derive(Clone, Debug)]
+struct OpenWatch {
+    keys: KeyRange,
+    options: WatchOptions,
+    is_created: bool,
+    /// Whether no event was sent since the progress timer last fired.
+    is_idle: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Deferred {
+    Reject(CancelReason),
+    Cancel(i64),
+}
+
+impl WatchSession {
+    /// A stream without watches.
+    #[must_use]
+    pub fn new(limits: StreamLimits) -> Self {
+        Self {
+            set: WatchSet::new(limits),
+            watches: BTreeMap::new(),
+            next_id: 0,
+            creating: 0,
+            deferred: None,
+            checked: None,
+            responses: VecDeque::new(),
+        }
+    }
+
+    /// Whether the client's next request may be passed in.
+    #[must_use]
+    pub const fn accepts_requests(&self) -> bool {
+        self.deferred.is_none()
+    }
+
+    /// The number of watches, including those that are being created.
+    #[must_use]
+    pub fn watch_count(&self) -> usize {
+        self.watches.len()
+    }
+
+    /// Handles a create request. `authorized` is the result of an
+    /// [`Authorization`](super::Authorization) for [`Need::Range`].
+    pub fn create(
+        &mut self,
+        link: &mut impl WatchLink,
+        filter: Watch,
+        options: WatchOptions,
+        authorized: Result<(), Denial>,
+    ) {
+        let id = match self.admit(&filter, options.id, authorized) {
+            Ok(id) => id,
+            Err(reason) => return self.defer(Deferred::Reject(reason)),
+        };
+        let watch = OpenWatch {
+            keys: filter.keys.clone(),
+            options,
+            is_created: false,
+            is_idle: true,
+        };
+        match self.set.create(link, id, filter) {
+            Ok(()) => {
+                self.watches.insert(id, watch);
+                self.creating += 1;
+            }
+            Err(RequestError::Stopping) => self.responses.push_back(WatchResponse::Stopped),
+            Err(_) => self.defer(Deferred::Reject(CancelReason::Busy)),
+        }
+    }
+
+    /// Handles a cancel request. As in etcd, an unknown ID gets no response.
+    pub fn cancel(&mut self, id: i64) {
+        self.defer(Deferred::Cancel(id));
+    }
+
+    /// Handles a progress request. The revision is not revealed to a client that is not a user.
+    pub fn request_progress(&mut self, link: &impl WatchLink, caller: &impl Credentials) {
+        let auth = link.auth();
+        if Need::User.check(&auth, caller.identify(&auth)).is_ok() {
+            self.set.request_progress(link);
+        }
+    }
+
+    /// Requests progress for the watches that want it and had no event since the last call.
+    pub fn on_progress_timer(&mut self, link: &impl WatchLink) {
+        for (&id, watch) in &mut self.watches {
+            if mem::replace(&mut watch.is_idle, true) && watch.options.progress_notify {
+                self.set.request_watch_progress(link, id);
+            }
+        }
+    }
+
+    /// Cancels the watches that are no longer allowed, if users or roles have changed.
+    pub fn on_auth_change(&mut self, link: &impl WatchLink, caller: &impl Credentials) {
+        if self.checked == Some(link.auth_version()) {
+            return;
+        }
+        let auth = link.auth();
+        self.checked = Some(auth.changed());
+        let identity = caller.identify(&auth);
+        // The others are checked when they are created, which keeps the responses in order.
+        let created = self.watches.iter().filter(|(_, watch)| watch.is_created);
+        let denied: Vec<_> = created
+            .filter_map(|(&id, it)| Some((id, Need::Range(&it.keys).check(&auth, identity).err()?)))
+            .collect();
+        for (id, denial) in denied {
+            self.end(link, id, CancelReason::Denied(denial));
+        }
+    }
+
+    /// Handles the member's next notification.
+    pub fn on_notification(
+        &mut self,
+        link: &impl WatchLink,
+        caller: &impl Credentials,
+        notification: Notification,
+    ) {
+        // A revocation that precedes this notification in the log is visible by now.
+        self.on_auth_change(link, caller);
+        let Some((id, update)) = self.set.receive(link, notification) else {
+            return;
+        };
+        match update {
+            WatchUpdate::Created { revision } => self.on_created(link, caller, id, revision),
+            WatchUpdate::Events(batch) => {
+                if let Some(watch) = self.watches.get_mut(&id) {
+                    watch.is_idle = false;
+                    let options = watch.options;
+                    self.responses
+                        .push_back(WatchResponse::Events { id, options, batch });
+                }
+            }
+            WatchUpdate::Progress { revision } => {
+                self.responses
+                    .push_back(WatchResponse::Progress { id, revision });
+            }
+            WatchUpdate::Compacted { compact_revision } => {
+                self.end(link, id, CancelReason::Compacted(compact_revision));
+            }
+            WatchUpdate::Ended(EndReason::Stopping) => {
+                self.responses.push_back(WatchResponse::Stopped);
+            }
+            WatchUpdate::Ended(EndReason::Busy) => self.end(link, id, CancelReason::Busy),
+            WatchUpdate::Ended(EndReason::HistoryLost | EndReason::Cleared { .. }) => {
+                self.end(link, id, CancelReason::HistoryLost);
+            }
+        }
+    }
+
+    /// The next message to the client.
+    pub fn poll(&mut self, link: &impl WatchLink) -> Option<WatchResponse> {
+        match self.deferred.take_if(|_| self.creating == 0) {
+            Some(Deferred::Reject(reason)) => {
+                self.responses.push_back(WatchResponse::Rejected(reason));
+            }
+            Some(Deferred::Cancel(id)) => self.end(link, id, CancelReason::Requested),
+            None => {}
+        }
+        self.responses.pop_front()
+    }
+
+    /// Makes etcd's checks in etcd's order, and returns the ID of the new watch.
+    fn admit(
+        &mut self,
+        filter: &Watch,
+        id: i64,
+        authorized: Result<(), Denial>,
+    ) -> Result<i64, CancelReason> {
+        authorized.map_err(CancelReason::Denied)?;
+        if filter.keys.is_empty() {
+            return Err(CancelReason::EmptyRange);
+        }
+        if id == 0 {
+            while self.watches.contains_key(&self.next_id) {
+                self.next_id += 1;
+            }
+            self.next_id += 1;
+            return Ok(self.next_id - 1);
+        }
+        if id == WatchSet::ALL || self.watches.contains_key(&id) {
+            return Err(CancelReason::DuplicateId);
+        }
+        Ok(id)
+    }
+
+    fn defer(&mut self, deferred: Deferred) {
+        assert!(self.accepts_requests(), "an earlier request is waiting");
+        self.deferred = Some(deferred);
+    }
+
+    fn on_created(
+        &mut self,
+        link: &impl WatchLink,
+        caller: &impl Credentials,
+        id: i64,
+        revision: i64,
+    ) {
+        let Some(watch) = self.watches.get_mut(&id) else {
+            return;
+        };
+        let auth = link.auth();
+        if let Err(denial) = Need::Range(&watch.keys).check(&auth, caller.identify(&auth)) {
+            return self.end(link, id, CancelReason::Denied(denial));
+        }
+        watch.is_created = true;
+        self.creating -= 1;
+        self.responses
+            .push_back(WatchResponse::Created { id, revision });
+    }
+
+    fn end(&mut self, link: &impl WatchLink, id: i64, reason: CancelReason) {
+        let Some(watch) = self.watches.remove(&id) else {
+            return;
+        };
+        self.set.cancel(link, id);
+        self.responses.push_back(if watch.is_created {
+            WatchResponse::Canceled { id, reason }
+        } else {
+            self.creating -= 1;
+            WatchResponse::Rejected(reason)
+        });
+    }
+}

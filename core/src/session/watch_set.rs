@@ -1,0 +1,180 @@
+//! The v3 watches that share one ordered queue of updates: their credit and progress requests.
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use core::mem;
+
+use super::delivery::Credit;
+use crate::ids::{Index, WatchId};
+use crate::protocol::RequestError;
+use crate::store::Auth;
+use crate::store::v3::{Notification, Watch, WatchUpdate};
+
+/// One stream's view of its member. No method waits, and the member receives messages in order.
+pub trait WatchLink {
+    /// Sends [`Input::WatchV3`](crate::replica::Input::WatchV3) with an unused ID.
+    ///
+    /// # Errors
+    /// `Busy` or `Stopping`, if the member does not accept the input.
+    fn open(&mut self, filter: Watch, credit: u32) -> Result<WatchId, RequestError>;
+
+    /// Sends [`Input::control`](crate::replica::Input::control).
+    fn send(&self, control: WatchControl);
+
+    /// The number of notifications that wait for this stream.
+    fn unread(&self) -> usize;
+
+    /// The member's users and roles. They are at least as new as any notification.
+    fn auth(&self) -> Arc<Auth>;
+
+    /// The version of [`auth`](Self::auth).
+    fn auth_version(&self) -> Index;
+}
+
+/// A message from a stream to its member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WatchControl {
+    /// Grants a watch this many more bytes.
+    Credit(WatchId, u32),
+    /// Requests progress for one watch.
+    Progress(WatchId),
+    /// Requests progress for the whole stream.
+    StreamProgress,
+    /// Closes a watch.
+    Close(WatchId),
+}
+
+/// The limits of one stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StreamLimits {
+    /// The unread bytes of one watch. Further events stay in history until it reads on.
+    pub credit_bytes: u32,
+    /// With this many unread updates, a stream gets no new watches or periodic progress.
+    pub unread_max: usize,
+}
+
+impl Default for StreamLimits {
+    fn default() -> Self {
+        Self {
+            credit_bytes: 1 << 20,
+            unread_max: 1 << 16,
+        }
+    }
+}
+
+/// A set of v3 watches, named by IDs that the caller chooses.
+#[derive(Clone, Debug, Default)]
+pub struct WatchSet {
+    limits: StreamLimits,
+    ids: BTreeMap<i64, WatchId>,
+    open: BTreeMap<WatchId, (i64, Credit)>,
+    /// Unanswered progress requests: one at the member, and at most one to follow it.
+    progress_requests: u8,
+}
+
+impl WatchSet {
+    /// The ID under which the progress of the whole stream is reported.
+    pub const ALL: i64 = -1;
+
+    /// An empty set.
+    #[must_use]
+    pub fn new(limits: StreamLimits) -> Self {
+        Self {
+            limits,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a watch, replacing any with the same ID. Its first update is `Created` or `Ended`.
+    ///
+    /// # Errors
+    /// `Busy` or `Stopping`.
+    pub fn create(
+        &mut self,
+        link: &mut impl WatchLink,
+        id: i64,
+        filter: Watch,
+    ) -> Result<(), RequestError> {
+        if link.unread() >= self.limits.unread_max {
+            return Err(RequestError::Busy);
+        }
+        let watch = link.open(filter, self.limits.credit_bytes)?;
+        self.cancel(link, id);
+        self.ids.insert(id, watch);
+        let credit = Credit::new(self.limits.credit_bytes / 4);
+        self.open.insert(watch, (id, credit));
+        Ok(())
+    }
+
+    /// Closes a watch and discards its unread updates. Returns whether it was open.
+    pub fn cancel(&mut self, link: &impl WatchLink, id: i64) -> bool {
+        let Some(watch) = self.ids.remove(&id) else {
+            return false;
+        };
+        self.open.remove(&watch);
+        link.send(WatchControl::Close(watch));
+        true
+    }
+
+    /// Closes all watches.
+    pub fn clear(&mut self, link: &impl WatchLink) {
+        while let Some((&id, _)) = self.ids.first_key_value() {
+            self.cancel(link, id);
+        }
+    }
+
+    /// Whether a watch has this ID.
+    #[must_use]
+    pub fn contains(&self, id: i64) -> bool {
+        self.ids.contains_key(&id)
+    }
+
+    /// Requests a `Progress` for [`WatchSet::ALL`], sent once every watch has caught up.
+    pub fn request_progress(&mut self, link: &impl WatchLink) {
+        // The response to a request in flight may predate this one, so another must follow it.
+        self.progress_requests = (self.progress_requests + 1).min(2);
+        if self.progress_requests == 1 {
+            link.send(WatchControl::StreamProgress);
+        }
+    }
+
+    /// Requests a `Progress` for one watch, sent only if it has caught up.
+    pub fn request_watch_progress(&self, link: &impl WatchLink, id: i64) {
+        if let Some(&watch) = self.ids.get(&id)
+            && link.unread() < self.limits.unread_max
+        {
+            link.send(WatchControl::Progress(watch));
+        }
+    }
+
+    /// Accounts for the next notification. Returns its ID and update, unless it is to be ignored.
+    pub fn receive(
+        &mut self,
+        link: &impl WatchLink,
+        notification: Notification,
+    ) -> Option<(i64, WatchUpdate)> {
+        let Notification { watch, update, .. } = notification;
+        let Some(watch) = watch else {
+            if mem::take(&mut self.progress_requests) > 1 {
+                self.request_progress(link);
+            }
+            return Some((Self::ALL, update));
+        };
+        let &mut (id, ref mut credit) = self.open.get_mut(&watch)?;
+        match &update {
+            WatchUpdate::Events(batch) => {
+                if let Some(bytes) = credit.consume(batch.credit()) {
+                    link.send(WatchControl::Credit(watch, bytes));
+                }
+                if batch.is_empty() {
+                    return None;
+                }
+            }
+            WatchUpdate::Compacted { .. } | WatchUpdate::Ended(_) => _ = self.cancel(link, id),
+            WatchUpdate::Created { .. } | WatchUpdate::Progress { .. } => {}
+        }
+        Some((id, update))
+    }
+}

@@ -1,0 +1,79 @@
+//! Runs core's [`Authorization`] for a request of either API.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::RequestError;
+use quorate_core::session::{Authorization, Completion, Denial, Need, Permit, Step};
+use quorate_core::store::Auth;
+use quorate_runtime::Node;
+use tokio::time::timeout;
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The credentials of a request.
+pub(crate) trait Verifier: Sync {
+    /// How its API refuses a request.
+    type Error: From<Denial>;
+
+    /// Verifies the credentials against `auth`, and calls [`Authorization::identified`].
+    fn verify(
+        &self,
+        authorization: &mut Authorization,
+        auth: Arc<Auth>,
+        need: Need<'_>,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
+}
+
+/// Authorizes a request and submits it, again if users or roles change in between. Returns the
+/// last result of `submit`, which `completion` classifies.
+pub(crate) async fn run<V: Verifier, F: Future>(
+    node: &Node,
+    verifier: &V,
+    need: Need<'_>,
+    mut submit: impl FnMut(Permit) -> F,
+    completion: fn(&F::Output) -> Completion<'_>,
+) -> Result<F::Output, V::Error> {
+    let mut authorization = Authorization::default();
+    let mut result = None;
+    loop {
+        match authorization.poll(node.auth_version()) {
+            Step::Identify => {
+                verifier
+                    .verify(&mut authorization, node.auth(), need)
+                    .await?;
+            }
+            // Boxed to keep the future of an allowed request small.
+            Step::CatchUp => Box::pin(try_catch_up(node)).await,
+            Step::Submit(permit) => {
+                let output = submit(permit).await;
+                authorization.completed(need, completion(result.insert(output)));
+            }
+            Step::Respond => return Ok(result.expect("a response follows a submission")),
+            Step::Deny(denial) => return Err(denial.into()),
+        }
+    }
+}
+
+/// Authorizes a request that the caller carries out itself.
+pub(crate) async fn admit<V: Verifier>(
+    node: &Node,
+    verifier: &V,
+    need: Need<'_>,
+) -> Result<Permit, V::Error> {
+    run(node, verifier, need, ready, |_| Completion::Done).await
+}
+
+/// Classifies the result of a submission that may have failed before it reached the member.
+pub(crate) const fn proposed<T, E>(result: &Result<Result<T, RequestError>, E>) -> Completion<'_> {
+    match result {
+        Ok(Err(error)) => Completion::Failed(error),
+        Ok(Ok(_)) | Err(_) => Completion::Done,
+    }
+}
+
+/// Brings this member up to date, unless it cannot reach a quorum promptly.
+pub(crate) async fn try_catch_up(node: &Node) {
+    let _ = timeout(CATCH_UP_TIMEOUT, node.catch_up()).await;
+}
