@@ -3,6 +3,8 @@
 
 release=0c427947
 published=(quorate-core quorate-runtime quorate-sim quorate)
+# Hidden modules of the server that only quoratectl, the tests and the benchmarks use.
+internal=(backup client load proto v3)
 
 # The released benches and fuzz crates must compile, unedited, against today's libraries.
 gate_released_api() {
@@ -62,8 +64,9 @@ gate_semver() {
     cached "$baseline" describe_released_api
     describe_api cargo doc --locked
     for crate in "${published[@]}"; do
+        echo "$crate"
         file=${crate//-/_}.json
-        python3 .ci/unhide.py --keep-modules <"${tools:?}/$baseline/$file" >"$scratch/old.json"
+        python3 .ci/unhide.py "${internal[@]}" <"${tools:?}/$baseline/$file" >"$scratch/old.json"
         python3 .ci/unhide.py <"target/doc/$file" >"$scratch/new.json"
         "$tools/cargo-semver-checks-$version/bin/cargo-semver-checks" semver-checks \
             --release-type minor --baseline-rustdoc "$scratch/old.json" \

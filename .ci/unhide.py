@@ -1,7 +1,7 @@
 """Removes `#[doc(hidden)]` from the rustdoc JSON on standard input.
 
 cargo-semver-checks ignores hidden items, but released names live on as hidden re-exports and must
-still be checked. With `--keep-modules`, hidden modules stay hidden: those are not a stable API.
+still be checked. The modules named as arguments stay hidden.
 """
 
 import json
@@ -11,6 +11,6 @@ HIDDEN = {"other": "#[doc(hidden)]"}
 
 crate = json.load(sys.stdin)
 for item in crate["index"].values():
-    if not ("module" in item["inner"] and "--keep-modules" in sys.argv):
+    if not ("module" in item["inner"] and item["name"] in sys.argv[1:]):
         item["attrs"] = [attribute for attribute in item["attrs"] if attribute != HIDDEN]
 json.dump(crate, sys.stdout)
