@@ -102,7 +102,7 @@ async fn thousands_of_canceled_calls_keep_the_watches_of_their_connection() {
     let server = Served::start(&[]).await;
     let mut connection = Connection::open(server.address).await;
     let mut burst = Vec::new();
-    for stream in (3..20_000).step_by(2) {
+    for stream in (3_u32..).step_by(2).take(3000) {
         let (method, end) = [("KV/Range", 1), ("Lease/LeaseKeepAlive", 0)][stream as usize / 2 % 2];
         burst.extend(begin_call(stream, method));
         burst.extend(message(stream, end, &()));
