@@ -15,6 +15,7 @@ mod input;
 mod keepalive;
 mod leader;
 mod member_requests;
+mod outage;
 mod output;
 mod policy;
 mod queues;
@@ -219,6 +220,7 @@ impl Replica {
             store,
         };
         replica.on_membership_applied(now);
+        (replica.expiry).limit_clock(now, &mut replica.raft, &replica.store);
         replica
     }
 
@@ -578,6 +580,7 @@ impl Replica {
             }
         };
         self.raft.applied(entry.id);
+        self.expiry.on_progress(now, &mut self.raft, &self.store);
         if entry.payload.configuration().is_some() {
             self.on_membership_applied(now);
         }

@@ -1,13 +1,14 @@
-//! Messages that forward membership requests and announce removals.
+//! Messages that forward membership requests, announce removals and reveal rollbacks.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::{MembershipChange, MembershipError};
+use crate::ids::{LogId, Term};
 
-/// A message about membership, sent only to peers that support cluster format 2. None of them
-/// changes the receiver's term. Variants are only ever appended.
+/// A message about membership, sent only to peers that support cluster format 2. The term of
+/// its envelope never changes the receiver's. Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 #[non_exhaustive]
@@ -32,6 +33,23 @@ pub enum MembershipMessage {
     Query,
     /// The receiver's removal is committed. Always carries term 1.
     Removed,
+    /// What the receiver once had on disk. Always carries term 1. The transport drops it for peers
+    /// whose protocol version predates it.
+    // Skipped so that the saved fuzz corpora keep their meaning.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Reminder(Reminder),
+}
+
+/// What one member remembers of another's disk, so that the other can detect a rollback.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Reminder {
+    /// The highest term that the receiver had synced.
+    pub term: Term,
+    /// The last committed entry that the receiver acknowledged to the sender.
+    pub acknowledged: LogId,
+    /// The sender's last committed entry, which a repair must reach.
+    pub committed: LogId,
 }
 
 impl fmt::Display for MembershipMessage {
@@ -41,6 +59,7 @@ impl fmt::Display for MembershipMessage {
             Self::Refused { token, error } => write!(f, "change {token:x} refused: {error}"),
             Self::Query => f.write_str("removed?"),
             Self::Removed => f.write_str("removed"),
+            Self::Reminder(it) => write!(f, "you had term {} and {}", it.term, it.acknowledged),
         }
     }
 }

@@ -22,7 +22,7 @@ pub use bootstrap_record::{BirthRecord, Founder};
 pub use change::MembershipChange;
 pub use configuration::Configuration;
 pub use error::MembershipError;
-pub use message::MembershipMessage;
+pub use message::{MembershipMessage, Reminder};
 pub use peers::{ClusterOptions, ClusterSecret, JoinTicket, MemberProgress, PeerDirectory};
 
 use crate::ids::{DiskId, NodeId};

@@ -197,14 +197,21 @@ pub enum Operation {
 impl Operation {
     /// Whether it is a client's write that a full disk accepts, since it adds no live data.
     pub(crate) fn is_cleanup(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::Delete(_)
-                | Self::Guarded {
-                    write: GuardedWrite::Delete(_),
-                    ..
-                }
-        ) || matches!(self, Self::V3(call) if !call.request.adds_data())
+            | Self::Guarded {
+                write: GuardedWrite::Delete(_),
+                ..
+            } => true,
+            // Expiry continues on full disks, so refreshes must too.
+            Self::Put(put)
+            | Self::Guarded {
+                write: GuardedWrite::Put(put),
+                ..
+            } => put.content == Content::Kept,
+            Self::V3(call) => !call.request.adds_data(),
+            Self::Append(_) | Self::Configure(_) | Self::Publish(_) | Self::Authorize(_) => false,
+        }
     }
 }
 

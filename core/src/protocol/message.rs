@@ -224,6 +224,11 @@ impl Message {
             {
                 return Err("an invalid membership change");
             }
+            MessageBody::Membership(MembershipMessage::Reminder(reminder)) => {
+                check_number(reminder.term.0)?;
+                check_id(reminder.acknowledged)?;
+                check_id(reminder.committed)?;
+            }
             MessageBody::Membership(_)
             | MessageBody::PreVoteReply { .. }
             | MessageBody::VoteReply { .. }

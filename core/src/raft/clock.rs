@@ -1,5 +1,6 @@
 //! Estimates cluster time from the last log entry and a lower bound on the time elapsed since.
 
+use crate::raft::Raft;
 use crate::time::{ClusterTime, Instant, certain, until_certain};
 
 /// Where this member's estimate of cluster time hangs: the last entry of its own log, and when that
@@ -25,6 +26,32 @@ impl Anchor {
     /// When the estimate reaches `time`.
     pub(super) fn reaches(&self, time: ClusterTime) -> Instant {
         self.at + until_certain(time.since(self.stamp))
+    }
+}
+
+impl Raft {
+    /// The best estimate of cluster time: never ahead of true time, and stopped during an outage.
+    #[must_use]
+    pub fn cluster_time(&self, now: Instant) -> ClusterTime {
+        let estimate = self.anchor.estimate(now);
+        let limit = self.clock_limit.map(|limit| limit.max(self.anchor.stamp));
+        limit.map_or(estimate, |limit| estimate.min(limit))
+    }
+
+    /// When [`cluster_time`](Self::cluster_time) reaches `time`, if no entry comes before and it
+    /// does not stop.
+    #[must_use]
+    pub fn reaches(&self, time: ClusterTime) -> Instant {
+        self.anchor.reaches(time)
+    }
+
+    /// Sets where cluster time stops. If it had stopped, it resumes from there.
+    pub(crate) fn limit_clock(&mut self, now: Instant, limit: Option<ClusterTime>) {
+        let stamp = self.cluster_time(now);
+        if stamp < self.anchor.estimate(now) {
+            self.anchor = Anchor { stamp, at: now };
+        }
+        self.clock_limit = limit;
     }
 }
 

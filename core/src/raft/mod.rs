@@ -21,6 +21,7 @@ mod replication;
 mod reserve;
 mod retention;
 mod role;
+mod rollback;
 mod snapshot;
 mod status;
 mod timers;
@@ -30,6 +31,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 
 pub use opening::RaftOpening;
 pub use output::RaftOutput;
+pub use rollback::Rollback;
 pub use snapshot::SnapshotHead;
 pub use status::{Role, Status};
 
@@ -40,6 +42,7 @@ pub use crate::protocol::{
 
 use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Term, WriteSeq};
+use crate::membership::MembershipMessage;
 use crate::protocol::{HardState, PeerFault, RequestError, Write};
 use crate::rng::Rng;
 use crate::time::{ClusterTime, Instant};
@@ -51,6 +54,7 @@ use read::Asker;
 use reserve::Allowance;
 use retention::Trimming;
 use role::RoleState;
+use rollback::Witnessed;
 use timers::{Timer, Timers};
 
 /// So many bytes that clients asked for go to a full disk all the same, where what the cluster
@@ -80,6 +84,8 @@ pub struct Raft {
     durability: Durability,
     timers: Timers,
     anchor: Anchor,
+    /// Cluster time stops here until more entries are applied.
+    clock_limit: Option<ClusterTime>,
 
     committed: Index,
     /// Given out as [`RaftOutput::Commit`] through here.
@@ -91,6 +97,10 @@ pub struct Raft {
     applied: LogId,
     /// After damage: the highest index the log had held, until it is on disk through there again.
     held: Option<Index>,
+    /// After a rollback: a committed entry that the log must hold again.
+    missing: LogId,
+    rollback: Option<Rollback>,
+    witnessed: BTreeMap<NodeId, Witnessed>,
     trimming: Trimming,
     /// When the leader of the time was last heard from; or, once leadership was lost, a quorum.
     heard: Option<Instant>,
@@ -136,6 +146,7 @@ impl Raft {
         if let Err(fault) = self.admit(from, &message) {
             return self.fault(from, fault);
         }
+        self.witness_term(from, &message);
         let Message { term, body, .. } = message;
         match body {
             // These two speak of the term that would be: they change no term here (thesis §9.6).
@@ -170,6 +181,7 @@ impl Raft {
             MessageBody::AppendReply { outcome, round } => {
                 if self.observe_term(now, term) {
                     self.on_append_reply(now, from, outcome, round);
+                    self.witness_log(from);
                 }
             }
             MessageBody::Heartbeat {
@@ -315,10 +327,7 @@ impl Raft {
         if !self.durability.complete(through) {
             return;
         }
-        if self
-            .held
-            .is_some_and(|held| self.durability.persisted() >= held)
-        {
+        if self.held.is_some_and(|held| self.is_repaired(held)) {
             // Whole again: everything this member ever acknowledged is back.
             self.held = None;
         }
@@ -377,18 +386,6 @@ impl Raft {
         }
         self.poll_commit(self.committed)
             .or_else(|| self.outputs.pop_front())
-    }
-
-    /// The best estimate of cluster time: never ahead of true time.
-    #[must_use]
-    pub fn cluster_time(&self, now: Instant) -> ClusterTime {
-        self.anchor.estimate(now)
-    }
-
-    /// When [`cluster_time`](Self::cluster_time) reaches `time`, if no entry comes before.
-    #[must_use]
-    pub fn reaches(&self, time: ClusterTime) -> Instant {
-        self.anchor.reaches(time)
     }
 
     /// When the first of what the log grants a time to live after `after` is due.
@@ -535,7 +532,12 @@ impl Raft {
             return Err(PeerFault::WrongIdentity);
         }
         let term_max = self.hard_state.term.0.saturating_add(TERMS_AHEAD_MAX);
-        if message.term.0 > term_max {
+        let term = if let MessageBody::Membership(MembershipMessage::Reminder(it)) = &message.body {
+            it.term
+        } else {
+            message.term
+        };
+        if term.0 > term_max {
             let what = "a term far beyond this member's";
             return Err(PeerFault::Malformed { what });
         }

@@ -264,7 +264,7 @@ impl Raft {
         };
         Entry {
             id,
-            stamp: self.anchor.estimate(now),
+            stamp: self.cluster_time(now),
             payload,
         }
     }

@@ -98,6 +98,10 @@ impl Replica {
         }
         if self.raft.disk_of(peer) == Some(disk) {
             self.cluster.formats.insert(peer, format_max);
+            // The peer may have restarted, so this goes ahead of any entry or vote request.
+            if let Some(reminder) = self.raft.reminder(peer) {
+                self.send_notice(peer, MembershipMessage::Reminder(reminder));
+            }
         }
     }
 
@@ -172,6 +176,8 @@ impl Replica {
             self.on_removal_notice(now);
         } else if is_from_removed {
             self.send_notice(from, MembershipMessage::Removed);
+        } else if let MessageBody::Membership(MembershipMessage::Reminder(it)) = message.body {
+            self.raft.on_reminder(now, from, it);
         } else if let MessageBody::Membership(body) = message.body
             && message.term == self.raft.hard_state().term
         {
@@ -184,7 +190,9 @@ impl Replica {
                 MembershipMessage::Refused { token, error } => {
                     self.on_change_refused(now, token, error);
                 }
-                MembershipMessage::Query | MembershipMessage::Removed => {}
+                MembershipMessage::Query
+                | MembershipMessage::Removed
+                | MembershipMessage::Reminder(_) => {}
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeMap;
 
+use super::outage::Outages;
 use crate::config::Config;
 use crate::ids::{LeaseId, LogId};
 use crate::raft::{Payload, Raft};
@@ -19,6 +20,12 @@ const SEALS_BETWEEN: u32 = 4;
 /// The most moments at which nodes are held back. Beyond it all nodes are, through the last of
 /// them.
 const HOLDS_MAX: usize = 4096;
+
+/// How often an idle leader appends an entry while anything has a TTL.
+pub(super) fn tick_interval(config: &Config) -> Duration {
+    let sealing = config.seal_after.saturating_mul(SEALS_BETWEEN);
+    config.election_timeout.max(sealing)
+}
 
 /// Paces `Expire` entries: one in flight, and no more than one in each interval, so that deadlines
 /// due together share an entry. What one entry leaves over goes into the next without waiting.
@@ -59,15 +66,14 @@ pub(super) struct Expiry {
     inherited_slack: Duration,
     /// v3 leases last renewed by this time are inherited too.
     pub(super) term_start: ClusterTime,
+    outages: Outages,
 }
 
 impl Expiry {
     pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
             interval: config.expiry_interval,
-            told_after: config
-                .election_timeout
-                .max(config.seal_after.saturating_mul(SEALS_BETWEEN)),
+            told_after: tick_interval(config),
             limit_max: config.expiry_batch_max,
             proposed: None,
             not_before: now,
@@ -79,7 +85,26 @@ impl Expiry {
             inherited: LeaseId(0),
             term_start: ClusterTime::ZERO,
             inherited_slack: Duration::ZERO,
+            outages: Outages::new(config),
         }
+    }
+
+    /// The store has applied an entry or installed a snapshot.
+    pub(super) fn on_progress(&mut self, now: Instant, raft: &mut Raft, store: &Store) {
+        self.limit_clock(now, raft, store);
+        if raft.is_leader() && store.applied().term < raft.hard_state().term {
+            // It is still replaying earlier terms. The outage ends with its own first entry.
+            return;
+        }
+        let clock = raft.cluster_time(now);
+        self.outages
+            .on_applied(now, clock, raft.is_leader(), has_ttls(store));
+    }
+
+    /// Makes cluster time stop unless the store applies another entry soon.
+    pub(super) fn limit_clock(&self, now: Instant, raft: &mut Raft, store: &Store) {
+        let limit = store.clock() + self.outages.clock_lead_max();
+        raft.limit_clock(now, has_ttls(store).then_some(limit));
     }
 
     /// When an entry should be proposed; `None` while nothing has a time to live. To be asked again
@@ -90,20 +115,26 @@ impl Expiry {
         if !leads || self.in_flight(raft, store) {
             return None;
         }
-        let (next, lease) = self.due_from(store, ClusterTime::ZERO).next()?;
-        let due = self.goes(next, lease).min(store.clock() + self.told_after);
+        let (next, lease, ttl) = self.due_from(store, ClusterTime::ZERO).next()?;
+        let goes = self.goes(next, lease);
+        let due = goes.max(self.outages.grace_end(next, ttl));
+        let due = due.min(store.clock() + self.told_after);
         Some(raft.reaches(due).max(self.not_before))
     }
 
     /// The entry to propose now; `None` where all that is due is held back, and the time was told.
     pub(super) fn entry(&self, now: Instant, raft: &Raft, store: &Store) -> Option<Payload> {
-        let (next, _) = self.due_from(store, ClusterTime::ZERO).next()?;
+        let (next, ..) = self.due_from(store, ClusterTime::ZERO).next()?;
+        if self.outages.is_suspected(now) {
+            return Some(Payload::Empty);
+        }
         let now = raft.cluster_time(now);
         let horizon = self.horizon(now, next);
         // What stands in the log before the entry is not answered yet, and applied before it.
         let granted = raft.first_to_end_after(store.applied().index);
         let until = granted.map_or(horizon, |granted| horizon.min(before(granted)));
         let until = self.before_inherited(now, until, store);
+        let until = self.before_grace(now, until, store);
         if next <= until {
             let limit = self.limit_max;
             return Some(Payload::Expire { limit, until });
@@ -113,11 +144,12 @@ impl Expiry {
 
     /// The deadlines of v2 TTLs and v3 leases from `since` on, in order. Clients choose the IDs of
     /// leases, so each appears with the lowest ID if it is inherited, and otherwise the highest.
+    /// The last element is the granted TTL.
     fn due_from(
         &self,
         store: &Store,
         since: ClusterTime,
-    ) -> impl Iterator<Item = (ClusterTime, LeaseId)> {
+    ) -> impl Iterator<Item = (ClusterTime, LeaseId, Duration)> {
         let id = |renewed| {
             LeaseId(if renewed <= self.term_start {
                 0
@@ -127,9 +159,12 @@ impl Expiry {
         };
         let mut leases = store
             .v3_due_from(since)
-            .map(move |(due, renewed)| (due, id(renewed)))
+            .map(move |(due, renewed)| (due, id(renewed), due.since(renewed)))
             .peekable();
-        let mut ttls = store.due_from(since).peekable();
+        let mut ttls = store
+            .due_from(since)
+            .map(|(due, id)| (due, id, store.granted_ttl(id)))
+            .peekable();
         core::iter::from_fn(move || {
             let ttl = ttls.next_if(|ttl| leases.peek().is_none_or(|lease| ttl <= lease));
             ttl.or_else(|| leases.next())
@@ -163,9 +198,30 @@ impl Expiry {
         let held = now - self.inherited_slack + Duration::from_nanos(1);
         let mut due = self
             .due_from(store, held)
-            .take_while(|&(due, _)| due <= until);
-        let first = due.find(|&(_, lease)| lease <= self.inherited);
-        first.map_or(until, |(due, _)| before(due))
+            .take_while(|&(due, ..)| due <= until);
+        let first = due.find(|&(_, lease, _)| lease <= self.inherited);
+        first.map_or(until, |(due, ..)| before(due))
+    }
+
+    /// `until`, or before the first key that is in its grace period after an outage.
+    fn before_grace(&self, now: ClusterTime, mut until: ClusterTime, store: &Store) -> ClusterTime {
+        if !self.outages.is_in_grace(now) {
+            return until;
+        }
+        let keys = self.due_from(store, ClusterTime::ZERO);
+        for (count, (due, _, ttl)) in (1..=self.limit_max).zip(keys) {
+            if due > until {
+                break;
+            }
+            if now < self.outages.grace_end(due, ttl) {
+                return before(due);
+            }
+            if count == self.limit_max {
+                // One entry expires no more than this, so later keys need not be examined.
+                until = due;
+            }
+        }
+        until
     }
 
     /// How long all nodes outlive their deadlines while the first of these is `next`: nodes go in
@@ -238,6 +294,10 @@ impl Expiry {
             self.not_before = now;
         }
     }
+}
+
+fn has_ttls(store: &Store) -> bool {
+    store.v3_lease_count() > 0 || store.lease_count() > 0
 }
 
 fn before(moment: ClusterTime) -> ClusterTime {

@@ -46,6 +46,7 @@ impl Replica {
         }
         let before = self.store.applied().index;
         self.store.install(*store);
+        self.expiry.on_progress(now, &mut self.raft, &self.store);
         self.v3.views = Default::default();
         self.checkpointed = last;
         self.trimmed = last.index.next();

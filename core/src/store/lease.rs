@@ -205,6 +205,11 @@ impl Leases {
         due.map(|&(deadline, _, _, id)| (deadline, id))
     }
 
+    /// The TTL that a lease was granted; zero if there is no such lease.
+    pub(super) fn granted(&self, id: LeaseId) -> Duration {
+        self.rows.get(&id).map_or(Duration::ZERO, |row| row.granted)
+    }
+
     /// How many there are.
     pub(super) fn len(&self) -> usize {
         self.rows.len()

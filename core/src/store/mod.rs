@@ -272,6 +272,11 @@ impl Store {
         self.leases.due_from(since)
     }
 
+    /// The TTL that a lease from [`due_from`](Self::due_from) was granted.
+    pub(crate) fn granted_ttl(&self, id: LeaseId) -> crate::time::Duration {
+        self.leases.granted(id)
+    }
+
     /// The last lease that a node can have by now: those to come have higher ids.
     #[must_use]
     pub const fn last_lease(&self) -> LeaseId {

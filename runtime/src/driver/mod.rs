@@ -2,6 +2,7 @@
 
 mod diagnostics;
 mod event_loop;
+mod fitness;
 mod membership;
 mod pending;
 mod store;
@@ -68,6 +69,7 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     traffic: Traffic,
     membership: MembershipState,
+    fitness: fitness::Reported,
     recent_hashes: VecDeque<(Index, u128)>,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
@@ -93,6 +95,7 @@ impl Driver {
             snapshots,
             traffic: Traffic::default(),
             membership: MembershipState::new(member_changes),
+            fitness: fitness::Reported::default(),
             recent_hashes: VecDeque::new(),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
@@ -133,6 +136,7 @@ impl Driver {
         self.check_membership();
         self.record_hash();
         self.watch_leader(now);
+        self.report_rollback();
         self.watch_checkpoint(now);
         self.tend_store();
         let heartbeat_interval = self

@@ -18,8 +18,11 @@ use super::link::Kind;
 use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
-/// The version of what travels between members, streams and hello included.
-const PROTOCOL: u8 = 1;
+/// The newest version of what travels between members, streams and hello included.
+const PROTOCOL: u8 = 2;
+
+/// The first version whose members can decode a reminder.
+const PROTOCOL_REMINDERS: u8 = 2;
 
 /// The longest hello that is read: names, URLs and the token of an honest peer take far less.
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -73,6 +76,10 @@ impl Hello {
         matches!(&self.extension, Some(extension) if extension.is_joining)
     }
 
+    pub(super) const fn takes_reminders(&self) -> bool {
+        self.protocol.highest >= PROTOCOL_REMINDERS
+    }
+
     fn encode(&self) -> postcard::Result<Vec<u8>> {
         match &self.extension {
             Some(extension) => postcard::to_allocvec(&(self, extension)),
@@ -90,13 +97,17 @@ pub(super) struct Versions {
 
 impl Versions {
     /// What this program speaks.
-    pub(super) const PROTOCOL: Self = Self::only(PROTOCOL);
+    pub(super) const PROTOCOL: Self = Self {
+        lowest: 1,
+        highest: PROTOCOL,
+    };
     /// The cluster formats that this program supports.
     const FORMATS: Self = Self {
         lowest: ClusterFormat::V1.0,
         highest: ClusterFormat::LATEST.0,
     };
 
+    #[cfg(test)]
     const fn only(version: u8) -> Self {
         Self {
             lowest: version,
@@ -280,7 +291,7 @@ mod tests {
     fn versions_come_first_and_decide_first() {
         let bytes = postcard::to_allocvec(&hello()).expect("it encodes");
         assert_eq!(parse(&bytes), Ok(hello()));
-        assert_eq!(bytes[..2], [PROTOCOL, PROTOCOL]);
+        assert_eq!(bytes[..2], [1, PROTOCOL]);
         // A later version may have changed all that follows.
         assert_eq!(reason(&[PROTOCOL + 1, PROTOCOL + 2]), Some(Reason::Version));
         assert_eq!(reason(&[PROTOCOL, PROTOCOL + 2]), Some(Reason::Malformed));

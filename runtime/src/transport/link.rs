@@ -21,8 +21,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use quorate_core::codec::{self, HEADER_BYTES};
-use quorate_core::membership::{ClusterFormat, ClusterSecret};
-use quorate_core::protocol::PeerMessage;
+use quorate_core::membership::{ClusterFormat, ClusterSecret, MembershipMessage};
+use quorate_core::protocol::{MessageBody, PeerMessage};
 use quorate_core::{Confirmation, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -150,6 +150,7 @@ pub(super) struct Link {
     pub(super) format_max: ClusterFormat,
     /// Whether the peer's hello had the extension.
     is_extended: bool,
+    takes_reminders: bool,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
@@ -194,6 +195,7 @@ impl Link {
             cluster: hello.cluster.map(OnceLock::from).unwrap_or_default(),
             format_max: ClusterFormat(hello.formats.highest),
             is_extended: hello.extension.is_some(),
+            takes_reminders: hello.takes_reminders(),
             priority: channel(),
             raft: channel(),
             forwards: Queue::new(items, bytes),
@@ -216,6 +218,13 @@ impl Link {
 
     /// Queues a message, or drops and counts it.
     pub(super) fn send(&self, message: PeerMessage) {
+        // An older peer would close the connection on a message that it cannot decode.
+        if let PeerMessage::Raft(message) = &message
+            && let MessageBody::Membership(MembershipMessage::Reminder(_)) = message.body
+            && !self.takes_reminders
+        {
+            return;
+        }
         self.send_by(lane(&message), message);
     }
 

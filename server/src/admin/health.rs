@@ -117,7 +117,10 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
     }
     let nobody = status.leader.is_none().then_some("no leader");
     let damage = status.repairing.map(|through| {
-        format!("corrupted; cannot vote until the leader has repaired it through index {through}")
+        format!(
+            "corrupted or outdated; cannot vote until the leader has repaired it through index \
+             {through}"
+        )
     });
     let diagnostics = tokio::time::timeout(HEALTHY, node.diagnostics()).await;
     let full = if view.is_full {

@@ -159,6 +159,11 @@ impl Election {
         })
     }
 
+    /// P8: `seat` is put back on an older disk, which knows nothing of its later terms.
+    pub(super) fn rolls_back(&mut self, seat: usize) {
+        self.promised[seat] = Term::ZERO;
+    }
+
     /// `seat` starts again with what its disk holds: it may have forgotten terms in which it made
     /// no promise, and no others.
     ///
@@ -292,7 +297,9 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let (seat, term, body) = (sent.seat, sent.message.term, &sent.message.body);
     if let MessageBody::PreVote { .. }
     | MessageBody::PreVoteReply { .. }
-    | MessageBody::Membership(MembershipMessage::Query | MembershipMessage::Removed) = body
+    | MessageBody::Membership(
+        MembershipMessage::Query | MembershipMessage::Removed | MembershipMessage::Reminder(_),
+    ) = body
     {
         // These do not carry the sender's current term, and promise nothing.
         return Ok(());

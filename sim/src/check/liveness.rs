@@ -338,7 +338,12 @@ fn closed_logs_do_not_grow(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 
 fn repairs_end(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
     let raft = rest.replica.raft();
-    whole(rest.seat, raft.repairing(), raft.persisted_index())
+    // An older copy may be long enough and still end in the wrong entries.
+    let has = match raft.rollback() {
+        Some(_) => raft.persisted_index().min(raft.committed()),
+        None => raft.persisted_index(),
+    };
+    whole(rest.seat, raft.repairing(), has)
 }
 
 fn nobody_waits_in_vain(_: &mut Checks, rest: &Rest<'_>) -> Verdict {

@@ -125,6 +125,8 @@ pub struct Checks {
     orders: Orders,
     outages: Outages,
     answers: Answers,
+    /// When a leader applied entries, in which term, and the stamp of the last one.
+    leader_progress: Vec<(Time, Term, ClusterTime)>,
     seats: Vec<Seat>,
     machines: Vec<Machine>,
     /// The limits of all members.
@@ -275,6 +277,7 @@ impl Checks {
             orders: Orders::default(),
             outages: Outages::new(seats),
             answers: Answers::default(),
+            leader_progress: Vec::new(),
             seats: vec![Seat::default(); seats],
             machines: vec![Machine::default(); seats],
             config,
@@ -368,6 +371,18 @@ impl Checks {
         let ledger = &self.ledger;
         self.logs
             .restarted(now, seat, start, entries, applied.index, ledger)
+    }
+
+    /// P8: the disk of a stopped node is replaced by an older copy.
+    pub(crate) fn rolls_back(&mut self, seat: usize) {
+        *self.durability.image_mut(seat) = Image::default();
+        self.election.rolls_back(seat);
+    }
+
+    /// P8: a node that started on an older copy must not vouch until it holds `acknowledged` again.
+    pub(crate) fn owes(&mut self, seat: usize, acknowledged: Index) {
+        let image = self.durability.image_mut(seat);
+        *image = std::mem::take(image).owing(Some(acknowledged));
     }
 
     /// A node stops.

@@ -1,6 +1,7 @@
-//! T1 to T5, T8, T9: keys expire neither early nor too late. B6: expiries are batched.
+//! T1 to T5, T8, T9, T11: keys expire neither early nor too late. B6: expiries are batched.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::time::Duration;
 
 use quorate_core::raft::Payload;
@@ -22,7 +23,7 @@ pub(super) const RULES: Rules = Rules {
         expiries_share_entries,
         nothing_expires_early,
     ],
-    apply: &[deadlines_outlive_restarts],
+    apply: &[deadlines_outlive_restarts, record_leader_progress],
     ..Rules::NONE
 };
 
@@ -372,6 +373,31 @@ pub fn churned(model: &Model, ledger: &Ledger, now: Time, least: Duration) -> Ve
     Ok(())
 }
 
+/// Whether the key or lease at `path` still exists.
+pub(crate) fn is_alive(model: &Model, path: &Path) -> bool {
+    model.timers().any(|(it, _)| it == *path)
+}
+
+/// The holder of `path` has never stopped trying to renew it.
+///
+/// # Errors
+/// T11: it has expired.
+pub(crate) fn survives(model: &Model, path: &Path, outage: impl Debug) -> Verdict {
+    ensure(is_alive(model, path), "T11", &[], || {
+        format!("{path} expired although its holder kept retrying through the outage {outage:?}")
+    })
+}
+
+/// The holder of `path` died `dead` ago, and the leader has kept changing since.
+///
+/// # Errors
+/// T4: it still exists after `limit`.
+pub(crate) fn abandoned(model: &Model, path: &Path, dead: Duration, limit: Duration) -> Verdict {
+    ensure(dead <= limit || !is_alive(model, path), "T4", &[], || {
+        format!("{path} still exists {dead:?} after its holder died")
+    })
+}
+
 /// A `core` is at work at `now`, `last` is the end of the ledger, and something lives for a limited
 /// time: whoever starts goes on from there.
 ///
@@ -441,8 +467,28 @@ fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
     if let Some(before) = before
         && before.id.term == entry.id.term
         && checks.suspended <= before.stamped
+        && !may_span_outage(checks, before, entry)
     {
         runs(before, entry, checks.grain)?;
+    }
+    Ok(())
+}
+
+/// Whether the leader went without applying an entry for so long that cluster time may have
+/// stopped between two of its stamps.
+fn may_span_outage(checks: &Checks, before: &Committed, entry: &Committed) -> bool {
+    let mut progress = checks.leader_progress.iter().rev();
+    let last = progress.find(|&&(at, term, _)| at < before.stamped && term == before.id.term);
+    let config = &checks.config;
+    let tick = config.election_timeout.max(config.seal_after * 4);
+    last.is_none_or(|&(.., stamp)| entry.stamp.since(stamp) >= tick + tick / 4)
+}
+
+fn record_leader_progress(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let raft = apply.replica.raft();
+    if checks.counts && raft.is_leader() {
+        let (term, stamp) = (raft.hard_state().term, apply.replica.store().clock());
+        checks.leader_progress.push((apply.now, term, stamp));
     }
     Ok(())
 }

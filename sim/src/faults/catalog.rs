@@ -326,7 +326,7 @@ pub const PROCESS: &[Kind] = &[
     },
     Kind {
         fault: Fault::P8,
-        what: "a replaced disk is restored during bootstrap",
+        what: "an older copy of a disk is restored",
         gap: 0,
         disturbs: true,
         shown: Shown::ByItsEffects,

@@ -110,6 +110,7 @@ impl World {
             .restarted(self.now, seat, held, start, entries, applied, owed)?;
         self.checks.log_found(seat, wal.disk_bytes());
         let local = node.clock.read(self.now);
+        self.started_on_copy(seat);
         let options = self.launch(seat, &opening);
         let mut replica =
             Replica::with_cluster(self.options.config.clone(), *opening, options, local);
@@ -201,6 +202,7 @@ impl World {
         if power {
             self.damage(seat, incarnation);
         }
+        self.maybe_copy_disk(seat, incarnation);
         self.nodes[seat].paused_until = Time(0);
         self.resume(seat);
         let incarnation = self.nodes[seat].incarnation;

@@ -58,7 +58,7 @@ use crate::trace::{self, Trace};
 use crate::workload::client::Client;
 use crate::world::bootstrap::BootstrapStats;
 use crate::world::event::Event;
-use crate::world::heal::Heal;
+use crate::world::heal::{DiskCopy, Heal};
 use crate::world::node::{Node, birth, node_ids};
 use crate::world::queue::Queue;
 use coverage::CoverageTracker;
@@ -102,6 +102,8 @@ pub struct World {
     roster: Roster,
     operator: Operator,
     versions: Vec<Version>,
+    /// P8: copies of disks, by seat.
+    disk_copies: BTreeMap<usize, DiskCopy>,
     /// P6: the last initial member is slow.
     ponders: bool,
     /// The clients; the last one only configures and probes.
@@ -200,6 +202,7 @@ impl World {
             versions: (0..seats)
                 .map(|seat| Version::initial(&options, seat))
                 .collect(),
+            disk_copies: BTreeMap::new(),
             ponders,
             clients: (0..=options.clients)
                 .map(|n| Client::new(n, &options))

@@ -453,6 +453,24 @@ impl World {
         self.input(seat, Input::Cancel { request })
     }
 
+    /// A client gives up on its pending operation, if any, and closes the connection.
+    pub(super) fn abandon(&mut self, client: usize) -> Verdict {
+        let Some(pending) = self.clients[client].pending.clone() else {
+            return Ok(());
+        };
+        let (seat, operation) = (pending.seat, pending.operation);
+        let incarnation = self.nodes[seat].incarnation;
+        for request in self.open_requests(seat, client, operation, pending.attempt) {
+            let cancel = Event::Cancel {
+                seat,
+                incarnation,
+                request,
+            };
+            self.queue.push(self.now, cancel);
+        }
+        self.follow(client, operation, Step::Over)
+    }
+
     /// What a member has taken in of this try and not answered.
     fn open_requests(
         &self,

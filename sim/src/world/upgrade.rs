@@ -12,6 +12,7 @@ use quorate_core::raft::{MessageBody, Payload};
 use quorate_core::replica::Input;
 
 use super::World;
+use super::event::Event;
 use super::node::disk_id;
 use crate::check::v3::request::call_in;
 use crate::check::{Verdict, Violation, ensure};
@@ -111,15 +112,22 @@ impl World {
         for peer in self.seats_where(|peer| peer != seat && self.nodes[peer].process().is_some()) {
             let is_open = |from, to| self.network.cut(self.now, from, to, 0).is_none();
             if self.is_awake(peer) && is_open(seat, peer) && is_open(peer, seat) {
-                self.handshake(seat, peer);
-                self.handshake(peer, seat);
+                self.handshake(seat, peer, true);
+                self.handshake(peer, seat, true);
+                // The peer may have something to say to the new process.
+                let incarnation = self.nodes[peer].incarnation;
+                let turn = Event::Turn {
+                    seat: peer,
+                    incarnation,
+                };
+                self.queue.push(self.now, turn);
             }
         }
     }
 
     /// Introduces `from` to `to`, and returns whether `to` accepts the connection. Like the
     /// runtime, a member accepts a peer whose addition it missed only while it has no leader.
-    fn handshake(&mut self, from: usize, to: usize) -> bool {
+    fn handshake(&mut self, from: usize, to: usize, is_new: bool) -> bool {
         let (id, format) = (self.nodes[from].id, self.versions[from].running);
         let local = self.nodes[to].clock.read(self.now);
         let Some(process) = self.nodes[to].process_mut() else {
@@ -131,7 +139,7 @@ impl World {
             || directory.peers.contains_key(&id)
             || directory.removed.contains(&id)
             || replica.raft().leader().is_none();
-        if accepts && known != Some(format) {
+        if accepts && (is_new || known != Some(format)) {
             let hello = Input::PeerConnected {
                 peer: id,
                 disk: disk_id(from),
@@ -149,7 +157,7 @@ impl World {
         to: usize,
         body: &MessageBody,
     ) -> Result<bool, Violation> {
-        if !self.handshake(from, to) {
+        if !self.handshake(from, to, false) {
             return Ok(false);
         }
         let needed = format_of(body);

@@ -9,7 +9,7 @@ use super::member::QUANTUM;
 /// The hash of what `thing` is, as far as that decides what it will do.
 ///
 /// It is taken of the text that `Debug` writes: derived for every type on the way, so that a field
-/// that is added is seen, and the text of maps and lists follows from what they hold. Four things
+/// that is added is seen, and the text of maps and lists follows from what they hold. Five things
 /// are left out, none of which can make a difference in a search:
 ///
 /// * `Rng`: all it is still drawn for is how much longer than the least an election timeout is.
@@ -17,6 +17,7 @@ use super::member::QUANTUM;
 ///   ever stand at whole ones, so a deadline in between is due at the next.
 /// * `WriteSeq`: one write is on its way at most, and that one is what becomes durable.
 /// * `cut`, the batch that a log cut last: kept to be shared, and cut anew where it does not fit.
+/// * `witnessed`, what peers had on disk: it is only sent to a peer that connects anew.
 pub(super) fn fingerprint(thing: &impl Debug) -> u128 {
     let mut text = Text::default();
     write!(text, "{thing:?}").expect("it is only remembered");
@@ -40,7 +41,7 @@ enum Passing {
     Name { instant: bool },
     /// In the brackets of such a number.
     Number { instant: bool },
-    /// After `cut`, so deep in brackets.
+    /// After `cut` or `witnessed`, so deep in brackets.
     Cut { depth: u32 },
 }
 
@@ -65,7 +66,7 @@ impl Text {
         self.passing = match piece {
             "Instant" => Passing::Name { instant: true },
             "Rng" | "WriteSeq" => Passing::Name { instant: false },
-            "cut" => Passing::Cut { depth: 0 },
+            "cut" | "witnessed" => Passing::Cut { depth: 0 },
             _ => Passing::Kept,
         };
     }
@@ -87,12 +88,12 @@ impl Text {
 
     fn cut(&mut self, depth: u32, piece: &str) {
         let depth = match piece {
-            "[" => depth + 1,
-            "]" => depth - 1,
+            "[" | "{" => depth + 1,
+            "]" | "}" => depth - 1,
             _ => depth,
         };
         self.passing = match (piece, depth) {
-            ("]", 0) => Passing::Kept,
+            ("]" | "}", 0) => Passing::Kept,
             _ => Passing::Cut { depth },
         };
     }

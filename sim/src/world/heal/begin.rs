@@ -37,6 +37,7 @@ impl World {
             loses_lead: false,
             slow: None,
             large_messages: 0,
+            scenario: None,
         };
         match self.options.has_churn() {
             true => self.begin_finish_change(&mut heal),

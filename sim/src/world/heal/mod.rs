@@ -7,8 +7,11 @@ mod begin;
 mod divergent_leader;
 mod full_disk;
 mod membership;
+mod outage;
 mod partition;
 mod probe;
+mod rollback;
+mod scenario;
 mod shutdown;
 mod slow_link;
 mod view;
@@ -18,6 +21,8 @@ use std::time::Duration;
 use quorate_core::Term;
 
 use self::probe::PROBES;
+pub(super) use self::rollback::DiskCopy;
+use self::scenario::Scenario;
 use crate::check::liveness::Leader;
 use crate::check::traffic::Quiet;
 use crate::check::ttl::Working;
@@ -62,6 +67,7 @@ pub struct Heal {
     slow: Option<usize>,
     /// The number of large messages sent over slow links.
     large_messages: u64,
+    scenario: Option<Scenario>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +78,8 @@ enum Stage {
     Replace(usize),
     /// This leader replicates large writes over slow links.
     SlowLink(Leader),
+    /// A [`Scenario`] runs, and ends the run.
+    Scenario,
     /// Waits for the core to run and to have a leader.
     Elect,
     /// Waits for a fresh write.
@@ -133,6 +141,7 @@ impl Heal {
             Stage::Settle
             | Stage::Replace(_)
             | Stage::SlowLink(_)
+            | Stage::Scenario
             | Stage::Bridge
             | Stage::Rest
             | Stage::Prompt
@@ -171,6 +180,7 @@ impl Heal {
             | Stage::FinishChange
             | Stage::Replace(_)
             | Stage::SlowLink(_)
+            | Stage::Scenario
             | Stage::HandOver(_)
             | Stage::Behind(_)
             | Stage::Alone(_)
@@ -214,6 +224,7 @@ impl World {
             Stage::FinishChange => self.finish_change(&mut heal, waited),
             Stage::Replace(seat) => self.replace(&mut heal, seat, waited),
             Stage::SlowLink(leader) => self.slow_link(&heal, leader, waited),
+            Stage::Scenario => self.continue_scenario(&mut heal),
             Stage::Elect => self.elect(&mut heal, waited),
             Stage::Write => self.fresh_write(&mut heal, waited),
             Stage::Settle => self.settle(&mut heal, waited),
@@ -411,6 +422,10 @@ impl World {
 
     /// D1: how much longer the write takes that the log of `seat` begins now.
     pub(crate) fn dawdles(&mut self, seat: usize) -> Duration {
+        let scenario = self.heal.as_ref().and_then(|heal| heal.scenario.as_ref());
+        if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(seat)) {
+            return until.since(self.now);
+        }
         let slow = self
             .heal
             .as_mut()

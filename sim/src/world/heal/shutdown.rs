@@ -73,7 +73,7 @@ impl World {
         }
         self.nothing_overdue(heal)?;
         self.check_format()?;
-        if self.begin_slow_link(heal) {
+        if self.begin_slow_link(heal) || self.begin_scenario(heal) {
             return Ok(());
         }
         let mut draw = self.seed.draw(Purpose::Heal, 0, 2);

@@ -1,0 +1,124 @@
+//! Detects that a member was started on an older copy of its data directory.
+//!
+//! Such a member has forgotten votes and acknowledgements, so it could help to elect a leader that
+//! lacks committed entries. The copy is intact, and only its peers know that it once held more.
+//! They remind it of that, and it compares the reminder with its own state. Terms never fall and
+//! committed entries are never removed, so no reminder, however late, accuses a sound member.
+
+use crate::ids::{Index, LogId, NodeId, Term};
+use crate::membership::Reminder;
+use crate::protocol::HardState;
+use crate::raft::role::RoleState;
+use crate::raft::{Message, MessageBody, Raft};
+use crate::time::Instant;
+
+/// What a peer has shown to be on its disk since this process started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Witnessed {
+    term: Term,
+    /// The last committed entry that it acknowledged to this member.
+    acknowledged: LogId,
+}
+
+/// Evidence that this member's data directory lacks state that it once had on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rollback {
+    /// The peer that remembers more.
+    pub witness: NodeId,
+    /// What that peer remembers.
+    pub reminder: Reminder,
+    /// This member's term when it found out.
+    pub term: Term,
+    /// Its last entry then.
+    pub last: LogId,
+}
+
+impl Raft {
+    /// The latest evidence of a rollback. It remains after the repair.
+    #[must_use]
+    pub const fn rollback(&self) -> Option<Rollback> {
+        self.rollback
+    }
+
+    /// Records the term of an admitted message, if its sender must have synced that term.
+    pub(super) fn witness_term(&mut self, from: NodeId, message: &Message) {
+        let is_synced = !matches!(
+            message.body,
+            MessageBody::PreVote { .. }
+                | MessageBody::PreVoteReply { granted: true }
+                | MessageBody::Membership(_)
+        );
+        if is_synced {
+            let witnessed = self.witnessed.entry(from).or_default();
+            witnessed.term = witnessed.term.max(message.term);
+        }
+    }
+
+    /// Records the committed entries that `peer` has acknowledged to this leader.
+    pub(super) fn witness_log(&mut self, peer: NodeId) {
+        if let RoleState::Leader(leadership) = &self.role
+            && let Some(progress) = leadership.progress.get(&peer)
+            && let Some(id) = self.log.id_at(progress.matched().min(self.committed))
+        {
+            let witnessed = self.witnessed.entry(peer).or_default();
+            witnessed.acknowledged = witnessed.acknowledged.max(id);
+        }
+    }
+
+    /// What to remind `peer` of, if this process has heard from it.
+    pub(crate) fn reminder(&mut self, peer: NodeId) -> Option<Reminder> {
+        self.witness_log(peer);
+        let witnessed = self.witnessed.get(&peer)?;
+        Some(Reminder {
+            term: witnessed.term,
+            acknowledged: witnessed.acknowledged,
+            committed: self.log.id_at(self.committed)?,
+        })
+    }
+
+    /// Begins a repair if this member lacks anything that `witness` remembers.
+    pub(crate) fn on_reminder(&mut self, now: Instant, witness: NodeId, reminder: Reminder) {
+        let Reminder {
+            term,
+            acknowledged,
+            committed,
+        } = reminder;
+        let is_known = self.held.is_some_and(|held| held >= acknowledged.index);
+        if term <= self.hard_state.term && (is_known || self.holds(acknowledged)) {
+            return;
+        }
+        self.rollback = Some(Rollback {
+            witness,
+            reminder,
+            term: self.hard_state.term,
+            last: self.log.last(),
+        });
+        if term > self.hard_state.term || !matches!(self.role, RoleState::Follower(_)) {
+            self.become_follower(now, term.max(self.hard_state.term));
+        }
+        // It may have voted in this term. A vote for itself, never asked for, prevents another.
+        let vote = self.hard_state.vote.or(Some(self.id));
+        self.hard_state = HardState {
+            vote,
+            ..self.hard_state
+        };
+        // It may have acknowledged more to other leaders than to the witness.
+        if !self.holds(committed) {
+            self.held = self.held.max(Some(committed.index));
+            self.missing = self.missing.max(committed);
+        }
+        self.check_invariants();
+    }
+
+    /// Whether the log is on disk through `held`. After a rollback it must also be the right log:
+    /// the copy may end in entries that were replaced later.
+    pub(super) fn is_repaired(&self, held: Index) -> bool {
+        self.durability.persisted() >= held && self.holds(self.missing)
+    }
+
+    /// Whether this member has the committed entry `id`.
+    fn holds(&self, id: LogId) -> bool {
+        id.index <= self.committed || self.log.term_at(id.index) == Some(id.term)
+    }
+}

@@ -1,0 +1,176 @@
+//! Keeps an outage from expiring the TTLs and leases of clients that could not renew them.
+//!
+//! While anything has a TTL, a healthy cluster applies an entry at least once per tick. A longer
+//! gap is an outage, whatever caused it: a lost quorum, stalled disks or paused processes.
+//!
+//! * Cluster time stops one and a half ticks after the last applied entry, so the rest of the
+//!   outage counts against no TTL. The stamps in the log carry this to every later leader.
+//! * Afterwards, clients get a grace period to reconnect. It grows with the outage, as their
+//!   back-off does.
+//!
+//! A grace period never keeps a key for more than its own TTL beyond its deadline. That bound needs
+//! no state, so a dead client's key expires however often the leader changes.
+
+use super::expiry::tick_interval;
+use crate::config::Config;
+use crate::time::{ClusterTime, Duration, Instant};
+
+/// The longest grace period, in election timeouts. Keys expire in order, so one key in its grace
+/// period delays all that are due after it.
+const GRACE_TIMEOUTS_MAX: u32 = 30;
+
+/// The grace period when the leader has just started and cannot know how long the outage was.
+const RESTART_TIMEOUTS: u32 = 5;
+
+/// Detects outages, and tracks the grace period after the last one.
+#[derive(Clone, Debug)]
+pub(super) struct Outages {
+    election_timeout: Duration,
+    tick: Duration,
+    expiry_interval: Duration,
+    last_applied: LastApplied,
+    grace: Option<Grace>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum LastApplied {
+    /// This process has not applied an entry yet.
+    Unknown,
+    /// Nothing has a TTL, so an idle log is no outage.
+    Irrelevant,
+    At(Instant),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Grace {
+    /// When the outage ended.
+    start: ClusterTime,
+    length: Duration,
+}
+
+impl Outages {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            election_timeout: config.election_timeout,
+            tick: tick_interval(config),
+            expiry_interval: config.expiry_interval,
+            last_applied: LastApplied::Unknown,
+            grace: None,
+        }
+    }
+
+    /// How far cluster time may run ahead of the last applied entry.
+    pub(super) fn clock_lead_max(&self) -> Duration {
+        self.tick.saturating_add(self.tick / 2)
+    }
+
+    /// Records that this member applied an entry when cluster time was `clock`.
+    pub(super) fn on_applied(
+        &mut self,
+        now: Instant,
+        clock: ClusterTime,
+        is_leader: bool,
+        has_ttls: bool,
+    ) {
+        if !has_ttls {
+            (self.last_applied, self.grace) = (LastApplied::Irrelevant, None);
+            return;
+        }
+        let length = match core::mem::replace(&mut self.last_applied, LastApplied::At(now)) {
+            LastApplied::Unknown if is_leader => self.election_timeout * RESTART_TIMEOUTS,
+            LastApplied::At(before) if now.since(before) > self.clock_lead_max() => {
+                // An exponential back-off waits about as long again as it has already waited. An
+                // ordinary election is too short for that to matter.
+                let stopped = now.since(before) - self.clock_lead_max();
+                stopped.saturating_sub(self.election_timeout) * 2
+            }
+            LastApplied::Unknown | LastApplied::Irrelevant | LastApplied::At(_) => return,
+        };
+        let left = self.grace.map(|it| (it.start + it.length).since(clock));
+        self.grace = Some(Grace {
+            start: clock,
+            length: length.min(self.grace_max()).max(left.unwrap_or_default()),
+        });
+    }
+
+    /// Whether a tick is overdue, so that an outage may be under way. Nothing may expire until an
+    /// entry has been applied again.
+    pub(super) fn is_suspected(&self, now: Instant) -> bool {
+        let overdue = self.tick.saturating_add(self.expiry_interval);
+        matches!(self.last_applied, LastApplied::At(at) if now.since(at) > overdue)
+    }
+
+    /// Whether any key may be in a grace period at `clock`.
+    pub(super) fn is_in_grace(&self, clock: ClusterTime) -> bool {
+        self.grace
+            .is_some_and(|it| clock < it.start + it.length + self.election_timeout)
+    }
+
+    /// The end of the grace period of a key that is due at `deadline`, `ttl` after its renewal.
+    pub(super) fn grace_end(&self, deadline: ClusterTime, ttl: Duration) -> ClusterTime {
+        match self.grace {
+            Some(Grace { start, length }) if deadline <= start + ttl => {
+                let overdue_max = ttl.min(self.grace_max()).max(self.clock_lead_max());
+                (start + length.min(ttl)).min(deadline + overdue_max) + self.election_timeout
+            }
+            Some(_) | None => ClusterTime::ZERO,
+        }
+    }
+
+    fn grace_max(&self) -> Duration {
+        self.election_timeout * GRACE_TIMEOUTS_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(10);
+
+    fn clock(seconds: u64) -> ClusterTime {
+        ClusterTime::ZERO + Duration::from_secs(seconds)
+    }
+
+    fn instant(seconds: u64) -> Instant {
+        Instant(0) + Duration::from_secs(seconds)
+    }
+
+    /// A leader whose outage of `seconds` ended at cluster time 100.
+    fn after(seconds: u64) -> Outages {
+        let mut outages = Outages::new(&Config::default());
+        outages.on_applied(instant(0), clock(98), false, true);
+        outages.on_applied(instant(seconds), clock(100), true, true);
+        outages
+    }
+
+    #[test]
+    fn the_grace_period_grows_with_the_outage_up_to_the_ttl() {
+        let end = |seconds| after(seconds).grace_end(clock(101), TTL);
+        assert_eq!(end(1), ClusterTime::ZERO);
+        assert_eq!([2, 4, 12].map(end), [101, 104, 111].map(clock));
+        let hour = Duration::from_secs(3600);
+        assert_eq!(after(900).grace_end(clock(101), hour), clock(131));
+    }
+
+    #[test]
+    fn a_key_renewed_after_the_outage_gets_no_grace() {
+        assert_eq!(after(12).grace_end(clock(111), TTL), ClusterTime::ZERO);
+    }
+
+    #[test]
+    fn a_short_outage_does_not_shorten_the_grace_period() {
+        let mut outages = after(12);
+        outages.on_applied(instant(14), clock(102), true, true);
+        assert_eq!(outages.grace_end(clock(105), TTL), clock(113));
+    }
+
+    #[test]
+    fn repeated_outages_keep_a_key_for_at_most_another_ttl() {
+        let mut outages = after(12);
+        for round in 1..20 {
+            outages.on_applied(instant(12 + 12 * round), clock(100 + 2 * round), true, true);
+            assert_eq!(outages.grace_end(clock(101), TTL), clock(112));
+        }
+    }
+}

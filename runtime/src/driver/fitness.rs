@@ -1,0 +1,38 @@
+//! Reports when this member is unfit to vote or to serve clients.
+
+use quorate_core::raft::Rollback;
+use tracing::{info, warn};
+
+use super::Driver;
+
+/// What has been logged so far.
+#[derive(Default)]
+pub(super) struct Reported {
+    rollback: Option<Rollback>,
+    is_repairing: bool,
+}
+
+impl Driver {
+    /// Logs that the data directory turned out to be an older copy, and the end of any repair.
+    pub(super) fn report_rollback(&mut self) {
+        let raft = self.replica.raft();
+        if let Some(rollback) = raft.rollback()
+            && self.fitness.rollback.replace(rollback) != Some(rollback)
+        {
+            warn!(
+                peer = self.name_of(rollback.witness),
+                term = %rollback.term,
+                last_index = %rollback.last.index,
+                peer_saw_term = %rollback.reminder.term,
+                peer_saw_index = %rollback.reminder.acknowledged.index,
+                "the data directory is an older copy, or its disk lost acknowledged writes; this \
+                 member will not vote until the leader has repaired its log"
+            );
+            self.fitness.is_repairing = true;
+        }
+        let is_repairing = raft.repairing().is_some();
+        if std::mem::replace(&mut self.fitness.is_repairing, is_repairing) && !is_repairing {
+            info!("the log is repaired; this member votes again");
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Leases and TTLs survive outages while their holders retry, and expire once they stop.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::Cluster;
+use crate::v3::post;
+
+const TTL: Duration = Duration::from_secs(4);
+
+/// Longer than the TTL, so that everything would be overdue if the outage counted.
+const OUTAGE: Duration = Duration::from_secs(6);
+
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The leases and keys that have a holder, and the one that has none.
+const HELD: [u64; 3] = [1, 2, 3];
+const ABANDONED: u64 = 9;
+
+async fn grant(cluster: &Cluster, member: usize, id: u64) {
+    let request = json!({"ID": id, "TTL": TTL.as_secs()});
+    let address = cluster.addresses()[member];
+    assert_eq!(post(address, "lease/grant", &[], request).await.0, 200);
+    let form = format!("value=x&ttl={}", TTL.as_secs());
+    let created = cluster.ask(member, "PUT", &key(id), &form).await;
+    assert_eq!(created.status, 201, "{created:?}");
+}
+
+fn key(id: u64) -> String {
+    format!("/v2/keys/held-{id}")
+}
+
+/// Whether the lease and the key with this number exist. `None` if the member cannot tell.
+async fn exist(cluster: &Cluster, member: usize, id: u64) -> Option<(bool, bool)> {
+    let address = cluster.addresses()[member];
+    let (status, lease) = post(address, "lease/timetolive", &[], json!({"ID": id})).await;
+    let key = cluster.ask(member, "GET", &key(id), "").await.status;
+    let has_lease = lease["grantedTTL"] != Value::Null;
+    (status == 200 && key < 500).then_some((has_lease, key == 200))
+}
+
+/// Renews a lease and a key at one member. A request that hangs would be served first after the
+/// outage, so each is given up soon, and the holder then pauses.
+fn hold(address: SocketAddr, id: u64) -> JoinHandle<()> {
+    let send = move |method: &str, target: String, body: String| {
+        let length = body.len();
+        let head = format!("{method} {target} HTTP/1.1\r\nHost: test\r\nContent-Length: {length}");
+        timeout(RETRY, async move {
+            let mut stream = TcpStream::connect(address).await?;
+            stream
+                .write_all(format!("{head}\r\n\r\n{body}").as_bytes())
+                .await?;
+            stream.read(&mut [0]).await
+        })
+    };
+    tokio::spawn(async move {
+        loop {
+            let keepalive = json!({"ID": id}).to_string();
+            let refresh = format!(
+                "{}?refresh=true&prevExist=true&ttl={}",
+                key(id),
+                TTL.as_secs()
+            );
+            let _ = tokio::join!(
+                send("POST", "/v3/lease/keepalive".to_owned(), keepalive),
+                send("PUT", refresh, String::new()),
+            );
+            sleep(RETRY).await;
+        }
+    })
+}
+
+/// Starts a cluster with one abandoned lease and key, and a holder at each member.
+async fn start() -> (Cluster, usize) {
+    let cluster = Cluster::start(3, &[]).await;
+    let leader = cluster.leader().await;
+    for (id, address) in HELD.into_iter().zip(cluster.addresses()) {
+        grant(&cluster, leader, id).await;
+        // The task ends with the test's runtime.
+        drop(hold(address, id));
+    }
+    grant(&cluster, leader, ABANDONED).await;
+    (cluster, leader)
+}
+
+/// Waits until the abandoned lease and key have expired. The others were granted before them.
+async fn assert_only_abandoned_expire(cluster: &Cluster, member: usize) {
+    let expired = || async {
+        let found = exist(cluster, member, ABANDONED).await;
+        found.filter(|&found| found == (false, false))
+    };
+    cluster.until("the abandoned lease expires", expired).await;
+    for id in HELD {
+        let found = cluster.until("a read", || exist(cluster, member, id)).await;
+        assert_eq!(found, (true, true), "lease and key {id}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holders_survive_a_lost_quorum_after_which_the_survivor_leads() {
+    let (mut cluster, leader) = start().await;
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    for member in others {
+        cluster.kill(member);
+    }
+    sleep(OUTAGE).await;
+    for member in others {
+        cluster.run(member);
+    }
+    cluster.leader().await;
+    assert_only_abandoned_expire(&cluster, leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holders_survive_a_pause_of_all_members() {
+    let (cluster, leader) = start().await;
+    for member in 0..3 {
+        cluster.put_to_sleep(member).await;
+    }
+    sleep(OUTAGE).await;
+    (0..3).for_each(|member| cluster.wake(member));
+    assert_only_abandoned_expire(&cluster, leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_keeps_its_term_through_a_pause_waits_for_holders_to_return() {
+    let cluster = Cluster::start(1, &[]).await;
+    grant(&cluster, 0, 1).await;
+    cluster.put_to_sleep(0).await;
+    sleep(OUTAGE).await;
+    cluster.wake(0);
+    let resumed = Instant::now();
+    let expired = || async { exist(&cluster, 0, 1).await.filter(|it| *it != (true, true)) };
+    cluster.until("expiry", expired).await;
+    assert!(resumed.elapsed() >= TTL, "{:?}", resumed.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abandoned_lease_expires_although_no_leader_lasts_for_its_ttl() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    grant(&cluster, cluster.leader().await, ABANDONED).await;
+    for elections in 0.. {
+        let leader = cluster.leader().await;
+        sleep(TTL / 8).await;
+        if exist(&cluster, leader, ABANDONED).await == Some((false, false)) {
+            return;
+        }
+        // Each term lasts an eighth of the TTL at least, and a grace period one more TTL at most.
+        assert!(elections < 30, "it outlived {elections} elections");
+        cluster.kill(leader);
+        cluster.run(leader);
+    }
+}

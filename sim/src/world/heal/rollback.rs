@@ -1,0 +1,144 @@
+//! Scenario: a member restarts on an older copy of its disk (P8). It must notice, must neither vote
+//! nor count until it is repaired (R10), and must then catch up (V9).
+//!
+//! The copy is restored only while the peers run and are reachable. Without a peer that remembers
+//! the newer state, a rollback cannot be detected and Raft's guarantees do not hold.
+
+use std::time::Duration;
+
+use quorate_core::Index;
+use quorate_core::membership::ClusterFormat;
+
+use crate::check::{Verdict, ensure, liveness};
+use crate::env::clock::Time;
+use crate::env::disk::Disk;
+use crate::env::tables::Tables;
+use crate::faults::kind::Fault;
+use crate::rng::{Draw, Purpose};
+use crate::world::World;
+
+const RESTART: Option<Duration> = Some(Duration::from_millis(1));
+
+/// A copy of a stopped member's disk.
+#[derive(Debug)]
+pub(crate) enum DiskCopy {
+    Taken(Box<(Disk, Tables)>),
+    /// It is back in place, and the member had acknowledged the log through here.
+    Restored(Index),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Rollback {
+    seat: usize,
+    phase: Phase,
+    since: Time,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Copy,
+    /// Waits for a leader, to commit a write that the copy lacks.
+    Write,
+    Restore,
+    Repair,
+}
+
+impl World {
+    /// Copies the disk of a member that has just stopped, at some of its crashes.
+    pub(crate) fn maybe_copy_disk(&mut self, seat: usize, incarnation: u64) {
+        let mut draw = self.seed.draw(Purpose::Heal, 1 + seat as u64, incarnation);
+        let is_wanted = self.options.dials.on(Fault::P8) && draw.one_in(4);
+        // The seat of a replaced member may hold another member's disk later.
+        if is_wanted && self.chaos_ended.is_none() && !self.options.has_churn() {
+            self.copy_disk(seat);
+        }
+    }
+
+    fn copy_disk(&mut self, seat: usize) {
+        let node = &self.nodes[seat];
+        if !node.impaired {
+            let copy = Box::new((node.disk.borrow().clone(), node.tables.clone()));
+            self.disk_copies.insert(seat, DiskCopy::Taken(copy));
+        }
+    }
+
+    /// Tells the checkers what a starting member owes, if its disk was rolled back.
+    pub(crate) fn started_on_copy(&mut self, seat: usize) {
+        if let Some(&DiskCopy::Restored(acknowledged)) = self.disk_copies.get(&seat) {
+            self.disk_copies.remove(&seat);
+            self.checks.owes(seat, acknowledged);
+            // Nothing that was sent to the previous process reaches this one.
+            self.network.reset_all(self.now);
+        }
+    }
+
+    pub(super) fn plan_rollback(&self, draw: &mut Draw) -> Option<Rollback> {
+        let voters = self.voters();
+        let is_possible = self.options.dials.on(Fault::P8)
+            && voters.len() > 2
+            && self.roster.committed.format() >= ClusterFormat::V2;
+        is_possible.then(|| Rollback {
+            seat: *draw.pick(&voters),
+            phase: Phase::Copy,
+            since: self.now,
+        })
+    }
+
+    pub(super) fn continue_rollback(&mut self, rollback: &mut Rollback) -> Verdict {
+        let (seat, voters) = (rollback.seat, self.voters());
+        let patience = self.options.unit() * 20 + self.backlog(&voters);
+        let is_in_time = self.now.since(rollback.since) <= patience;
+        liveness::converged("V9", &voters, is_in_time, || self.states(&voters))?;
+        let is_settled = self.equal(&voters) && self.still_waits(&voters).is_none();
+        let leader = self.leader_of(&voters).filter(|_| is_settled);
+        let Some((_, leader)) = leader else {
+            return Ok(());
+        };
+        let raft = self.nodes[seat].process().expect("it runs").replica.raft();
+        if raft.persisted_index() < raft.last().index {
+            return Ok(());
+        }
+        rollback.since = self.now;
+        rollback.phase = match rollback.phase {
+            Phase::Copy => {
+                if !self.disk_copies.contains_key(&seat) {
+                    self.crash(seat, RESTART);
+                    self.copy_disk(seat);
+                }
+                Phase::Write
+            }
+            Phase::Write => {
+                self.ask_apart(self.fresh(self.options.clients), leader);
+                Phase::Restore
+            }
+            Phase::Restore => {
+                self.restore_copy(seat);
+                Phase::Repair
+            }
+            Phase::Repair => {
+                ensure(raft.rollback().is_some(), "R10", &[seat], || {
+                    format!("n{seat} did not notice that it started on an older disk")
+                })?;
+                liveness::repaired(seat, raft.repairing())?;
+                self.finish();
+                Phase::Repair
+            }
+        };
+        Ok(())
+    }
+
+    fn restore_copy(&mut self, seat: usize) {
+        let raft = self.nodes[seat].process().expect("it runs").replica.raft();
+        let restored = DiskCopy::Restored(raft.committed());
+        let Some(DiskCopy::Taken(copy)) = self.disk_copies.insert(seat, restored) else {
+            return self.finish();
+        };
+        self.crash(seat, RESTART);
+        let node = &mut self.nodes[seat];
+        (*node.disk.borrow_mut(), node.tables) = *copy;
+        self.fates.count(Fault::P8);
+        self.checks.rolls_back(seat);
+        // Messages arrive in order, as on a QUIC stream.
+        self.network.level(Duration::from_micros(200));
+    }
+}

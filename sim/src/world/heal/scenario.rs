@@ -1,0 +1,52 @@
+//! Selects and runs the scenarios that keep their own state and end the run.
+
+use super::outage::Outage;
+use super::rollback::Rollback;
+use super::{Heal, Stage};
+use crate::check::Verdict;
+use crate::env::clock::Time;
+use crate::rng::Purpose;
+use crate::world::World;
+
+#[derive(Clone, Debug)]
+pub(super) enum Scenario {
+    Outage(Outage),
+    Rollback(Rollback),
+}
+
+impl Scenario {
+    /// When the WAL write that `seat` begins now will complete, if the scenario stalls its disk.
+    pub(super) fn disk_stalled_until(&self, seat: usize) -> Option<Time> {
+        match self {
+            Self::Outage(outage) => outage.disk_stalled_until(seat),
+            Self::Rollback(_) => None,
+        }
+    }
+}
+
+impl World {
+    /// Starts a scenario in some runs, and returns whether it did.
+    pub(super) fn begin_scenario(&mut self, heal: &mut Heal) -> bool {
+        let voters = self.voters();
+        if heal.core != voters || !self.all_may_lead() || self.leader_of(&voters).is_none() {
+            return false;
+        }
+        let mut draw = self.seed.draw(Purpose::Heal, 0, 11);
+        heal.scenario = match draw.below(100) {
+            0..14 => self.plan_outage(&mut draw).map(Scenario::Outage),
+            14..28 => self.plan_rollback(&mut draw).map(Scenario::Rollback),
+            _ => None,
+        };
+        if heal.scenario.is_some() {
+            self.advance(heal, Stage::Scenario);
+        }
+        heal.scenario.is_some()
+    }
+
+    pub(super) fn continue_scenario(&mut self, heal: &mut Heal) -> Verdict {
+        match heal.scenario.as_mut().expect("the stage has a scenario") {
+            Scenario::Outage(outage) => self.continue_outage(outage),
+            Scenario::Rollback(rollback) => self.continue_rollback(rollback),
+        }
+    }
+}
