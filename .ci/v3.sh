@@ -71,6 +71,14 @@ gate_kubernetes() {
     timeout 600 "$v3_tests/kubernetes.py" "$quorate" --short
 }
 
+gate_kubernetes_outages() {
+    local PATH=$PATH
+    need ip iproute2
+    need_etcd_3_5
+    need_kube_apiserver
+    timeout 600 "$v3_tests/kubernetes_outages.py" "$quorate"
+}
+
 gate_v3_clients() {
     local PATH=$PATH
     need_etcd_3_5

@@ -11,6 +11,7 @@ mod coordinator;
 mod expiry;
 mod first_index;
 mod forward;
+mod impairment;
 mod input;
 mod keepalive;
 mod leader;
@@ -37,6 +38,8 @@ pub use compaction::AutoCompaction;
 use coordinator::Coordinator;
 use expiry::Expiry;
 use forward::{Fate, Forwards};
+use impairment::Fitness;
+pub use impairment::Impairment;
 pub use input::Input;
 use member_requests::MemberRequests;
 pub use output::Output;
@@ -106,6 +109,7 @@ pub struct Replica {
     /// Questions that the leader has to vouch for.
     rounds: Rounds,
     expiry: Expiry,
+    fitness: Fitness,
     schedule: Schedule,
     /// A snapshot that was received, until it is installed or of no use.
     arrived: Option<Box<Store>>,
@@ -197,6 +201,7 @@ impl Replica {
             cluster: ClusterView::new(birth, options, applied, now + config.election_timeout),
             arrived: None,
             drain_until: None,
+            fitness: Fitness::default(),
             expiry: Expiry::new(&config, now),
             schedule: Schedule::new(&config, now),
             watches: Watches::new(
@@ -313,7 +318,12 @@ impl Replica {
             Input::HistoryEvicted { through } => self.store.history_evicted(through),
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
-            Input::DiskFull(full) => self.raft.disk_full(now, full),
+            Input::PeersDown(peers) => self.on_peers_down(now, peers),
+            Input::DiskFull(full) => {
+                self.raft.disk_full(now, full);
+                // The driver must know the impairment before the first refusal.
+                self.assess_fitness(now);
+            }
             Input::Transfer { to } => self.raft.transfer(now, to),
             Input::Shutdown => self.on_shutdown(now),
         }
@@ -357,6 +367,9 @@ impl Replica {
             {
                 continue;
             }
+            if let Some(output) = self.outbox.pop_front() {
+                return Some(output);
+            }
             if let Some(output) = self.watches.poll(&self.store) {
                 return Some(self.watch_output(now, output));
             }
@@ -383,6 +396,7 @@ impl Replica {
             self.removal_query_deadline(),
             self.raft.is_delivery_paused().then_some(Instant::default()),
             self.drain_until,
+            self.fitness.deadline(),
             self.v3.keepalives.deadline(),
             self.compaction_deadline(),
         ];
@@ -639,6 +653,7 @@ impl Replica {
     /// What the clock has made due.
     fn tick(&mut self, now: Instant) {
         self.raft.tick(now);
+        self.assess_fitness(now);
         self.throttle_by_checkpoints();
         self.maybe_activate(now);
         self.reserve_first_indexes(now);

@@ -109,6 +109,9 @@ pub struct ExtendedOptions {
     pub auto_compaction: Option<AutoCompaction>,
     /// Whether a new cluster's first write gets index 3 instead of 1, as etcd clients expect.
     pub reserve_first_indexes: bool,
+    /// Whether the member steps aside when it cannot keep up: see
+    /// [`Node::impairment`](crate::Node::impairment).
+    pub steps_aside: bool,
     /// Whether the event loop runs as a task of the caller's runtime instead of on its own thread.
     /// On a current-thread runtime, requests and peer messages then cross no thread boundary. That
     /// runtime must keep running until the member has stopped, and its tasks must not block.

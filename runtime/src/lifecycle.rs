@@ -199,6 +199,7 @@ fn live(
         is_removed: false.into(),
         v3: V3Shared::new(data_dir.history()),
         leader: watch::Sender::new(None),
+        impairment: watch::Sender::new(None),
         transfer_timeout: 2 * options.core.election_timeout,
         format_gate: FormatGate::new((*data_dir).clone()),
         data_dir: options.data_dir.clone(),

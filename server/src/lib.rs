@@ -12,6 +12,7 @@
 //! | `client` | Retries and watch resumption, for the proxy and quoratectl (`ctl/`) |
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
 //! | `backup_stream` | Sends a backup for either front end |
+//! | `peer_probe` | Finds out which peers are down while there is no leader |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
 //! | `backup` | Backup files, JSON exports and etcd's data directory |
@@ -45,6 +46,7 @@ pub mod http;
 #[doc(hidden)]
 pub mod load;
 pub mod net;
+mod peer_probe;
 #[doc(hidden)]
 pub mod proto;
 pub mod proxy;

@@ -182,6 +182,7 @@ impl Server {
         }
         router.set_starting_member(node.clone());
         let (tell, told) = oneshot::channel();
+        tokio::spawn(crate::peer_probe::run(node.clone()));
         tokio::spawn(announce(node.clone(), options.clone(), tell));
         tokio::select! {
             // Without a leader a member can still tell what it knows.
@@ -511,6 +512,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.quota_bytes = options.extended().quota_bytes;
     extended.auto_compaction = options.extended().v3.auto_compaction;
     extended.reserve_first_indexes = true;
+    extended.steps_aside = true;
     extended.drive_on_runtime = options.worker_threads == 1
         && Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
     extended

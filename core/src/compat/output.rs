@@ -94,7 +94,9 @@ impl Output {
                 header,
             },
             replica::Output::Fault { peer, fault } => Self::Fault { peer, fault },
-            replica::Output::WatchUpdate(_) | replica::Output::Free(_) => return None,
+            replica::Output::WatchUpdate(_)
+            | replica::Output::Free(_)
+            | replica::Output::Impairment(_) => return None,
         })
     }
 }

@@ -81,6 +81,26 @@ impl Raft {
         })
     }
 
+    /// Of a follower: the highest commit index that its leader has reported.
+    pub(crate) const fn leader_committed(&self) -> Option<Index> {
+        match &self.role {
+            RoleState::Follower(Some(following)) => Some(following.committed),
+            RoleState::Follower(None)
+            | RoleState::PreCandidate(_)
+            | RoleState::Candidate(_)
+            | RoleState::Leader(_) => None,
+        }
+    }
+
+    pub(crate) const fn is_disk_full(&self) -> bool {
+        self.disk_full
+    }
+
+    /// Whether the voters for which `counts` holds are a quorum.
+    pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        quorum::reached(self.configurations.in_force(), counts)
+    }
+
     /// Pings all peers. Recent contact is not enough: a member may have been stopped a moment ago.
     pub(crate) fn begin_health_check(&mut self) {
         if let RoleState::Leader(leadership) = &mut self.role {

@@ -92,6 +92,7 @@ impl Raft {
             return;
         };
         following.round = following.round.max(round);
+        following.committed = following.committed.max(committed);
         following.heartbeat_reply_due = true;
         // The alarm expires, in case the heartbeat that clears it is lost.
         following.quorum_full_until = quorum_full.then(|| now + self.config.election_timeout);

@@ -70,6 +70,7 @@ impl Raft {
             }
         }
         following.round = following.round.max(round);
+        following.committed = following.committed.max(committed);
         assert!(
             following.matched <= last,
             "matched {} past {last}",

@@ -30,6 +30,8 @@ pub(super) struct Following {
     pub(super) leader: NodeId,
     /// When it was last heard from.
     pub(super) heard: Instant,
+    /// The highest commit index that the leader has reported.
+    pub(super) committed: Index,
     /// The log is known to equal the leader's through here. Never cut in this term.
     pub(super) matched: Index,
     /// What is on disk through here needs no word of its own: it was there when this began, or the
@@ -114,6 +116,7 @@ impl Following {
         Self {
             leader,
             heard: now,
+            committed,
             matched: committed,
             acknowledged: persisted,
             round: 0,

@@ -160,6 +160,7 @@ impl Replica {
 
     /// Handles membership messages and those of removed members, and gives the rest to Raft.
     pub(super) fn on_message(&mut self, now: Instant, from: NodeId, message: Message) {
+        self.observe_peer(now, from, &message.body);
         let is_from_removed = self.membership().is_removed(from);
         if !is_from_removed && !matches!(message.body, MessageBody::Membership(_)) {
             let before = self.raft.membership().clone();

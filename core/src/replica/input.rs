@@ -1,6 +1,7 @@
 //! The events that a driver feeds to a replica.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 
 use super::Policy;
 use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Revision, WatchId, WriteSeq};
@@ -222,6 +223,10 @@ pub enum Input {
     /// sooner and keeps less log.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DiskPressure(bool),
+    /// The peers that are known not to be running, as opposed to unreachable. A member without a
+    /// leader does not [step aside](super::Impairment) if the remaining peers are no quorum.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    PeersDown(BTreeSet<NodeId>),
 }
 
 impl Input {

@@ -15,6 +15,9 @@ impl Replica {
         if self.stopping {
             return self.reply(request, Err(RequestError::Stopping));
         }
+        if let Some(error) = self.refusal() {
+            return self.reply(request, Err(error));
+        }
         if self.writes() >= self.config.proposals_max {
             return self.reply(request, Err(RequestError::Busy));
         }

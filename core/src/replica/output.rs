@@ -3,7 +3,7 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::Reply;
+use super::{Impairment, Reply};
 use crate::ids::{Index, LogId, NodeId, RequestId, Revision, WatchId};
 use crate::protocol::{EndReason, Header, PeerFault, PeerMessage, RequestError, Write};
 use crate::store::{Changes, Event, SliceEvents, SliceId, v3};
@@ -93,6 +93,9 @@ pub enum Output {
     WatchUpdate(v3::Notification),
     /// Drop this history, which has left the store. That can take long, so use another thread.
     Free(Vec<SliceEvents>),
+    /// Send clients to other members from now on, or stop doing so. This precedes the refusals
+    /// that it causes.
+    Impairment(Option<Impairment>),
     /// Log that a message violated the protocol and was ignored.
     Fault {
         /// The sender.

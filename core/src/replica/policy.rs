@@ -40,6 +40,10 @@ pub struct Policy {
     /// While a checkpoint is being written, at most about this many bytes of log are applied beyond
     /// the previous one. Then a leader refuses new data, and a follower stops acknowledging.
     pub checkpoint_backlog_max: Option<usize>,
+    /// While this member cannot keep up with a healthy majority, it refuses requests and ends its
+    /// watches: see [`Impairment`](super::Impairment).
+    #[serde(default)]
+    pub steps_aside: bool,
 }
 
 impl Replica {

@@ -45,6 +45,11 @@ impl Replica {
         if self.reads() >= self.config.reads_max {
             return self.reply(request, Err(RequestError::Busy));
         }
+        let is_local = matches!(read.consistency(),
+            Consistency::Local { at_least } if at_least <= self.store.revision());
+        if let Some(error) = self.refusal().filter(|_| !is_local) {
+            return self.reply(request, Err(error));
+        }
         match read.consistency() {
             Consistency::Local { at_least }
                 if at_least <= self.store.revision() && !self.store.is_mid_entry() =>

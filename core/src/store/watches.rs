@@ -318,7 +318,7 @@ impl Watches {
         }
     }
 
-    /// Ends all watches, and refuses those to come: the member shuts down.
+    /// Ends all watches, and refuses those to come: the member shuts down or steps aside.
     pub fn stop(&mut self, store: &Store) {
         self.stopping = true;
         self.applied(store);
@@ -326,6 +326,11 @@ impl Watches {
         for watch in watches {
             self.end(watch, EndReason::Stopping);
         }
+    }
+
+    /// Accepts new watches again after [`stop`](Self::stop).
+    pub(crate) const fn reopen(&mut self) {
+        self.stopping = false;
     }
 
     /// The next thing to say. `None` is not yet the end while [`has_work`](Self::has_work): then a

@@ -1,6 +1,7 @@
 //! Reports when this member is unfit to vote or to serve clients.
 
 use quorate_core::raft::Rollback;
+use quorate_core::replica::Impairment;
 use tracing::{info, warn};
 
 use super::Driver;
@@ -13,6 +14,17 @@ pub(super) struct Reported {
 }
 
 impl Driver {
+    /// Publishes and logs that this member steps aside, or serves again.
+    pub(super) fn publish_impairment(&self, impairment: Option<Impairment>) {
+        self.shared.impairment.send_replace(impairment);
+        let gauge = &self.shared.metrics.raft.stepped_aside;
+        gauge.set(impairment.is_some().into());
+        match impairment {
+            Some(reason) => warn!(%reason, "stepping aside; sending clients to other members"),
+            None => info!("no longer sending clients to other members"),
+        }
+    }
+
     /// Logs that the data directory turned out to be an older copy, and the end of any repair.
     pub(super) fn report_rollback(&mut self) {
         let raft = self.replica.raft();

@@ -408,6 +408,7 @@ impl Driver {
                 }
             }
             Output::WatchUpdate(notification) => self.streams.notify_v3(notification),
+            Output::Impairment(impairment) => self.publish_impairment(impairment),
             Output::Free(garbage) => self.workers.free(garbage),
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),
             unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),

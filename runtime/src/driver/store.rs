@@ -30,6 +30,7 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
     policy.quota_bytes = extended.quota_bytes;
     policy.auto_compaction = extended.auto_compaction;
     policy.reserve_first_indexes = extended.reserve_first_indexes;
+    policy.steps_aside = extended.steps_aside;
     policy.removal_step = REMOVAL_STEP;
     policy.watch_credit_bytes = CREDIT_BYTES;
     policy.full_disk_allowance =

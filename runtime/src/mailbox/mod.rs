@@ -12,6 +12,7 @@ use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use quorate_core::membership::{Membership, MembershipChange};
+use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
 use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision, WatchId};
@@ -43,6 +44,7 @@ pub(crate) struct Shared {
     pub(crate) is_removed: AtomicBool,
     pub(crate) v3: v3::V3Shared,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
+    pub(crate) impairment: watch::Sender<Option<Impairment>>,
     /// How long a client waits for a leadership transfer.
     pub(crate) transfer_timeout: Duration,
     pub(crate) format_gate: FormatGate,

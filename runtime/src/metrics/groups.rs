@@ -19,6 +19,7 @@ pub(crate) struct RaftMetrics {
     pub(crate) has_leader: Gauge,
     pub(crate) is_leader: Gauge,
     pub(crate) is_learner: Gauge,
+    pub(crate) stepped_aside: Gauge,
     pub(crate) leader_changes: Counter,
     pub(crate) committed: Gauge,
     pub(crate) applied: Gauge,
@@ -102,6 +103,11 @@ impl RaftMetrics {
                 "etcd_server_is_learner",
                 "Whether this member is a learner: 1 or 0",
                 &all.is_learner,
+            ),
+            (
+                "quorate_stepped_aside",
+                "Whether this member sends its clients to other members: 1 or 0",
+                &all.stepped_aside,
             ),
             // etcd's names end in _total though they are gauges.
             (

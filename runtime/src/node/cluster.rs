@@ -1,10 +1,12 @@
 //! Cluster administration through a [`Node`]: membership, leadership and diagnostics.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_core::membership::{Membership, MembershipChange};
+use quorate_core::replica::{Impairment, Input};
 use quorate_core::{NodeId, RequestError};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -48,6 +50,24 @@ impl Node {
     #[must_use]
     pub fn leader_changes(&self) -> watch::Receiver<Option<NodeId>> {
         self.shared.leader.subscribe()
+    }
+
+    /// Why clients should use another member, if they should.
+    #[must_use]
+    pub fn impairment(&self) -> Option<Impairment> {
+        *self.shared.impairment.borrow()
+    }
+
+    /// The current [`Node::impairment`], and each later change of it.
+    #[must_use]
+    pub fn impairment_changes(&self) -> watch::Receiver<Option<Impairment>> {
+        self.shared.impairment.subscribe()
+    }
+
+    /// Reports which peers are known not to be running: see [`Input::PeersDown`].
+    pub fn report_peers_down(&self, peers: BTreeSet<NodeId>) {
+        // A member that has stopped has no use for it.
+        let _ = self.shared.inbox.send(Mail::Input(Input::PeersDown(peers)));
     }
 
     /// Whether this member was removed from its cluster. It then stops by itself, without an error.

@@ -202,7 +202,10 @@ async fn read(node: &Node) -> Result<(), String> {
     match tokio::time::timeout(HEALTHY, node.read(query)).await {
         // That nothing is there is an answer as good as any.
         Ok(Ok(_) | Err(RequestError::Store { .. })) => Ok(()),
-        Ok(Err(error)) => Err(error.to_string()),
+        Ok(Err(error)) => Err(match node.impairment() {
+            Some(cause) => format!("this member has stepped aside because {cause}"),
+            None => error.to_string(),
+        }),
         Err(_) => Err(format!("timed out after {HEALTHY:?}")),
     }
 }

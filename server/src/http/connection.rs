@@ -88,6 +88,11 @@ pub trait Handler: Clone + Send + Sync + 'static {
 
     /// Whether an HTTP/1 request to `path` is canceled when its client closes the sending side.
     fn cancels_on_eof(&self, path: &str) -> bool;
+
+    /// How long a new HTTP/2 connection waits for the server's preface, if at all.
+    fn handshake_delay(&self) -> Option<Duration> {
+        None
+    }
 }
 
 /// A request body that a streaming response can keep reading.
@@ -373,6 +378,9 @@ async fn serve_http2<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
+    if let Some(delay) = session.handler.handshake_delay() {
+        tokio::time::sleep(delay).await;
+    }
     let requests = Requests::default();
     let begun = requests.clone();
     let (handle, options) = (session.connection.clone(), session.http2);
@@ -406,6 +414,7 @@ where
         served = pacer.drive(connection.as_mut()) => return served,
         _ = stop.wait_for(|&stop| stop) => {}
         () = handle.closed() => return Ok(()),
+        () = handle.draining() => {}
         () = requests.idle(&handle) => {}
     }
     connection.as_mut().graceful_shutdown();

@@ -19,6 +19,7 @@ pub(super) struct State {
     pub(super) is_tracked: AtomicBool,
     stays_open: AtomicBool,
     client: Option<SocketAddr>,
+    drain: Notify,
 }
 
 impl Connection {
@@ -37,6 +38,15 @@ impl Connection {
     /// Exempts the connection from the idle timeout.
     pub(crate) fn keep_open(&self) {
         self.0.stays_open.store(true, Ordering::Relaxed);
+    }
+
+    /// Closes the connection once its open requests are done. HTTP/2 announces that with GOAWAY.
+    pub(crate) fn drain(&self) {
+        self.0.drain.notify_one();
+    }
+
+    pub(super) async fn draining(&self) {
+        self.0.drain.notified().await;
     }
 
     pub(super) fn stays_open(&self) -> bool {

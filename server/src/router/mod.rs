@@ -318,6 +318,14 @@ impl Handler for Router {
     fn cancels_on_eof(&self, path: &str) -> bool {
         v3::gateway_path(path).is_some()
     }
+
+    fn handshake_delay(&self) -> Option<Duration> {
+        let Some(Opened::Member { app, .. }) = self.backend.get() else {
+            return None;
+        };
+        let is_impaired = self.audience == Audience::Clients && app.node.impairment().is_some();
+        is_impaired.then_some(v3::failover::HANDSHAKE_DELAY)
+    }
 }
 
 impl Default for Router {

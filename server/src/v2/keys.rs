@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use quorate_core::RequestError;
+use quorate_core::replica::Impairment;
 use quorate_core::session::{Completion, Need, Permit, WatchGuard};
 use quorate_core::store::{
     Access, Action, Append, Body, ClientRequest, Compare, Consistency, Content, Delete, Event,
@@ -42,11 +43,26 @@ where
     }
     let mut reply = match answer(app, head, key, body, progress).await {
         Ok(reply) => reply,
-        Err(error) => refusal(&error),
+        Err(error) => refusal(&explain_busy(app, error)),
     };
     let cluster = app.cluster_id.clone();
     reply.headers_mut().insert(headers::CLUSTER_ID, cluster);
     reply
+}
+
+/// Names the real cause where a lagging member refuses a request as if it were overloaded.
+fn explain_busy(app: &App, error: Error) -> Error {
+    match app.node.impairment() {
+        Some(cause @ Impairment::Lagging) if error == Error::from(RequestError::Busy) => {
+            Error::new(
+                Code::Busy,
+                format!(
+                    "quorate: this member has stepped aside because {cause}; use another member"
+                ),
+            )
+        }
+        Some(_) | None => error,
+    }
 }
 
 async fn answer<B>(

@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
+use quorate_core::replica::Impairment;
 use quorate_core::store::{Event, Filter, Header, NodeKinds, Path};
 use quorate_core::{EndReason, RequestError, Revision};
-use quorate_runtime::{Notice, WatchEnd, WatchError, WatchItem, Watcher};
+use quorate_runtime::{Node, Notice, WatchEnd, WatchError, WatchItem, Watcher};
 
 use super::error::{Code, Error};
 use super::heartbeat::Heartbeat;
@@ -103,6 +104,10 @@ pub(super) async fn serve_restricted(
         // A browser comes back to the URL it began with, and says in a header how far it is.
         let since = event_stream::resumed(asked)?.or(params.wait_index);
         return Ok(serve_events(app, filter, since, params.heartbeat, denied_key).await);
+    }
+    // Only a server error makes clients try another member.
+    if let Some(error) = app.node.impairment().and_then(Impairment::refusal) {
+        return Err(error.into());
     }
     let since = params.wait_index;
     let standing = if params.stream {
@@ -215,6 +220,7 @@ struct WatchStream {
     opening: Option<Bytes>,
     /// Gone once nothing follows.
     watching: Option<(Watcher, Open)>,
+    node: Node,
     calendar: Arc<Calendar>,
     form: Form,
     heartbeat: Option<Heartbeat>,
@@ -234,6 +240,7 @@ impl WatchStream {
         Self {
             opening: None,
             watching: Some((watcher, app.counts.watcher())),
+            node: app.node.clone(),
             calendar: Arc::clone(&app.calendar),
             form,
             heartbeat: form.heartbeat(heartbeat),
@@ -261,6 +268,13 @@ impl WatchStream {
         match self.form {
             // Who waits for one event of a member that stops just asks the next one.
             Form::Poll if end.reason == EndReason::Stopping => Err(Aborted),
+            Form::Documents
+                if end.reason == EndReason::Stopping && self.node.impairment().is_some() =>
+            {
+                Ok(resumable(end, "the member has stepped aside")
+                    .document()
+                    .into())
+            }
             Form::Poll | Form::Documents => Ok(Bytes::from(ended(end).document())),
             Form::Events => Ok(last_block(end)),
         }
@@ -351,13 +365,18 @@ fn refusal(error: WatchError) -> Error {
     }
 }
 
-/// A watch that is over, as an error. Where nothing is lost its index is the one to go on from.
-fn ended(end: &WatchEnd) -> Error {
-    let again = |why: &str| Error {
+/// The end of a watch that can continue without a gap.
+fn resumable(end: &WatchEnd, why: &str) -> Error {
+    Error {
         code: Code::WatcherCleared,
         cause: format!("{why}: watch again with waitIndex={}", end.resume).into_bytes(),
         index: end.resume,
-    };
+    }
+}
+
+/// A watch that is over, as an error. Where nothing is lost its index is the one to go on from.
+fn ended(end: &WatchEnd) -> Error {
+    let again = |why| resumable(end, why);
     match end.reason {
         EndReason::Cleared { oldest } => Error::cleared(oldest, end.resume, end.header.revision),
         EndReason::HistoryLost => again("history could not be read"),

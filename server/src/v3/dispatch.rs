@@ -13,7 +13,7 @@ use super::audit::PendingRecord;
 use super::call::{Call, Encoded, Format, Messages};
 use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method};
 use super::metrics::{MethodMetrics, Metrics};
-use super::{error, grpc, json, requests, response, tasks};
+use super::{error, failover, grpc, json, requests, response, tasks};
 use crate::auth::caller::Caller;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
@@ -136,6 +136,7 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
     let method = &METHODS[call.method];
     let mut record = PendingRecord::begin(&call);
     let mut deadline = None;
+    let impairment = call.node().impairment();
     let output = {
         let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method, &mut record));
         match grpc::timeout(&call.head.headers) {
@@ -160,6 +161,7 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
             (StatusCode::OK, response::unary(&call, message))
         }
         Err(status) => {
+            let status = failover::redirect(&call, impairment, status);
             metrics.code = status.code();
             (
                 json::http_status(&status),

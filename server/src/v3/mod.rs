@@ -15,6 +15,7 @@ mod dispatch;
 mod election;
 mod error;
 mod execute;
+pub(crate) mod failover;
 pub mod fuzzing;
 mod grpc;
 mod health;

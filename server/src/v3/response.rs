@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use super::api::Availability;
 use super::call::{Call, Encoded, Format, Messages};
 use super::metrics::CallMetrics;
-use super::{audit, error, grpc, json};
+use super::{audit, error, failover, grpc, json};
 use crate::http::body::{Aborted, Body};
 use crate::http::reply::{self, Reply};
 
@@ -99,6 +99,7 @@ async fn interruption(call: Arc<Call>, deadline: Option<Instant>) -> Status {
     });
     tokio::select! {
         () = expiry => error::deadline_exceeded(),
+        () = failover::stepped_aside(&call) => error::stopped(),
         state = unavailable => match state.as_deref() {
             Ok(Availability::Leaderless) => error::no_leader(),
             _ => error::stopped(),
@@ -123,6 +124,7 @@ impl ResponseStream {
             return Poll::Ready(item);
         }
         if let Poll::Ready(status) = self.interruption.poll_unpin(context) {
+            let status = failover::redirect(&self.call, None, status);
             self.metrics.code = status.code();
             return Poll::Ready(Some(Err(status)));
         }
@@ -131,6 +133,7 @@ impl ResponseStream {
 
     fn poll_handler(&mut self, context: &mut Context<'_>) -> Poll<Item> {
         let item = ready!(self.messages.poll_next_unpin(context));
+        let item = item.map(|it| it.map_err(|status| failover::redirect(&self.call, None, status)));
         match &item {
             Some(Ok(message)) => self.metrics.method.sent(message.bytes.len()),
             Some(Err(status)) => {

@@ -36,6 +36,7 @@ mod process;
 mod proxy;
 mod released_data;
 mod scenarios;
+mod step_aside;
 mod storm;
 mod strangers;
 mod transcripts;

@@ -1,10 +1,11 @@
-//! V1 to V10, M8: progress after faults end. L3, W5: shutdown ends all requests and watches.
+//! V1 to V11, M8: progress after faults end. L3, W5: shutdown ends all requests and watches.
 //!
 //! The [heal phase](crate::world::heal) calls most of these. `unit` is the longest election
 //! timeout, E.
 
 use std::time::Duration;
 
+use quorate_core::replica::Impairment;
 use quorate_core::{Index, LogId, RequestId, Revision, Term, WatchId};
 
 use super::rule::{Rest, Rules, Step};
@@ -317,6 +318,47 @@ pub fn handed_over(
         format!("transfer to n{to} in term {term} failed: the leader is {leads:?} after {waited:?}")
     })?;
     Ok(false)
+}
+
+/// What became of a write at one member, while a majority has long been healthy.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Service {
+    /// Whether the member belongs to that majority.
+    pub(crate) is_healthy: bool,
+    pub(crate) has_responded: bool,
+    pub(crate) has_written: bool,
+    /// Whether it has applied all that was committed when the write was sent.
+    pub(crate) is_current: bool,
+    pub(crate) impairment: Option<Impairment>,
+    pub(crate) watches: usize,
+}
+
+/// # Errors
+/// V11: the write hangs, fails without a signal to fail over, or is refused by a healthy member;
+/// or the member keeps a watch open although it has fallen behind.
+pub(crate) fn serves_or_steps_aside(seat: usize, service: &Service) -> Verdict {
+    let is_served = match service.impairment {
+        None => service.has_written,
+        Some(_) => !service.is_healthy,
+    };
+    let may_watch = service.impairment.is_none_or(Impairment::keeps_up);
+    let is_silent = service.watches > 0 && !may_watch || may_watch && !service.is_current;
+    ensure(
+        service.has_responded && is_served && !is_silent,
+        "V11",
+        &[seat],
+        || format!("n{seat} neither serves nor steps aside: {service:?}"),
+    )
+}
+
+/// So many members are down that no majority is left.
+///
+/// # Errors
+/// V11: `seat` sends its clients to the others nevertheless.
+pub(crate) fn stays(seat: usize, impairment: Option<Impairment>) -> Verdict {
+    ensure(impairment.is_none(), "V11", &[seat], || {
+        format!("n{seat} steps aside as {impairment:?}, although no majority is running")
+    })
 }
 
 fn snapshots_leave_nobody_waiting(_: &mut Checks, step: &Step<'_>) -> Verdict {

@@ -220,6 +220,7 @@ impl Checks {
                     Body::Found(tree) => each_node(tree, &mut shows),
                 }
             }
+            Err(RequestError::Busy) if self.seats[seat].is_lagging => Ok(()),
             Err(RequestError::Busy) => match open {
                 Some(open) => queues::refused(seat, "reads", open, self.config.reads_max),
                 None => queues::took_in(seat, welcome),

@@ -56,6 +56,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_core::raft::{Configuration, Entry, Raft};
+use quorate_core::replica::Impairment;
 use quorate_core::replica::Input;
 use quorate_core::{
     ClusterTime, Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Revision,
@@ -206,6 +207,8 @@ struct Seat {
     saved: bool,
     /// D12: it was told that its disk is full.
     full: bool,
+    /// It refuses requests because it has fallen behind.
+    is_lagging: bool,
     /// A snapshot is taking the place of its tables.
     switching: bool,
     v3: v3::Member,
@@ -383,6 +386,11 @@ impl Checks {
     pub(crate) fn owes(&mut self, seat: usize, acknowledged: Index) {
         let image = self.durability.image_mut(seat);
         *image = std::mem::take(image).owing(Some(acknowledged));
+    }
+
+    /// A node steps aside, or no longer does.
+    pub(crate) fn steps_aside(&mut self, seat: usize, impairment: Option<Impairment>) {
+        self.seats[seat].is_lagging = impairment == Some(Impairment::Lagging);
     }
 
     /// A node stops.

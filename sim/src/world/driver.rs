@@ -380,6 +380,10 @@ impl World {
                 Err(Violation::new("peer-fault", &[seat], what))
             }
             Output::WatchUpdate(notification) => self.on_v3_update(seat, &notification),
+            Output::Impairment(impairment) => {
+                self.checks.steps_aside(seat, impairment);
+                Ok(())
+            }
             Output::Free(_) => Ok(()),
             unknown => unreachable!("the simulator does not carry out {unknown:?}"),
         }

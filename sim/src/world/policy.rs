@@ -35,6 +35,7 @@ impl World {
             policy.watch_credit_bytes = NonZeroUsize::new(*draw.pick(&[8, 100, 16 << 10]));
             policy.full_disk_allowance = *draw.pick(&[0, 200, 1_000]);
             policy.reserve_first_indexes = true;
+            policy.steps_aside = true;
             if self.options.run.has_v3() && draw.one_in(4) {
                 policy.auto_compaction = Some(AutoCompaction::Periodic(self.options.unit() * 5));
             }

@@ -16,7 +16,7 @@ use crate::world::node::LogTask;
 const FEW_VOTES: usize = 4;
 
 /// Where nobody has room, the lead goes from one to the next, and each time takes some.
-const MANY_VOTES: usize = 200;
+pub(super) const MANY_VOTES: usize = 200;
 
 impl World {
     /// D12: now and then a disk is full for a while. Its member leads, or is asked to.
@@ -143,7 +143,7 @@ impl World {
 
     /// From now on `seat` has no room but for votes, in so many segments: of two members, none
     /// leads without that of the other.
-    fn fill(&mut self, seat: usize, segments: usize) -> Verdict {
+    pub(super) fn fill(&mut self, seat: usize, segments: usize) -> Verdict {
         let room = self.room(segments);
         let node = &mut self.nodes[seat];
         node.disk.borrow_mut().fill(room);

@@ -14,6 +14,7 @@ mod rollback;
 mod scenario;
 mod shutdown;
 mod slow_link;
+mod step_aside;
 mod view;
 
 use std::time::Duration;

@@ -10,7 +10,7 @@ use quorate_core::store::{Command, Content, Operation, Path, Put, When};
 
 use crate::check::linearizability::Asked;
 use crate::check::model::Lease;
-use crate::check::{Verdict, ensure, ttl};
+use crate::check::{Verdict, ensure, liveness, ttl};
 use crate::env::clock::Time;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
@@ -169,7 +169,21 @@ impl World {
                 Phase::Grant | Phase::Before => {}
             }
         }
+        if outage.phase == Phase::During && matches!(outage.cause, Cause::Crash { .. }) {
+            self.report_crashes(&outage.victims)?;
+        }
         self.renew(outage)
+    }
+
+    /// Tells the survivors who is down, as the server's probes do. None of them may step aside.
+    fn report_crashes(&mut self, victims: &[usize]) -> Verdict {
+        for seat in self.voters() {
+            let down = victims.iter().map(|&it| self.nodes[it].id).collect();
+            self.input(seat, Input::PeersDown(down))?;
+            let process = self.nodes[seat].process();
+            liveness::stays(seat, process.and_then(|it| it.replica.impairment()))?;
+        }
+        Ok(())
     }
 
     /// Sends the holder's next attempt, if it is due, to the next member.

@@ -2,6 +2,7 @@
 
 use super::outage::Outage;
 use super::rollback::Rollback;
+use super::step_aside::StepAside;
 use super::{Heal, Stage};
 use crate::check::Verdict;
 use crate::env::clock::Time;
@@ -12,6 +13,7 @@ use crate::world::World;
 pub(super) enum Scenario {
     Outage(Outage),
     Rollback(Rollback),
+    StepAside(StepAside),
 }
 
 impl Scenario {
@@ -19,6 +21,7 @@ impl Scenario {
     pub(super) fn disk_stalled_until(&self, seat: usize) -> Option<Time> {
         match self {
             Self::Outage(outage) => outage.disk_stalled_until(seat),
+            Self::StepAside(scenario) => scenario.disk_stalled_until(seat),
             Self::Rollback(_) => None,
         }
     }
@@ -35,6 +38,7 @@ impl World {
         heal.scenario = match draw.below(100) {
             0..14 => self.plan_outage(&mut draw).map(Scenario::Outage),
             14..28 => self.plan_rollback(&mut draw).map(Scenario::Rollback),
+            28..42 => self.plan_step_aside(&mut draw).map(Scenario::StepAside),
             _ => None,
         };
         if heal.scenario.is_some() {
@@ -47,6 +51,7 @@ impl World {
         match heal.scenario.as_mut().expect("the stage has a scenario") {
             Scenario::Outage(outage) => self.continue_outage(outage),
             Scenario::Rollback(rollback) => self.continue_rollback(rollback),
+            Scenario::StepAside(scenario) => self.continue_step_aside(scenario),
         }
     }
 }

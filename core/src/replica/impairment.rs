@@ -1,0 +1,250 @@
+//! Decides when a member steps aside, so that its clients fail over to the healthy majority.
+//!
+//! A member that cannot keep up would let requests time out and leave watches silent. It refuses
+//! the former at once and ends the latter. Without a healthy majority, no other member could do
+//! better, so requests wait as usual. None of this affects safety or replicated state.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::fmt;
+
+use super::{Output, Replica};
+use crate::ids::{Index, NodeId};
+use crate::membership::{ClusterFormat, MembershipMessage};
+use crate::protocol::{MessageBody, RequestError};
+use crate::time::{Duration, Instant};
+
+/// The least unit of the waits below. Clients' timeouts do not shrink with the election timeout.
+const PATIENCE_MIN: Duration = Duration::from_secs(1);
+
+/// A follower steps aside when it lacks an entry that was committed this many units ago.
+const LAG_UNITS: u32 = 2;
+
+/// After its own start or a peer's, a member waits this many units for a leader. Otherwise one.
+const STARTUP_UNITS: u32 = 5;
+
+/// A peer without a leader says so at least once in two election timeouts.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+/// Why clients should use another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Impairment {
+    /// Its disk is full, but it still keeps up. It refuses only new data.
+    DiskFull,
+    /// Its full disk keeps it from storing what the others commit.
+    StalledByFullDisk,
+    /// It lacks committed entries, because of a slow disk or link, a snapshot or a repair.
+    Lagging,
+    /// It has no leader, though the other members may have one.
+    Isolated,
+}
+
+impl Impairment {
+    /// The error of all writes and linearizable reads, if the member refuses them all. Its watches
+    /// then end too.
+    #[must_use]
+    pub const fn refusal(self) -> Option<RequestError> {
+        match self {
+            Self::DiskFull => None,
+            Self::StalledByFullDisk => Some(RequestError::DiskFull),
+            Self::Lagging => Some(RequestError::Busy),
+            Self::Isolated => Some(RequestError::NotLeader { leader: None }),
+        }
+    }
+
+    /// Whether the member still serves reads and watches.
+    #[must_use]
+    pub const fn keeps_up(self) -> bool {
+        matches!(self, Self::DiskFull)
+    }
+}
+
+impl fmt::Display for Impairment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::DiskFull => "its disk is full",
+            Self::StalledByFullDisk => "its disk is full, and it has fallen behind",
+            Self::Lagging => "it has fallen behind the leader",
+            Self::Isolated => "it cannot reach a leader",
+        })
+    }
+}
+
+/// The current impairment, and the observations from which the next one is decided.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Fitness {
+    current: Option<Impairment>,
+    /// A commit index that this member has not stored yet, and when it learned of it.
+    target: Option<(Index, Instant)>,
+    is_behind: bool,
+    /// When the wait for a leader ends.
+    leader_expected: Option<Instant>,
+    /// Whether that time is still to come.
+    awaits_leader: bool,
+    /// When each peer last showed that it has no leader either.
+    leaderless: BTreeMap<NodeId, Instant>,
+    down: BTreeSet<NodeId>,
+}
+
+impl Fitness {
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.leader_expected.filter(|_| self.awaits_leader)
+    }
+
+    /// Tracks how long this member takes to store what is committed. It is behind from two units
+    /// on, and until it has caught up or needs less than one.
+    fn track_lag(&mut self, now: Instant, stored: Index, committed: Index, unit: Duration) {
+        if let Some((target, since)) = self.target {
+            if stored < target {
+                self.is_behind |= now.since(since) >= unit * LAG_UNITS;
+                return;
+            }
+            self.is_behind &= now.since(since) >= unit;
+        }
+        self.target = (stored < committed).then_some((committed, now));
+        self.is_behind &= self.target.is_some();
+    }
+}
+
+impl Replica {
+    /// Why clients should use another member, if they should. Always `None` without
+    /// [`Policy::steps_aside`](super::Policy::steps_aside).
+    #[must_use]
+    pub const fn impairment(&self) -> Option<Impairment> {
+        self.fitness.current
+    }
+
+    /// The error with which this member refuses requests that need the leader, if it does.
+    pub(super) fn refusal(&self) -> Option<RequestError> {
+        self.fitness.current?.refusal()
+    }
+
+    pub(super) fn on_peers_down(&mut self, now: Instant, peers: BTreeSet<NodeId>) {
+        if self.raft.leader().is_some() {
+            return;
+        }
+        if !self.fitness.down.is_subset(&peers) {
+            // A peer is starting, and needs time to join an election.
+            self.fitness.leader_expected = Some(now + self.patience() * STARTUP_UNITS);
+        }
+        self.fitness.down = peers;
+    }
+
+    fn patience(&self) -> Duration {
+        self.config.election_timeout.max(PATIENCE_MIN)
+    }
+
+    /// Notes whether a message shows that its sender has no leader.
+    pub(super) fn observe_peer(&mut self, now: Instant, from: NodeId, body: &MessageBody) {
+        let is_leaderless = matches!(
+            body,
+            MessageBody::PreVote { .. }
+                | MessageBody::Vote { .. }
+                | MessageBody::PreVoteReply { granted: true }
+                | MessageBody::VoteReply { granted: true }
+                | MessageBody::Membership(MembershipMessage::Query)
+        );
+        if is_leaderless && self.policy.steps_aside && self.raft.configuration().is_voter(from) {
+            self.fitness.leaderless.insert(from, now);
+        }
+    }
+
+    /// Steps aside or resumes service, if either is due.
+    pub(super) fn assess_fitness(&mut self, now: Instant) {
+        self.fitness.awaits_leader = false;
+        if !self.policy.steps_aside || self.stopping {
+            return;
+        }
+        let unit = self.patience();
+        let impairment = match self.raft.leader() {
+            Some(_) => self.assess_with_leader(now, unit),
+            None => self.assess_without_leader(now, unit),
+        };
+        if core::mem::replace(&mut self.fitness.current, impairment) == impairment {
+            return;
+        }
+        self.outbox.push_back(Output::Impairment(impairment));
+        let Some(error) = self.refusal() else {
+            return self.watches.reopen();
+        };
+        self.watches.stop(&self.store);
+        let reads = self.rounds.take().chain(self.requests.drop_questions());
+        let mut refused: Vec<_> = reads.collect();
+        // A write that may have reached the leader keeps waiting, since it may still succeed.
+        let writes = self.forwards.requests().into_iter();
+        refused.extend(writes.filter(|&request| self.forwards.give_up(request)));
+        for request in refused {
+            self.reply(request, Err(error.clone()));
+        }
+    }
+
+    fn assess_with_leader(&mut self, now: Instant, unit: Duration) -> Option<Impairment> {
+        let (raft, fitness) = (&self.raft, &mut self.fitness);
+        if fitness.leader_expected.take().is_some() {
+            fitness.leaderless.clear();
+            fitness.down.clear();
+        }
+        match raft.leader_committed() {
+            Some(committed) => {
+                let stored = raft.committed().min(raft.persisted_index());
+                fitness.track_lag(now, stored, committed, unit);
+                fitness.is_behind |= raft.is_stalled_by_full_disk();
+            }
+            // The leader applies from memory, and transfers leadership if its disk is stuck.
+            None => (fitness.target, fitness.is_behind) = (None, false),
+        }
+        // In format 1, a member cannot know whether the others have space.
+        let reports_space = raft.membership().format() >= ClusterFormat::V2;
+        match (raft.is_disk_full(), fitness.is_behind) {
+            _ if raft.is_quorum_full() => None,
+            (true, true) => Some(Impairment::StalledByFullDisk),
+            (true, false) => reports_space.then_some(Impairment::DiskFull),
+            (false, true) => Some(Impairment::Lagging),
+            (false, false) => None,
+        }
+    }
+
+    /// A member cannot tell a partition from the failure of its peers. It assumes a partition,
+    /// unless so many peers are known to be down or leaderless that the rest is no quorum.
+    fn assess_without_leader(&mut self, now: Instant, unit: Duration) -> Option<Impairment> {
+        let (raft, fitness) = (&self.raft, &mut self.fitness);
+        let units = raft.age(now).map_or(STARTUP_UNITS, |_| 1);
+        if now < *fitness.leader_expected.get_or_insert(now + unit * units) {
+            // An ordinary election changes nothing.
+            fitness.awaits_leader = true;
+            return fitness.current;
+        }
+        let recently = self.config.election_timeout * LEADERLESS_TIMEOUTS;
+        fitness.leaderless.retain(|_, at| now.since(*at) < recently);
+        let may_serve = |node| {
+            node != raft.id()
+                && !fitness.down.contains(&node)
+                && !fitness.leaderless.contains_key(&node)
+        };
+        raft.is_quorum(may_serve).then_some(Impairment::Isolated)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_is_behind_from_two_units_of_lag_until_it_needs_less_than_one() {
+        let mut fitness = Fitness::default();
+        let mut is_behind = |now, stored, committed| {
+            let unit = Duration::from_nanos(10);
+            fitness.track_lag(Instant(now), Index(stored), Index(committed), unit);
+            fitness.is_behind
+        };
+        assert!(!is_behind(0, 1, 5));
+        assert!(!is_behind(19, 5, 9), "slow, but in time");
+        assert!(is_behind(39, 8, 20));
+        assert!(is_behind(40, 9, 20));
+        assert!(is_behind(55, 20, 30), "faster, but not fast enough");
+        assert!(!is_behind(64, 30, 31));
+        assert!(is_behind(84, 30, 31));
+        assert!(!is_behind(500, 31, 31), "caught up");
+    }
+}

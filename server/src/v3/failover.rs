@@ -1,0 +1,87 @@
+//! Makes v3 clients use another member while this one has stepped aside.
+//!
+//! clientv3 sends each call to the next endpoint in turn. It retries reads and streams on code 14,
+//! but a write only if the message is one with which gRPC reports that it never sent the call. Go
+//! clients therefore get that message for every call that had no effect here. Clients that stay
+//! with one connection are moved by GOAWAY, together with [`HANDSHAKE_DELAY`].
+
+use std::time::Duration;
+
+use http::header::USER_AGENT;
+use quorate_core::RequestError;
+use quorate_core::replica::Impairment;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use super::call::{Call, Format};
+use super::error;
+
+/// How long an impaired member delays new HTTP/2 connections. A gRPC client that picks the first
+/// working address tries the next one after 250 ms. Refusing connections would also shut out
+/// `etcdctl endpoint status`.
+pub(crate) const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
+
+/// The message that clientv3 takes as proof that a write is safe to retry.
+const NOT_SENT: &str = "there is no connection available";
+
+/// Turns the error of a call into a signal to fail over, if another member could do better.
+/// `at_start` is the member's impairment when the call arrived.
+pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status) -> Status {
+    let Some(impairment) = call.node().impairment().or(at_start) else {
+        return status;
+    };
+    let is = |error| {
+        let expected = error::from_request(error);
+        (status.code(), status.message()) == (expected.code(), expected.message())
+    };
+    let is_refusal = is(RequestError::DiskFull)
+        || is(RequestError::Busy)
+        || is(RequestError::Stopping)
+        || is(RequestError::NotLeader { leader: None });
+    // Such a member checks logins and permissions against outdated users and roles.
+    let may_be_stale = at_start.is_some_and(|it| !it.keeps_up())
+        && matches!(
+            status.code(),
+            Code::Unauthenticated | Code::PermissionDenied
+        );
+    if !is_refusal && !may_be_stale || is_about_this_member(call) {
+        return status;
+    }
+    call.connection.drain();
+    if impairment == Impairment::Isolated && call.requires_leader() {
+        // There may be no leader anywhere, and this client has asked to be told.
+        return error::no_leader();
+    }
+    let reason = format!("quorate: this member has stepped aside because {impairment}");
+    let agent = call.head.headers.get(USER_AGENT);
+    let is_go = agent.is_some_and(|it| it.to_str().is_ok_and(|it| it.contains("grpc-go")));
+    if !is_go || !matches!(call.format, Format::Grpc(_)) {
+        return Status::unavailable(format!("{reason}; use another member"));
+    }
+    let mut status = Status::unavailable(NOT_SENT);
+    if let Ok(reason) = MetadataValue::try_from(reason) {
+        status.metadata_mut().insert("quorate-reason", reason);
+    }
+    status
+}
+
+/// Completes when a stream must end because the member no longer keeps up.
+pub(super) async fn stepped_aside(call: &Call) {
+    let mut changes = call.node().impairment_changes();
+    let is_behind = |it: &Option<Impairment>| it.is_some_and(|it| !it.keeps_up());
+    if is_about_this_member(call) || changes.wait_for(is_behind).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Whether the call examines this very member, so that no other could take its place.
+fn is_about_this_member(call: &Call) -> bool {
+    let prefixes = [
+        "/etcdserverpb.Maintenance/",
+        "/grpc.health.",
+        "/v3/maintenance/",
+        "/v3beta/maintenance/",
+    ];
+    let path = call.head.uri.path();
+    prefixes.iter().any(|prefix| path.starts_with(prefix))
+}
