@@ -99,7 +99,9 @@ impl Replica {
         if self.raft.disk_of(peer) == Some(disk) {
             self.cluster.formats.insert(peer, format_max);
             // The peer may have restarted, so this goes ahead of any entry or vote request.
-            if let Some(reminder) = self.raft.reminder(peer) {
+            if self.required_format() >= ClusterFormat::V2
+                && let Some(reminder) = self.raft.reminder(peer)
+            {
                 self.send_notice(peer, MembershipMessage::Reminder(reminder));
             }
         }

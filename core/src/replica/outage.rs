@@ -109,7 +109,7 @@ impl Outages {
     /// The end of the grace period of a key that is due at `deadline`, `ttl` after its renewal.
     pub(super) fn grace_end(&self, deadline: ClusterTime, ttl: Duration) -> ClusterTime {
         match self.grace {
-            Some(Grace { start, length }) if deadline <= start + ttl => {
+            Some(Grace { start, length }) if deadline < start + ttl => {
                 let overdue_max = ttl.min(self.grace_max()).max(self.clock_lead_max());
                 (start + length.min(ttl)).min(deadline + overdue_max) + self.election_timeout
             }

@@ -467,8 +467,10 @@ fn a_time_to_live_counts_from_the_answer_of_a_leader_that_is_gone() {
     }
     let lived = world.now.since(answered);
     assert!(lived >= TTL, "it lived {lived:?}");
+    // Cluster time stands still for the last half second of the second election.
+    let stopped = Duration::from_millis(500);
     let longer = Config::default().election_timeout + Duration::from_millis(500);
-    assert!(lived <= TTL + longer, "it lived {lived:?}");
+    assert!(lived <= TTL + stopped + longer, "it lived {lived:?}");
 }
 
 /// Who is asked to stop between its campaign and the votes leads for no longer than it must.

@@ -68,7 +68,8 @@ def assert_unaffected(api, namespace, member, value=""):
         query = {"resourceVersion": 0, "fieldSelector": "metadata.name=fresh"}
 
         def cached(path=f"{base}/{kind}", query=query):
-            return api.status("GET", path, **query) == 200 and api.call("GET", path, **query)["items"]
+            is_ready = api.status("GET", path, **query) == 200
+            return is_ready and api.call("GET", path, **query)["items"]
 
         equal([name_of(item) for item in eventually(f"the cache of {kind}", cached)], ["fresh"])
     etcdctl = ["etcdctl", "--dial-timeout=30s", "--command-timeout=60s", "--endpoints"]
@@ -121,9 +122,10 @@ def stopped_wal_thread(member):
 def stalled_disk(api, _volumes):
     maps, member = api.config_maps("stalled"), follower(api)
     with stopped_wal_thread(member):
-        poll = urllib.request.urlopen(f"{member.url}/v2/keys/k?wait=true&stream=true", None, TIMEOUT)
+        url = f"{member.url}/v2/keys/k?wait=true&stream=true"
+        stream = urllib.request.urlopen(url, timeout=TIMEOUT)
         create_until_aside(api, maps, member)
-        assert b"watch again with waitIndex" in poll.read()
+        assert b"watch again with waitIndex" in stream.read()
         for path in ("/v2/keys/k", "/v2/keys/k?wait=true"):
             status, body = get(member, path)
             assert status == 503 and "stepped aside" in body, (status, body)
@@ -134,8 +136,15 @@ def stalled_disk(api, _volumes):
 
 def partition(api, _volumes):
     maps, member = api.config_maps("partition"), api.cluster.leader()
-    port = api.cluster.peers[member.name].rsplit(":", 1)[1]
-    rules = [("pref", "1", "ipproto", "udp", end, port, "blackhole") for end in ("sport", "dport")]
+    # A member dials from another port than it listens on.
+    sockets = run("ss", "-Hunap").stdout.splitlines()
+    own = [line.split()[3] for line in sockets if f"pid={member.child.pid}," in line]
+    ports = {address.rsplit(":", 1)[1] for address in own}
+    rules = [
+        ("pref", "1", "ipproto", "udp", end, port, "blackhole")
+        for port in ports
+        for end in ("sport", "dport")
+    ]
     for rule in rules:
         run("ip", "rule", "add", *rule)
     try:

@@ -100,7 +100,7 @@ fn writes_are_answered_while_a_large_removal_is_being_recorded() {
         }
         solo.step(watch(1, "/big/999", None, 9));
         if expires {
-            solo.now = solo.now + 2 * SECOND;
+            solo.now = solo.now + SECOND + SECOND / 20;
             solo.one_round(Input::Deadline);
         } else {
             solo.one_round(propose(1, None, delete("/big")));
@@ -135,7 +135,7 @@ fn expiry_skips_orphaned_leases_in_steps_with_the_same_result() {
             if !expires {
                 solo.one_round(propose(1, None, delete("/big")));
             }
-            solo.now = solo.now + 2 * SECOND;
+            solo.now = solo.now + SECOND + SECOND / 20;
             let queued = |solo: &Solo| {
                 solo.replica
                     .store()
