@@ -1,7 +1,7 @@
 //! B1, B4, D12: queues stay within the limits of [`Config`] and [`Settings`].
 
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::store::{Operation, Settings};
+use quorate_core::store::{Content, Put, Operation, Settings};
 use quorate_core::{Config, Index, Queues};
 
 use super::rule::{Apply, Rest, Rules, Step};
@@ -117,7 +117,7 @@ pub fn took_in(seat: usize, free: bool) -> Verdict {
 /// `seat` leads, was told that its disk is full, and has put this into its log since.
 ///
 /// # Errors
-/// D12: a write that adds data, other than a member announcement.
+/// D12: a write that adds data, other than a member announcement or a refresh.
 pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
     let Payload::Command(command) = &entry.payload else {
         return Ok(());
@@ -126,7 +126,12 @@ pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
         Some(call) => adds_data(&call.request),
         None => !matches!(
             command.operation,
-            Operation::Delete(_) | Operation::Publish(_)
+            Operation::Delete(_)
+                | Operation::Publish(_)
+                | Operation::Put(Put {
+                    content: Content::Kept,
+                    ..
+                })
         ),
     };
     ensure(!is_write, "D12", &[seat], || {

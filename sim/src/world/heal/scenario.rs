@@ -29,7 +29,7 @@ impl Scenario {
 
 impl World {
     /// Starts a scenario in some runs, and returns whether it did.
-    pub(super) fn begin_scenario(&mut self, heal: &mut Heal) -> bool {
+    pub(super) fn begin_scenario(&self, heal: &mut Heal) -> bool {
         let voters = self.voters();
         if heal.core != voters || !self.all_may_lead() || self.leader_of(&voters).is_none() {
             return false;
