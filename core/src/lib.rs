@@ -12,11 +12,12 @@
 //! | [`protocol`] | Commands, log entries, peer messages and errors |
 //! | [`session`] | Per-client machines: authorization, watch streams, locks and elections |
 //! | [`raft`] | Elections, replication, linearizable reads and durability tracking |
-//! | [`membership`] | Members, their identities, and the cluster format |
+//! | [`membership`] | Members, their identities, the cluster format, and the admission of peers |
 //! | [`store`] | The state machine: keys, leases, history, watches and cached responses |
 //! | [`wal`] | The write-ahead log and its recovery, over a small file system trait |
 //! | [`codec`] | Encoding of messages, writes and snapshots |
-//! | [`snapshot`] | The resumable snapshot transfer protocol |
+//! | [`snapshot`] | The resumable snapshot transfer protocol, its sender and its receiver |
+//! | [`space`] | The disk-space policy: eviction, compaction, the reserve and the quota alarm |
 //! | [`BirthRecord`] | The bootstrap record, which lists the initial members |
 //!
 //! [`Input`] and [`Output`] at the crate's root are the released predecessors of the types in
@@ -118,6 +119,7 @@ pub mod replica;
 pub mod rng;
 pub mod session;
 pub mod snapshot;
+pub mod space;
 pub mod store;
 pub mod time;
 pub mod wal;

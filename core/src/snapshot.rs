@@ -8,10 +8,22 @@
 //! The receiver answers the header with a cursor: the start, or the point where an earlier transfer
 //! of the same snapshot stopped. Closed history slices follow in chunks, oldest first, then table
 //! rows in key order. Each frame has a checksum, and the receiver verifies the set hash on loading.
+//!
+//! [`Sender`] and [`Receiver`] make the decisions at the two ends; their drivers move the bytes.
+
+mod framer;
+mod limits;
+mod receiver;
+mod sender;
 
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
+
+pub use framer::{CheckpointReader, Framer};
+pub use limits::TransferLimits;
+pub use receiver::{Offer, Receiver};
+pub use sender::{SendStep, Sender};
 
 use crate::ids::LogId;
 use crate::store::{SliceId, Value};

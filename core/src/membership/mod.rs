@@ -4,12 +4,14 @@
 //! one, which takes effect for Raft when it is appended (Raft §6) and is saved with the store when
 //! it is applied. Until the first such entry, it is derived from the bootstrap record.
 
+mod admission;
 mod bootstrap_record;
 mod change;
 mod configuration;
 mod error;
 mod message;
 mod peers;
+mod roster;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -18,12 +20,14 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use admission::{Admission, Handshake, Rejection};
 pub use bootstrap_record::{BirthRecord, Founder};
 pub use change::MembershipChange;
 pub use configuration::Configuration;
 pub use error::MembershipError;
 pub use message::{MembershipMessage, Reminder};
 pub use peers::{ClusterOptions, ClusterSecret, JoinTicket, MemberProgress, PeerDirectory};
+pub use roster::{PeerHandle, PeerId, Roster, RosterEntry};
 
 use crate::ids::{DiskId, NodeId};
 

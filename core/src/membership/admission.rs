@@ -1,0 +1,220 @@
+//! Decides which peer, if any, the sender of a hello is. The driver has verified the signature.
+//!
+//! A member is normally recognized by the disk ID and key in the membership. But a member that was
+//! down may never have heard of the current leader. So each hello carries a voucher, a MAC of the
+//! sender's identity under the cluster secret, which a member without a leader accepts instead.
+//! Copying a voucher is useless, because the hello must be signed with the key that it covers.
+
+use alloc::string::String;
+use core::ops::RangeInclusive;
+
+use super::{ClusterFormat, ClusterSecret, Founder, PeerHandle, PeerId, Roster};
+use crate::ids::NodeId;
+
+/// A hello whose sender has proved that it holds `sender.key`, and the state of its recipient.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Handshake {
+    /// The sender's name, URLs, disk ID and key.
+    pub sender: Founder,
+    /// Its `--initial-cluster-token`.
+    pub token: String,
+    /// The hash of its bootstrap record, once it is initialized.
+    pub cluster: Option<u128>,
+    /// Its member ID, once it is initialized. The first release does not send it.
+    pub node: Option<NodeId>,
+    /// The cluster formats that it offers.
+    pub formats: RangeInclusive<ClusterFormat>,
+    /// It has not claimed an ID yet.
+    pub is_joining: bool,
+    /// The hello came from the recipient's own process.
+    pub is_own_process: bool,
+    /// If the sender dialed: the name and ID of the member that it meant to reach.
+    pub addressee: Option<(String, Option<NodeId>)>,
+    /// If the recipient dialed: the name and ID of the member that it meant to reach.
+    pub dialed: Option<(String, Option<NodeId>)>,
+    /// The cluster formats that the recipient offers.
+    pub own_formats: RangeInclusive<ClusterFormat>,
+    /// Whether the recipient knows a leader.
+    pub has_leader: bool,
+}
+
+impl Handshake {
+    /// The hello of an uninitialized member, to a recipient without a leader.
+    #[must_use]
+    pub const fn new(sender: Founder, token: String) -> Self {
+        Self {
+            sender,
+            token,
+            cluster: None,
+            node: None,
+            formats: ClusterFormat::V1..=ClusterFormat::LATEST,
+            is_joining: false,
+            is_own_process: false,
+            addressee: None,
+            dialed: None,
+            own_formats: ClusterFormat::V1..=ClusterFormat::LATEST,
+            has_leader: false,
+        }
+    }
+}
+
+/// Why a hello is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rejection {
+    /// One side is still joining or recovering. This is temporary.
+    Starting,
+    /// The sender has another bootstrap record.
+    OtherCluster,
+    /// The sender has another cluster token.
+    OtherToken,
+    /// This member has dialed itself.
+    OwnProcess,
+    /// The sender is this former member.
+    Removed(NodeId),
+    /// The two sides have no cluster format in common.
+    NoCommonFormat,
+    /// The sender has this member's disk ID.
+    CopiedDirectory,
+    /// The sender meant to reach another member.
+    WrongAddressee,
+    /// This member meant to reach another member.
+    WrongResponder,
+    /// The sender has a valid voucher, but this member has a leader or too many peers. This is
+    /// temporary.
+    NotYetKnown,
+    /// The sender has this member's name.
+    DuplicateName,
+    /// The sender has the disk ID of this peer, but another name or key.
+    WrongIdentity(PeerHandle),
+    /// The sender is not a member.
+    Unknown,
+}
+
+/// The decision on a hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Admission {
+    /// The peer that the connection belongs to. It may carry Raft messages only if the sender has
+    /// that entry's disk ID and key, and otherwise only those of the bootstrap.
+    pub peer: Result<PeerHandle, Rejection>,
+    /// Whether the bootstrap must hear of the sender. It does even for some that are refused, so
+    /// that it can report the cause.
+    pub concerns_bootstrap: bool,
+}
+
+impl Roster {
+    /// Decides on a hello, and adds an entry for an unlisted peer that it admits. `is_vouched`
+    /// tells whether the hello has a valid voucher for an identity under a secret.
+    pub fn admit(
+        &mut self,
+        hello: &Handshake,
+        is_vouched: impl Fn(ClusterSecret, &PeerId) -> bool,
+    ) -> Admission {
+        let compatible = self.check_compatible(hello);
+        let is_bootstrap = self.cluster.is_none() || hello.cluster.is_none();
+        Admission {
+            concerns_bootstrap: compatible.is_ok() && is_bootstrap,
+            peer: compatible.and_then(|()| self.identify(hello, is_bootstrap, is_vouched)),
+        }
+    }
+
+    /// Whether both sides are initialized, and in different clusters.
+    #[must_use]
+    pub fn is_other_cluster(&self, theirs: Option<u128>) -> bool {
+        differ(theirs, self.cluster.as_ref().map(|cluster| cluster.hash))
+    }
+
+    fn check_compatible(&self, hello: &Handshake) -> Result<(), Rejection> {
+        let cluster = self.cluster.as_ref();
+        if hello.is_joining || self.awaits_cluster && cluster.is_none() {
+            return Err(Rejection::Starting);
+        }
+        if self.is_other_cluster(hello.cluster) {
+            return Err(Rejection::OtherCluster);
+        }
+        if hello.token != self.token {
+            return Err(Rejection::OtherToken);
+        }
+        if hello.is_own_process {
+            return Err(Rejection::OwnProcess);
+        }
+        let initial = || cluster?.birth.node_of(hello.sender.disk);
+        let node = hello.node.or_else(initial);
+        if let Some(node) = node.filter(|node| self.removed.contains(node)) {
+            return Err(Rejection::Removed(node));
+        }
+        let (theirs, ours) = (&hello.formats, &hello.own_formats);
+        if theirs.start() > ours.end() || ours.start() > theirs.end() {
+            return Err(Rejection::NoCommonFormat);
+        }
+        Ok(())
+    }
+
+    fn identify(
+        &mut self,
+        hello: &Handshake,
+        is_bootstrap: bool,
+        is_vouched: impl Fn(ClusterSecret, &PeerId) -> bool,
+    ) -> Result<PeerHandle, Rejection> {
+        let sender = &hello.sender;
+        let own_node = self.cluster.as_ref().map(|cluster| cluster.node);
+        if sender.disk == self.me.disk {
+            return Err(Rejection::CopiedDirectory);
+        }
+        if let Some((name, node)) = &hello.addressee
+            && (*name != self.me.name || differ(*node, own_node))
+        {
+            return Err(Rejection::WrongAddressee);
+        }
+        let mut entries = self.entries.iter();
+        let known = entries.find(|entry| entry.id.is_some_and(|id| id.disk == sender.disk));
+        if known.is_none()
+            && let Some(node) = hello.node.filter(|&node| Some(node) != own_node)
+        {
+            let id = PeerId::new(node, sender);
+            // A member that missed the creation of the secret relies on its peers' copies.
+            let shared = self.entries.iter().filter_map(|entry| entry.secret);
+            if shared.chain(self.secret).any(|it| is_vouched(it, &id)) {
+                return self.admit_unlisted(hello, id);
+            }
+        }
+        if sender.name == self.me.name {
+            return Err(Rejection::DuplicateName);
+        }
+        if let Some((name, node)) = &hello.dialed
+            && (*name != sender.name || differ(*node, hello.node))
+        {
+            return Err(Rejection::WrongResponder);
+        }
+        if let Some(entry) = known {
+            if entry.name != sender.name || entry.id.is_some_and(|id| id.key != sender.key) {
+                return Err(Rejection::WrongIdentity(entry.handle));
+            }
+            return Ok(entry.handle);
+        }
+        // A name alone is enough to take part in bootstrap, and for nothing else.
+        let mut entries = self.entries.iter();
+        let named = entries.find(|it| is_bootstrap && it.is_listed && it.name == sender.name);
+        named.map(|entry| entry.handle).ok_or(Rejection::Unknown)
+    }
+
+    fn admit_unlisted(&mut self, hello: &Handshake, id: PeerId) -> Result<PeerHandle, Rejection> {
+        // Former members know the secret too, so it counts only if no leader can update this one.
+        if hello.has_leader || self.entries.len() >= self.peers_max {
+            return Err(Rejection::NotYetKnown);
+        }
+        // This member's log may hold a claim of that ID which was never committed.
+        self.entries.retain(|entry| entry.node() != Some(id.node));
+        let entry = self.add(&hello.sender.name, &[]);
+        entry.id = Some(id);
+        entry.is_listed = false;
+        Ok(entry.handle)
+    }
+}
+
+/// Whether both values are known and different.
+fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
+    one.zip(other).is_some_and(|(one, other)| one != other)
+}

@@ -1,0 +1,101 @@
+//! The sending end of a transfer: pacing, resuming and giving up.
+
+use core::mem;
+
+use super::{Cursor, Framer, SnapshotRefusal, SnapshotReply, TransferLimits};
+use crate::time::{Duration, Instant};
+
+/// What the driver of a [`Sender`] does next.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum SendStep {
+    /// Send these frames, then wait for the next reply. A refusal may arrive earlier.
+    Stream(Framer),
+    /// Close the stream, wait, and send the header on a new one.
+    Reconnect {
+        /// The time to wait.
+        pause: Duration,
+    },
+    /// Release the checkpoint, wait, and report the result to the replica.
+    Finish {
+        /// Whether the receiver has verified the snapshot or has a newer one.
+        delivered: bool,
+        /// The time to wait, because the replica repeats a failed transfer at once.
+        pause: Duration,
+    },
+}
+
+/// Sends one snapshot, over as many streams as it takes. The driver begins by opening a stream and
+/// sending the header.
+#[derive(Clone, Debug)]
+pub struct Sender {
+    limits: TransferLimits,
+    /// The position that the receiver last asked for.
+    reached: Option<Cursor>,
+    /// Whether the receiver has answered the header on the current stream.
+    is_streaming: bool,
+    /// Whether that answer differed from the previous one.
+    has_advanced: bool,
+    stalled_streams: u32,
+    next_frame_at: Instant,
+}
+
+impl Sender {
+    /// A sender that has sent nothing.
+    #[must_use]
+    pub const fn new(limits: TransferLimits) -> Self {
+        Self {
+            limits,
+            reached: None,
+            is_streaming: false,
+            has_advanced: false,
+            stalled_streams: 0,
+            next_frame_at: Instant(0),
+        }
+    }
+
+    /// Handles a reply on the current stream.
+    pub fn on_reply(&mut self, reply: SnapshotReply) -> SendStep {
+        let (delivered, pause) = match reply {
+            SnapshotReply::From { .. } if self.is_streaming => return self.on_interrupted(),
+            SnapshotReply::From { cursor, have } => {
+                self.is_streaming = true;
+                self.has_advanced = self.reached.as_ref() != Some(&cursor);
+                self.reached = Some(cursor.clone());
+                return SendStep::Stream(Framer::new(cursor, have, self.limits.frame_bytes));
+            }
+            SnapshotReply::Received => (true, Duration::ZERO),
+            SnapshotReply::Refused(SnapshotRefusal::Disk) => (false, self.limits.full_disk_pause),
+            SnapshotReply::Refused(SnapshotRefusal::Busy | SnapshotRefusal::Damaged) => {
+                (false, self.limits.retry_pause)
+            }
+        };
+        SendStep::Finish { delivered, pause }
+    }
+
+    /// The current stream could not be opened, has broken or has timed out.
+    pub fn on_interrupted(&mut self) -> SendStep {
+        self.is_streaming = false;
+        self.stalled_streams = match mem::take(&mut self.has_advanced) {
+            true => 0,
+            false => self.stalled_streams + 1,
+        };
+        let pause = self.limits.retry_pause;
+        if self.stalled_streams < self.limits.stalled_streams_max {
+            return SendStep::Reconnect { pause };
+        }
+        SendStep::Finish {
+            delivered: false,
+            pause,
+        }
+    }
+
+    /// Returns when a frame of `bytes` that is ready at `now` may be sent. Idle time earns no
+    /// credit, so a slow disk is not followed by a burst.
+    pub fn schedule_frame(&mut self, now: Instant, bytes: usize) -> Instant {
+        let at = self.next_frame_at.max(now);
+        let nanos = (bytes as u64).saturating_mul(1_000_000_000);
+        self.next_frame_at = at + Duration::from_nanos(nanos / self.limits.bytes_per_second.max(1));
+        at
+    }
+}

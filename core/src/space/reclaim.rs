@@ -1,0 +1,186 @@
+//! Keeps space free for the WAL and the tables: evicts history, and schedules table compaction.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::mem;
+
+use super::SpaceLimits;
+use crate::ids::Revision;
+use crate::store::{Changes, Row, SliceId, SliceInfo, slices_to_evict};
+
+/// A measurement of the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// The size of the volume.
+    pub total_bytes: u64,
+    /// Its free space.
+    pub available_bytes: u64,
+    /// The size of the tables.
+    pub table_bytes: u64,
+    /// See [`FullDisk::is_full`](super::FullDisk::is_full).
+    pub is_full: bool,
+}
+
+/// History to delete. The driver first reports `HistoryEvicted`, or the replica would take a
+/// missing file for lost history. It then calls [`Reclaimer::on_evicted`] for each deleted slice.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Eviction {
+    /// The last v2 index in the slices.
+    pub through: Revision,
+    /// The slices, oldest first.
+    pub slices: Vec<Arc<SliceInfo>>,
+}
+
+impl Eviction {
+    fn of(slices: Vec<Arc<SliceInfo>>) -> Option<Self> {
+        let through = slices.last()?.last_index;
+        Some(Self { through, slices })
+    }
+
+    /// The slices at the start of `slices` that an earlier process or a received snapshot has
+    /// marked as evicted.
+    pub fn marked(slices: &[Arc<SliceInfo>], is_marked: impl Fn(SliceId) -> bool) -> Option<Self> {
+        let marked = slices.iter().take_while(|slice| is_marked(slice.id));
+        Self::of(marked.cloned().collect())
+    }
+}
+
+/// Decides what to give up when space is short. The driver consults it before every checkpoint,
+/// and periodically in case another program fills the disk.
+#[derive(Clone, Debug)]
+pub struct Reclaimer {
+    limits: SpaceLimits,
+    /// The slices through this v2 index are evicted.
+    evicted: Revision,
+    is_under_pressure: bool,
+    /// A background compaction fits besides the headroom.
+    can_compact: bool,
+    /// Space has been short since a rewrite was last considered.
+    was_short: bool,
+    /// The tables were rewritten since the last checkpoint, so they hold no dead rows.
+    is_rewritten: bool,
+}
+
+impl Reclaimer {
+    /// A reclaimer that has evicted nothing.
+    #[must_use]
+    pub const fn new(limits: SpaceLimits) -> Self {
+        Self {
+            limits,
+            evicted: Revision::ZERO,
+            is_under_pressure: false,
+            can_compact: true,
+            was_short: false,
+            is_rewritten: false,
+        }
+    }
+
+    /// Whether a slice is evicted, so that a checkpoint does not write it.
+    #[must_use]
+    pub fn is_evicted(&self, slice: &SliceInfo) -> bool {
+        slice.last_index <= self.evicted
+    }
+
+    /// The driver has deleted a slice.
+    pub fn on_evicted(&mut self, slice: &SliceInfo) {
+        self.evicted = self.evicted.max(slice.last_index);
+    }
+
+    /// Selects the least history to evict so that the headroom, `checkpoint` and a compaction fit.
+    /// `stored` are the slices of the previous checkpoint. The new checkpoint's own slices go last.
+    pub fn make_room(
+        &mut self,
+        usage: Usage,
+        stored: &[Arc<SliceInfo>],
+        checkpoint: Option<&Changes>,
+    ) -> Option<Eviction> {
+        let closed = checkpoint.iter().flat_map(|changes| &changes.closed);
+        let new = closed
+            .map(|slice| &slice.info)
+            .filter(|slice| !self.is_evicted(slice));
+        let new_bytes: u64 = new.clone().map(|slice| slice.bytes).sum();
+        let stored = stored.iter().filter(|slice| !self.is_evicted(slice));
+        let candidates = stored.chain(new);
+
+        let limits = &self.limits;
+        // A full disk has released its reserve, and accepts writes once that fits again.
+        let reserve = if usage.is_full {
+            limits.reserve_bytes
+        } else {
+            0
+        };
+        let headroom = limits.headroom_bytes.min(usage.total_bytes / 4);
+        let pending = new_bytes + checkpoint.map_or(0, |changes| self.row_bytes(changes));
+        let needed = reserve.saturating_add(headroom + pending);
+        let wanted = needed.saturating_add(usage.table_bytes.min(limits.compaction_bytes_max));
+        let sizes = candidates.clone().map(|slice| slice.bytes);
+        let count = slices_to_evict(sizes.clone(), usage.available_bytes, wanted);
+        let free = sizes
+            .take(count)
+            .fold(usage.available_bytes, u64::saturating_add);
+        let eviction = Eviction::of(candidates.take(count).cloned().collect());
+
+        self.was_short |= usage.available_bytes < wanted;
+        self.can_compact = free >= wanted;
+        self.is_under_pressure = usage.is_full || free < needed;
+        eviction
+    }
+
+    /// About how much a checkpoint adds to the tables, without encoding it.
+    fn row_bytes(&self, changes: &Changes) -> u64 {
+        let events = changes.history.iter().map(|event| event.payload_bytes());
+        let mut bytes: usize = events.sum();
+        for row in changes.rows.values().flatten() {
+            if let Row::Key(key) = row {
+                bytes += key.value.len();
+            } else if let Row::Answer(answer) = row
+                && let Ok(Some(event)) = &answer.outcome
+            {
+                bytes += event.payload_bytes();
+            }
+        }
+        bytes as u64 + changes.len() as u64 * self.limits.row_overhead_bytes
+    }
+
+    /// Whether space is short even without history. The driver reports changes as `DiskPressure`.
+    #[must_use]
+    pub const fn is_under_pressure(&self) -> bool {
+        self.is_under_pressure
+    }
+
+    /// Whether background compaction should be paused, given whether it is now. It pauses under
+    /// pressure, and resumes only once a compaction fits.
+    #[must_use]
+    pub const fn pauses_compaction(&self, is_paused: bool) -> bool {
+        self.is_under_pressure || is_paused && !self.can_compact
+    }
+
+    /// A checkpoint has succeeded, and may have left dead rows.
+    pub const fn on_checkpoint(&mut self) {
+        self.is_rewritten = false;
+    }
+
+    /// Whether to rewrite the tables now: space is short, a copy of the `live_bytes` of current
+    /// rows fits, and the dead rows exceed them, or a quarter of them under pressure. `measure`
+    /// is called only if space is short.
+    pub fn should_rewrite(
+        &mut self,
+        live_bytes: u64,
+        measure: impl FnOnce() -> Option<Usage>,
+    ) -> bool {
+        if self.is_rewritten || !(mem::take(&mut self.was_short) || self.is_under_pressure) {
+            return false;
+        }
+        let tolerated = match self.is_under_pressure {
+            true => live_bytes / 4,
+            false => live_bytes,
+        };
+        self.is_rewritten = measure().is_some_and(|usage| {
+            usage.available_bytes > live_bytes
+                && usage.table_bytes > live_bytes + tolerated + self.limits.dead_bytes_min
+        });
+        self.is_rewritten
+    }
+}
