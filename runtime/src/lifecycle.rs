@@ -21,6 +21,7 @@ use crate::driver::{Driver, policy};
 use crate::error::{Fatal, StartError};
 use crate::identity::cluster_secret;
 use crate::mailbox::inbox::Inbox;
+use crate::mailbox::space::SpaceState;
 use crate::mailbox::v3::V3Shared;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
@@ -38,7 +39,7 @@ use crate::util::clock::Clock;
 use crate::workers::Workers;
 use crate::workers::checkpoint::Checkpointer;
 use crate::workers::history::HistoryReader;
-use crate::workers::reclaim::Reclaimer;
+use crate::workers::reclaim::SpaceKeeper;
 use crate::workers::wal::WalWriter;
 
 /// How long to wait for the workers after the driver stops. A failing disk can block them forever.
@@ -197,6 +198,7 @@ fn live(
         membership: ArcSwap::from_pointee(start.membership.clone()),
         member_changes,
         is_removed: false.into(),
+        space: SpaceState::new(extended.quota_bytes),
         v3: V3Shared::new(data_dir.history()),
         leader: watch::Sender::new(None),
         impairment: watch::Sender::new(None),
@@ -279,7 +281,7 @@ fn run(
         Arc::clone(&workers.checkpoints),
         Arc::clone(&workers.log),
         Arc::clone(shared),
-        Reclaimer::new(
+        SpaceKeeper::new(
             data_dir.history(),
             data_dir.space(),
             Arc::clone(shared),

@@ -1,6 +1,7 @@
 //! Collects [`Diagnostics`] from the replica, the transport and the metrics.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_core::{Founder, Instant, NodeId};
 
@@ -62,7 +63,7 @@ impl Driver {
                 .map(peer_status)
                 .collect(),
             disk: DiskStatus {
-                is_full: metrics.log.full.get() != 0,
+                is_full: self.shared.space.is_full.load(Ordering::Relaxed),
                 wal_bytes: metrics.log.disk_bytes.get().unsigned_abs(),
                 table_bytes: metrics.checkpoint.table_bytes.get().unsigned_abs(),
                 history_bytes: replica.store().history_bytes(),

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::membership::{Identity, Membership, MembershipChange, MembershipError};
-use quorate_core::replica::{self, Input};
-use quorate_core::store::{Member, Refusal};
+use quorate_core::membership::Membership;
+use quorate_core::replica::{self, Input, JoinRefusal};
+use quorate_core::store::Member;
 use quorate_core::{Founder, Instant, NodeId, RequestError, RequestId};
 use tokio::sync::{oneshot, watch};
 use tracing::{info, warn};
@@ -88,47 +88,20 @@ impl Driver {
         joiner: Founder,
         reply: oneshot::Sender<JoinReply>,
     ) {
-        match self.member_to_claim(&joiner) {
-            Ok(id) => {
+        match self.replica.claim_for(&joiner) {
+            Ok((id, change)) => {
                 // Registered as pending only for its ID and timeout: `finish_join` responds.
                 let request = self
                     .pending
                     .add(now, Reply::Plain(oneshot::channel().0), false);
                 self.membership.joins.insert(request, (id, reply));
-                let identity = Identity::new(joiner.name, joiner.disk, joiner.key);
-                let change = MembershipChange::Claim { id, identity };
                 self.replica
                     .handle_input(now, Input::ChangeMembership { request, change });
             }
             Err(refusal) => {
-                let _ = reply.send(refusal);
+                let _ = reply.send(join_reply(refusal, &joiner.peer_urls));
             }
         }
-    }
-
-    fn member_to_claim(&self, joiner: &Founder) -> Result<NodeId, JoinReply> {
-        // Without a leader, the local membership may be arbitrarily old.
-        if self.replica.raft().leader().is_none() {
-            return Err(JoinReply::Unavailable(
-                "the member has no leader".to_owned(),
-            ));
-        }
-        let membership = self.replica.membership();
-        let Some(id) = membership.find_by_urls(&joiner.peer_urls) else {
-            return Err(JoinReply::Refused(format!(
-                "no member has the peer URLs {}: run `member add` first, with the same URLs as \
-                 --initial-advertise-peer-urls",
-                joiner.peer_urls.join(",")
-            )));
-        };
-        let owner = membership
-            .members()
-            .get(&id)
-            .and_then(|it| it.identity.as_ref());
-        if owner.is_some_and(|owner| (owner.disk, owner.key) != (joiner.disk, joiner.key)) {
-            return Err(JoinReply::AlreadyClaimed);
-        }
-        Ok(id)
     }
 
     /// Responds to the joiner, if `request` is a claim.
@@ -140,13 +113,8 @@ impl Driver {
         let Some((id, reply)) = self.membership.joins.remove(&request) else {
             return;
         };
-        let _ = reply.send(match result {
-            Ok(_) => match self.replica.join_ticket(id) {
-                Some(ticket) => JoinReply::Accepted(ticket),
-                None => JoinReply::Unavailable("the membership changed".to_owned()),
-            },
-            Err(error) => failed_claim(error),
-        });
+        let ticket = self.replica.claim_result(id, result.as_ref().err());
+        let _ = reply.send(ticket.map_or_else(|it| join_reply(it, &[]), JoinReply::Accepted));
     }
 
     pub(super) fn name_of(&self, node: NodeId) -> String {
@@ -157,14 +125,19 @@ impl Driver {
     }
 }
 
-fn failed_claim(failure: &RequestError) -> JoinReply {
-    if let RequestError::Store { error, .. } = failure
-        && let Refusal::Membership(refusal) = &error.reason
-        && !matches!(refusal, MembershipError::QuorumAtRisk { .. })
-    {
-        JoinReply::Refused(refusal.to_string())
-    } else {
-        JoinReply::Unavailable(failure.to_string())
+/// `urls` are the joiner's peer URLs, which only the refusal of unknown ones quotes.
+fn join_reply(refusal: JoinRefusal, urls: &[String]) -> JoinReply {
+    match refusal {
+        JoinRefusal::NoLeader => JoinReply::Unavailable("the member has no leader".to_owned()),
+        JoinRefusal::Failed(error) => JoinReply::Unavailable(error.to_string()),
+        JoinRefusal::UnknownUrls => JoinReply::Refused(format!(
+            "no member has the peer URLs {}: run `member add` first, with the same URLs as \
+             --initial-advertise-peer-urls",
+            urls.join(",")
+        )),
+        JoinRefusal::AlreadyClaimed => JoinReply::AlreadyClaimed,
+        JoinRefusal::Invalid(error) => JoinReply::Refused(error.to_string()),
+        JoinRefusal::Superseded | _ => JoinReply::Unavailable("the membership changed".to_owned()),
     }
 }
 

@@ -11,6 +11,7 @@ mod watches;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_core::protocol::PeerMessage;
 use quorate_core::replica::{Input, Output};
@@ -447,7 +448,7 @@ impl Driver {
     fn view(&self, now: Instant) -> View {
         let (_, since) = self.leader;
         let metrics = &self.shared.metrics;
-        let is_full = metrics.log.full.get() != 0;
+        let is_full = self.shared.space.is_full.load(Ordering::Relaxed);
         let view = View::of(&self.replica, now, since, is_full, &self.traffic);
         let status = &view.status;
         metrics.raft.show(status, self.shared.inbox.len());

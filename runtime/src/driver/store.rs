@@ -1,6 +1,7 @@
 //! The store's resource policy in production, and the reporting of its size.
 
 use std::num::NonZeroUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use quorate_core::replica::Reply;
@@ -51,20 +52,21 @@ impl Driver {
         metrics.v3_revision.set(store.v3_revision());
         metrics.v3_floor.set(store.v3_floor());
         metrics.v3_leases.set(gauge(store.v3_lease_count()));
-        let was_live = metrics.live_bytes.set(gauge(store.live_bytes()));
-        if metrics.live_bytes.get() < metrics.refused_at_bytes.get() {
-            metrics.refused_at_bytes.set(0);
-        }
+        metrics.live_bytes.set(gauge(store.live_bytes()));
+        let space = &self.shared.space;
+        let was_live = space.live_bytes.swap(store.live_bytes(), Relaxed);
+        space.alarm().on_size(store.live_bytes(), space.quota_bytes);
         // The count restarts when a received snapshot displaces the whole store.
         let displaced = store.displaced_bytes().checked_sub(self.displaced_bytes);
-        metrics
-            .displaced_bytes
-            .inc_by(displaced.unwrap_or(was_live.unsigned_abs()));
+        let displaced = displaced.unwrap_or(was_live);
+        space.displaced_bytes.fetch_add(displaced, Relaxed);
+        metrics.displaced_bytes.inc_by(displaced);
         self.displaced_bytes = store.displaced_bytes();
     }
 
     pub(super) fn report_row_bytes(&self) {
         let bytes = self.replica.store().row_bytes();
+        self.shared.space.row_bytes.store(bytes, Relaxed);
         self.shared.metrics.space.row_bytes.set(gauge(bytes));
     }
 
@@ -72,11 +74,11 @@ impl Driver {
         if let Err(RequestError::Store { error, .. }) = result
             && let Refusal::QuotaExceeded { needed, quota } = error.reason
         {
-            let metrics = &self.shared.metrics.space;
-            metrics.quota_refusals.inc();
-            metrics
-                .refused_at_bytes
-                .set(gauge(self.replica.store().live_bytes()));
+            self.shared.metrics.space.quota_refusals.inc();
+            let mut alarm = self.shared.space.alarm();
+            alarm.on_size(self.replica.store().live_bytes(), Some(quota));
+            alarm.on_refusal();
+            drop(alarm);
             if let Some(suppressed) = self.quota_log.admit(Instant::now()) {
                 warn!(
                     needed,

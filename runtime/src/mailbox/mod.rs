@@ -3,6 +3,7 @@
 //! Workers and client handles depend on this module, so they need not import the driver.
 
 pub(crate) mod inbox;
+pub(crate) mod space;
 pub(crate) mod v3;
 pub(crate) mod watcher;
 
@@ -42,6 +43,7 @@ pub(crate) struct Shared {
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) member_changes: watch::Receiver<()>,
     pub(crate) is_removed: AtomicBool,
+    pub(crate) space: space::SpaceState,
     pub(crate) v3: v3::V3Shared,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     pub(crate) impairment: watch::Sender<Option<Impairment>>,

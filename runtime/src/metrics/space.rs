@@ -14,8 +14,6 @@ pub(crate) struct SpaceMetrics {
     pub(crate) v3_floor: Gauge,
     pub(crate) v3_leases: Gauge,
     pub(crate) pressure: Gauge,
-    /// The live bytes when the quota last refused a write; 0 once they have shrunk. Not exported.
-    pub(crate) refused_at_bytes: Gauge,
     pub(crate) quota_refusals: Counter,
     pub(crate) evicted_bytes: Counter,
     pub(crate) displaced_bytes: Counter,

@@ -127,15 +127,12 @@ impl Node {
     /// Whether the live data is above the quota, or has not shrunk since the quota refused a write.
     #[must_use]
     pub fn is_quota_exceeded(&self) -> bool {
-        self.shared.metrics.space.refused_at_bytes.get() > 0
-            || self
-                .quota_bytes()
-                .is_some_and(|quota| self.live_bytes() > quota)
+        self.shared.space.alarm().is_raised()
     }
 
     /// Makes [`Node::is_quota_exceeded`] disregard the refusals so far.
     pub fn clear_quota_refusal(&self) {
-        self.shared.metrics.space.refused_at_bytes.set(0);
+        self.shared.space.alarm().disarm();
     }
 
     /// Reports on this member's peers, formats and disk. Needs no leader.

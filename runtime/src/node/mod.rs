@@ -6,6 +6,7 @@ pub(crate) mod v3;
 pub(crate) mod watch_stream;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_core::replica::Input;
 use quorate_core::store::{
@@ -113,21 +114,20 @@ impl Node {
     /// The size of the live data, as the quota counts it.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
-        self.shared.metrics.space.live_bytes.get().unsigned_abs()
+        self.shared.space.live_bytes.load(Ordering::Relaxed)
     }
 
     /// The quota for live data, if there is one.
     #[must_use]
     pub fn quota_bytes(&self) -> Option<u64> {
-        let quota = self.shared.metrics.space.quota_bytes.get();
-        (quota > 0).then_some(quota.unsigned_abs())
+        self.shared.space.quota_bytes
     }
 
     /// A counter whose growth since a snapshot was taken bounds the memory that only snapshots
     /// keep alive.
     #[must_use]
     pub fn displaced_bytes(&self) -> u64 {
-        self.shared.metrics.space.displaced_bytes.get()
+        self.shared.space.displaced_bytes.load(Ordering::Relaxed)
     }
 
     /// Watches for events from the v2 index `since` on, or from now on. Returns as soon as the

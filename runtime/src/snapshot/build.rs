@@ -3,11 +3,10 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 
 use quorate_core::snapshot::{Part, SnapshotHeader, SnapshotRefusal};
-use quorate_core::store::{SliceId, SliceInfo, SliceSum, Store, Value};
+use quorate_core::store::{SliceId, SliceSum, Store, Value};
 use quorate_core::wal::slice;
 use tokio::sync::mpsc;
 
@@ -134,12 +133,16 @@ impl BuildPaths {
 
     fn verify(&self, header: &SnapshotHeader, tables: Tables) -> Result<Built, BuildError> {
         let store = load(&tables).map_err(damaged)?;
-        if (store.applied(), store.hash()) != (header.last, header.hash) {
-            return Err(damaged("state hash does not match the snapshot header"));
-        }
+        header
+            .verify(&store, |id| self.sum_of(id))
+            .map_err(damaged)?;
         let mut slices = Vec::new();
-        for info in store.slices() {
-            if let Some(name) = self.verify_slice(header, info)? {
+        for file in &header.slices {
+            let name = slice::file_name(file.id);
+            if file.bytes.is_none() {
+                history::evict(&self.incoming, file.id).map_err(disk)?;
+                slices.push(history::lost(&name));
+            } else if self.incoming.join(&name).exists() {
                 slices.push(name);
             }
         }
@@ -151,35 +154,16 @@ impl BuildPaths {
         })
     }
 
-    /// Whether the slice is here, and is what the tables say. Its name, if it came with the
-    /// snapshot.
-    fn verify_slice(
-        &self,
-        header: &SnapshotHeader,
-        info: &Arc<SliceInfo>,
-    ) -> Result<Option<String>, BuildError> {
-        let name = slice::file_name(info.id);
-        let said = header.slices.iter().find(|slice| slice.id == info.id);
-        let said = said.ok_or_else(|| damaged(format!("snapshot header omits {name}")))?;
-        if said.bytes.is_none() {
-            history::evict(&self.incoming, info.id).map_err(disk)?;
-            return Ok(Some(history::lost(&name)));
-        }
-        let is_new = self.incoming.join(&name).exists();
-        // Where it came although there is one of that name, the new one takes its place.
-        let directory: &Path = if is_new {
+    /// Reads a slice. One that was received takes the place of this member's own.
+    fn sum_of(&self, id: SliceId) -> Option<SliceSum> {
+        let is_new = self.incoming.join(slice::file_name(id)).exists();
+        let directory = if is_new {
             &self.incoming
         } else {
             &self.history
         };
-        let files = Directory::new(directory.to_owned(), self.space.clone());
-        let records = slice::read(&files, info.id);
-        let records = records.map_err(|error| damaged(error.to_string()))?;
-        let sum = SliceSum::of(records.iter());
-        if sum.is_none_or(|sum| !info.adds_up_to(&sum)) {
-            return Err(damaged(format!("{name} does not match the checkpoint")));
-        }
-        Ok(is_new.then_some(name))
+        let files = Directory::new(directory.clone(), self.space.clone());
+        SliceSum::of(slice::read(&files, id).ok()?.iter())
     }
 }
 

@@ -1,18 +1,16 @@
-//! Receives one snapshot at a time, resuming it if its stream breaks.
+//! Connects core's snapshot receiver to streams, the builder thread and the data directory.
 
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use quorate_core::LogId;
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{
-    Assembly, Part, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
+    Part, Receiver, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
-use quorate_core::store::{SliceId, slices_to_evict};
 use quorate_core::wal::slice;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
@@ -30,20 +28,17 @@ use crate::storage::files::sync_directory;
 use crate::storage::snapshot_source::Summary;
 use crate::storage::tables::Tables;
 use crate::util::background;
+use crate::util::clock::Clock;
 
 /// Parts that wait for the disk.
 const PARTS_AHEAD: usize = 4;
-
-/// How long a stream may bring nothing.
-const READ_MAX: Duration = Duration::from_secs(30);
-
-/// How long a snapshot whose stream broke off is kept.
-const DETACHED_MAX: Duration = Duration::from_secs(60);
 
 /// What arrives at this member.
 pub(crate) struct Incoming {
     layout: Layout,
     inbox: Arc<Inbox<Mail>>,
+    limits: TransferLimits,
+    clock: Clock,
     /// Held by the thread that builds one, to the last file it removes: the next one goes to the
     /// same places.
     building: Arc<Mutex<()>>,
@@ -54,37 +49,21 @@ pub(crate) struct Incoming {
 struct State {
     /// The generation of tables in use.
     generation: u64,
-    stage: Stage,
-    /// Whether slices that are here already need not be sent: not after a snapshot with them came
-    /// to nothing.
-    is_trusting: bool,
-    /// The last one that became the state of this member.
-    installed: Option<LogId>,
-    /// Counts streams and snapshots: who comes late finds another number.
-    number: u64,
-}
-
-enum Stage {
-    Idle,
-    /// A stream brings it, under this number.
-    Attached(u64),
-    /// Its stream broke off.
-    Detached(Job),
-    /// It is whole, and waits for the replica.
-    Whole(Whole),
-    /// Its files are put in their place, or removed.
-    Closing,
+    receiver: Receiver,
+    /// The builder of an interrupted snapshot. Dropping it makes its thread remove what it wrote.
+    interrupted: Option<Job>,
+    /// The verified snapshot, unless its files are being moved or removed.
+    verified: Option<Verified>,
 }
 
 /// A snapshot that is being built.
 struct Job {
-    assembly: Assembly,
+    last: LogId,
     parts: mpsc::Sender<Part>,
     built: oneshot::Receiver<Result<Built, BuildError>>,
 }
 
-struct Whole {
-    last: LogId,
+struct Verified {
     summary: Summary,
     tables: Tables,
     slices: Vec<String>,
@@ -100,27 +79,36 @@ pub(crate) struct Installed {
     pub(crate) superseded: PathBuf,
 }
 
-/// Why a stream ended.
-enum Ended {
-    /// Everything is here: the sender is told.
-    Whole,
-    Broken(String),
+/// Why a stream ended before its last frame.
+enum StreamError {
+    Interrupted(String),
     Refused(SnapshotRefusal, String),
 }
+
+impl StreamError {
+    fn invalid(what: impl ToString) -> Self {
+        Self::Refused(SnapshotRefusal::Damaged, what.to_string())
+    }
+}
+
+/// A reply to the sender, and its cause if it is a refusal.
+type Response = (SnapshotReply, String);
 
 impl Incoming {
     /// Nothing yet. `generation` is that of the tables in use.
     pub(crate) fn new(layout: Layout, generation: u64, inbox: Arc<Inbox<Mail>>) -> Self {
+        let limits = TransferLimits::default();
         Self {
             layout,
             inbox,
+            limits,
+            clock: Clock::start(),
             building: Arc::default(),
             state: Mutex::new(State {
                 generation,
-                stage: Stage::Idle,
-                is_trusting: true,
-                installed: None,
-                number: 0,
+                receiver: Receiver::new(&limits),
+                interrupted: None,
+                verified: None,
             }),
         }
     }
@@ -132,174 +120,191 @@ impl Incoming {
         mut read: impl AsyncRead + Unpin,
         mut write: impl AsyncWrite + Unpin,
     ) {
-        let ended = match self.attach(&mut read).await {
-            Ok((number, mut job)) => {
-                let ended = receive(&mut job, &mut read, &mut write).await;
-                self.detach(number, job, ended).await
-            }
-            Err(ended) => ended,
-        };
-        let reply = match ended {
-            Ended::Whole => SnapshotReply::Received,
-            Ended::Refused(reason @ SnapshotRefusal::Busy, what) => {
-                debug!(peer, what, "snapshot deferred");
-                SnapshotReply::Refused(reason)
-            }
-            Ended::Refused(reason, what) => {
-                warn!(peer, ?reason, what, "refused a snapshot");
-                SnapshotReply::Refused(reason)
-            }
-            Ended::Broken(what) => {
+        let (reply, what) = match self.respond(&mut read, &mut write).await {
+            Ok(response) => response,
+            Err(StreamError::Refused(reason, what)) => (SnapshotReply::Refused(reason), what),
+            Err(StreamError::Interrupted(what)) => {
                 info!(peer, what, "incoming snapshot interrupted");
                 return;
             }
         };
+        match reply {
+            SnapshotReply::Refused(SnapshotRefusal::Busy) => debug!(peer, "snapshot deferred"),
+            SnapshotReply::Refused(reason) => warn!(peer, ?reason, what, "refused a snapshot"),
+            SnapshotReply::From { .. } | SnapshotReply::Received => {}
+        }
         let _ = write_reply(&mut write, &reply).await;
     }
 
-    /// Reads the header, and finds or begins the snapshot it speaks of.
-    async fn attach(
+    /// Returns the last reply of a stream.
+    async fn respond(
         self: &Arc<Self>,
         read: &mut (impl AsyncRead + Unpin),
-    ) -> Result<(u64, Job), Ended> {
-        let header = match next(read).await? {
-            SnapshotFrame::Header(header) => header,
-            SnapshotFrame::Slice { .. } | SnapshotFrame::Rows(_) | SnapshotFrame::End { .. } => {
-                let what = "snapshot header is missing";
-                return Err(Ended::Refused(SnapshotRefusal::Damaged, what.to_owned()));
-            }
+        write: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<Response, StreamError> {
+        let SnapshotFrame::Header(header) = self.next_frame(read).await? else {
+            return Err(StreamError::invalid("snapshot header is missing"));
         };
-        let (header, have) = self.look_up(header).await?;
-        let mut state = self.lock();
-        // The sender had not heard of it yet.
-        if state.installed.is_some_and(|last| last >= header.last) {
-            return Err(Ended::Whole);
-        }
-        let job = match std::mem::replace(&mut state.stage, Stage::Idle) {
-            Stage::Detached(job) if *job.assembly.header() == header => job,
-            // What broke off is given up for what is here now.
-            Stage::Detached(_) | Stage::Idle => self.begin(&state, header, have)?,
-            busy @ (Stage::Attached(_) | Stage::Whole(_) | Stage::Closing) => {
-                state.stage = busy;
-                let what = "another snapshot is in progress".to_owned();
-                return Err(Ended::Refused(SnapshotRefusal::Busy, what));
-            }
+        let (reply, job) = self.offer(header).await?;
+        let Some(job) = job else {
+            return Ok((reply, "snapshot header is invalid".to_owned()));
         };
-        state.number += 1;
-        let number = state.number;
-        state.stage = Stage::Attached(number);
-        Ok((number, job))
-    }
-
-    /// Which of the slices are here already.
-    async fn look_up(&self, header: SnapshotHeader) -> Result<(SnapshotHeader, Vec<u32>), Ended> {
-        let history = self.layout.history().path().to_owned();
-        let looked = task::spawn_blocking(move || {
-            let have = slices_here(&history, &header);
-            (header, have)
-        });
-        let gone = |_| Ended::Broken("member is stopping".to_owned());
-        looked.await.map_err(gone)
-    }
-
-    fn begin(&self, state: &State, header: SnapshotHeader, have: Vec<u32>) -> Result<Job, Ended> {
-        let paths = self.paths(state.generation + 1);
-        let mut have = if state.is_trusting { have } else { Vec::new() };
-        let mut kept = header.clone();
-        if let Some(volume) = paths.space.volume(&paths.history) {
-            // The other half is left for the tables, whose size is not known in advance.
-            decline_oldest_slices(&mut kept, &mut have, volume.available / 2);
-        }
-        info!(last = %header.last, slices = header.slices.len(), "receiving snapshot");
-        let assembly = Assembly::new(header, have);
-        let assembly =
-            assembly.map_err(|what| Ended::Refused(SnapshotRefusal::Damaged, what.to_owned()))?;
-        let (parts, receiver) = mpsc::channel(PARTS_AHEAD);
-        let (done, built) = oneshot::channel();
-        let building = Arc::clone(&self.building);
-        let building = background::spawn("quorate-build", move || {
-            let _turn = building.lock().unwrap_or_else(PoisonError::into_inner);
-            // Others may have had their turn before, and what they built is not to be touched.
-            if done.is_closed() {
-                return;
+        let result = match write_reply(write, &reply).await {
+            Ok(()) => self.receive(&job.parts, read).await,
+            Err(error) => Err(StreamError::Interrupted(error.to_string())),
+        };
+        match result {
+            Ok(()) => Ok(self.complete(job).await),
+            Err(error @ StreamError::Interrupted(_)) => {
+                self.suspend(job);
+                Err(error)
             }
-            // Whoever waited may be gone: then nobody knows of what was built.
-            if let Err(Ok(_)) = done.send(paths.build(&kept, receiver)) {
-                paths.clear();
-            }
-        });
-        building.map_err(|error| Ended::Refused(SnapshotRefusal::Busy, error.to_string()))?;
-        Ok(Job {
-            assembly,
-            parts,
-            built,
-        })
-    }
-
-    /// A stream has ended, and with it perhaps the snapshot.
-    async fn detach(self: &Arc<Self>, number: u64, job: Job, ended: Ended) -> Ended {
-        match ended {
-            Ended::Broken(what) => {
-                self.leave(number, Stage::Detached(job));
-                let incoming = Arc::clone(self);
-                task::spawn(async move {
-                    tokio::time::sleep(DETACHED_MAX).await;
-                    incoming.give_up(number);
-                });
-                Ended::Broken(what)
-            }
-            Ended::Refused(reason, what) => {
-                let Job { parts, built, .. } = job;
-                // The thread that builds ends with the channel to it, and may know better.
-                drop(parts);
-                let what = match built.await {
+            Err(StreamError::Refused(reason, what)) => {
+                // The builder ends with its channel, and knows why a write failed.
+                drop(job.parts);
+                let what = match job.built.await {
                     Ok(Err(error)) if reason == SnapshotRefusal::Disk => error.what,
                     Ok(Ok(_) | Err(_)) | Err(_) => what,
                 };
-                self.leave(number, Stage::Idle);
-                Ended::Refused(reason, what)
-            }
-            Ended::Whole => {
-                let header = job.assembly.header().clone();
-                match job.built.await {
-                    Ok(Ok(built)) => {
-                        self.arrived(number, header.last, built);
-                        Ended::Whole
-                    }
-                    Ok(Err(BuildError { refusal, what })) => {
-                        // It may be one of our own slices that is not what it should be.
-                        self.lock().is_trusting = refusal != SnapshotRefusal::Damaged;
-                        self.leave(number, Stage::Idle);
-                        Ended::Refused(refusal, what)
-                    }
-                    Err(_) => {
-                        self.leave(number, Stage::Idle);
-                        let what = "the snapshot builder thread exited".to_owned();
-                        Ended::Refused(SnapshotRefusal::Disk, what)
-                    }
-                }
+                self.lock().receiver.on_aborted();
+                Err(StreamError::Refused(reason, what))
             }
         }
     }
 
-    fn arrived(&self, number: u64, last: LogId, built: Built) {
-        let Built {
-            store,
-            tables,
-            slices,
-        } = built;
-        let summary = Summary::from(&*store);
-        self.leave(
-            number,
-            Stage::Whole(Whole {
-                last,
-                summary,
-                tables,
-                slices,
-            }),
-        );
-        let input = Input::SnapshotReceived { store };
+    /// Gives the receiver a header. Returns its reply, and the builder if frames are to follow.
+    async fn offer(
+        &self,
+        header: SnapshotHeader,
+    ) -> Result<(SnapshotReply, Option<Job>), StreamError> {
+        let (history, space) = (self.layout.history().path().to_owned(), self.layout.space());
+        let survey = task::spawn_blocking(move || {
+            let length = |id| Some(fs::metadata(history.join(slice::file_name(id))).ok()?.len());
+            let local: Vec<_> = header.slices.iter().map(|file| length(file.id)).collect();
+            let available = space.volume(&history).map(|volume| volume.available);
+            (header, local, available)
+        });
+        let stopping = |_| StreamError::Interrupted("member is stopping".to_owned());
+        let (header, local, available) = survey.await.map_err(stopping)?;
+        let mut state = self.lock();
+        let offer = state.receiver.on_header(header, &local, available);
+        if !matches!(offer.reply, SnapshotReply::From { .. }) {
+            return Ok((offer.reply, None));
+        }
+        let interrupted = state.interrupted.take();
+        let job = match offer.build {
+            Some(header) => self.spawn_builder(state.generation + 1, header),
+            None => interrupted.ok_or_else(|| io::Error::other("member is stopping")),
+        };
+        job.map(|job| (offer.reply, Some(job))).map_err(|error| {
+            state.receiver.on_aborted();
+            StreamError::Refused(SnapshotRefusal::Busy, error.to_string())
+        })
+    }
+
+    fn spawn_builder(&self, generation: u64, header: SnapshotHeader) -> io::Result<Job> {
+        let (paths, last) = (self.paths(generation), header.last);
+        info!(%last, slices = header.slices.len(), "receiving snapshot");
+        let (parts, receiver) = mpsc::channel(PARTS_AHEAD);
+        let (done, built) = oneshot::channel();
+        let building = Arc::clone(&self.building);
+        background::spawn("quorate-build", move || {
+            let _turn = building.lock().unwrap_or_else(PoisonError::into_inner);
+            // A later builder may have run first, and its files must stay.
+            if done.is_closed() {
+                return;
+            }
+            // If the job was dropped meanwhile, nothing else would remove the files.
+            if let Err(Ok(_)) = done.send(paths.build(&header, receiver)) {
+                paths.clear();
+            }
+        })?;
+        Ok(Job { last, parts, built })
+    }
+
+    /// Passes the frames of a stream to the builder, through the last one.
+    async fn receive(
+        &self,
+        parts: &mpsc::Sender<Part>,
+        read: &mut (impl AsyncRead + Unpin),
+    ) -> Result<(), StreamError> {
+        loop {
+            let frame = self.next_frame(read).await?;
+            let part = self.lock().receiver.on_frame(frame);
+            let part = part.map_err(StreamError::invalid)?;
+            let is_end = part == Part::End;
+            if parts.send(part).await.is_err() {
+                let what = "cannot write snapshot".to_owned();
+                return Err(StreamError::Refused(SnapshotRefusal::Disk, what));
+            }
+            if is_end {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn next_frame(
+        &self,
+        read: &mut (impl AsyncRead + Unpin),
+    ) -> Result<SnapshotFrame, StreamError> {
+        match timeout(self.limits.read_timeout, read_frame(read)).await {
+            Ok(Ok(frame)) => Ok(frame),
+            Ok(Err(error @ FrameError::Broken(_))) => {
+                Err(StreamError::Interrupted(error.to_string()))
+            }
+            Ok(Err(error @ FrameError::Damaged(_))) => Err(StreamError::invalid(error)),
+            Err(_) => Err(StreamError::Interrupted("read timed out".to_owned())),
+        }
+    }
+
+    /// Keeps an interrupted snapshot until the receiver's deadline.
+    fn suspend(self: &Arc<Self>, job: Job) {
+        let (mut state, now) = (self.lock(), self.clock.now());
+        state.receiver.on_interrupted(now);
+        state.interrupted = Some(job);
+        let wait = state.receiver.deadline().unwrap_or(now).since(now);
+        let incoming = Arc::clone(self);
+        task::spawn(async move {
+            tokio::time::sleep(wait).await;
+            let mut state = incoming.lock();
+            if state.receiver.on_deadline(incoming.clock.now()) {
+                info!("discarding an interrupted snapshot");
+                state.interrupted = None;
+            }
+        });
+    }
+
+    /// Waits for the builder to verify the snapshot, and gives its store to the replica.
+    async fn complete(&self, job: Job) -> Response {
+        let built = job.built.await.unwrap_or_else(|_| {
+            Err(BuildError {
+                refusal: SnapshotRefusal::Disk,
+                what: "the snapshot builder thread exited".to_owned(),
+            })
+        });
+        let mut state = self.lock();
+        let built = match built {
+            Ok(built) => built,
+            Err(error) => return (state.receiver.on_verified(Err(error.refusal)), error.what),
+        };
+        state.verified = Some(Verified {
+            summary: Summary::from(&*built.store),
+            tables: built.tables,
+            slices: built.slices,
+        });
+        let reply = state.receiver.on_verified(Ok(job.last));
+        drop(state);
+        let input = Input::SnapshotReceived { store: built.store };
         let _ = self.inbox.send(Mail::Input(input));
+        (reply, String::new())
+    }
+
+    /// Takes the verified snapshot as of `last`, and the generation of the tables in use. The
+    /// receiver refuses other snapshots until it hears what became of this one.
+    fn take_verified(&self, last: LogId) -> Option<(Verified, u64)> {
+        let mut state = self.lock();
+        let is_it = state.receiver.ready() == Some(last);
+        Some((state.verified.take_if(|_| is_it)?, state.generation))
     }
 
     /// Makes the snapshot the state of this member, on disk: its slices first, then its tables, in
@@ -311,26 +316,19 @@ impl Incoming {
     /// # Panics
     /// Where there is no such snapshot: core installs what arrived.
     pub(crate) fn install(&self, last: LogId) -> Result<Installed, StartError> {
-        let (whole, before) = {
-            let mut state = self.lock();
-            let Stage::Whole(whole) = std::mem::replace(&mut state.stage, Stage::Closing) else {
-                panic!("{last} never arrived");
-            };
-            (whole, state.generation)
+        let Some((whole, before)) = self.take_verified(last) else {
+            panic!("{last} never arrived");
         };
-        assert_eq!(whole.last, last, "another snapshot arrived");
         let generation = before + 1;
         let paths = self.paths(generation);
         let switched = self.switch(&paths, &whole.slices, generation);
         let mut state = self.lock();
         if let Err(error) = switched {
-            state.stage = Stage::Whole(whole);
+            state.verified = Some(whole);
             return Err(error);
         }
-        state.stage = Stage::Idle;
         state.generation = generation;
-        state.installed = Some(last);
-        state.is_trusting = true;
+        state.receiver.on_installed();
         Ok(Installed {
             tables: whole.tables,
             directory: paths.tables,
@@ -350,42 +348,19 @@ impl Incoming {
 
     /// The snapshot as of `last` is of no use. Blocks.
     pub(crate) fn discard(&self, last: LogId) {
-        let (paths, whole) = {
-            let mut state = self.lock();
-            if !matches!(&state.stage, Stage::Whole(whole) if whole.last == last) {
-                return;
-            }
-            let whole = std::mem::replace(&mut state.stage, Stage::Closing);
-            (self.paths(state.generation + 1), whole)
+        let Some((whole, generation)) = self.take_verified(last) else {
+            return;
         };
         info!(%last, "discarding an unneeded snapshot");
         // Closes its tables.
         drop(whole);
-        paths.clear();
-        self.lock().stage = Stage::Idle;
+        self.paths(generation + 1).clear();
+        self.lock().receiver.on_discarded();
     }
 
-    /// Nobody went on with it.
-    fn give_up(&self, number: u64) {
-        let mut state = self.lock();
-        if state.number == number && matches!(state.stage, Stage::Detached(_)) {
-            info!("discarding an interrupted snapshot");
-            // The thread that builds it removes what it wrote.
-            state.stage = Stage::Idle;
-        }
-    }
-
-    /// The member ends, and with it what nobody goes on with.
+    /// Drops an interrupted snapshot, because the member stops.
     pub(super) fn end(&self) {
-        let number = self.lock().number;
-        self.give_up(number);
-    }
-
-    fn leave(&self, number: u64, stage: Stage) {
-        let mut state = self.lock();
-        if matches!(state.stage, Stage::Attached(other) if other == number) {
-            state.stage = stage;
-        }
+        self.lock().interrupted = None;
     }
 
     fn paths(&self, generation: u64) -> BuildPaths {
@@ -407,75 +382,6 @@ impl fmt::Debug for Incoming {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Incoming({})", self.lock().generation)
     }
-}
-
-/// Takes what the stream brings, until it ends one way or another.
-async fn receive(
-    job: &mut Job,
-    read: &mut (impl AsyncRead + Unpin),
-    write: &mut (impl AsyncWrite + Unpin),
-) -> Ended {
-    if let Err(error) = write_reply(write, &job.assembly.resume()).await {
-        return Ended::Broken(error.to_string());
-    }
-    loop {
-        let frame = match next(read).await {
-            Ok(frame) => frame,
-            Err(ended) => return ended,
-        };
-        let part = match job.assembly.accept(frame) {
-            Ok(part) => part,
-            Err(what) => return Ended::Refused(SnapshotRefusal::Damaged, what.to_owned()),
-        };
-        let is_end = part == Part::End;
-        if job.parts.send(part).await.is_err() {
-            // It says itself why it ended.
-            return Ended::Refused(SnapshotRefusal::Disk, "cannot write snapshot".to_owned());
-        }
-        if is_end {
-            return Ended::Whole;
-        }
-    }
-}
-
-async fn next(read: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotFrame, Ended> {
-    match timeout(READ_MAX, read_frame(read)).await {
-        Ok(Ok(frame)) => Ok(frame),
-        Ok(Err(error @ FrameError::Broken(_))) => Err(Ended::Broken(error.to_string())),
-        Ok(Err(error @ FrameError::Damaged(_))) => {
-            Err(Ended::Refused(SnapshotRefusal::Damaged, error.to_string()))
-        }
-        Err(_) => Err(Ended::Broken("read timed out".to_owned())),
-    }
-}
-
-/// Which of the header's slices are in `history`, by name and length: all are read and summed up in
-/// the end. Blocks.
-fn slices_here(history: &Path, header: &SnapshotHeader) -> Vec<u32> {
-    let is_here = |id: SliceId, bytes: u64| {
-        let path = history.join(slice::file_name(id));
-        fs::metadata(path).is_ok_and(|file| file.len() == bytes)
-    };
-    let slices = (0..).zip(&header.slices);
-    let have = slices.filter(|(_, slice)| slice.bytes.is_some_and(|b| is_here(slice.id, b)));
-    have.map(|(place, _)| place).collect()
-}
-
-/// Limits the history to be received to `budget` bytes. Declined slices are added to `have`, so
-/// that they are not sent, and become absent in `header`, so that they count as evicted.
-fn decline_oldest_slices(header: &mut SnapshotHeader, have: &mut Vec<u32>, budget: u64) {
-    let sizes = (0..)
-        .zip(&header.slices)
-        .map(|(place, slice)| match have.binary_search(&place) {
-            Ok(_) => 0,
-            Err(_) => slice.bytes.unwrap_or(0),
-        });
-    let count = slices_to_evict(sizes.clone(), budget, sizes.fold(0, u64::saturating_add));
-    for (place, slice) in (0..).zip(&mut header.slices[..count]) {
-        have.extend(slice.bytes.take().map(|_| place));
-    }
-    have.sort_unstable();
-    have.dedup();
 }
 
 /// Moves slices that arrived to those of this member. A second time, those already there are passed

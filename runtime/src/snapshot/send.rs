@@ -1,4 +1,4 @@
-//! Sends a snapshot at a limited rate, resuming it if its stream breaks.
+//! Carries out the steps of core's snapshot sender on streams to a peer.
 
 use std::future::Future;
 use std::pin::pin;
@@ -6,41 +6,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::codec;
-use quorate_core::snapshot::{Cursor, SnapshotFrame, SnapshotRefusal, SnapshotReply};
+use quorate_core::snapshot::{
+    Framer, SendStep, Sender, SnapshotFrame, SnapshotReply, TransferLimits,
+};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::frames::read_reply;
 use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::SnapshotStreams;
 use crate::util::background;
+use crate::util::clock::Clock;
 
 /// Frames read ahead of the stream.
 const FRAMES_AHEAD: usize = 4;
 
-/// Bytes a second: a follower that catches up must not cost the clients of its leader.
-const PACE: f64 = 48.0 * 1024.0 * 1024.0;
-
-/// How long the receiver may take to say anything: it loads and verifies what it was sent.
-const REPLY_MAX: Duration = Duration::from_secs(120);
-
-/// How long a stream may take nothing.
-const WRITE_MAX: Duration = Duration::from_secs(20);
-
-/// How long a receiver that takes nothing more may need to say why.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(2);
-
-/// The pause after a receiver had no room: filling its disk again at once would take the room from
-/// its log as well.
-const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
-
-/// The pause before a stream that broke off is opened again.
-const PAUSE: Duration = Duration::from_millis(300);
-
-/// So many streams in a row may break off without getting anywhere.
-const FRUITLESS_MAX: u32 = 10;
+/// How long to wait for the reason after the receiver has stopped reading.
+const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A way to a peer, opened anew for each attempt.
 pub(crate) trait Streams: Send + Sync {
@@ -62,134 +46,153 @@ impl Streams for SnapshotStreams {
     }
 }
 
-/// How an attempt ended.
-enum Ended {
-    Delivered,
-    Refused(SnapshotRefusal),
-    /// The stream broke off; whether the receiver had got on since the last one did.
-    Broken {
-        got_on: bool,
-        why: String,
-    },
-    /// The snapshot cannot be read here.
+/// Why a stream ended without a reply.
+enum StreamError {
+    Interrupted(String),
+    /// The checkpoint cannot be read here.
     Unreadable(String),
 }
 
-/// Sends `source`, as often as it takes. Whether the receiver has it all, and it was whole.
+impl From<String> for StreamError {
+    fn from(why: String) -> Self {
+        Self::Interrupted(why)
+    }
+}
+
+struct Transfer<'a> {
+    source: Arc<SnapshotSource>,
+    peer: &'a str,
+    sender: Sender,
+    limits: TransferLimits,
+    clock: Clock,
+}
+
+/// Sends `source`. Returns whether the receiver has verified it.
 pub(crate) async fn send(source: Arc<SnapshotSource>, streams: &impl Streams, peer: &str) -> bool {
-    let last = source.header().last;
-    let begun = Instant::now();
-    let mut fruitless = 0;
-    let mut reached = None;
-    while fruitless < FRUITLESS_MAX {
-        let ended = attempt(&source, streams, &mut reached).await;
-        match ended {
-            Ended::Delivered => {
-                info!(peer, %last, took = ?begun.elapsed(), "snapshot delivered");
-                return true;
+    let (last, limits, clock) = (
+        source.header().last,
+        TransferLimits::default(),
+        Clock::start(),
+    );
+    let mut transfer = Transfer {
+        source,
+        peer,
+        sender: Sender::new(limits),
+        limits,
+        clock,
+    };
+    loop {
+        let step = match transfer.stream(streams).await {
+            Ok(step) => step,
+            Err(StreamError::Interrupted(why)) => {
+                info!(peer, %last, why, "outgoing snapshot interrupted");
+                let step = transfer.sender.on_interrupted();
+                if matches!(step, SendStep::Finish { .. }) {
+                    warn!(peer, %last, "snapshot transfer failed after repeated interruptions");
+                }
+                step
             }
-            Ended::Refused(reason) => {
-                info!(peer, %last, ?reason, "peer refused the snapshot");
-                // An open view keeps the tables from being compacted.
-                drop(source);
-                // Whoever asks again at once hears the same.
-                sleep(pause_after(reason)).await;
-                return false;
-            }
-            Ended::Unreadable(what) => {
+            Err(StreamError::Unreadable(what)) => {
                 warn!(peer, %last, what, "cannot read snapshot");
                 return false;
             }
-            Ended::Broken { got_on, why } => {
-                fruitless = if got_on { 0 } else { fruitless + 1 };
-                info!(peer, %last, why, "outgoing snapshot interrupted");
-                sleep(PAUSE).await;
+        };
+        if let SendStep::Reconnect { pause } = step {
+            sleep(pause).await;
+        } else if let SendStep::Finish { delivered, pause } = step {
+            if delivered {
+                let took = Duration::from_nanos(clock.now().0);
+                info!(peer, %last, ?took, "snapshot delivered");
+            }
+            // An open view keeps the tables from being compacted.
+            drop(transfer);
+            sleep(pause).await;
+            return delivered;
+        }
+    }
+}
+
+impl Transfer<'_> {
+    /// Uses one stream until the sender is done with it.
+    async fn stream(&mut self, streams: &impl Streams) -> Result<SendStep, StreamError> {
+        let (mut read, mut write) = streams.open().await?;
+        let header = SnapshotFrame::Header(self.source.header().clone());
+        self.write(&mut write, &codec::encode_snapshot(&header))
+            .await?;
+        let mut next = self.await_reply(reply(&mut read)).await?;
+        loop {
+            if let SnapshotReply::Refused(reason) = next {
+                let last = self.source.header().last;
+                info!(peer = self.peer, %last, ?reason, "peer refused the snapshot");
+            }
+            let step = self.sender.on_reply(next);
+            let SendStep::Stream(framer) = step else {
+                return Ok(step);
+            };
+            next = self.send_frames(framer, &mut read, &mut write).await?;
+        }
+    }
+
+    /// Sends frames until the receiver replies.
+    async fn send_frames(
+        &mut self,
+        framer: Framer,
+        read: &mut (impl AsyncRead + Unpin),
+        write: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<SnapshotReply, StreamError> {
+        let mut frames = read_ahead(Arc::clone(&self.source), framer);
+        // One future throughout, so that a partly read reply is not lost.
+        let mut reply = pin!(reply(read));
+        loop {
+            let frame = tokio::select! {
+                early = &mut reply => return Ok(early?),
+                frame = frames.recv() => frame,
+            };
+            let Some(frame) = frame else {
+                return Ok(self.await_reply(reply).await?);
+            };
+            let frame = frame.map_err(StreamError::Unreadable)?;
+            let now = self.clock.now();
+            let delay = self.sender.schedule_frame(now, frame.len()).since(now);
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            if let Err(why) = self.write(write, &frame).await {
+                // A receiver that refuses stops reading, and its reason may be on its way.
+                let refusal = timeout(ERROR_READ_TIMEOUT, reply).await;
+                return refusal.ok().and_then(Result::ok).ok_or_else(|| why.into());
             }
         }
     }
-    warn!(peer, %last, "snapshot transfer failed after repeated interruptions");
-    false
-}
 
-fn pause_after(reason: SnapshotRefusal) -> Duration {
-    match reason {
-        SnapshotRefusal::Disk => NO_ROOM_PAUSE,
-        SnapshotRefusal::Busy | SnapshotRefusal::Damaged => PAUSE,
+    async fn await_reply(
+        &self,
+        reply: impl Future<Output = Result<SnapshotReply, String>>,
+    ) -> Result<SnapshotReply, String> {
+        let reply = timeout(self.limits.reply_timeout, reply).await;
+        reply.map_err(|_| "timed out waiting for the receiver".to_owned())?
     }
-}
 
-async fn attempt(
-    source: &Arc<SnapshotSource>,
-    streams: &impl Streams,
-    reached: &mut Option<Cursor>,
-) -> Ended {
-    let mut got_on = false;
-    match stream(source, streams, reached, &mut got_on).await {
-        Ok(ended) => ended,
-        Err(why) => Ended::Broken { got_on, why },
-    }
-}
-
-async fn stream(
-    source: &Arc<SnapshotSource>,
-    streams: &impl Streams,
-    reached: &mut Option<Cursor>,
-    got_on: &mut bool,
-) -> Result<Ended, String> {
-    let (mut read, mut write) = streams.open().await?;
-    let header = SnapshotFrame::Header(source.header().clone());
-    write_in_time(&mut write, &codec::encode_snapshot(&header)).await?;
-    let first = timeout(REPLY_MAX, reply(&mut read)).await;
-    let first = first.map_err(|_| "timed out waiting for the receiver".to_owned())??;
-    let SnapshotReply::From { cursor, have } = first else {
-        return ended(first);
-    };
-    *got_on = reached.replace(cursor.clone()).as_ref() != Some(&cursor);
-
-    let mut frames = read_ahead(Arc::clone(source), cursor, have);
-    let mut pace = Pace::new();
-    // One future for all the time: half a reply that was read must not be lost.
-    let mut reply = pin!(reply(&mut read));
-    loop {
-        tokio::select! {
-            // Only a refusal comes before the end.
-            early = &mut reply => return ended(early?),
-            frame = frames.recv() => match frame {
-                Some(Ok(frame)) => {
-                    pace.wait(frame.len()).await;
-                    if let Err(why) = write_in_time(&mut write, &frame).await {
-                        // Whoever refuses takes nothing more, and its reason may be on its way.
-                        let words = timeout(LAST_WORDS_MAX, &mut reply).await;
-                        return words.map_err(|_| why.clone())?.map_or(Err(why), ended);
-                    }
-                }
-                Some(Err(what)) => return Ok(Ended::Unreadable(what)),
-                None => break,
-            },
-        }
-    }
-    let last = timeout(REPLY_MAX, reply).await;
-    ended(last.map_err(|_| "timed out waiting for the receiver".to_owned())??)
-}
-
-fn ended(reply: SnapshotReply) -> Result<Ended, String> {
-    match reply {
-        SnapshotReply::Received => Ok(Ended::Delivered),
-        SnapshotReply::Refused(reason) => Ok(Ended::Refused(reason)),
-        SnapshotReply::From { .. } => Err("unexpected snapshot reply".to_owned()),
+    async fn write(
+        &self,
+        write: &mut (impl AsyncWrite + Unpin),
+        bytes: &[u8],
+    ) -> Result<(), String> {
+        let written = timeout(self.limits.write_timeout, write.write_all(bytes)).await;
+        let written = written.map_err(|_| "write timed out".to_owned())?;
+        written.map_err(|error| error.to_string())
     }
 }
 
 /// The encoded frames, read on a thread that may block.
 fn read_ahead(
     source: Arc<SnapshotSource>,
-    cursor: Cursor,
-    have: Vec<u32>,
+    framer: Framer,
 ) -> mpsc::Receiver<Result<Vec<u8>, String>> {
     let (sender, receiver) = mpsc::channel(FRAMES_AHEAD);
     let told = sender.clone();
     let reading = background::spawn("quorate-read", move || {
-        for frame in source.frames(cursor, have) {
+        for frame in source.frames(framer) {
             let frame = frame.map(|frame| codec::encode_snapshot(&frame));
             // The stream broke off.
             if sender.blocking_send(frame).is_err() {
@@ -205,35 +208,4 @@ fn read_ahead(
 
 async fn reply(read: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply, String> {
     read_reply(read).await.map_err(|error| error.to_string())
-}
-
-async fn write_in_time(write: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), String> {
-    let written = timeout(WRITE_MAX, write.write_all(bytes)).await;
-    let written = written.map_err(|_| "write timed out".to_owned())?;
-    written.map_err(|error| error.to_string())
-}
-
-/// Spreads bytes over time.
-struct Pace {
-    next: Instant,
-}
-
-impl Pace {
-    fn new() -> Self {
-        Self {
-            next: Instant::now(),
-        }
-    }
-
-    /// Waits until so many bytes may leave.
-    async fn wait(&mut self, bytes: usize) {
-        sleep_until(self.next).await;
-        #[expect(
-            clippy::cast_precision_loss,
-            reason = "a frame is far below 2^52 bytes"
-        )]
-        let seconds = bytes as f64 / PACE;
-        // What was not used while the disk was slow is gone.
-        self.next = self.next.max(Instant::now()) + Duration::from_secs_f64(seconds);
-    }
 }

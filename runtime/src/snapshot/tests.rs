@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use quorate_core::codec;
 use quorate_core::replica::Input;
-use quorate_core::snapshot::{SnapshotFrame, SnapshotRefusal, SnapshotReply};
+use quorate_core::snapshot::{Framer, SnapshotFrame, SnapshotRefusal, SnapshotReply};
 use quorate_core::store::{
     Changes, Command, Content, Operation, Path, Put, Settings, Store, Value, When,
 };
@@ -249,6 +249,11 @@ async fn send(sender: &Sender, streams: &Cut) -> bool {
     send::send(Arc::new(sender.source()), streams, "receiver").await
 }
 
+fn from_start(source: &SnapshotSource) -> Framer {
+    let start = source.header().next(0, &[]);
+    Framer::new(start, Vec::new(), SnapshotFrame::BYTES)
+}
+
 fn runtime() -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let builder = builder.worker_threads(2).enable_time();
@@ -313,7 +318,7 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
 fn a_snapshot_on_its_way_makes_room_for_tables_that_open_anew() {
     let sender = Sender::new(600);
     let source = sender.source();
-    let mut frames = source.frames(source.header().next(0, &[]), Vec::new());
+    let mut frames = source.frames(from_start(&source));
     assert!(matches!(frames.next(), Some(Ok(_))));
     assert!(
         sender.tables.reopen(Compaction::Background).is_err(),
@@ -321,6 +326,7 @@ fn a_snapshot_on_its_way_makes_room_for_tables_that_open_anew() {
     );
     assert!(matches!(frames.next(), Some(Err(_))));
     assert!(frames.next().is_none());
+    drop(frames);
     drop(source);
     Tables::open(&sender.data_dir.tables(1)).expect("nobody reads them");
 }
@@ -426,8 +432,7 @@ fn a_full_disk_refuses_and_a_new_start_sweeps() {
     receiver.space.set(false);
     let runtime = runtime();
     let source = sender.source();
-    let start = source.header().next(0, &[]);
-    let frames = source.frames(start, Vec::new());
+    let frames = source.frames(from_start(&source));
     let mut frames: Vec<_> = frames.map(|frame| frame.expect("readable")).collect();
     frames.insert(0, SnapshotFrame::Header(source.header().clone()));
     let frames = frames.iter().map(codec::encode_snapshot).collect();
@@ -469,9 +474,8 @@ fn lies_are_refused() {
     let source = sender.source();
     let header = source.header().clone();
     let first = codec::encode_snapshot(&SnapshotFrame::Header(header.clone()));
-    let start = header.next(0, &[]);
     let frames: Vec<_> = source
-        .frames(start, Vec::new())
+        .frames(from_start(&source))
         .map(|frame| frame.expect("readable"))
         .collect();
     let whole = |change: &dyn Fn(usize, SnapshotFrame) -> Option<SnapshotFrame>| {

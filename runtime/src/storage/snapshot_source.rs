@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use quorate_core::LogId;
-use quorate_core::snapshot::{Cursor, SliceFile, SnapshotFrame, SnapshotHeader};
+use quorate_core::snapshot::{CheckpointReader, Framer, SliceFile, SnapshotFrame, SnapshotHeader};
 use quorate_core::store::{Changes, SliceInfo, Store, Value};
 use quorate_core::wal::{Files, slice};
 
@@ -103,103 +103,50 @@ impl SnapshotSource {
         &self.header
     }
 
-    /// Its frames from `cursor` on, without the slices that the receiver has.
-    pub(crate) fn frames(&self, cursor: Cursor, have: Vec<u32>) -> Frames<'_> {
-        Frames {
+    /// The frames that `framer` cuts from it. Ends after `End`, or after an error.
+    pub(crate) fn frames(
+        &self,
+        mut framer: Framer,
+    ) -> impl Iterator<Item = Result<SnapshotFrame, String>> {
+        let mut reader = Reader {
             source: self,
-            have,
-            cursor,
             rows: None,
-        }
-    }
-
-    /// The piece of a slice at `offset`.
-    fn piece(&self, place: u32, offset: u64) -> Result<Value, String> {
-        let at = usize::try_from(place).map_err(|e| e.to_string())?;
-        let file = self.files.get(at).and_then(Option::as_ref);
-        let length = self.header.slices.get(at).and_then(|slice| slice.bytes);
-        let (Some(file), Some(length)) = (file, length) else {
-            return Err(format!("there is no slice {place}"));
         };
-        let left = length.saturating_sub(offset);
-        let bytes = usize::try_from(left)
-            .map_or(SnapshotFrame::BYTES, |left| left.min(SnapshotFrame::BYTES));
-        let mut piece = vec![0; bytes];
-        let read = file.read_exact_at(&mut piece, offset);
-        read.map_err(|error| format!("slice {place}: {error}"))?;
-        Ok(Value::new(&piece))
+        std::iter::from_fn(move || framer.next_frame(&self.header, &mut reader))
     }
 }
 
-/// The frames of a snapshot, one after the other. Ends after `End`, or after an error.
-pub(crate) struct Frames<'a> {
+struct Reader<'a> {
     source: &'a SnapshotSource,
-    have: Vec<u32>,
-    cursor: Cursor,
     rows: Option<ViewRows>,
 }
 
-impl Frames<'_> {
-    fn next_piece(&mut self, place: u32, offset: u64) -> Result<SnapshotFrame, String> {
-        let bytes = self.source.piece(place, offset)?;
-        if bytes.is_empty() {
-            return Err(format!("slice {place} has nothing at {offset}"));
+impl Reader<'_> {
+    /// Fails if the checkpoint thread waits for this view to be dropped.
+    fn check_view(&self) -> Result<(), String> {
+        match self.source.view.is_unwelcome() {
+            true => Err("the tables are being reopened".to_owned()),
+            false => Ok(()),
         }
-        let end = offset + bytes.len() as u64;
-        let at = usize::try_from(place).map_err(|e| e.to_string())?;
-        let is_whole = self.source.header.slices[at].bytes == Some(end);
-        self.cursor = match is_whole {
-            true => self.source.header.next(place + 1, &self.have),
-            false => Cursor::Slice { place, offset: end },
-        };
-        Ok(SnapshotFrame::Slice {
-            place,
-            offset,
-            bytes,
-        })
-    }
-
-    fn next_rows(&mut self, after: Option<Value>, count: u64) -> Result<SnapshotFrame, String> {
-        let view = &self.source.view;
-        let rows = self
-            .rows
-            .get_or_insert_with(|| view.rows_after(after.as_deref()));
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < SnapshotFrame::BYTES
-            && let Some(row) = rows.next()
-        {
-            let (key, row) = row.map_err(|error| error.what)?;
-            bytes += key.len() + row.len();
-            batch.push((Value::new(&key), Value::new(&row)));
-        }
-        let Some((last, _)) = batch.last() else {
-            self.cursor = Cursor::End;
-            return Ok(SnapshotFrame::End { rows: count });
-        };
-        self.cursor = Cursor::Rows {
-            after: Some(last.clone()),
-            count: count + batch.len() as u64,
-        };
-        Ok(SnapshotFrame::Rows(batch))
     }
 }
 
-impl Iterator for Frames<'_> {
-    type Item = Result<SnapshotFrame, String>;
+impl CheckpointReader for Reader<'_> {
+    fn read_slice(&mut self, place: usize, offset: u64, length: usize) -> Result<Value, String> {
+        self.check_view()?;
+        let file = self.source.files.get(place).and_then(Option::as_ref);
+        let file = file.ok_or_else(|| format!("there is no slice {place}"))?;
+        let mut chunk = vec![0; length];
+        let read = file.read_exact_at(&mut chunk, offset);
+        read.map_err(|error| format!("slice {place}: {error}"))?;
+        Ok(Value::new(&chunk))
+    }
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let frame = match self.cursor.clone() {
-            Cursor::Slice { .. } | Cursor::Rows { .. } if self.source.view.is_unwelcome() => {
-                Err("the tables are being reopened".to_owned())
-            }
-            Cursor::Slice { place, offset } => self.next_piece(place, offset),
-            Cursor::Rows { after, count } => self.next_rows(after, count),
-            Cursor::End => return None,
-        };
-        if frame.is_err() {
-            self.cursor = Cursor::End;
-        }
-        Some(frame)
+    fn next_row(&mut self, after: Option<&[u8]>) -> Result<Option<(Value, Value)>, String> {
+        self.check_view()?;
+        let view = &self.source.view;
+        let rows = self.rows.get_or_insert_with(|| view.rows_after(after));
+        let row = rows.next().transpose().map_err(|error| error.what)?;
+        Ok(row.map(|(key, row)| (Value::new(&key), Value::new(&row))))
     }
 }

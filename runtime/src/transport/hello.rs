@@ -119,14 +119,18 @@ impl Versions {
         if self.lowest <= own.highest && own.lowest <= self.highest {
             return Ok(());
         }
-        Err(Failure::refused(
+        Err(self.mismatch(what, own))
+    }
+
+    pub(super) fn mismatch(self, what: &str, own: Self) -> Failure {
+        Failure::refused(
             Reason::Version,
             format!(
                 "{what} versions {} to {} and {} to {} do not overlap: upgrade the older member, \
                  or drop its --cluster-format",
                 self.lowest, self.highest, own.lowest, own.highest
             ),
-        ))
+        )
     }
 }
 

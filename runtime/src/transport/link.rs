@@ -512,7 +512,8 @@ impl Link {
             }
             Control::Secret(secret) => {
                 if self.network.member(self).is_some() {
-                    self.peer.slots().secret = Some(secret);
+                    let mut roster = self.network.roster();
+                    roster.state.on_secret(self.peer.handle, secret);
                 }
                 Ok(())
             }
@@ -520,7 +521,8 @@ impl Link {
                 if *self.cluster.get_or_init(|| cluster) != cluster {
                     return Err(Failure::malformed("the peer changed its cluster ID"));
                 }
-                self.network.check_cluster(Some(cluster))
+                self.network
+                    .check_cluster(&self.network.roster(), Some(cluster))
             }
         }
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use quinn::{Connection, Endpoint};
-use quorate_core::membership::ClusterFormat;
+use quorate_core::membership::{self, ClusterFormat, PeerId};
 use quorate_core::protocol::PeerMessage;
 use quorate_core::{BirthRecord, Confirmation, Founder, NodeId};
 use tokio::runtime::Handle;
@@ -19,7 +19,7 @@ use super::diagnosis::PeerError;
 use super::hello::{Extension, Hello, Versions};
 use super::link::{Control, Link};
 use super::options::{Limits, TransportOptions};
-use super::peer::{Peer, PeerId, Slots};
+use super::peer::{Peer, Slots};
 use super::refusal::{About, CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog};
 use super::roster::Roster;
 use super::tls::Credentials;
@@ -78,6 +78,12 @@ impl Network {
         receiver: Arc<dyn Receiver>,
         metrics: Arc<PeerMetrics>,
     ) -> Arc<Self> {
+        let (me, token) = (options.me.clone(), options.token.clone());
+        let peers_max = membership::Roster::PEERS_MAX;
+        let roster = Roster {
+            state: membership::Roster::new(me, token, &options.peers, peers_max),
+            peers: Vec::new(),
+        };
         let network = Arc::new(Self {
             handshakes: Arc::new(Semaphore::new(options.limits.handshakes)),
             limits: options.limits,
@@ -96,14 +102,12 @@ impl Network {
             format: AtomicU8::new(ClusterFormat::V1.0),
             format_max: options.format_max,
             initial_token: options.token,
-            roster: Mutex::default(),
+            roster: Mutex::new(roster),
             challenges: AtomicU64::new(0),
             runtime: Handle::current(),
             tasks: Mutex::new(Some(JoinSet::new())),
         });
-        for (name, urls) in &options.peers {
-            network.add_peer(&mut network.roster(), name, urls);
-        }
+        network.sync_peers(&mut network.roster());
         network
     }
 
@@ -138,7 +142,7 @@ impl Network {
 
     /// This member's current hello. `to` is the peer being dialed, if any.
     pub(super) fn hello(&self, to: Option<&Peer>) -> Hello {
-        let secret = self.roster().secret;
+        let secret = self.roster().state.secret();
         let cluster = self.cluster.get();
         let id = cluster.map(|cluster| PeerId::new(cluster.node, &self.me));
         Hello {
@@ -205,11 +209,10 @@ impl Network {
         let link = Arc::new(link);
         // The roster's lock excludes initialization and membership changes.
         let roster = self.roster();
-        let is_removed = peer.node().is_some_and(|id| roster.removed.contains(&id));
-        if is_removed || !roster.contains(&peer) {
+        if !roster.state.is_current(peer.handle) {
             return Err(Failure::Lost("the membership changed".to_owned()));
         }
-        self.check_cluster(hello.cluster)?;
+        self.check_cluster(&roster, hello.cluster)?;
         // Before bootstrap, any connection with the right name may turn out to be the member's.
         let may_be_member = self.cluster.get().is_none() || link.node().is_some();
         let mut slots = peer.slots();
@@ -233,7 +236,7 @@ impl Network {
             let cluster = cluster.hash;
             link.control(Control::Initialized { cluster });
         }
-        link.share_secret(roster.secret);
+        link.share_secret(roster.state.secret());
         self.announce(&link);
         drop((slots, roster));
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_core::membership::ClusterSecret;
-use quorate_core::{DiskId, Founder, NodeId};
+use quorate_core::NodeId;
+use quorate_core::membership::{PeerHandle, PeerId, RosterEntry};
 use tokio::sync::{Notify, Semaphore};
 
 use super::diagnosis::PeerError;
@@ -17,6 +17,7 @@ use crate::metrics::{PeerLabel, PeerMetrics};
 /// Another member of the cluster.
 #[derive(Debug)]
 pub(super) struct Peer {
+    pub(super) handle: PeerHandle,
     pub(super) name: String,
     /// Unset until bootstrap completes.
     pub(super) id: OnceLock<PeerId>,
@@ -37,24 +38,6 @@ pub(super) struct Peer {
     pub(super) counts: Counts,
 }
 
-/// A member ID and the data directory that owns it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PeerId {
-    pub(super) node: NodeId,
-    pub(super) disk: DiskId,
-    pub(super) key: [u8; 32],
-}
-
-impl PeerId {
-    pub(super) fn new(node: NodeId, member: &Founder) -> Self {
-        Self {
-            node,
-            disk: member.disk,
-            key: member.key,
-        }
-    }
-}
-
 /// A peer's connections, and what was learned from them.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
@@ -65,8 +48,6 @@ pub(super) struct Slots {
     pub(super) unknown: Option<Arc<Link>>,
     /// Why the last connection or dial failed.
     pub(super) error: Option<PeerError>,
-    /// The cluster secret according to this peer.
-    pub(super) secret: Option<ClusterSecret>,
 }
 
 /// The metrics of one peer.
@@ -83,17 +64,14 @@ pub(super) struct Counts {
 }
 
 impl Peer {
-    pub(super) fn new(
-        name: String,
-        urls: Vec<String>,
-        limits: &Limits,
-        metrics: &PeerMetrics,
-    ) -> Self {
+    pub(super) fn new(entry: &RosterEntry, limits: &Limits, metrics: &PeerMetrics) -> Self {
+        let name = entry.name.clone();
         let label = PeerLabel { peer: name.clone() };
         Self {
-            id: OnceLock::new(),
-            is_listed: AtomicBool::new(true),
-            urls: Mutex::new(urls),
+            handle: entry.handle,
+            id: entry.id.map_or_else(OnceLock::new, OnceLock::from),
+            is_listed: AtomicBool::new(entry.is_listed),
+            urls: Mutex::new(entry.urls.clone()),
             slots: Mutex::new(Slots::default()),
             lost: Notify::new(),
             waiting: Arc::new(Semaphore::new(limits.waiting_bytes)),
@@ -129,9 +107,14 @@ impl Peer {
             .clone()
     }
 
-    /// Takes effect at the next dial. An open connection stays.
-    pub(super) fn set_urls(&self, urls: &[String]) {
-        *self.urls.lock().unwrap_or_else(PoisonError::into_inner) = urls.to_vec();
+    /// Copies the roster's entry. New URLs take effect at the next dial; an open connection stays.
+    pub(super) fn follow(&self, entry: &RosterEntry) {
+        if let Some(id) = entry.id {
+            self.id.get_or_init(|| id);
+        }
+        self.is_listed.store(entry.is_listed, Ordering::Relaxed);
+        let mut urls = self.urls.lock().unwrap_or_else(PoisonError::into_inner);
+        urls.clone_from(&entry.urls);
     }
 
     /// The connection with the member, if there is one.

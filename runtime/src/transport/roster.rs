@@ -1,33 +1,28 @@
-//! The set of peers, kept in step with the cluster's membership.
-//!
-//! Before bootstrap, peers are the names in `--initial-cluster`. Afterwards each has a [`PeerId`].
-//! A peer that the membership does not list is never dialed, and is dropped once it disconnects.
+//! Keeps the transport's peers, their dial tasks and their metrics in step with core's roster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_core::membership::{ClusterSecret, PeerDirectory};
+use quorate_core::membership::{self, PeerDirectory};
 use quorate_core::{BirthRecord, Founder, NodeId};
 use tokio::time::sleep;
 
 use super::dial::dial_loop;
 use super::link::Control;
 use super::network::{Cluster, Network};
-use super::peer::{Peer, PeerId};
+use super::peer::Peer;
 use super::refusal::{CODE_BYE, Reason, Refusal};
 
 /// How long a removed member stays connected, to learn of the commit and finish its requests.
 const REMOVAL_GRACE: Duration = Duration::from_secs(2);
 
-/// The peers, and the membership they were last updated from. Lock this before a peer's slots.
-#[derive(Debug, Default)]
+/// Core's roster, and a peer for each of its entries. Lock this before a peer's slots.
+#[derive(Debug)]
 pub(super) struct Roster {
+    pub(super) state: membership::Roster,
     pub(super) peers: Vec<Arc<Peer>>,
-    pub(super) removed: BTreeSet<NodeId>,
-    pub(super) secret: Option<ClusterSecret>,
-    listed: BTreeMap<NodeId, Founder>,
 }
 
 impl Roster {
@@ -38,25 +33,28 @@ impl Roster {
     pub(super) fn get(&self, node: NodeId) -> Option<Arc<Peer>> {
         self.find(|peer| peer.node() == Some(node))
     }
-
-    pub(super) fn contains(&self, peer: &Arc<Peer>) -> bool {
-        self.peers.iter().any(|other| Arc::ptr_eq(other, peer))
-    }
 }
 
 impl Network {
-    /// Adds a peer and starts its dial task. The caller completes the peer under the same lock.
-    pub(super) fn add_peer(
-        self: &Arc<Self>,
-        roster: &mut Roster,
-        name: &str,
-        urls: &[String],
-    ) -> Arc<Peer> {
-        let peer = Peer::new(name.to_owned(), urls.to_vec(), &self.limits, &self.metrics);
-        let peer = Arc::new(peer);
-        roster.peers.push(Arc::clone(&peer));
-        self.spawn(dial_loop(Arc::clone(self), Arc::clone(&peer)));
-        peer
+    /// Adds, updates and drops peers after a change of the roster's state.
+    pub(super) fn sync_peers(self: &Arc<Self>, roster: &mut Roster) {
+        let is_dropped = |peer: &mut Arc<Peer>| roster.state.entry(peer.handle).is_none();
+        for peer in Vec::from_iter(roster.peers.extract_if(.., is_dropped)) {
+            peer.is_listed.store(false, Ordering::Relaxed);
+            for link in peer.slots().links() {
+                link.connection.close(CODE_BYE, b"not a member");
+            }
+            self.remove_metrics(roster, &peer);
+        }
+        for entry in roster.state.entries() {
+            if let Some(peer) = roster.peers.iter().find(|it| it.handle == entry.handle) {
+                peer.follow(entry);
+            } else {
+                let peer = Arc::new(Peer::new(entry, &self.limits, &self.metrics));
+                roster.peers.push(Arc::clone(&peer));
+                self.spawn(dial_loop(Arc::clone(self), peer));
+            }
+        }
     }
 
     /// Makes this member `node` of the cluster `birth`, and tells the connected peers.
@@ -67,11 +65,17 @@ impl Network {
         peers: &BTreeMap<NodeId, Founder>,
     ) {
         let mut roster = self.roster();
-        let (hash, birth) = (birth.hash(), birth.clone());
-        if self.cluster.set(Cluster { birth, hash, node }).is_err() {
+        let hash = birth.hash();
+        let cluster = Cluster {
+            birth: birth.clone(),
+            hash,
+            node,
+        };
+        if self.cluster.set(cluster).is_err() {
             return;
         }
-        self.list(&mut roster, peers);
+        roster.state.initialize(birth, node, peers);
+        self.sync_peers(&mut roster);
         for peer in &roster.peers {
             let mut slots = peer.slots();
             if let Some(link) = slots.member.take_if(|link| link.node().is_none()) {
@@ -80,7 +84,7 @@ impl Network {
             }
             for link in slots.links() {
                 link.control(Control::Initialized { cluster: hash });
-                match self.check_cluster(link.cluster.get().copied()) {
+                match self.check_cluster(&roster, link.cluster.get().copied()) {
                     Ok(()) => self.announce(link),
                     Err(failure) => link.refuse(&failure),
                 }
@@ -93,19 +97,17 @@ impl Network {
     /// Follows a change of membership.
     pub(super) fn update(self: &Arc<Self>, directory: &PeerDirectory) {
         let mut roster = self.roster();
-        self.list(&mut roster, &directory.peers);
+        let is_new_secret = roster.state.secret() != directory.secret;
+        let removed = roster.state.update(directory);
+        self.sync_peers(&mut roster);
         for peer in &roster.peers {
-            let node = peer.node();
-            let is_listed = node.is_some_and(|node| directory.peers.contains_key(&node));
-            peer.is_listed.store(is_listed, Ordering::Relaxed);
-            if let (true, Some(link)) = (roster.secret != directory.secret, peer.member()) {
+            if is_new_secret && let Some(link) = peer.member() {
                 link.share_secret(directory.secret);
             }
-        }
-        for &node in directory.removed.difference(&roster.removed) {
-            let Some(peer) = roster.get(node) else {
+            let Some(node) = peer.node().filter(|_| removed.contains(&peer.handle)) else {
                 continue;
             };
+            let peer = Arc::clone(peer);
             self.remove_metrics(&roster, &peer);
             self.spawn(async move {
                 sleep(REMOVAL_GRACE).await;
@@ -114,49 +116,16 @@ impl Network {
                 }
             });
         }
-        roster.removed.clone_from(&directory.removed);
-        roster.secret = directory.secret;
     }
 
     /// Drops `peer` if it is neither listed nor connected. Returns whether it is gone.
-    pub(super) fn release(&self, peer: &Arc<Peer>) -> bool {
+    pub(super) fn release(self: &Arc<Self>, peer: &Peer) -> bool {
         let mut roster = self.roster();
-        let is_unused = !peer.is_listed() && peer.member().is_none();
-        if is_unused && roster.contains(peer) {
-            self.evict(&mut roster, peer);
+        if peer.member().is_none() {
+            roster.state.on_disconnected(peer.handle);
+            self.sync_peers(&mut roster);
         }
-        is_unused
-    }
-
-    /// Ensures that each of `members` has a peer with its identity and URLs.
-    fn list(self: &Arc<Self>, roster: &mut Roster, members: &BTreeMap<NodeId, Founder>) {
-        for (&node, member) in members {
-            let id = PeerId::new(node, member);
-            // An uncommitted claim was overwritten by that of another data directory.
-            if let Some(stale) = roster.get(node).filter(|peer| peer.id.get() != Some(&id)) {
-                self.evict(roster, &stale);
-            }
-            if let Some(peer) = roster.get(node) {
-                if roster.listed.get(&node) != Some(member) {
-                    peer.set_urls(&member.peer_urls);
-                }
-                continue;
-            }
-            let peer = roster
-                .find(|peer| peer.node().is_none() && peer.name == member.name)
-                .unwrap_or_else(|| self.add_peer(roster, &member.name, &member.peer_urls));
-            peer.id.get_or_init(|| id);
-        }
-        roster.listed.clone_from(members);
-    }
-
-    pub(super) fn evict(&self, roster: &mut Roster, peer: &Arc<Peer>) {
-        peer.is_listed.store(false, Ordering::Relaxed);
-        roster.peers.retain(|other| !Arc::ptr_eq(other, peer));
-        for link in peer.slots().links() {
-            link.connection.close(CODE_BYE, b"not a member");
-        }
-        self.remove_metrics(roster, peer);
+        roster.state.entry(peer.handle).is_none()
     }
 
     fn remove_metrics(&self, roster: &Roster, peer: &Peer) {

@@ -22,7 +22,7 @@ use crate::storage::history;
 use crate::storage::snapshot_source::{SnapshotSource, Summary};
 use crate::storage::tables::{Compaction, Tables, TablesError};
 use crate::util::background;
-use crate::workers::reclaim::{CHECK_INTERVAL, Reclaimer};
+use crate::workers::reclaim::{CHECK_INTERVAL, SpaceKeeper};
 use crate::workers::wal::LogMail;
 
 /// What the checkpoint thread is asked to do.
@@ -55,9 +55,7 @@ pub(crate) struct Checkpointer {
     driver: Arc<Shared>,
     /// The log's thread was told that there is no room for one.
     is_short: bool,
-    reclaimer: Reclaimer,
-    /// A full compaction has been tried since the last checkpoint.
-    is_compacted: bool,
+    reclaimer: SpaceKeeper,
     compaction: Compaction,
 }
 
@@ -79,7 +77,7 @@ impl Checkpointer {
         inbox: Arc<Inbox<CheckpointMail>>,
         log: Arc<Inbox<LogMail>>,
         driver: Arc<Shared>,
-        mut reclaimer: Reclaimer,
+        mut reclaimer: SpaceKeeper,
     ) -> Self {
         reclaimer.adopt(summary.slices());
         Self {
@@ -94,7 +92,6 @@ impl Checkpointer {
             driver,
             is_short: false,
             reclaimer,
-            is_compacted: false,
             compaction: Compaction::Background,
         }
     }
@@ -134,15 +131,18 @@ impl Checkpointer {
         let Some(tables) = self.tables.as_ref().filter(|tables| !tables.has_views()) else {
             return;
         };
-        let compaction = self.reclaimer.compaction().unwrap_or(self.compaction);
+        let is_paused = self.compaction == Compaction::Paused;
+        let compaction = match self.reclaimer.policy.pauses_compaction(is_paused) {
+            true => Compaction::Paused,
+            false => Compaction::Background,
+        };
         if compaction != self.compaction && !tables.is_choked() {
             self.compaction = compaction;
             self.reopen();
         }
-        if self.is_compacted || !self.reclaimer.should_compact(&self.directory) {
+        if !self.reclaimer.should_rewrite(&self.directory) {
             return;
         }
-        self.is_compacted = true;
         // Otherwise the rows that an earlier view could see would be kept.
         self.reopen();
         match self.tables().and_then(|tables| tables.compact()) {
@@ -157,7 +157,7 @@ impl Checkpointer {
         let input = match self.write(&changes) {
             Ok(()) => {
                 self.summary = Summary::from(&changes);
-                self.is_compacted = false;
+                self.reclaimer.policy.on_checkpoint();
                 if self.is_short {
                     // Compact while the reserve is still released.
                     self.reclaim();
@@ -232,7 +232,7 @@ impl Checkpointer {
         })?;
         let metrics = &driver.metrics.checkpoint;
         for closed in &changes.closed {
-            if self.reclaimer.is_evicted(&closed.info) {
+            if self.reclaimer.policy.is_evicted(&closed.info) {
                 continue;
             }
             metrics
@@ -258,10 +258,11 @@ impl Checkpointer {
     }
 
     /// Shows how large the tables are, and how well kept.
-    fn show(&self) {
+    fn show(&mut self) {
         if let Some(tables) = &self.tables {
             let metrics = &self.driver.metrics.checkpoint;
-            metrics.table_bytes.set(gauge(tables.bytes()));
+            self.reclaimer.table_bytes = tables.bytes();
+            metrics.table_bytes.set(gauge(self.reclaimer.table_bytes));
             metrics.level0.set(gauge(tables.level0()));
             metrics.compactions.set(gauge(tables.compactions()));
         }

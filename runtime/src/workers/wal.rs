@@ -1,10 +1,11 @@
 //! The thread that writes the WAL. Writes that arrive during one sync form the next batch.
 
-use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_core::replica::Input;
+use quorate_core::space::FullDisk;
 use quorate_core::wal::{Wal, WalError};
 use quorate_core::{Index, LogId, Write};
 use tracing::{error, info, warn};
@@ -46,10 +47,7 @@ pub(crate) struct WalWriter {
     installed: Option<LogId>,
     /// Writes not on disk: more than one batch only while the disk is full.
     waiting: Vec<Write>,
-    /// The replica was told that there is no room.
-    full: bool,
-    /// A checkpoint needs room: what the reserve gave back is for it.
-    is_checkpoint_short: bool,
+    disk: FullDisk,
 }
 
 impl WalWriter {
@@ -70,8 +68,7 @@ impl WalWriter {
             checkpoints,
             installed: None,
             waiting: Vec::new(),
-            full: false,
-            is_checkpoint_short: false,
+            disk: FullDisk::default(),
         }
     }
 
@@ -92,10 +89,10 @@ impl WalWriter {
                     LogMail::Write(write) => self.waiting.push(write),
                     LogMail::Trim(below) => trim = trim.max(Some(below)),
                     LogMail::CheckpointOutOfSpace => {
-                        self.is_checkpoint_short = true;
+                        self.disk.set_checkpoint_waiting(true);
                         self.declare_full();
                     }
-                    LogMail::CheckpointSucceeded => self.is_checkpoint_short = false,
+                    LogMail::CheckpointSucceeded => self.disk.set_checkpoint_waiting(false),
                 }
             }
             // First, since it may make the room that the writes need.
@@ -109,7 +106,7 @@ impl WalWriter {
     }
 
     fn receive(&self, batch: &mut Vec<LogMail>) -> bool {
-        let until = self.full.then(|| Instant::now() + RETRY);
+        let until = self.disk.is_full().then(|| Instant::now() + RETRY);
         self.inbox.receive(batch, until)
     }
 
@@ -120,9 +117,8 @@ impl WalWriter {
         let through = last.seq;
         let begun = Instant::now();
         let mut outcome = self.append()?;
-        if outcome == Err(WalError::Full) && !self.full {
+        if outcome == Err(WalError::Full) && self.declare_full() {
             // The room in reserve is for this batch; the next one is refused by core.
-            self.declare_full();
             outcome = self.append()?;
         }
         match outcome {
@@ -187,32 +183,35 @@ impl WalWriter {
         }
     }
 
-    fn declare_full(&mut self) {
-        if !mem::replace(&mut self.full, true) {
+    /// An allocation has failed. Returns whether that released the reserve.
+    fn declare_full(&mut self) -> bool {
+        let releases = self.disk.on_no_space();
+        if releases {
             error!("disk is full: refusing writes, still serving reads");
             self.reserve.release();
             self.log.files_mut().discard_prefill();
-            self.driver.metrics.log.full.set(1);
-            self.tell(Input::DiskFull(true));
+            self.report_full(true);
         }
+        releases
     }
 
-    /// There is room again once nothing waits, a segment stands ready and the reserve is back.
     fn heal(&mut self) -> Result<(), Fatal> {
-        if !self.full || !self.waiting.is_empty() || self.is_checkpoint_short {
-            return Ok(());
-        }
-        match self.log.prepare() {
-            Ok(()) if self.reserve.hold().is_ok() => {
-                info!("disk space is available again: accepting writes");
-                self.full = false;
-                self.driver.metrics.log.full.set(0);
-                self.tell(Input::DiskFull(false));
-                Ok(())
-            }
-            Ok(()) | Err(WalError::Full) => Ok(()),
+        let allocate = || match self.log.prepare() {
+            Ok(()) => Ok(self.reserve.hold().is_ok()),
+            Err(WalError::Full) => Ok(false),
             Err(error) => Err(fatal(&error)),
+        };
+        if self.disk.try_recover(!self.waiting.is_empty(), allocate)? {
+            info!("disk space is available again: accepting writes");
+            self.report_full(false);
         }
+        Ok(())
+    }
+
+    fn report_full(&self, is_full: bool) {
+        self.driver.space.is_full.store(is_full, Ordering::Relaxed);
+        self.driver.metrics.log.full.set(is_full.into());
+        self.tell(Input::DiskFull(is_full));
     }
 
     fn tell(&self, input: Input) {

@@ -4,14 +4,13 @@ use std::net::Ipv4Addr;
 
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint};
-use quorate_core::membership::{ClusterFormat, ClusterSecret, PeerDirectory};
+use quorate_core::membership::{ClusterFormat, ClusterSecret, PeerDirectory, PeerId};
 
 use super::*;
 use crate::transport::admission::voucher;
 use crate::transport::endpoint::transport_config;
 use crate::transport::hello::{Extension, Hello, Role, exchange, seal};
 use crate::transport::link::Kind;
-use crate::transport::peer::PeerId;
 use crate::transport::refusal::Failure;
 use crate::transport::tls::Credentials;
 
@@ -401,8 +400,16 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
     directory.peers.insert(id(&record, &a), a.me());
     directory.secret = Some(secret);
     c.transport().update(&directory);
-    let peers = a.transport().network.all_peers();
-    until(|| peers.iter().any(|peer| peer.slots().secret.is_some())).await;
+    let network = &a.transport().network;
+    until(|| {
+        network
+            .roster()
+            .state
+            .entries()
+            .iter()
+            .any(|it| it.secret.is_some())
+    })
+    .await;
 
     let mut rogue = Rogue::new(&a);
     rogue.hello.cluster = Some(record.hash());
@@ -418,13 +425,9 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
         rogue.greet(&a).await.0
     };
     let wrong_secret = voucher(ClusterSecret([8; 32]), &own);
-    let wrong_key = voucher(
-        secret,
-        &PeerId {
-            key: [1; 32],
-            ..own
-        },
-    );
+    let mut other = own;
+    other.key = [1; 32];
+    let wrong_key = voucher(secret, &other);
     for invalid in [None, Some(wrong_secret), Some(wrong_key)] {
         let reason = words(&greet(invalid).await).await;
         assert!(reason.contains("not a member"), "{reason}");

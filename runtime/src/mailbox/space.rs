@@ -1,0 +1,32 @@
+//! The sizes and the disk state that threads share. Metrics only mirror them.
+
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate_core::space::QuotaAlarm;
+
+#[derive(Debug, Default)]
+pub(crate) struct SpaceState {
+    /// Set by the WAL thread.
+    pub(crate) is_full: AtomicBool,
+    /// The size of the current rows, as of the last checkpoint that the driver started.
+    pub(crate) row_bytes: AtomicU64,
+    pub(crate) live_bytes: AtomicU64,
+    /// See [`Node::displaced_bytes`](crate::Node::displaced_bytes).
+    pub(crate) displaced_bytes: AtomicU64,
+    pub(crate) quota_bytes: Option<u64>,
+    alarm: Mutex<QuotaAlarm>,
+}
+
+impl SpaceState {
+    pub(crate) fn new(quota_bytes: Option<u64>) -> Self {
+        Self {
+            quota_bytes: quota_bytes.filter(|&quota| quota > 0),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn alarm(&self) -> MutexGuard<'_, QuotaAlarm> {
+        self.alarm.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
