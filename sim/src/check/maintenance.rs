@@ -226,7 +226,9 @@ fn nothing_is_put_off(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if checks.drifts {
         return Ok(());
     }
+    // A member that knows of its removal writes no more checkpoints.
     let blocks = rest.snapshots > 0
+        || rest.replica.is_removed()
         || rest.replica.raft().is_installing()
         || rest.replica.store().has_backlog();
     let (upkeep, steady) = (&mut checks.seats[rest.seat].upkeep, checks.suspended);
