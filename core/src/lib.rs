@@ -121,6 +121,7 @@ pub mod session;
 pub mod snapshot;
 pub mod space;
 pub mod store;
+mod thresholds;
 pub mod time;
 pub mod wal;
 
@@ -133,4 +134,5 @@ pub use ids::{
 pub use membership::{BirthRecord, Founder};
 pub use protocol::{EndReason, HardState, PeerFault, RequestError, Write};
 pub use replica::{AutoCompaction, Opening, Policy, Queues, Replica};
+pub use thresholds::Thresholds;
 pub use time::{ClusterTime, Duration, Instant};

@@ -233,9 +233,7 @@ impl Replica {
 
     /// Processes one input. It never fails: a request that cannot be served gets an error reply.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
-        // The first leader of a new cluster activates its format before it accepts a write.
-        self.maybe_activate(now);
-        self.reserve_first_indexes(now);
+        self.propose_due_entries(now);
         match input {
             // Timers are left to `poll`, which looks at the clock itself.
             Input::Deadline => {
@@ -326,9 +324,14 @@ impl Replica {
                 // The driver must know the impairment before the first refusal.
                 self.assess_fitness(now);
             }
-            Input::Transfer { to } => self.raft.transfer(now, to),
             Input::Shutdown => self.on_shutdown(now),
         }
+    }
+
+    /// The first leader of a new cluster activates its format before it accepts a write.
+    pub(crate) fn propose_due_entries(&mut self, now: Instant) {
+        self.maybe_activate(now);
+        self.reserve_first_indexes(now);
     }
 
     /// Computes the next action. After any input, call it until it returns `None`. Passing several
@@ -467,6 +470,7 @@ impl Replica {
     }
 
     fn on_cancel(&mut self, request: RequestId) {
+        self.requeue_keepalives(request);
         let leader = self.raft.leader();
         let not_leader = Err(RequestError::NotLeader { leader });
         let result = if self.requests.cancel_proposal(request) || self.v3.keepalives.cancel(request)

@@ -92,7 +92,9 @@ impl crate::check::Checks {
         input: &quorate_core::Input,
         replica: &quorate_core::Replica,
     ) {
-        self.before_input(now, seat, &input.clone().into(), replica);
+        if let Ok(input) = input.clone().try_into() {
+            self.before_input(now, seat, &input, replica);
+        }
     }
 }
 
@@ -104,7 +106,10 @@ pub(crate) mod trace_log {
 
     #[must_use]
     pub fn describe_input(seat: usize, input: &Input) -> String {
-        input_line(seat, &input.clone().into())
+        match input.clone().try_into() {
+            Ok(input) => input_line(seat, &input),
+            Err(_) => format!("n{seat} < {input:?}"),
+        }
     }
 
     #[must_use]

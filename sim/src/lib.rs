@@ -21,7 +21,7 @@
 //! | [`run`], [`world`] | one run and its event loop |
 //! | [`plan`], [`trace`] | replayable plans; hash, log, timeline and coverage of a run |
 //! | [`check`], [`workload`], [`options`] | properties and reference model; clients; profiles |
-//! | [`mod@env`], [`faults`], [`rng`] | clock, network and disk; fault schedule; randomness |
+//! | [`mod@env`], [`faults`], [`marks`], [`rng`] | clock, network, disk; faults; coverage marks |
 //!
 //! # Invariants
 //!
@@ -34,6 +34,7 @@ pub mod check;
 mod compat;
 pub mod env;
 pub mod faults;
+pub mod marks;
 pub mod options;
 pub mod plan;
 pub mod report;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::env::clock::nanos;
 use crate::faults::catalog::MEMBERSHIP;
+use crate::faults::id::ADDED;
 use crate::faults::kind::{Fault, Intensities, kinds};
 use crate::rng::{Draw, Purpose, Seed};
 use crate::workload::Mix;
@@ -323,6 +324,12 @@ impl Options {
         }
         options.direct(&mut draw(6));
         options.dials.set(Fault::P9, upgrades(run, &mut draw(10)));
+        for kind in ADDED {
+            let mut draw = draw(kind.id.stream());
+            if draw.percent(kind.runs) {
+                options.dials.set_level(kind.id, draw.between(10, 100));
+            }
+        }
         if run.has_v3() {
             options.clients = options.clients.max(2);
         }

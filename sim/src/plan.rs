@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::env::clock::Time;
 use crate::env::disk::SECTOR;
 use crate::faults::kind::{Fault, Intensities};
-use crate::faults::schedule::{Occasion, Place};
+use crate::faults::schedule::{AnyOccasion, Occasion, Place};
+use crate::marks::CoverageMark;
 use crate::options::{Options, Run};
 use crate::workload::client::Wanted;
 
@@ -40,6 +41,11 @@ pub struct Plan {
     pub faults: Vec<PlannedFault>,
     /// What clients do, in order.
     pub operations: Vec<PlannedOperation>,
+    /// The faults of kinds that [`Fault`] does not have.
+    #[serde(default)]
+    pub(crate) added_faults: Vec<(Time, AnyOccasion)>,
+    #[serde(skip)]
+    pub(crate) fails_at: Option<CoverageMark>,
 }
 
 /// How chaos ends.
@@ -157,7 +163,14 @@ impl Plan {
             end,
             faults,
             operations,
+            added_faults: Vec::new(),
+            fails_at: None,
         }
+    }
+
+    /// Makes its runs fail on reaching `mark`, so that shrinking finds a short way there.
+    pub const fn fail_at(&mut self, mark: CoverageMark) {
+        self.fails_at = Some(mark);
     }
 
     /// The knobs of its run.
@@ -189,7 +202,9 @@ impl Plan {
                 ));
             }
         }
-        for PlannedFault { fault, .. } in &plan.faults {
+        let released = plan.faults.iter().map(|planned| planned.fault.into());
+        for fault in released.chain(plan.added_faults.iter().map(|it| it.1)) {
+            let fault: AnyOccasion = fault;
             let is_there = match fault.place {
                 Place::Node(seat) => seat < members,
                 Place::Link(from, to) => from < members && to < members,
@@ -197,7 +212,8 @@ impl Plan {
             };
             if !is_there {
                 return Err(format!(
-                    "`{fault}` names a node outside the {members} members"
+                    "`{}` names a node outside the {members} members",
+                    String::from(fault)
                 ));
             }
         }
@@ -239,6 +255,10 @@ impl fmt::Display for Plan {
         writeln!(f, "\"end\": {},", text(serde_json::to_string(&self.end))?)?;
         list(f, "faults", &self.faults)?;
         writeln!(f, ",")?;
+        if !self.added_faults.is_empty() {
+            list(f, "added_faults", &self.added_faults)?;
+            writeln!(f, ",")?;
+        }
         list(f, "operations", &self.operations)?;
         writeln!(f, "}}")
     }
@@ -266,6 +286,8 @@ pub struct Script {
     /// What each client still has to do.
     pub operations: BTreeMap<usize, VecDeque<PlannedOperation>>,
     victims: BTreeMap<(Fault, u64), usize>,
+    /// The scheduled faults of kinds that [`Fault`] does not have.
+    pub(crate) added: Vec<(Time, AnyOccasion)>,
 }
 
 impl Script {
@@ -278,7 +300,11 @@ impl Script {
             kills: Vec::new(),
             operations: BTreeMap::new(),
             victims: BTreeMap::new(),
+            added: plan.added_faults.clone(),
         };
+        script
+            .added
+            .retain(|(_, it)| it.fault.added().is_some_and(|kind| kind.gap > 0));
         for &PlannedFault { at, fault } in &plan.faults {
             let Occasion {
                 fault,
@@ -349,6 +375,7 @@ mod tests {
         let (report, mut plan) = planned(Options::new(run), look());
         assert!(report.counters.total() > 0 && report.operations > 0);
         plan.faults.clear();
+        plan.added_faults.clear();
         plan.operations.truncate(7);
         plan.end = End::Cut(Time(9_000_000_000));
         let again = run_plan(&plan, look());

@@ -152,7 +152,7 @@ fn report(options: Options, course: FaultSource<'_>, look: Instrumentation) -> (
         Err(panic) => Some(Violation::new("panic", &[], text_of(&*panic))),
     };
     world.see_end();
-    world.marking.marks.add_v3(&world.checks.model.marks);
+    world.marking.marks.add_reached(&world.checks.model.marks);
     let failure = violation.map(|violation| Failure {
         step: world.trace.steps(),
         time: world.now,

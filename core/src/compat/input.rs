@@ -82,9 +82,12 @@ pub enum Input {
     Shutdown,
 }
 
-impl From<Input> for replica::Input {
-    fn from(input: Input) -> Self {
-        match input {
+/// Fails with the target of an [`Input::Transfer`], which has no request ID for its successor.
+impl TryFrom<Input> for replica::Input {
+    type Error = NodeId;
+
+    fn try_from(input: Input) -> Result<Self, NodeId> {
+        Ok(match input {
             Input::Deadline => Self::Deadline,
             Input::Receive { from, message } => Self::Receive {
                 from,
@@ -124,8 +127,8 @@ impl From<Input> for replica::Input {
             Input::SnapshotReceived { store } => Self::SnapshotReceived { store },
             Input::Unreachable { peer } => Self::Unreachable { peer },
             Input::DiskFull(it) => Self::DiskFull(it),
-            Input::Transfer { to } => Self::Transfer { to },
+            Input::Transfer { to } => return Err(to),
             Input::Shutdown => Self::Shutdown,
-        }
+        })
     }
 }

@@ -19,7 +19,13 @@ use crate::time::Instant;
 impl Replica {
     /// Processes one input.
     pub fn step(&mut self, now: Instant, input: Input) {
-        self.handle_input(now, input.into());
+        match input.try_into() {
+            Ok(input) => self.handle_input(now, input),
+            Err(target) => {
+                self.propose_due_entries(now);
+                self.raft.transfer(now, target);
+            }
+        }
     }
 
     /// Computes the next action. v3 results and watch updates have methods of their own.

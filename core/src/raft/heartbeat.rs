@@ -9,11 +9,8 @@ use crate::membership::ClusterFormat;
 use crate::protocol::PeerFault;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
-use crate::raft::{LEFTOVER_BYTES_MAX, MessageBody, Raft, quorum};
+use crate::raft::{MessageBody, Raft, quorum};
 use crate::time::Instant;
-
-/// The most uncommitted bytes that a full follower is asked to write into its reserved space.
-const DRAIN_BYTES_MAX: usize = 32 << 20;
 
 impl Raft {
     /// Whether full disks leave no quorum that could store a client's write.
@@ -69,11 +66,11 @@ impl Raft {
     /// membership changes would otherwise wait behind writes that the leader has already accepted.
     pub(super) fn can_drain(&self, progress: &Progress) -> bool {
         let matched = progress.matched();
-        self.uncommitted_bytes() <= DRAIN_BYTES_MAX
+        self.uncommitted_bytes() <= self.thresholds.drain_bytes_max
             && matched >= self.log.start().index
             && self
                 .log
-                .is_light(matched, self.committed, LEFTOVER_BYTES_MAX)
+                .is_light(matched, self.committed, self.thresholds.leftover_bytes_max)
     }
 
     pub(super) fn on_heartbeat(

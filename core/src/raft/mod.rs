@@ -45,6 +45,7 @@ use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Term, WriteSeq};
 use crate::membership::MembershipMessage;
 use crate::protocol::{HardState, PeerFault, RequestError, Write};
 use crate::rng::Rng;
+use crate::thresholds::Thresholds;
 use crate::time::{ClusterTime, Instant};
 use clock::Anchor;
 use durability::Durability;
@@ -56,10 +57,6 @@ use retention::Trimming;
 use role::RoleState;
 use rollback::Witnessed;
 use timers::{Timer, Timers};
-
-/// So many bytes that clients asked for go to a full disk all the same, where what the cluster
-/// itself adds to the log waits behind them. There is room held in reserve for more.
-const LEFTOVER_BYTES_MAX: usize = 4 << 20;
 
 /// A message of a term so far ahead comes from no honest member: with an election each millisecond
 /// it would take seven weeks. Whoever followed it could not count on for long.
@@ -75,6 +72,7 @@ pub struct Raft {
     birth: u128,
     disks: BTreeMap<NodeId, DiskId>,
     config: Config,
+    pub(crate) thresholds: Thresholds,
     rng: Rng,
 
     hard_state: HardState,
@@ -488,7 +486,8 @@ impl Raft {
             true => Some(last.index),
             false => self.log.agreement(older).map(|id| id.index),
         };
-        let is_little = |left: &Index| self.log.is_light(persisted, *left, LEFTOVER_BYTES_MAX);
+        let leftover_max = self.thresholds.leftover_bytes_max;
+        let is_little = |left: &Index| self.log.is_light(persisted, *left, leftover_max);
         let mut through = left.filter(is_little).unwrap_or(persisted).max(persisted);
         if let RoleState::Follower(Some(following)) = &self.role {
             through = through.max(following.drain.min(following.matched));

@@ -18,6 +18,7 @@ use crate::raft::role::RoleState;
 use crate::raft::timers::Timers;
 use crate::raft::{Configuration, Entry, Raft};
 use crate::rng::Rng;
+use crate::thresholds::Thresholds;
 use crate::time::{ClusterTime, Instant};
 
 /// What a member begins with: what its disk held.
@@ -102,6 +103,7 @@ impl Raft {
             role: RoleState::Follower(None),
             configurations: Configurations::new(base),
             durability: Durability::new(opening.persisted, opening.hard_state, persisted),
+            thresholds: Thresholds::default(),
             timers: Timers::default(),
             anchor: Anchor {
                 stamp: log.last_stamp(),

@@ -12,10 +12,6 @@ use crate::raft::timers::Timer;
 use crate::raft::{AppendOutcome, Entry, Forwarded, MessageBody, Payload, Raft, RaftOutput};
 use crate::time::Instant;
 
-/// Entries that say nothing, appended at once where a log has to grow for a damaged member. What
-/// was never committed may have been thousands.
-const LENGTHENED_BY: usize = 32;
-
 /// How a follower's log stands to an append.
 enum Reconciled {
     /// It now holds every entry of it; whether any was new.
@@ -180,7 +176,7 @@ impl Raft {
         if is_short {
             // It held more than anybody does now, which nobody committed. It is whole when its log
             // is as long again: without writes it would never vote nor count any more.
-            for _ in 0..LENGTHENED_BY {
+            for _ in 0..self.thresholds.repair_padding {
                 drop(self.propose(now, Payload::Empty));
             }
         }

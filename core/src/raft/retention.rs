@@ -5,10 +5,6 @@ use crate::raft::Raft;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 
-/// Entries forgotten at a time, at least. All that a checkpoint makes needless would take a good
-/// part of a second, in which nothing else is done.
-const TRIM_MIN: u64 = 256;
-
 /// How the log is being forgotten.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trimming {
@@ -71,7 +67,7 @@ impl Raft {
         };
         self.trimming.last = last;
         self.trimming.is_under_way = true;
-        for _ in 0..TRIM_MIN + 2 * news {
+        for _ in 0..self.thresholds.trim_step.saturating_add(2 * news) {
             let first = self.log.first();
             if first >= own || first >= wanted && self.log.bytes() <= bytes_max {
                 self.trimming.is_under_way = false;

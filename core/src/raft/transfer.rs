@@ -6,7 +6,7 @@ use crate::ids::{Index, NodeId};
 use crate::protocol::PeerFault;
 use crate::raft::role::{RoleState, Transfer};
 use crate::raft::timers::Timer;
-use crate::raft::{LEFTOVER_BYTES_MAX, MessageBody, Raft};
+use crate::raft::{MessageBody, Raft};
 use crate::time::Instant;
 
 impl Raft {
@@ -155,7 +155,9 @@ impl Raft {
         let last = self.log.last().index;
         let mut rest = (self.committed.0 + 1..=last.0).filter_map(|at| self.log.get(Index(at)));
         rest.any(|entry| entry.payload.is_refused_when_full())
-            && self.log.is_light(self.committed, last, LEFTOVER_BYTES_MAX)
+            && self
+                .log
+                .is_light(self.committed, last, self.thresholds.leftover_bytes_max)
     }
 
     /// Begins a transfer to the voter that is best prepared, if this member leads. With a full disk

@@ -12,7 +12,6 @@ use crate::store::v3::Request;
 use crate::time::{Duration, Instant};
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-const INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// How much v3 history automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,14 +32,20 @@ pub(super) struct Compactor {
 
 impl Compactor {
     /// Schedules the next check, and returns the oldest revision to keep.
-    fn check(&mut self, now: Instant, mode: AutoCompaction, revision: i64) -> i64 {
+    fn check(
+        &mut self,
+        now: Instant,
+        mode: AutoCompaction,
+        interval_max: Duration,
+        revision: i64,
+    ) -> i64 {
         match mode {
             AutoCompaction::Revisions(count) => {
-                self.next_check = now + INTERVAL_MAX;
+                self.next_check = now + interval_max.max(INTERVAL_MIN);
                 revision - count.max(0)
             }
             AutoCompaction::Periodic(period) => {
-                self.next_check = now + (period / 10).clamp(INTERVAL_MIN, INTERVAL_MAX);
+                self.next_check = now + (period / 10).min(interval_max).max(INTERVAL_MIN);
                 self.samples.push_back((now, revision));
                 let outdated = self
                     .samples
@@ -64,7 +69,11 @@ impl Replica {
         if let Some(mode) = self.policy.auto_compaction
             && self.compaction_deadline().is_some_and(|due| due <= now)
         {
-            let revision = self.v3.compactor.check(now, mode, self.store.v3_revision());
+            let (interval, current) = (
+                self.policy.thresholds.compaction_interval_max,
+                self.store.v3_revision(),
+            );
+            let revision = self.v3.compactor.check(now, mode, interval, current);
             if self.raft.is_leader() && revision > self.store.v3_compacted().max(1) {
                 let command = command(Request::Compact(revision).into(), None);
                 // The next check makes up for a refusal.

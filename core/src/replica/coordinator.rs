@@ -13,8 +13,6 @@ use crate::membership::{
 use crate::raft::MessageBody;
 use crate::time::Instant;
 
-/// The most queued requests. Further ones are dropped, and their senders retry.
-const QUEUE_MAX: usize = 64;
 const REFUSALS_MAX: usize = 256;
 /// A queued request is dropped if its sender stops retrying for this many election timeouts.
 const ABANDONED_TIMEOUTS: u32 = 3;
@@ -50,10 +48,16 @@ impl Coordinator {
         }
     }
 
-    fn push(&mut self, now: Instant, origin: Option<(NodeId, u64)>, change: MembershipChange) {
+    fn push(
+        &mut self,
+        now: Instant,
+        origin: Option<(NodeId, u64)>,
+        change: MembershipChange,
+        queue_max: usize,
+    ) {
         if let Some(queued) = self.queue.iter_mut().find(|queued| queued.origin == origin) {
             queued.received = now;
-        } else if self.queue.len() < QUEUE_MAX {
+        } else if self.queue.len() < queue_max {
             self.queue.push_back(Queued {
                 origin,
                 change,
@@ -82,10 +86,13 @@ impl Replica {
             return;
         }
         self.coordinator.enter(self.raft.hard_state().term);
+        let queue_max = self.policy.thresholds.member_queue_max;
         let mut refusals = self.coordinator.refusals.iter();
         match refusals.find(|(refused, _)| *refused == token).cloned() {
             Some((_, error)) => self.send_refusal(now, from, token, error),
-            None => self.coordinator.push(now, Some((from, token)), change),
+            None => self
+                .coordinator
+                .push(now, Some((from, token)), change, queue_max),
         }
     }
 
@@ -129,8 +136,9 @@ impl Replica {
             .queue
             .retain(|queued| now.since(queued.received) < timeout * ABANDONED_TIMEOUTS);
         if let Some(id) = self.learner_to_promote(now) {
+            let queue_max = self.policy.thresholds.member_queue_max;
             self.coordinator
-                .push(now, None, MembershipChange::Promote { id });
+                .push(now, None, MembershipChange::Promote { id }, queue_max);
         }
         let Some(queued) = self.coordinator.queue.front_mut() else {
             return false;

@@ -7,6 +7,7 @@ use crate::config::Config;
 use crate::ids::{LeaseId, LogId};
 use crate::raft::{Payload, Raft};
 use crate::store::Store;
+use crate::thresholds::Thresholds;
 use crate::time::{ClusterTime, Duration, Instant};
 
 /// The most election timeouts by which a node outlives its deadline so that nobody sees it end
@@ -16,10 +17,6 @@ const HELD_TIMEOUTS_MAX: u32 = 2;
 /// The log rests for so many times as long as it takes to seal it, before it tells the time again:
 /// what is never sealed cannot be checked.
 const SEALS_BETWEEN: u32 = 4;
-
-/// The most moments at which nodes are held back. Beyond it all nodes are, through the last of
-/// them.
-const HOLDS_MAX: usize = 4096;
 
 /// How often an idle leader appends an entry while anything has a TTL.
 pub(super) fn tick_interval(config: &Config) -> Duration {
@@ -56,6 +53,7 @@ pub(super) struct Expiry {
     /// What is due at this moment, or later, does not go before that one. Moments are rounded down
     /// to intervals.
     holds: BTreeMap<ClusterTime, ClusterTime>,
+    pub(super) holds_max: usize,
     held_max: Duration,
     /// What is due through here stays so much longer, if anything does: it was answered late, and
     /// there was no room for a hold.
@@ -79,6 +77,7 @@ impl Expiry {
             not_before: now,
             slack: Duration::ZERO,
             holds: BTreeMap::new(),
+            holds_max: Thresholds::default().expiry_holds_max,
             held_max: config.election_timeout * HELD_TIMEOUTS_MAX,
             late: None,
             late_slack: Duration::ZERO,
@@ -247,7 +246,7 @@ impl Expiry {
             self.slack = self.slack.max(after);
             return;
         }
-        if self.holds.len() >= HOLDS_MAX {
+        if self.holds.len() >= self.holds_max {
             self.late = self.late.max(Some(deadline));
             self.late_slack = self.late_slack.max(after);
             return;
@@ -368,14 +367,14 @@ mod tests {
     #[test]
     fn holds_have_a_limit_each_and_together() {
         let mut expiry = expiry();
-        for moment in 0..HOLDS_MAX as u64 {
+        for moment in 0..expiry.holds_max as u64 {
             let deadline = ClusterTime(10_000 + moment * 100);
             expiry.answered(deadline, Duration::MAX);
         }
         assert_eq!(expiry.goes(ClusterTime(10_000), OWN), ClusterTime(12_000));
         assert_eq!(expiry.goes(ClusterTime(9_000), OWN), ClusterTime(9_000));
         expiry.answered(ClusterTime(5000), Duration::MAX);
-        assert_eq!(expiry.holds.len(), HOLDS_MAX);
+        assert_eq!(expiry.holds.len(), expiry.holds_max);
         assert_eq!(expiry.goes(ClusterTime(5000), OWN), ClusterTime(7_000));
         assert_eq!(expiry.goes(ClusterTime(5001), OWN), ClusterTime(5_001));
     }

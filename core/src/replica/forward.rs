@@ -11,15 +11,12 @@ use crate::config::Config;
 use crate::ids::{Index, NodeId, RequestId, Term};
 use crate::raft::Forwarded;
 use crate::store::{ClientRequest, Command, RequestKey};
+use crate::thresholds::Thresholds;
 use crate::time::{Duration, Instant};
 
 /// So often the pause between two attempts doubles. Seldom: a client waits for a few election
 /// timeouts, and what was lost on the way is to be tried again within them.
 const DOUBLINGS_MAX: u32 = 1;
-
-/// Each time this many bytes are outstanding, a retry waits one election timeout longer. On a slow
-/// link a large write is still in transit after the usual wait, and a copy would delay it further.
-const BYTES_PER_TIMEOUT: usize = 256 << 10;
 
 /// When to pass on again what need not be.
 const NEVER: Instant = Instant(u64::MAX);
@@ -44,6 +41,7 @@ pub(super) struct Forwards {
     leader: Option<(Term, NodeId)>,
     /// The least time before one is passed on again to the same leader.
     patience: Duration,
+    pub(super) bytes_per_timeout: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -77,6 +75,7 @@ impl Forwards {
             bytes: 0,
             leader: None,
             patience: config.election_timeout,
+            bytes_per_timeout: Thresholds::default().forward_bytes_per_timeout,
         }
     }
 
@@ -145,7 +144,7 @@ impl Forwards {
                 command: open.command.clone(),
             });
             let doublings = open.attempts.min(DOUBLINGS_MAX);
-            let transit = u32::try_from(self.bytes / BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
+            let transit = u32::try_from(self.bytes / self.bytes_per_timeout).unwrap_or(u32::MAX);
             let timeouts = transit.saturating_add(1 << doublings);
             self.schedule(request, now + self.patience.saturating_mul(timeouts));
             let open = self.open.get_mut(&request).expect("it is due");

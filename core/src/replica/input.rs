@@ -133,8 +133,12 @@ pub enum Input {
     /// Whether the disk has no space for more log. Meanwhile new data is refused, and a leader
     /// transfers leadership.
     DiskFull(bool),
-    /// Starts a leadership transfer without checking the target.
-    Transfer {
+    /// Asks the leader to transfer leadership (thesis §3.10). A successful reply means that the
+    /// transfer has started; it is abandoned after an election timeout.
+    TransferLeadership {
+        /// The ID of the reply.
+        #[cfg_attr(feature = "arbitrary", arbitrary(value = RequestId::ZERO))]
+        request: RequestId,
         /// The next leader.
         to: NodeId,
     },
@@ -186,15 +190,6 @@ pub enum Input {
         request: RequestId,
         /// The change to make.
         change: MembershipChange,
-    },
-    /// Asks the leader to transfer leadership (thesis §3.10). A successful reply means that the
-    /// transfer has started; it is abandoned after an election timeout.
-    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
-    TransferLeadership {
-        /// The ID of the reply.
-        request: RequestId,
-        /// The next leader.
-        to: NodeId,
     },
     /// A peer has proved that it belongs to this cluster. Its messages are accepted from now on,
     /// even if this member has missed its addition.

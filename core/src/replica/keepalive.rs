@@ -9,11 +9,7 @@ use super::{Output, Replica, Reply, ReplyBody};
 use crate::ids::{Index, RequestId};
 use crate::protocol::RequestError;
 use crate::store::v3::{Call, Request};
-use crate::time::{Duration, Instant};
-
-/// How long keepalives wait behind a batch that is still in flight.
-const BATCH_INTERVAL: Duration = Duration::from_millis(10);
-const BATCH_MAX: usize = 1024;
+use crate::time::Instant;
 
 /// A user, and the version of the permissions under which it was admitted.
 type Caller = (Option<String>, Option<Index>);
@@ -22,7 +18,7 @@ type Caller = (Option<String>, Option<Index>);
 pub(super) struct Keepalives {
     waiting: BTreeMap<RequestId, (Caller, i64)>,
     /// The requests of each batch. It is proposed under the ID of the first one.
-    batches: BTreeMap<RequestId, Vec<RequestId>>,
+    batches: BTreeMap<RequestId, (Caller, Vec<RequestId>)>,
     /// The lease of each unanswered request in a batch.
     proposed: BTreeMap<RequestId, i64>,
     not_before: Instant,
@@ -46,6 +42,21 @@ impl Keepalives {
 }
 
 impl Replica {
+    /// If `request` stands for a batch and is cancelled, the batch's proposal ends. The other
+    /// keepalives in it go into the next batch, since renewing a lease twice does no harm.
+    pub(super) fn requeue_keepalives(&mut self, request: RequestId) {
+        let keepalives = &mut self.v3.keepalives;
+        if let Some((caller, requests)) =
+            keepalives.batches.get(&request).filter(|_| !self.stopping)
+        {
+            for &other in requests.iter().skip(1) {
+                if let Some(lease) = keepalives.proposed.remove(&other) {
+                    keepalives.waiting.insert(other, (caller.clone(), lease));
+                }
+            }
+        }
+    }
+
     pub(super) fn queue_keepalive(&mut self, request: RequestId, lease: i64, caller: Caller) {
         let keepalives = &mut self.v3.keepalives;
         if self.stopping {
@@ -66,20 +77,23 @@ impl Replica {
         {
             return false;
         }
-        keepalives.not_before = now + BATCH_INTERVAL;
+        keepalives.not_before = now + self.policy.thresholds.keepalive_interval;
         let mut by_caller = BTreeMap::<Caller, Vec<_>>::new();
         for (request, (caller, lease)) in core::mem::take(&mut keepalives.waiting) {
             keepalives.proposed.insert(request, lease);
             by_caller.entry(caller).or_default().push((request, lease));
         }
         for ((user, admitted), waiting) in by_caller {
-            for batch in waiting.chunks(BATCH_MAX) {
+            for batch in waiting.chunks(self.policy.thresholds.keepalive_batch_max) {
                 let (requests, leases) = batch.iter().copied().unzip();
                 let call = Call {
                     user: user.clone(),
                     request: Request::Renew(leases),
                 };
-                self.v3.keepalives.batches.insert(batch[0].0, requests);
+                self.v3
+                    .keepalives
+                    .batches
+                    .insert(batch[0].0, ((user.clone(), admitted), requests));
                 self.on_propose(now, batch[0].0, command(call, admitted));
             }
         }
@@ -92,7 +106,7 @@ impl Replica {
         first: RequestId,
         result: &Result<Reply, RequestError>,
     ) -> bool {
-        let Some(requests) = self.v3.keepalives.batches.remove(&first) else {
+        let Some((_, requests)) = self.v3.keepalives.batches.remove(&first) else {
             return false;
         };
         for (position, request) in requests.into_iter().enumerate() {

@@ -11,9 +11,6 @@ use crate::raft::MessageBody;
 use crate::rng::Rng;
 use crate::time::Instant;
 
-/// The most open requests. Each is limited to about 16 KiB.
-const OPEN_MAX: usize = 16;
-
 #[derive(Clone, Debug)]
 pub(super) struct MemberRequests {
     open: BTreeMap<RequestId, Open>,
@@ -53,7 +50,7 @@ impl Replica {
         if self.stopping || self.is_removed() {
             return self.reply(request, Err(RequestError::Stopping));
         }
-        if self.member_requests.open.len() >= OPEN_MAX {
+        if self.member_requests.open.len() >= self.policy.thresholds.member_requests_max {
             return self.reply(request, Err(RequestError::Busy));
         }
         if !change.is_valid() {

@@ -11,6 +11,10 @@ use crate::store::{Changes, Event, SliceEvents, SliceId, v3};
 /// An action from [`Replica::poll_output`](super::Replica::poll_output). The driver starts actions
 /// in order, and none has to wait for another to finish.
 #[derive(Clone, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost every read an allocation"
+)]
 #[non_exhaustive]
 pub enum Output {
     /// Write and sync this, then report [`Input::Persisted`](super::Input::Persisted). One write is

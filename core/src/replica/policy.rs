@@ -7,15 +7,25 @@ use core::num::NonZeroUsize;
 use serde::{Deserialize, Serialize};
 
 use super::{AutoCompaction, Replica};
+use crate::config::Config;
 use crate::ids::RequestId;
 use crate::protocol::RequestError;
 use crate::store::{Command, Refusal, StoreError};
+use crate::thresholds::Thresholds;
 use crate::time::Instant;
 
 /// Under disk pressure, the log kept for lagging peers shrinks by this factor.
 const PRESSURE_LOG_DIVISOR: usize = 8;
 
-/// Behavior that a driver opts into. The default enables nothing.
+/// A full follower accepts new data up to this fraction of its reserve. The data is stored in the
+/// WAL, the tables and history, and votes, deletes and compaction need the remaining space.
+const RESERVE_DIVISOR: u64 = 8;
+
+/// The log that may wait for a checkpoint: this much, or four checkpoints' worth if that is more.
+const CHECKPOINT_BACKLOG_BYTES: usize = 256 << 20;
+
+/// Behavior that a driver opts into. The default enables nothing; servers use
+/// [`production`](Self::production).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Policy {
@@ -44,10 +54,41 @@ pub struct Policy {
     /// watches: see [`Impairment`](super::Impairment).
     #[serde(default)]
     pub steps_aside: bool,
+    /// The sizes at which the member switches to another code path.
+    #[serde(default)]
+    pub thresholds: Thresholds,
+}
+
+impl Policy {
+    /// The [`watch_credit_bytes`](Self::watch_credit_bytes) of production.
+    pub const WATCH_CREDIT_BYTES: Option<NonZeroUsize> = NonZeroUsize::new(16 << 10);
+
+    /// The policy of a server with `reserve_bytes` of reserved disk space. The operator's quota and
+    /// automatic compaction are left to the caller.
+    #[must_use]
+    pub fn production(config: &Config, reserve_bytes: u64) -> Self {
+        let backlog = config.checkpoint_bytes.saturating_mul(4);
+        Self {
+            // A few milliseconds of work.
+            removal_step: NonZeroUsize::new(1024),
+            watch_credit_bytes: Self::WATCH_CREDIT_BYTES,
+            reserve_first_indexes: true,
+            steps_aside: true,
+            full_disk_allowance: usize::try_from(reserve_bytes / RESERVE_DIVISOR)
+                .unwrap_or(usize::MAX),
+            checkpoint_backlog_max: Some(backlog.max(CHECKPOINT_BACKLOG_BYTES)),
+            ..Self::default()
+        }
+    }
 }
 
 impl Replica {
-    pub(crate) fn on_policy(&mut self, policy: Policy) {
+    pub(crate) fn on_policy(&mut self, mut policy: Policy) {
+        policy.thresholds = policy.thresholds.usable();
+        self.store.thresholds = policy.thresholds;
+        self.raft.thresholds = policy.thresholds;
+        self.expiry.holds_max = policy.thresholds.expiry_holds_max;
+        self.forwards.bytes_per_timeout = policy.thresholds.forward_bytes_per_timeout;
         self.store.defer_removals(policy.removal_step);
         self.watches.credit_bytes = policy.watch_credit_bytes;
         self.raft

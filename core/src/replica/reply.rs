@@ -21,6 +21,10 @@ pub struct Reply {
 /// A large result holds a copy-on-write snapshot of the store, so that the caller can evaluate it
 /// on another thread.
 #[derive(Clone, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost every read an allocation"
+)]
 #[non_exhaustive]
 pub enum ReplyBody {
     /// A request without a result has taken effect.

@@ -25,9 +25,6 @@ use crate::time::ClusterTime;
 /// Work is measured in units: one per row, plus one per this many bytes hashed.
 pub(super) const BYTES_PER_UNIT: usize = 2048;
 
-/// Units of work done while applying an entry, so that small removals leave no backlog.
-const INLINE_UNITS: usize = 16;
-
 #[derive(Clone, Debug, Default)]
 pub(super) struct Backlog {
     tasks: VecDeque<Task>,
@@ -151,7 +148,9 @@ impl Store {
             index: self.applied.index,
         });
         match self.backlog.step {
-            Some(step) => _ = self.record_entry(&mut step.get().min(INLINE_UNITS)),
+            Some(step) => {
+                self.record_entry(&mut step.get().min(self.thresholds.inline_history_units));
+            }
             None => self.finish_backlog(),
         }
     }

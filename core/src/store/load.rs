@@ -26,6 +26,7 @@ use crate::ids::{ChangeId, LeaseId, NodeId};
 use crate::membership::{ClusterFormat, Configuration};
 use crate::protocol::Value;
 use crate::store::SystemTable;
+use crate::thresholds::Thresholds;
 
 /// Counters beyond this are damage: no store gets there, and they could overflow.
 const COUNTER_MAX: u64 = 1 << 62;
@@ -266,6 +267,7 @@ impl Saved {
             keyspace,
             tombstones,
             backlog: Backlog::default(),
+            thresholds: Thresholds::default(),
             v3: self.revisions.into_state(),
             leases: Leases::default(),
             requests: self.requests,

@@ -83,6 +83,7 @@ pub use crate::protocol::{
 
 use crate::ids::{LeaseId, LogId, NodeId, Revision};
 use crate::membership::Configuration;
+use crate::thresholds::Thresholds;
 use crate::time::ClusterTime;
 use backlog::Backlog;
 use cluster::ClusterRow;
@@ -126,6 +127,7 @@ pub struct Store {
     keyspace: Keyspace,
     tombstones: Tombstones,
     backlog: Backlog,
+    pub(crate) thresholds: Thresholds,
     v3: v3::State,
     leases: Leases,
     history: History,
@@ -166,6 +168,7 @@ impl Store {
             keyspace: Keyspace::new(&mut ledger),
             tombstones: Tombstones::default(),
             backlog: Backlog::default(),
+            thresholds: Thresholds::default(),
             v3: v3::State::default(),
             leases: Leases::default(),
             history: History::new(),
@@ -256,6 +259,7 @@ impl Store {
         *self = Self {
             stats: self.stats,
             lease_stats: self.lease_stats,
+            thresholds: self.thresholds,
             ..state
         };
     }

@@ -17,9 +17,6 @@ use crate::ids::{ChangeId, LeaseId, Revision};
 use crate::protocol::{Delete, Path, Refusal, Scope};
 use crate::time::ClusterTime;
 
-/// Orphaned leases dequeued in one step before an expiry.
-const ORPHANS_PER_STEP: usize = 1024;
-
 /// A node that was taken out of the keyspace, and whose event is still to be made.
 pub(super) struct Removed {
     path: Path,
@@ -65,11 +62,12 @@ impl Store {
     /// Dequeues some of the orphaned leases that an expiry would have to skip, and returns whether
     /// none is left. That expiry must be the next entry applied; its result is unaffected.
     pub(super) fn prepare_expiry(&mut self, until: ClusterTime, limit: u32) -> bool {
+        let step = self.thresholds.orphans_per_step;
         self.backlog.step.is_none()
             || self
                 .leases
-                .prune_orphans(&self.keyspace, until, limit, ORPHANS_PER_STEP)
-                < ORPHANS_PER_STEP
+                .prune_orphans(&self.keyspace, until, limit, step)
+                < step
     }
 
     /// Removes up to `limit` nodes that are due. A directory takes what is in it along, due or not,

@@ -30,6 +30,7 @@ pub struct Snapshot {
     revision: Revision,
     v3_revision: i64,
     clock: ClusterTime,
+    pub(super) backup_batch: usize,
 }
 
 impl Store {
@@ -47,6 +48,7 @@ impl Store {
             revision: self.revision,
             v3_revision: self.v3.revision,
             clock: self.clock,
+            backup_batch: self.thresholds.backup_batch,
         }
     }
 

@@ -25,9 +25,6 @@ use crate::ids::{Revision, WatchId};
 use crate::protocol::{EndReason, Path};
 use ranges::{Ranges, position};
 
-/// The most events offered to live v2 watches in one call. A v3 write can produce any number.
-const OFFERED_MAX: u64 = 8192;
-
 /// Where a watch stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -236,7 +233,7 @@ impl Watches {
     pub fn applied(&mut self, store: &Store) {
         self.offer_revisions(store);
         self.has_unoffered = false;
-        let last = self.seen.plus(OFFERED_MAX);
+        let last = self.seen.plus(store.thresholds.offered_events_max);
         if self.live.is_empty() {
             self.seen = store.recorded_revision();
             return;

@@ -191,3 +191,40 @@ fn cited_documents_are_in_the_repository() {
     }
     assert!(missing.is_empty(), "{missing:#?}");
 }
+
+#[test]
+fn guarantees_name_properties_and_tests_that_exist() {
+    let read = |name| fs::read_to_string(root().join("docs").join(name)).expect("a page");
+    let (page, simulation) = (read("guarantees.md"), read("simulation.md"));
+    let sources: Vec<_> = sources().collect();
+    let is_in = |directory: &str, text: &str| {
+        let mut files = sources
+            .iter()
+            .filter(|it| it.0.starts_with(root().join(directory)));
+        files.any(|it| it.1.contains(text))
+    };
+    let rows = simulation.lines().filter_map(|line| line.split('|').nth(1));
+    let listed: BTreeSet<_> = rows.flat_map(|ids| ids.split(',')).map(str::trim).collect();
+    let tags = page
+        .split("<sup>")
+        .skip(1)
+        .filter_map(|rest| rest.split("</sup>").next());
+    let ids: BTreeSet<_> = tags.flat_map(str::split_whitespace).collect();
+    assert!(ids.len() > 40, "only {ids:?} are named");
+    for id in ids {
+        assert!(listed.contains(id), "simulation.md does not list {id}");
+        assert!(
+            is_in("sim/src", &format!("\"{id}\"")),
+            "no checker reports {id}"
+        );
+    }
+    for label in page
+        .split("[^")
+        .skip(1)
+        .filter_map(|rest| rest.split(']').next())
+    {
+        let note = page.split(&format!("\n[^{label}]: `")).nth(1);
+        let test = identifier(note.unwrap_or_else(|| panic!("no footnote {label}")));
+        assert!(is_in("", &format!("fn {test}()")), "no test {test}");
+    }
+}

@@ -355,7 +355,8 @@ impl Member {
             Input::Unreachable { peer } => Input::Unreachable {
                 peer: self.someone(peer),
             },
-            Input::Transfer { to } => Input::Transfer {
+            Input::TransferLeadership { to, .. } => Input::TransferLeadership {
+                request: self.ask(),
                 to: self.someone(to),
             },
             Input::Deadline | Input::DiskFull(_) | Input::Shutdown => input,

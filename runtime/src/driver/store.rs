@@ -1,6 +1,5 @@
-//! The store's resource policy in production, and the reporting of its size.
+//! Applies the operator's options to core's policy, and reports the store's size.
 
-use std::num::NonZeroUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -11,33 +10,16 @@ use tracing::warn;
 
 use super::Driver;
 use crate::config::{ExtendedOptions, Options};
-use crate::mailbox::watcher::CREDIT_BYTES;
 use crate::metrics::gauge;
-
-/// Removed nodes recorded per round of the event loop: a few milliseconds of work.
-const REMOVAL_STEP: Option<NonZeroUsize> = NonZeroUsize::new(1024);
 
 pub(super) const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A full follower accepts new data up to this fraction of its reserve. The data is stored in the
-/// WAL, the tables and history, and votes, deletes and compaction need the remaining space.
-const RESERVE_DIVISOR: u64 = 8;
-
-/// The log that may wait for a checkpoint: this much, or four checkpoints' worth if that is more.
-const CHECKPOINT_BACKLOG_BYTES: usize = 256 << 20;
-
 pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
-    let mut policy = Policy::default();
+    let mut policy = Policy::production(&options.core, options.reserve_bytes);
     policy.quota_bytes = extended.quota_bytes;
     policy.auto_compaction = extended.auto_compaction;
     policy.reserve_first_indexes = extended.reserve_first_indexes;
     policy.steps_aside = extended.steps_aside;
-    policy.removal_step = REMOVAL_STEP;
-    policy.watch_credit_bytes = CREDIT_BYTES;
-    policy.full_disk_allowance =
-        usize::try_from(options.reserve_bytes / RESERVE_DIVISOR).unwrap_or(usize::MAX);
-    let backlog = options.core.checkpoint_bytes.saturating_mul(4);
-    policy.checkpoint_backlog_max = Some(backlog.max(CHECKPOINT_BACKLOG_BYTES));
     policy
 }
 

@@ -8,13 +8,13 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use quorate_core::session::Credit;
 use quorate_core::store::{Event, Header};
-use quorate_core::{EndReason, Revision, WatchId};
+use quorate_core::{EndReason, Policy, Revision, WatchId};
 use tokio::sync::mpsc;
 
 use crate::mailbox::{Mail, Shared};
 
 /// An event uses one credit, plus one for each this many bytes that it carries.
-pub(crate) const CREDIT_BYTES: Option<NonZeroUsize> = NonZeroUsize::new(16 << 10);
+pub(crate) const CREDIT_BYTES: Option<NonZeroUsize> = Policy::WATCH_CREDIT_BYTES;
 
 /// An event on its way to watchers, shared by all who get it at the same time.
 pub struct Notice {

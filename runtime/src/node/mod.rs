@@ -8,7 +8,6 @@ pub(crate) mod watch_stream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::replica::Input;
 use quorate_core::store::{
     Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
 };
@@ -195,7 +194,8 @@ impl Node {
     /// [`RequestError::Stopping`] once it stopped. Whether it comes to pass shows in
     /// [`Node::view`].
     pub fn transfer(&self, to: NodeId) -> Result<(), RequestError> {
-        self.offer(Mail::Input(Input::Transfer { to }))
+        let reply = Reply::Plain(oneshot::channel().0);
+        self.offer(Mail::TransferLeadership { to, reply })
     }
 
     /// This member's id.

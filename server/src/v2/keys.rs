@@ -389,6 +389,13 @@ mod tests {
         );
     }
 
+    #[test]
+    fn an_overloaded_member_responds_with_503_and_retry_after() {
+        let reply = refusal(&RequestError::Busy.into());
+        assert_eq!(reply.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(reply.headers()[header::RETRY_AFTER], "1");
+    }
+
     fn a_put(content: Content, when: When) -> Operation {
         Operation::Put(Put {
             path: Path::new(b"/a").expect("clean"),

@@ -85,3 +85,13 @@ pub(super) fn code_name(code: Code) -> String {
         format!("{code:?}")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overloaded_member_responds_with_code_8() {
+        assert_eq!(from_request(RequestError::Busy).code() as i32, 8);
+    }
+}

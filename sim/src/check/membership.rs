@@ -27,6 +27,8 @@ pub(super) struct Changes {
     committed: Option<Arc<Membership>>,
     /// URLs that were refused or replaced. Each request has its own, so none may appear again.
     retired_urls: BTreeSet<String>,
+    /// URLs that a request has borrowed from another member, to provoke a conflict.
+    borrowed_urls: BTreeSet<String>,
 }
 
 /// Whether the nodes that satisfy `includes` are a majority of each half of `configuration`.
@@ -82,8 +84,17 @@ fn urls(membership: &Membership) -> impl Iterator<Item = &String> {
 }
 
 impl Changes {
+    pub(super) fn on_request(&mut self, change: &MembershipChange) {
+        if let MembershipChange::Add { peer_urls, .. }
+        | MembershipChange::UpdateUrls { peer_urls, .. } = change
+        {
+            self.borrowed_urls.extend(peer_urls.iter().skip(1).cloned());
+        }
+    }
+
     fn commit(&mut self, new: &Arc<Membership>) -> Verdict {
-        let revived = urls(new).find(|url| self.retired_urls.contains(*url));
+        let revived = urls(new)
+            .find(|url| self.retired_urls.contains(*url) && !self.borrowed_urls.contains(*url));
         ensure(revived.is_none(), "L5", &[], || {
             format!("the request for {revived:?} took effect twice, or after its refusal")
         })?;
@@ -142,8 +153,9 @@ impl Checks {
             return Ok(());
         };
         let mut current = self.membership.committed.iter().flat_map(|it| urls(it));
-        let is_unused = !current.any(|url| peer_urls.contains(url))
-            && self.membership.retired_urls.insert(peer_urls[0].clone());
+        let is_unused = peer_urls.first().is_none_or(|own| {
+            !current.any(|url| url == own) && self.membership.retired_urls.insert(own.clone())
+        });
         ensure(is_unused, "L5", &[seat], || {
             format!("n{seat} refuses {change:?}, which is committed")
         })

@@ -10,9 +10,9 @@ use super::election::{self, Election, Untouched};
 use super::linearizability::Asked;
 use super::rule::{Sent, enforce};
 use super::traffic::{self, Quiet, Traffic};
-use super::v3::marks::V3Mark;
-use super::{Checks, Verdict, integrity, queues, quota, watch};
+use super::{Checks, Verdict, integrity, queues, watch};
 use crate::env::clock::Time;
+use crate::marks::CoverageMark;
 
 impl Checks {
     /// A message of a peer is about to be absorbed.
@@ -200,9 +200,7 @@ impl Checks {
             return Ok(());
         }
         self.names.replies(seat, request);
-        if let Some(must_refuse) = self.seats[seat].over_quota.remove(&request) {
-            quota::responds(seat, must_refuse, result)?;
-        }
+        self.seats[seat].quota.responds(seat, request, result)?;
         let welcome = self.seats[seat].welcome.remove(&request);
         match result {
             Ok(Response { header, body }) => {
@@ -264,7 +262,9 @@ impl Checks {
         }
         let change = self.model.change_at(event.id.index().0);
         let is_from_v3 = change.is_some_and(|it| self.model.v3_response(it.by).is_some());
-        self.model.marks.add_if(is_from_v3, V3Mark::SeenByV2Watch);
+        self.model
+            .marks
+            .add_if(is_from_v3, CoverageMark::SeenByV2Watch);
         let original = self.events.get(event.id.index().0);
         self.streams.delivers(watch, event, original, &self.model)
     }
@@ -306,8 +306,9 @@ impl Checks {
             return Ok(());
         }
         let (counter, watches) = (replica.store().recorded_revision(), replica.watches());
-        // A step of a deferred removal queues events that only the next turn delivers.
-        let may_be_queued = reads && watches.has_work() && replica.policy().removal_step.is_some();
+        // A step of a deferred removal queues events that only the next turn delivers, and the
+        // events of a large write are offered in parts.
+        let may_be_queued = watches.has_work() && replica.policy().removal_step.is_some();
         let is_live = |watch| watches.is_live(watch) && !may_be_queued;
         let goes_on = watches.has_work() || reads;
         let model = &self.model;

@@ -19,7 +19,9 @@
 //! | birth | [`bootstrap`](crate::world::bootstrap) |
 //! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
+mod backup;
 pub mod blackbox;
+mod decisions;
 pub mod determinism;
 pub mod durability;
 pub mod election;
@@ -137,6 +139,7 @@ pub struct Checks {
     /// The ID of the node at each seat.
     ids: Vec<NodeId>,
     membership: membership::Changes,
+    decisions: decisions::State,
     /// The last entry that took what was due, and whether there may have been more.
     expired: (LogId, ClusterTime, bool),
     /// The longest step of a clock.
@@ -196,8 +199,8 @@ struct Seat {
     passed_on: Option<usize>,
     /// Writes without an answer that it had no reason to refuse.
     welcome: BTreeSet<RequestId>,
-    /// Whether the quota must refuse each pending write, where that is certain.
-    over_quota: BTreeMap<RequestId, bool>,
+    quota: quota::Writes,
+    decisions: decisions::Member,
     /// In which term it was asked to stop, and when.
     stops_in: Option<Term>,
     stops_at: Time,
@@ -287,6 +290,7 @@ impl Checks {
             founders,
             ids,
             membership: membership::Changes::default(),
+            decisions: decisions::State::default(),
             expired: (LogId::ZERO, ClusterTime::ZERO, true),
             grain,
             window,
@@ -434,17 +438,16 @@ impl Checks {
             Input::CheckpointFailed { .. } => state.upkeep.fails(now),
             Input::DiskFull(full) => state.full = *full,
             Input::Propose { request, command } => {
-                if self.on
-                    && let Some(is_over) = quota::must_refuse(command, replica, &self.model)
-                {
-                    state.over_quota.insert(*request, is_over);
+                if self.on {
+                    state.quota.admit(*request, command, replica, &self.model);
                 }
                 let waits = replica.queues();
                 state.passed_on = Some(waits.forwarded_bytes);
                 let weight = command.weight() + ENTRY_BYTES;
-                // A leader that hands over, or has no room, may say that it is busy.
                 let may_refuse = queues::may_refuse(&waits, weight, &self.config);
-                if !may_refuse && !replica.raft().is_handing_over() && !state.full {
+                if !(may_refuse
+                    || state.decisions.is_throttled() && decisions::is_new_data(command))
+                {
                     state.welcome.insert(*request);
                 }
             }
@@ -468,6 +471,8 @@ impl Checks {
             }
             _ => {}
         }
+        state.decisions.on_input(input);
+        state.quota.is_exact &= matches!(input, Input::SetPolicy(_));
     }
 
     /// Under leaders that were killed every 2 E, nothing that was granted `least` or more has

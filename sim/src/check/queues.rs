@@ -1,7 +1,7 @@
 //! B1, B4, D12: queues stay within the limits of [`Config`] and [`Settings`].
 
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::store::{Content, Put, Operation, Settings};
+use quorate_core::store::{Content, Operation, Put, Settings};
 use quorate_core::{Config, Index, Queues};
 
 use super::rule::{Apply, Rest, Rules, Step};

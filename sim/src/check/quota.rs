@@ -1,61 +1,155 @@
 //! B7: the quota refuses the writes that would grow the live data beyond it, and no others.
 
-use quorate_core::store::v3::Request;
-use quorate_core::store::{Command, Content, Operation, Path, Refusal, Response, When};
-use quorate_core::{Index, Replica, RequestError};
+use std::collections::BTreeMap;
+
+use quorate_core::store::v3::{Op, Request};
+use quorate_core::store::{Command, Content, Operation, Path, Refusal, Response, Value, When};
+use quorate_core::{Index, Replica, RequestError, RequestId};
 
 use super::linearizability::is_refusal;
 use super::model::Model;
+use super::rule::{Apply, Rules};
 use super::v3::request::{adds_data, call_in};
-use super::{Verdict, ensure};
+use super::{Checks, Verdict, ensure};
 
 /// The documented overhead of a key or directory.
 const NODE_BYTES: usize = 128;
 /// The documented size of a v3 lease.
 const LEASE_BYTES: usize = 136;
 
-/// Whether the quota must refuse `command`, or must not. `None` if that depends on writes in
-/// flight, or on whether it is a retry.
-pub(super) fn must_refuse(command: &Command, replica: &Replica, model: &Model) -> Option<bool> {
-    let quota = replica.policy().quota_bytes?;
-    let at = replica.store().applied().index;
-    if replica.store().is_mid_entry() {
-        return None;
+pub(super) const RULES: Rules = Rules {
+    audit: &[live_bytes_match],
+    ..Rules::NONE
+};
+
+/// The least and the most bytes that a member may count for a write.
+type Bounds = (usize, usize);
+const UNKNOWN: Bounds = (0, u32::MAX as usize);
+
+/// The unanswered writes of one process.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Writes {
+    /// Whether the quota must refuse each, where that is certain.
+    must_refuse: BTreeMap<RequestId, bool>,
+    reserved: BTreeMap<RequestId, Bounds>,
+    /// Whether every reply has left the member, so that all these writes still count.
+    pub is_exact: bool,
+}
+
+impl Writes {
+    pub(super) fn admit(
+        &mut self,
+        request: RequestId,
+        command: &Command,
+        replica: &Replica,
+        model: &Model,
+    ) {
+        let Some(quota) = replica.policy().quota_bytes else {
+            self.must_refuse.insert(request, false);
+            return;
+        };
+        let (least, most) = bounds(command, replica, model);
+        // A retry that has a stored response adds nothing.
+        let least = if command.client.is_some() { 0 } else { least };
+        let (sure, possible) = self.reserved.values().copied().fold((0, 0), add);
+        let sure = if self.is_exact { sure } else { 0 };
+        let exceeds = |bytes: usize| replica.store().live_bytes() + bytes as u64 > quota;
+        if most == 0 || !exceeds(possible + most) {
+            self.must_refuse.insert(request, false);
+        } else if least > 0 && exceeds(sure + least) {
+            self.must_refuse.insert(request, true);
+        }
+        self.reserved.insert(request, (least, most));
     }
-    let growth = match call_in(command).map(|call| &call.request) {
-        // Such a put cannot add data, so it does not matter which error it gets.
-        None if targets_shadowed_key(&command.operation, at, model) => return None,
-        None => growth(&command.operation, at, model),
-        Some(request) if !adds_data(request) => 0,
-        Some(Request::Grant { .. }) => LEASE_BYTES,
-        // The store may overestimate a transaction, whose branch is not yet known.
-        Some(_) => return None,
-    };
-    let live = live_bytes(at, model);
-    if growth == 0 {
-        Some(false)
-    } else if (live + growth) as u64 > quota {
-        command.client.is_none().then_some(true)
-    } else {
-        (replica.queues().writes == 0).then_some(false)
+
+    pub(super) fn release(&mut self, request: RequestId) {
+        self.reserved.remove(&request);
+    }
+
+    /// Checks a response. Another refusal may come before the quota's.
+    pub(super) fn responds(
+        &mut self,
+        seat: usize,
+        request: RequestId,
+        result: &Result<Response, RequestError>,
+    ) -> Verdict {
+        self.release(request);
+        let Some(must_refuse) = self.must_refuse.remove(&request) else {
+            return Ok(());
+        };
+        ensure(
+            is_exceeded(result) == must_refuse || is_refusal(result),
+            "B7",
+            &[seat],
+            || {
+                let side = if must_refuse { "beyond" } else { "within" };
+                format!("n{seat} responds to a write {side} the quota with {result:?}")
+            },
+        )
     }
 }
 
-/// Checks a response against [`must_refuse`]. Another refusal may come before the quota's.
-pub(super) fn responds(
-    seat: usize,
-    must_refuse: bool,
-    result: &Result<Response, RequestError>,
-) -> Verdict {
-    ensure(
-        is_exceeded(result) == must_refuse || is_refusal(result),
-        "B7",
-        &[seat],
-        || {
-            let side = if must_refuse { "beyond" } else { "within" };
-            format!("n{seat} responds to a write {side} the quota with {result:?}")
-        },
-    )
+const fn add(one: Bounds, other: Bounds) -> Bounds {
+    (one.0 + other.0, one.1 + other.1)
+}
+
+fn bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
+    let at = replica.store().applied().index;
+    let exactly = |bytes| (bytes, bytes);
+    match call_in(command).map(|call| &call.request) {
+        Some(request) if !adds_data(request) => exactly(0),
+        _ if replica.store().is_mid_entry() => UNKNOWN,
+        // Such a put cannot add data, so it does not matter which error it gets.
+        None if targets_shadowed_key(&command.operation, at, model) => UNKNOWN,
+        None if matches!(command.operation, Operation::Guarded { .. }) => UNKNOWN,
+        None => exactly(growth(&command.operation, at, model)),
+        Some(Request::Kv(op)) => op_bounds(op, at, model),
+        Some(Request::Import { kvs, .. }) => kvs
+            .iter()
+            .map(|kv| put_bounds(&kv.key, &kv.value, at, model))
+            .fold((0, 0), add),
+        Some(_) => exactly(LEASE_BYTES),
+    }
+}
+
+/// The member does not know a transaction's branch yet, so it must allow for the larger one.
+fn op_bounds(op: &Op, at: Index, model: &Model) -> Bounds {
+    let branch = |ops: &[Op]| {
+        ops.iter()
+            .map(|op| op_bounds(op, at, model))
+            .fold((0, 0), add)
+    };
+    match op {
+        Op::Range(_) | Op::Delete(_) => (0, 0),
+        Op::Put(put) => put_bounds(&put.key, &put.value, at, model),
+        Op::Txn(txn) => {
+            let (success, failure) = (branch(&txn.success), branch(&txn.failure));
+            (success.0.max(failure.0), success.1.max(failure.1))
+        }
+    }
+}
+
+/// A new key may also create each of its parents.
+fn put_bounds(key: &Value, value: &Value, at: Index, model: &Model) -> Bounds {
+    if let Some(old) = model.v3.get_at(at, key) {
+        let growth = value.len().saturating_sub(old.value.len());
+        return (growth, growth);
+    }
+    let own = NODE_BYTES + key.len() + value.len();
+    let parents = key.iter().filter(|&&byte| byte == b'/').count();
+    (own, own + parents * (NODE_BYTES + key.len()))
+}
+
+/// The size that the quota limits is the documented one.
+fn live_bytes_match(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (seat, found) = (apply.seat, apply.replica.store().live_bytes());
+    let expected = live_bytes(apply.index, &checks.model);
+    ensure(found == expected as u64, "B7", &[seat], || {
+        format!(
+            "at index {}, n{seat} counts {found} live bytes; expected {expected}",
+            apply.index
+        )
+    })
 }
 
 /// Whether this is a refusal by the quota.
@@ -73,10 +167,7 @@ fn targets_shadowed_key(operation: &Operation, at: Index, model: &Model) -> bool
     model
         .node_at(at, &put.path)
         .is_some_and(|node| node.value.is_none())
-        && model
-            .v3
-            .all(model.v3.revision_at(at))
-            .any(|kv| kv.key == *put.path.as_key())
+        && model.v3.get_at(at, put.path.as_key()).is_some()
 }
 
 fn live_bytes(at: Index, model: &Model) -> usize {

@@ -43,7 +43,7 @@ macro_rules! enforce {
     ($checks:expr, $moment:ident, $seen:expr) => {
         enforce!($checks, $moment, $seen;
             durability election log membership events ttl watch queues state v3 space traffic
-            linearizability liveness read_rounds forwarding maintenance)
+            linearizability liveness read_rounds forwarding maintenance decisions quota)
     };
     ($checks:expr, $moment:ident, $seen:expr; $($family:ident)*) => {{
         let seen = $seen;

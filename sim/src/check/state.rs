@@ -305,8 +305,12 @@ impl States {
     /// W6: what the last entry made is gone already, before those who watch were told.
     pub fn reaches(seat: usize, applied: Index, oldest: Revision, model: &Model) -> Verdict {
         let seen = model.revision_at(Index(applied.0.saturating_sub(1)));
+        let cleared = model.cleared_through(applied);
+        ensure(cleared == 0 || oldest.0 > cleared, "W6", &[seat], || {
+            format!("n{seat} retains history from {oldest}, but the index skipped to {cleared}")
+        })?;
         ensure(
-            seen.is_none_or(|seen| oldest.0 <= seen + 1),
+            seen.is_none_or(|seen| oldest.0 <= seen.max(cleared) + 1),
             "W6",
             &[seat],
             || format!("n{seat} retains history from {oldest} at {applied}; previously {seen:?}"),

@@ -8,7 +8,6 @@ use clap::{Args, Parser, Subcommand, value_parser};
 use quorate_sim::env::clock::Time;
 use quorate_sim::options::Run;
 use quorate_sim::search::exhaustive::Operations;
-use quorate_sim::trace::coverage::Mark;
 
 /// Deterministic fault simulator for quorate clusters.
 #[derive(Debug, Parser)]
@@ -68,7 +67,7 @@ pub(crate) enum Command {
         seconds: u32,
         /// Treat reaching this coverage mark as the failure; `sweep` lists the marks.
         #[arg(long)]
-        mark: Option<Mark>,
+        mark: Option<String>,
     },
     /// Write an HTML space-time diagram of a run.
     Show {
@@ -98,7 +97,7 @@ pub(crate) enum Command {
         /// Stop at the first failure.
         #[arg(long)]
         fail_fast: bool,
-        /// Use only this profile [default: 70% swarm, 10% churn, the other profiles in turn].
+        /// Use only this profile [default: 60% swarm, 20% churn, the other profiles in turn].
         /// `v3-PROFILE` adds v3 clients to one profile, and `v3` to all of the default mix.
         #[arg(long)]
         profile: Option<String>,

@@ -16,7 +16,6 @@ use quorate_sim::run::{
 use quorate_sim::search::exhaustive::{Budget, search};
 use quorate_sim::search::shrink::Shrink;
 use quorate_sim::search::sweep::{Totals, sweep};
-use quorate_sim::trace::coverage::Mark;
 use quorate_sim::trace::log::LAST;
 use quorate_sim::trace::timeline::Span;
 
@@ -53,7 +52,13 @@ pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool
             mark,
         } => {
             let limit = Duration::from_secs(seconds.into());
-            shrink(out, &what.read()?, output.as_deref(), mark, limit)
+            shrink(
+                out,
+                &what.read()?,
+                output.as_deref(),
+                mark.as_deref(),
+                limit,
+            )
         }
         Command::Show {
             what,
@@ -193,10 +198,14 @@ fn shrink(
     out: &mut impl Write,
     subject: &Subject,
     output: Option<&Path>,
-    mark: Option<Mark>,
+    name: Option<&str>,
     limit: Duration,
 ) -> io::Result<bool> {
-    let Some(mut shrink) = Shrink::new(&subject.plan(), mark, limit) else {
+    let (mut plan, mark) = (subject.plan(), name.and_then(|name| name.parse().ok()));
+    if let (Some(name), None) = (name, mark) {
+        plan.fail_at(name.parse().map_err(io::Error::other)?);
+    }
+    let Some(mut shrink) = Shrink::new(&plan, mark, limit) else {
         writeln!(
             io::stderr(),
             "the run passes, so there is nothing to shrink"

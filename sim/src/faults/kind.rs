@@ -1,7 +1,6 @@
-//! Fault IDs, with their per-run intensities and counters.
+//! The released fault IDs, and the per-run intensities and counters of all kinds.
 //!
-//! To add a fault, append it to [`Fault`], describe it in [`catalog`], and inject it where the
-//! [`FaultSchedule`](super::schedule::FaultSchedule) allows.
+//! New kinds go into [`id`](super::id).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,10 +9,10 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::catalog;
+use super::id::{COUNT, FaultId};
 use crate::rng::Draw;
 
-/// One kind of fault, by its id in the manual. A run draws its dials in this order: a new
-/// kind goes to the end, and leaves those of a kept seed as they were.
+/// A released kind of fault, by its ID in the manual. [`FaultId`] covers all kinds.
 #[expect(missing_docs, reason = "the tables of the families say what each is")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fault {
@@ -157,14 +156,14 @@ pub fn kinds() -> impl Iterator<Item = &'static Kind> {
 
 /// How strong each kind is in this run, in percent of its range; zero is off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "BTreeMap<Fault, u64>", try_from = "BTreeMap<Fault, u64>")]
-pub struct Intensities([u64; KINDS]);
+#[serde(into = "IntensityMap", try_from = "IntensityMap")]
+pub struct Intensities([u64; COUNT]);
 
 impl Intensities {
     /// All off.
     #[must_use]
     pub const fn off() -> Self {
-        Self([0; KINDS])
+        Self([0; COUNT])
     }
 
     /// Swarm: a random half of the kinds is off, the others have an intensity of
@@ -190,6 +189,18 @@ impl Intensities {
     pub const fn set(&mut self, fault: Fault, percent: u64) {
         assert!(percent <= 100, "an intensity over 100 %");
         self.0[fault as usize] = percent;
+    }
+
+    /// Sets the intensity of any kind.
+    pub fn set_level(&mut self, fault: impl Into<FaultId>, percent: u64) {
+        assert!(percent <= 100, "an intensity over 100 %");
+        self.0[fault.into().index()] = percent;
+    }
+
+    /// The intensity of any kind; zero is off.
+    #[must_use]
+    pub fn level(&self, fault: impl Into<FaultId>) -> u64 {
+        self.0[fault.into().index()]
     }
 
     /// These, with some turned.
@@ -231,22 +242,44 @@ impl TryFrom<BTreeMap<Fault, u64>> for Intensities {
     type Error = String;
 
     fn try_from(turned: BTreeMap<Fault, u64>) -> Result<Self, String> {
-        if let Some((fault, percent)) = turned.iter().find(|&(_, &percent)| percent > 100) {
-            return Err(format!(
-                "{fault} has intensity {percent}; the maximum is 100"
-            ));
+        let turned = turned.into_iter().map(|(id, level)| (id.into(), level));
+        IntensityMap(turned.collect()).try_into()
+    }
+}
+
+/// The form of [`Intensities`] in a plan.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct IntensityMap(BTreeMap<FaultId, u64>);
+
+impl From<Intensities> for IntensityMap {
+    fn from(dials: Intensities) -> Self {
+        let levels = FaultId::all().map(|id| (id, dials.level(id)));
+        Self(levels.filter(|&(_, level)| level > 0).collect())
+    }
+}
+
+impl TryFrom<IntensityMap> for Intensities {
+    type Error = String;
+
+    fn try_from(levels: IntensityMap) -> Result<Self, String> {
+        let mut dials = Self::off();
+        for (id, level) in levels.0 {
+            if level > 100 {
+                return Err(format!("{id} has intensity {level}; the maximum is 100"));
+            }
+            dials.set_level(id, level);
         }
-        let turned: Vec<_> = turned.into_iter().collect();
-        Ok(Self::off().with(&turned))
+        Ok(dials)
     }
 }
 
 impl fmt::Display for Intensities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut first = true;
-        for kind in kinds().filter(|kind| self.on(kind.fault)) {
+        for id in FaultId::all().filter(|&id| self.level(id) > 0) {
             let space = if first { "" } else { " " };
-            write!(f, "{space}{}={}", kind.fault, self.of(kind.fault))?;
+            write!(f, "{space}{id}={}", self.level(id))?;
             first = false;
         }
         if first { write!(f, "none") } else { Ok(()) }
@@ -255,11 +288,11 @@ impl fmt::Display for Intensities {
 
 /// How often each kind happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Counters([u64; KINDS]);
+pub struct Counters([u64; COUNT]);
 
 impl Default for Counters {
     fn default() -> Self {
-        Self([0; KINDS])
+        Self([0; COUNT])
     }
 }
 
@@ -273,6 +306,17 @@ impl Counters {
     #[must_use]
     pub const fn of(&self, fault: Fault) -> u64 {
         self.0[fault as usize]
+    }
+
+    /// Counts one fault of any kind.
+    pub fn record(&mut self, fault: impl Into<FaultId>) {
+        self.0[fault.into().index()] += 1;
+    }
+
+    /// The count for any kind.
+    #[must_use]
+    pub fn times(&self, fault: impl Into<FaultId>) -> u64 {
+        self.0[fault.into().index()]
     }
 
     /// Adds those of another run.
@@ -292,8 +336,8 @@ impl Counters {
 impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut space = "";
-        for kind in kinds().filter(|kind| self.0[kind.fault as usize] > 0) {
-            write!(f, "{space}{}={}", kind.fault, self.0[kind.fault as usize])?;
+        for id in FaultId::all().filter(|&id| self.times(id) > 0) {
+            write!(f, "{space}{id}={}", self.times(id))?;
             space = " ";
         }
         Ok(())

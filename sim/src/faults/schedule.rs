@@ -10,6 +10,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::env::clock::Time;
+use crate::faults::id::FaultId;
 use crate::faults::kind::{Counters, Fault, Intensities};
 use crate::rng::Draw;
 
@@ -125,6 +126,62 @@ impl FromStr for Occasion {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        let occasion = text.parse::<AnyOccasion>()?.released();
+        occasion.ok_or_else(|| format!("`{text}` belongs in a plan's `added_faults`"))
+    }
+}
+
+/// An [`Occasion`] for a fault of any kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub(crate) struct AnyOccasion {
+    pub fault: FaultId,
+    pub place: Place,
+    pub count: u64,
+}
+
+impl AnyOccasion {
+    fn new(fault: impl Into<FaultId>, place: Place, count: u64) -> Self {
+        Self {
+            fault: fault.into(),
+            place,
+            count,
+        }
+    }
+
+    fn released(self) -> Option<Occasion> {
+        Some(Occasion {
+            fault: self.fault.released()?,
+            place: self.place,
+            count: self.count,
+        })
+    }
+}
+
+impl From<Occasion> for AnyOccasion {
+    fn from(occasion: Occasion) -> Self {
+        Self::new(occasion.fault, occasion.place, occasion.count)
+    }
+}
+
+impl From<AnyOccasion> for String {
+    fn from(occasion: AnyOccasion) -> Self {
+        format!("{} {} {}", occasion.fault, occasion.place, occasion.count)
+    }
+}
+
+impl TryFrom<String> for AnyOccasion {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl FromStr for AnyOccasion {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
         let bad = || format!("invalid fault `{text}`; expected an ID, a location and a number");
         let mut words = text.split(' ');
         let mut word = || words.next().ok_or_else(bad);
@@ -149,9 +206,11 @@ pub struct FaultSchedule {
     /// How often each kind happened.
     pub counters: Counters,
     /// What happens; chance decides where nothing is planned.
-    planned: Option<BTreeSet<Occasion>>,
+    planned: Option<BTreeSet<AnyOccasion>>,
     /// What happened and when, where it is remembered.
     happened: Option<Vec<(Time, Occasion)>>,
+    /// The same for the kinds that [`Fault`] does not have.
+    pub(crate) happened_added: Vec<(Time, AnyOccasion)>,
     /// True time.
     pub now: Time,
 }
@@ -165,6 +224,7 @@ impl FaultSchedule {
             counters: Counters::default(),
             planned: None,
             happened: None,
+            happened_added: Vec::new(),
             now: Time(0),
         }
     }
@@ -173,9 +233,14 @@ impl FaultSchedule {
     #[must_use]
     pub fn planned(dials: Intensities, occasions: BTreeSet<Occasion>) -> Self {
         Self {
-            planned: Some(occasions),
+            planned: Some(occasions.into_iter().map(AnyOccasion::from).collect()),
             ..Self::of_chance(dials)
         }
+    }
+
+    /// Adds occasions to a planned schedule.
+    pub(crate) fn plan_more(&mut self, occasions: impl Iterator<Item = AnyOccasion>) {
+        self.planned.get_or_insert_default().extend(occasions);
     }
 
     /// From now on what happens is remembered.
@@ -192,37 +257,40 @@ impl FaultSchedule {
     /// Whether `fault` may happen on this occasion: as `chance` had it, or as planned. Where it
     /// does, [`note`](Self::note) is to be told, or [`remember_one`](Self::remember_one).
     #[must_use]
-    pub fn allow(&self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+    pub fn allow(&self, fault: impl Into<FaultId>, place: Place, count: u64, chance: bool) -> bool {
         match &self.planned {
             None => chance,
-            Some(planned) => planned.contains(&Occasion {
-                fault,
-                place,
-                count,
-            }),
+            Some(planned) => planned.contains(&AnyOccasion::new(fault, place, count)),
         }
     }
 
     /// A fault that was allowed shows its effect.
-    pub fn note(&mut self, fault: Fault, place: Place, count: u64) {
-        self.counters.count(fault);
+    pub fn note(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
+        let fault = fault.into();
+        self.counters.record(fault);
         self.remember_one(fault, place, count);
     }
 
     /// A fault was allowed whose effects, if any, are counted as they show.
-    pub fn remember_one(&mut self, fault: Fault, place: Place, count: u64) {
+    pub fn remember_one(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
         if let Some(happened) = &mut self.happened {
-            let occasion = Occasion {
-                fault,
-                place,
-                count,
-            };
-            happened.push((self.now, occasion));
+            let occasion = AnyOccasion::new(fault, place, count);
+            match occasion.released() {
+                Some(released) => happened.push((self.now, released)),
+                None => self.happened_added.push((self.now, occasion)),
+            }
         }
     }
 
     /// Both at once: whether `fault` happens here, now.
-    pub fn strikes(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+    pub fn strikes(
+        &mut self,
+        fault: impl Into<FaultId>,
+        place: Place,
+        count: u64,
+        chance: bool,
+    ) -> bool {
+        let fault = fault.into();
         let strikes = self.allow(fault, place, count, chance);
         if strikes {
             self.note(fault, place, count);
@@ -231,7 +299,14 @@ impl FaultSchedule {
     }
 
     /// Whether `fault` befalls what is here, now. What shows of it is to be counted.
-    pub fn befalls(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+    pub fn befalls(
+        &mut self,
+        fault: impl Into<FaultId>,
+        place: Place,
+        count: u64,
+        chance: bool,
+    ) -> bool {
+        let fault = fault.into();
         let befalls = self.allow(fault, place, count, chance);
         if befalls {
             self.remember_one(fault, place, count);
@@ -294,7 +369,7 @@ impl FaultSite<'_> {
     }
 
     /// [`FaultSchedule::strikes`].
-    pub fn strikes(&mut self, fault: Fault, chance: bool) -> bool {
+    pub fn strikes(&mut self, fault: impl Into<FaultId>, chance: bool) -> bool {
         self.fates.strikes(fault, self.place, self.count, chance)
     }
 }

@@ -16,7 +16,8 @@ use quorate_core::{Config, Revision};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::env::clock::Time;
-use crate::faults::kind::{Fault, kinds};
+use crate::faults::id::FaultId;
+use crate::faults::kind::Fault;
 use crate::faults::schedule::seat_without;
 use crate::options::{Options, longest_election};
 use crate::plan::KILLS;
@@ -238,8 +239,10 @@ impl Shrink {
             |plan| kinds_in(plan).len(),
             |plan, range| {
                 for &kind in &kinds_in(plan)[range] {
-                    plan.faults.retain(|planned| planned.fault.fault != kind);
-                    plan.knobs.dials.set(kind, 0);
+                    plan.faults
+                        .retain(|planned| kind != planned.fault.fault.into());
+                    plan.added_faults.retain(|(_, it)| it.fault != kind);
+                    plan.knobs.dials.set_level(kind, 0);
                 }
             },
         );
@@ -326,6 +329,11 @@ impl Shrink {
             parts,
             |plan| plan.faults.len(),
             |plan, range| drop(plan.faults.drain(range)),
+        );
+        self.without(
+            parts,
+            |plan| plan.added_faults.len(),
+            |plan, range| drop(plan.added_faults.drain(range)),
         );
     }
 
@@ -491,13 +499,15 @@ fn cut_out(plan: &mut Plan, from: Time, to: Time) {
         }
     };
     plan.faults.retain(|planned| stays(planned.at));
+    plan.added_faults.retain(|&(at, _)| stays(at));
     plan.operations.retain(|operation| stays(operation.at));
     let faults = plan.faults.iter_mut().map(|planned| &mut planned.at);
     let operations = plan
         .operations
         .iter_mut()
         .map(|operation| &mut operation.at);
-    for at in faults.chain(operations) {
+    let added = plan.added_faults.iter_mut().map(|(at, _)| at);
+    for at in faults.chain(added).chain(operations) {
         *at = moved(*at);
     }
     plan.end = match plan.end {
@@ -518,6 +528,11 @@ fn without_node(plan: &Plan, gone: usize) -> Plan {
             Some(planned)
         })
         .collect();
+    plan.added_faults.retain_mut(|(_, it)| {
+        let place = it.place.without(gone);
+        it.place = place.unwrap_or(it.place);
+        place.is_some()
+    });
     for operation in &mut plan.operations {
         operation.wanted.seat = seat_without(operation.wanted.seat, gone).unwrap_or_default();
     }
@@ -538,11 +553,11 @@ fn since(operation: &mut PlannedOperation) -> Option<&mut Revision> {
 }
 
 /// The kinds of faults in `plan`, or that its dials turn on.
-fn kinds_in(plan: &Plan) -> Vec<Fault> {
-    let happen = plan.faults.iter().map(|it| it.fault.fault);
-    let on = kinds().map(|kind| kind.fault);
-    let on = on.filter(|&fault| plan.knobs.dials.on(fault));
-    let kinds: BTreeSet<Fault> = happen.chain(on).collect();
+fn kinds_in(plan: &Plan) -> Vec<FaultId> {
+    let released = plan.faults.iter().map(|it| it.fault.fault.into());
+    let added = plan.added_faults.iter().map(|(_, it)| it.fault);
+    let on = FaultId::all().filter(|&id| plan.knobs.dials.level(id) > 0);
+    let kinds: BTreeSet<FaultId> = released.chain(added).chain(on).collect();
     kinds.into_iter().collect()
 }
 
@@ -555,7 +570,8 @@ fn clients(plan: &Plan) -> Vec<usize> {
 /// How many pieces there are, of whatever has most.
 fn longest(plan: &Plan) -> usize {
     let slices = slices(plan);
-    slices.max(plan.faults.len()).max(plan.operations.len())
+    let faults = plan.faults.len().max(plan.added_faults.len());
+    slices.max(faults).max(plan.operations.len())
 }
 
 /// How many pieces of time there are.

@@ -6,10 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::check::blackbox::Tally;
-use crate::faults::kind::{Counters, kinds};
+use crate::faults::id::FaultId;
+use crate::faults::kind::Counters;
 use crate::options::{Profile, Run};
 use crate::run::{Failure, Instrumentation, Report, run};
-use crate::trace::coverage::{Marks, Reach, SEEDS};
+use crate::trace::coverage::{Marks, SEEDS};
 use crate::trace::log::LAST;
 
 /// What came of a sweep.
@@ -64,13 +65,9 @@ impl Totals {
         if self.passed + self.failed < SEEDS {
             return Vec::new();
         }
-        let marks = self
-            .marks
-            .missing(Reach::Due)
-            .into_iter()
-            .chain(self.marks.missing_v3());
-        let faults = kinds().filter(|kind| self.counters.of(kind.fault) == 0);
-        let faults = faults.map(|kind| kind.fault.to_string());
+        let marks = self.marks.missing_due().into_iter();
+        let faults = FaultId::all().filter(|&id| self.counters.times(id) == 0);
+        let faults = faults.map(String::from);
         marks.map(str::to_owned).chain(faults).collect()
     }
 
@@ -158,7 +155,7 @@ pub fn explained(failure: &Failure, again: impl FnOnce(Instrumentation) -> Repor
     })
 }
 
-/// The run of a seed where no profile is named. One in ten has churn, and two in seven have v3
+/// The run of a seed where no profile is named. One in five has churn, and five in seven have v3
 /// clients, as does every seed from [`Run::with_v3`].
 #[must_use]
 pub fn default_run(seed: u64) -> Run {
@@ -167,14 +164,14 @@ pub fn default_run(seed: u64) -> Run {
         seed,
     };
     let seed = given.number();
-    let run = match seed % 10 {
+    let run = match seed % 5 {
         3 => Run::churn(seed),
         _ => Run {
             profile: usual(seed),
             seed,
         },
     };
-    if given.has_v3() || seed % 7 < 2 {
+    if given.has_v3() || seed % 7 < 5 {
         run.with_v3()
     } else {
         run
@@ -195,7 +192,7 @@ pub fn usual(seed: u64) -> Profile {
 mod tests {
     use super::*;
     use crate::faults::kind::Fault;
-    use crate::trace::coverage::{Mark, TABLE};
+    use crate::trace::coverage::{Mark, Reach, TABLE};
 
     #[test]
     fn a_sweep_of_enough_seeds_must_have_seen_every_mark_and_fault() {
@@ -206,12 +203,15 @@ mod tests {
         for row in TABLE.iter().filter(|row| row.mark != Mark::TwoLeaders) {
             totals.marks.add_if(row.reach == Reach::Due, row.mark);
         }
-        for kind in kinds().filter(|kind| kind.fault != Fault::D10) {
-            totals.counters.count(kind.fault);
+        for id in FaultId::all().filter(|&id| id != Fault::D10.into()) {
+            totals.counters.record(id);
         }
         assert_eq!(totals.lacking(), [] as [&str; 0], "too few to tell");
         totals.failed = 1;
-        let v3 = crate::check::v3::marks::NAMES;
-        assert_eq!(totals.lacking(), [&["two-leaders"], v3, &["D10"]].concat());
+        let added = crate::marks::NAMES;
+        assert_eq!(
+            totals.lacking(),
+            [&["two-leaders"], added, &["D10"]].concat()
+        );
     }
 }

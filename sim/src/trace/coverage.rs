@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::check::v3::marks::{NAMES as V3_NAMES, Reached};
+use crate::marks::{NAMES as ADDED_NAMES, Reached};
 
 /// Whether a sweep can be asked for a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Row {
 
 macro_rules! marks {
     ($($mark:ident $reach:ident $name:literal $what:literal,)*) => {
-        /// A rare situation.
+        /// A rare situation. New ones go into [`CoverageMark`](crate::marks::CoverageMark).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mark {
             $(#[doc = $what] $mark,)*
@@ -137,8 +137,8 @@ impl FromStr for Mark {
     }
 }
 
-/// The number of marks: those of [`TABLE`], then those of v3.
-const COUNT: usize = TABLE.len() + V3_NAMES.len();
+/// The number of marks: those of [`TABLE`], then the [added ones](crate::marks).
+const COUNT: usize = TABLE.len() + ADDED_NAMES.len();
 
 /// Whether each was reached in a run; in how many of them, in a sweep.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,7 +161,7 @@ impl Marks {
         self.0[mark as usize] |= is_so as u64;
     }
 
-    pub(crate) fn add_v3(&mut self, reached: &Reached) {
+    pub(crate) fn add_reached(&mut self, reached: &Reached) {
         for mark in reached.iter() {
             self.0[TABLE.len() + mark as usize] = 1;
         }
@@ -170,6 +170,18 @@ impl Marks {
     /// The names of the v3 marks that were not reached. All of them are due.
     #[must_use]
     pub fn missing_v3(&self) -> Vec<&'static str> {
+        let mut missing = self.missing_added();
+        missing.retain(|name| name.starts_with("v3-"));
+        missing
+    }
+
+    /// The names of all marks that a sweep must reach and that were not reached.
+    #[must_use]
+    pub fn missing_due(&self) -> Vec<&'static str> {
+        [self.missing(Reach::Due), self.missing_added()].concat()
+    }
+
+    fn missing_added(&self) -> Vec<&'static str> {
         self.counts()
             .skip(TABLE.len())
             .filter(|it| it.1 == 0)
@@ -181,7 +193,7 @@ impl Marks {
         TABLE
             .iter()
             .map(|row| row.name)
-            .chain(V3_NAMES.iter().copied())
+            .chain(ADDED_NAMES.iter().copied())
             .zip(self.0)
     }
 
@@ -229,10 +241,7 @@ impl fmt::Display for Marks {
             mark = "";
         }
         for (missing, title) in [
-            (
-                [self.missing(Reach::Due), self.missing_v3()].concat(),
-                "not reached",
-            ),
+            (self.missing_due(), "not reached"),
             (self.missing(Reach::NotYet), "cannot be reached yet"),
         ] {
             if !missing.is_empty() {

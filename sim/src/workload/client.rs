@@ -209,6 +209,14 @@ impl Client {
             if apart.one_in(30) {
                 super::boundaries::apply(&mut wish, &mut apart);
             }
+            // The black-box checker of v2 runs does not know this operation.
+            if options.run.has_v3()
+                && apart.one_in(300)
+                && let Wish::Write(command) = &mut wish
+            {
+                let to = self.memory.revision.plus(apart.below(30));
+                Arc::make_mut(command).operation = Operation::advance_index(to);
+            }
             if options.keeps_history()
                 && let Wish::Write(command) = &mut wish
                 && let Operation::Configure(settings) = &mut Arc::make_mut(command).operation

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_core::DiskId;
-use quorate_core::membership::MembershipChange;
-use quorate_core::replica::Input;
+use quorate_core::membership::{Identity, MembershipChange};
+use quorate_core::{DiskId, NodeId};
 
 use super::World;
 use super::event::Event;
@@ -21,7 +20,13 @@ impl World {
     pub(super) fn churn(&mut self, fault: Fault, seat: usize, draw: &mut Draw) -> Verdict {
         let leader = self.leader().unwrap_or(seat);
         let change = match fault {
-            Fault::M1 => self.growth(draw),
+            Fault::M1 => {
+                if draw.percent(60) {
+                    let change = self.doubtful_change(draw);
+                    self.submit(change, draw)?;
+                }
+                self.growth(draw)
+            }
             Fault::M5 => {
                 let change = self.any_change(draw);
                 self.submit_to(leader, change)?;
@@ -32,12 +37,7 @@ impl World {
             }
             Fault::M6 => {
                 if draw.one_in(5) && self.is_awake(leader) {
-                    self.input(
-                        leader,
-                        Input::Transfer {
-                            to: self.nodes[seat].id,
-                        },
-                    )?;
+                    self.transfer_leadership(leader, self.nodes[seat].id)?;
                 }
                 self.operator.interrupt_after = Some(draw.below(2));
                 self.any_change(draw)
@@ -105,6 +105,74 @@ impl World {
         match draw.percent(60) && self.may_shrink(draw) {
             true => self.removal(*draw.pick(&self.voters())),
             false => self.growth(draw),
+        }
+    }
+
+    /// A request that is probably invalid, and must then be refused for the right reason.
+    fn doubtful_change(&mut self, draw: &mut Draw) -> MembershipChange {
+        // The last machine is reserved for the heal phase.
+        let any = draw.place(self.nodes.len() - 1);
+        let (id, committed) = (self.nodes[any].id, self.roster.committed.clone());
+        let members = Vec::from_iter(committed.members().iter());
+        let (&member, info) = *draw.pick(&members);
+        let (&other, _) = *draw.pick(&members);
+        let unstarted = members
+            .iter()
+            .find(|(_, it)| it.identity.is_none())
+            .map(|it| *it.0);
+        let mut peer_urls = self.unique_urls();
+        match (draw.below(12), unstarted, &info.identity) {
+            (0..4, Some(id), Some(taken)) => {
+                let (name, disk) = match draw.percent(50) {
+                    true => (taken.name.clone(), DiskId(draw.next_u64().into())),
+                    false => (peer_urls.remove(0), taken.disk),
+                };
+                MembershipChange::Claim {
+                    id,
+                    identity: Identity::new(name, disk, [0; 32]),
+                }
+            }
+            (0 | 4, ..) => MembershipChange::Add {
+                id,
+                peer_urls,
+                learner: draw.percent(30),
+            },
+            (1 | 5, ..) => MembershipChange::Promote {
+                id: *draw.pick(&[id, member]),
+            },
+            (2, ..) if !self.is_member(any) => self.removal(any),
+            (2 | 6, ..) => MembershipChange::UpdateUrls { id, peer_urls },
+            (7, ..) => {
+                let borrowed = info.peer_urls[..1].to_vec();
+                MembershipChange::Add {
+                    id,
+                    peer_urls: [peer_urls, borrowed].concat(),
+                    learner: true,
+                }
+            }
+            (8, ..) => MembershipChange::Add {
+                id: NodeId::ZERO,
+                peer_urls,
+                learner: true,
+            },
+            (9, ..) => {
+                match draw.below(3) {
+                    0 => peer_urls.clear(),
+                    1 => peer_urls[0].push_str(&"/".repeat(1024)),
+                    _ => peer_urls.extend((0..16).map(|number| format!("http://extra{number}"))),
+                }
+                MembershipChange::UpdateUrls {
+                    id: member,
+                    peer_urls,
+                }
+            }
+            _ => {
+                peer_urls.extend(info.peer_urls.first().cloned());
+                MembershipChange::UpdateUrls {
+                    id: other,
+                    peer_urls,
+                }
+            }
         }
     }
 

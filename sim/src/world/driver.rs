@@ -56,12 +56,13 @@ impl World {
                 return Err(Violation::new("codec", &[from, to], what));
             }
         };
-        if !self.admits(from, to, &message.body)? {
+        if self.refuse_removed(from, to)? || !self.admits(from, to, &message.body)? {
             return Ok(());
         }
         self.allow_activation(to);
         let from_id = self.nodes[from].id;
         let local = self.nodes[to].clock.read(self.now);
+        self.checks.set_clock(to, local);
         let Some(process) = self.nodes[to].process_mut() else {
             return Ok(());
         };
@@ -79,6 +80,8 @@ impl World {
             )
         } else {
             self.checks.hears(self.now, to, from_id, &message, replica);
+            self.checks
+                .before_message(self.now, to, from_id, &message, replica);
             self.checks.before(local, replica, &message)
         };
         let heard = CoverageTracker::hears(from_id, &message, &process.replica);
@@ -121,6 +124,8 @@ impl World {
             turn += Duration::from_micros(self.fates.dials.scale(Fault::P6, 20_000));
         }
         let (is_awake, incarnation) = (self.is_awake(seat), self.nodes[seat].incarnation);
+        self.checks
+            .set_clock(seat, self.nodes[seat].clock.read(self.now));
         let Some(process) = self.nodes[seat].process_mut() else {
             return Ok(());
         };
@@ -168,6 +173,7 @@ impl World {
                 return Ok(());
             };
             let output = process.replica.poll_output(local);
+            self.checks.set_clock(seat, local);
             self.checks.observe(self.now, seat, &process.replica)?;
             self.track_membership(seat);
             let Some(output) = output else {
@@ -256,12 +262,17 @@ impl World {
         Ok(())
     }
 
+    #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
     fn output(&mut self, seat: usize, output: Output) -> Verdict {
         let step = self.trace.steps();
         self.log.line(self.now, step, &[seat], || {
             trace::log::output_line(seat, &output)
         });
         self.mark_output(seat, &output);
+        if let Some(process) = self.nodes[seat].process() {
+            self.checks
+                .check_output(self.now, seat, &output, &process.replica)?;
+        }
         match output {
             Output::Persist(write) => {
                 self.see_write(seat, &write);
@@ -337,6 +348,9 @@ impl World {
                 Ok(())
             }
             Output::Reply { request, result } => {
+                if self.transfer_completed(seat, request, result.is_err()) {
+                    return Ok(());
+                }
                 match self.operator.pending.remove(&(seat, request)) {
                     Some((change, _)) => {
                         self.change_completed(seat, &change, &result.map(Reply::into_response))
@@ -461,7 +475,7 @@ impl World {
             *number += 1;
             *set = Some(at);
             let number = (node.incarnation << 32) | *number;
-            let at = self.oversleep(seat, number, at);
+            let at = self.oversleep(seat, number, at) + self.step_delay(seat, number);
             self.queue.push(at, Event::Alarm { seat, number });
         }
     }

@@ -3,12 +3,15 @@
 use std::mem;
 use std::time::Duration;
 
+use quorate_core::RequestId;
 use quorate_core::replica::Input;
 
 use super::World;
+use super::agenda::Due;
 use crate::check::Verdict;
 use crate::env::clock::{RATE_ERROR_PPM, nanos};
 use crate::env::process;
+use crate::faults::id::{AddedKind, FaultId};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::options::Profile;
@@ -42,6 +45,95 @@ impl World {
             let gap = process::gap(fault.kind(), intensity, self.options.unit(), &mut draw);
             self.queue
                 .push(self.now + gap, Event::Strike { fault, count });
+        }
+    }
+
+    pub(super) fn schedule_added(&mut self, kind: &AddedKind, count: u64) {
+        let (fault, intensity) = (kind.id, self.fates.dials.level(kind.id));
+        if let Some(mean) = (nanos(self.options.unit()) * kind.gap * 100).checked_div(intensity) {
+            let mut draw = self.seed.draw(Purpose::Fault, fault.stream(), 2 * count);
+            let at = self.now + Duration::from_nanos(draw.below(2 * mean));
+            self.queue.push(
+                at,
+                Due::Inject {
+                    fault,
+                    count,
+                    seat: None,
+                },
+            );
+        }
+    }
+
+    /// Injects a scheduled fault of an added kind, at the `planned` seat or a random one.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no gap")]
+    pub(super) fn inject_added(
+        &mut self,
+        fault: FaultId,
+        count: u64,
+        planned: Option<usize>,
+    ) -> Verdict {
+        let Some(kind) = fault.added().filter(|_| self.chaos_ended.is_none()) else {
+            return Ok(());
+        };
+        if planned.is_none() {
+            self.schedule_added(kind, count + 1);
+        }
+        let mut draw = self
+            .seed
+            .draw(Purpose::Fault, fault.stream(), 2 * count + 1);
+        let targets = self.in_service();
+        let drawn = targets.get(draw.place(targets.len().max(1))).copied();
+        let seat = planned.or(drawn).unwrap_or(0);
+        self.log.line(self.now, self.trace.steps(), &[seat], || {
+            format!("inject {fault} at n{seat}")
+        });
+        self.fates.note(fault, Place::Node(seat), count);
+        match fault {
+            FaultId::O1 => self.take_backup(seat, &mut draw),
+            _ => unreachable!("{fault} is not scheduled"),
+        }
+        Ok(())
+    }
+
+    /// P11: the time until the next step of a large operation at `seat`.
+    pub(super) fn step_delay(&mut self, seat: usize, alarm: u64) -> Duration {
+        let intensity = self.fates.dials.level(FaultId::P11);
+        let process = self.nodes[seat].process().filter(|_| intensity > 0);
+        if !process.is_some_and(|it| it.replica.store().has_backlog()) {
+            return Duration::ZERO;
+        }
+        self.fates.counters.record(FaultId::P11);
+        let mut draw = self
+            .seed
+            .draw(Purpose::Alarm, (1 << 32) | seat as u64, alarm);
+        Duration::from_micros(draw.below(intensity * 100))
+    }
+
+    /// K10: the client of a request that has just arrived may cancel it within 2 ms.
+    pub(super) fn cancel_soon(&mut self, seat: usize, request: RequestId) {
+        let intensity = self.fates.dials.level(FaultId::K10);
+        if intensity == 0 {
+            return;
+        }
+        let incarnation = self.nodes[seat].incarnation;
+        let count = (incarnation << 32) | request.0;
+        let mut draw = self
+            .seed
+            .draw(Purpose::Request, (1 << 63) | seat as u64, count);
+        let chance = draw.percent(intensity / 5);
+        if self
+            .fates
+            .strikes(FaultId::K10, Place::Node(seat), count, chance)
+        {
+            let at = self.now + Duration::from_micros(draw.below(2_000));
+            self.queue.push(
+                at,
+                Event::Cancel {
+                    seat,
+                    incarnation,
+                    request,
+                },
+            );
         }
     }
 
@@ -93,7 +185,7 @@ impl World {
                     return self.churn(fault, seat, &mut stroke.draw);
                 }
             }
-            Fault::M8 => return self.transfer(&stroke),
+            Fault::M8 => return self.transfer(stroke),
             Fault::C1 | Fault::C2 => self.jump_clock(&stroke),
             Fault::C3 => self.change_rate(stroke),
             Fault::C5 => self.suspend_machine(stroke),
@@ -247,13 +339,20 @@ impl World {
     }
 
     /// M8.
-    fn transfer(&mut self, stroke: &Injection) -> Verdict {
-        let to = self.nodes[stroke.seat()].id;
-        let Some(leader) = self.leader().filter(|&seat| self.is_awake(seat)) else {
+    fn transfer(&mut self, mut stroke: Injection) -> Verdict {
+        // Some requests go to any node, or name any node, and must then be refused.
+        let (any, kind) = (stroke.draw.place(self.nodes.len()), stroke.draw.below(8));
+        let to = self.nodes[if kind == 0 { any } else { stroke.seat() }].id;
+        let asked = if kind == 1 { Some(any) } else { self.leader() };
+        let Some(leader) = asked.filter(|&seat| self.is_awake(seat)) else {
             return Ok(());
         };
-        self.note(stroke, stroke.seat());
-        self.input(leader, Input::Transfer { to })
+        self.note(&stroke, stroke.seat());
+        self.transfer_leadership(leader, to)?;
+        if kind == 2 {
+            self.transfer_leadership(leader, self.nodes[any].id)?;
+        }
+        Ok(())
     }
 
     /// C1, C2.

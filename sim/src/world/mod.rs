@@ -3,9 +3,11 @@
 //! A run has a fault phase ("chaos") followed by a [`heal`] phase. Nodes are identified by their
 //! `seat`, an index into the node list. The submodules hold the event handlers.
 
+mod agenda;
 pub mod bootstrap;
 mod churn;
 mod coverage;
+mod deferred;
 mod disk_jobs;
 mod driver;
 pub mod event;
@@ -46,8 +48,10 @@ use crate::env::clock::{BEGINNING, Clock, Time, grain};
 use crate::env::disk::LatencyModel;
 use crate::env::network::Network;
 use crate::env::snapshot::SnapshotData;
+use crate::faults::id::ADDED;
 use crate::faults::kind::{Fault, kinds};
 use crate::faults::schedule::{FaultSchedule, Place};
+use crate::marks::CoverageMark;
 use crate::options::{Options, Profile};
 use crate::plan::{End, Plan, PlannedFault, PlannedOperation, Script, occasions};
 use crate::rng::{Purpose, Seed};
@@ -60,7 +64,7 @@ use crate::world::bootstrap::BootstrapStats;
 use crate::world::event::Event;
 use crate::world::heal::{DiskCopy, Heal};
 use crate::world::node::{Node, birth, node_ids};
-use crate::world::queue::Queue;
+use agenda::{Agenda, Due};
 use coverage::CoverageTracker;
 use operator::Operator;
 use roster::Roster;
@@ -94,7 +98,7 @@ pub struct World {
     pub(crate) limits: WalLimits,
     /// True time.
     pub now: Time,
-    pub(crate) queue: Queue<Event>,
+    pub(crate) queue: Agenda,
     /// What happened.
     pub trace: Trace,
     pub(crate) network: Network,
@@ -132,6 +136,7 @@ pub struct World {
     pub(crate) finished: bool,
     /// What fails the run as soon as it is reached.
     pub(crate) unwanted: Option<Mark>,
+    fails_at: Option<CoverageMark>,
     /// What it follows, where it was planned.
     script: Option<Script>,
     /// What clients began, where a plan is to be made of it.
@@ -161,6 +166,11 @@ impl World {
             FaultSource::Chance | FaultSource::Noted => FaultSchedule::of_chance(dials),
             FaultSource::Planned(plan) => FaultSchedule::planned(dials, occasions(plan)),
         };
+        let mut fails_at = None;
+        if let FaultSource::Planned(plan) = course {
+            fates.plan_more(plan.added_faults.iter().map(|it| it.1));
+            fails_at = plan.fails_at;
+        }
         let begun = (!matches!(course, FaultSource::Chance)).then(Vec::new);
         if begun.is_some() {
             fates.remember();
@@ -193,7 +203,7 @@ impl World {
             seed,
             limits,
             now: Time(0),
-            queue: Queue::new(),
+            queue: Agenda::default(),
             trace: Trace::new(),
             network: Network::new(seed, seats, &mut fates, options.unit()),
             nodes,
@@ -230,6 +240,7 @@ impl World {
             heal: None,
             finished: false,
             unwanted: None,
+            fails_at,
             script: match course {
                 FaultSource::Planned(plan) => Some(Script::new(plan)),
                 FaultSource::Chance | FaultSource::Noted => None,
@@ -285,6 +296,12 @@ impl World {
     }
 
     fn look_for_unwanted(&self) -> Verdict {
+        if let Some(mark) = self
+            .fails_at
+            .filter(|&it| self.checks.model.marks.contains(it))
+        {
+            return Err(Violation::new("mark", &[], format!("{mark:?} is reached")));
+        }
         match self.unwanted {
             Some(mark) if self.marking.marks.contains(mark) => {
                 Err(Violation::new("mark", &[], format!("{mark:?} is reached")))
@@ -307,7 +324,7 @@ impl World {
 
     /// The next event.
     fn step(&mut self) -> Verdict {
-        let Some((time, event)) = self.queue.pop() else {
+        let Some((time, due)) = self.queue.pop() else {
             return Err(Violation::new(
                 "V1",
                 &[],
@@ -319,11 +336,17 @@ impl World {
             return Err(Violation::new("V1", &[], what));
         }
         assert!(time >= self.now, "time goes back");
-        if self.heal.is_some() && event.is_of_chaos() {
+        if self.heal.is_some() && matches!(&due, Due::Event(event) if event.is_of_chaos()) {
             return Ok(());
         }
         self.now = time;
         self.fates.now = time;
+        let event = match due {
+            Due::Event(event) => event,
+            Due::Inject { fault, count, seat } => return self.inject_added(fault, count, seat),
+            Due::Evaluate(deferred) => return self.evaluate(*deferred),
+            Due::Restore(backup) => return self.restore(*backup),
+        };
         if let Some(seat) = event.seat()
             && self.nodes[seat].paused_until > time
         {
@@ -375,6 +398,9 @@ impl World {
                 self.schedule_strike(kind.fault, 0);
             }
         }
+        for kind in ADDED.iter().filter(|kind| kind.gap > 0) {
+            self.schedule_added(kind, 0);
+        }
         if matches!(
             self.options.run.profile,
             Profile::LeaderKiller | Profile::Rot
@@ -392,6 +418,15 @@ impl World {
         }
         for &(at, fault, count) in &script.strikes {
             self.queue.push(at, Event::Strike { fault, count });
+        }
+        for &(at, occasion) in &script.added {
+            let seat = if let Place::Node(seat) = occasion.place {
+                seat
+            } else {
+                0
+            };
+            let (fault, count, seat) = (occasion.fault, occasion.count, Some(seat));
+            self.queue.push(at, Due::Inject { fault, count, seat });
         }
         for &(at, count) in &script.kills {
             self.queue.push(at, Event::KillLeader { count });
@@ -413,7 +448,10 @@ impl World {
         let faults = self.fates.happened().iter();
         let faults = faults.map(|&(at, fault)| PlannedFault { at, fault });
         let operations = self.begun.clone().unwrap_or_default();
-        Plan::new(&self.options, end, faults.collect(), operations)
+        let mut plan = Plan::new(&self.options, end, faults.collect(), operations);
+        plan.added_faults.clone_from(&self.fates.happened_added);
+        plan.fails_at = self.fails_at;
+        plan
     }
 
     fn handle(&mut self, event: Event) -> Verdict {
@@ -533,7 +571,7 @@ impl World {
             Event::Heal => {
                 self.chaos_ended = Some(self.now);
                 self.begin_heal();
-                Ok(())
+                self.restore_policies()
             }
             Event::Cut => {
                 self.finished = true;

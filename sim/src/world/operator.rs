@@ -1,17 +1,18 @@
 //! The simulated operator: submits membership requests, and starts and stops the machines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::replica::Input;
 use quorate_core::store::Response;
-use quorate_core::{DiskId, RequestError, RequestId};
+use quorate_core::{DiskId, NodeId, RequestError, RequestId};
 
 use super::World;
 use super::event::Event;
 use super::node::disk_id;
-use crate::check::{Verdict, ensure, membership};
+use crate::check::{Verdict, Violation, ensure, membership};
 use crate::env::clock::Time;
+use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
 
 /// Separates the operator's random stream from those of the faults.
@@ -23,6 +24,8 @@ pub(super) struct Operator {
     pub pending: BTreeMap<(usize, RequestId), (MembershipChange, Time)>,
     /// M6: how many configuration entries pass before one is interrupted.
     pub interrupt_after: Option<u64>,
+    /// Leadership transfers without a response, by seat and incarnation.
+    transfers: BTreeSet<(usize, u64, RequestId)>,
     urls_issued: u64,
 }
 
@@ -74,6 +77,8 @@ impl World {
         let process = self.nodes[seat].process_mut().expect("checked above");
         process.taken += 1;
         let request = RequestId(process.taken);
+        self.checks
+            .before_change(self.now, seat, request, &change, &process.replica);
         self.absorb(
             seat,
             Input::ChangeMembership {
@@ -86,6 +91,56 @@ impl World {
             .pending
             .insert((seat, request), (change, deadline));
         self.take_turn(seat)
+    }
+
+    /// Asks the member at `seat` to transfer its leadership.
+    pub(super) fn transfer_leadership(&mut self, seat: usize, to: NodeId) -> Verdict {
+        let incarnation = self.nodes[seat].incarnation;
+        self.checks
+            .set_clock(seat, self.nodes[seat].clock.read(self.now));
+        let Some(process) = self.nodes[seat].process_mut() else {
+            return Ok(());
+        };
+        process.taken += 1;
+        let request = RequestId(process.taken);
+        self.checks
+            .before_transfer(seat, request, to, &process.replica);
+        self.operator.transfers.insert((seat, incarnation, request));
+        self.input(seat, Input::TransferLeadership { request, to })
+    }
+
+    /// Whether `request` was a leadership transfer, whose reply only the checkers need.
+    pub(super) fn transfer_completed(
+        &mut self,
+        seat: usize,
+        request: RequestId,
+        is_refused: bool,
+    ) -> bool {
+        let key = (seat, self.nodes[seat].incarnation, request);
+        let is_transfer = self.operator.transfers.remove(&key);
+        self.checks
+            .model
+            .marks
+            .add_if(is_transfer && is_refused, CoverageMark::TransferRefused);
+        is_transfer
+    }
+
+    /// The transport at `to` may refuse a removed peer instead of passing its message on, and
+    /// thereby report the removal. Returns whether it did.
+    pub(super) fn refuse_removed(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
+        let id = self.nodes[from].id;
+        let process = self.nodes[to].process();
+        let is_refused = process
+            .is_some_and(|it| it.replica.peer_directory().removed.contains(&id))
+            && self.accepts_changes(from)
+            && !self.ignores_removal(from)
+            && self.network.cut(self.now, to, from, 0).is_none()
+            && self.operator_draw(4).percent(50);
+        if is_refused {
+            self.checks.model.marks.add(CoverageMark::RemovalReported);
+            self.input(from, Input::Removed)?;
+        }
+        Ok(is_refused)
     }
 
     fn accepts_changes(&self, seat: usize) -> bool {
@@ -106,6 +161,7 @@ impl World {
         }
         if let MembershipChange::Claim { id, .. } = *change
             && let Some(joiner) = self.seat_of(id).filter(|&it| !self.has_joined(it))
+            && *change == self.claim(joiner, disk_id(joiner))
             && let Some(process) = self.nodes[seat].process()
             && let Some(ticket) = process.replica.join_ticket(id)
         {
@@ -127,7 +183,17 @@ impl World {
         }
         let mut draw = self.operator_draw(0);
         for seat in self.seats_where(|seat| self.nodes[seat].dead && self.is_member(seat)) {
-            if self.has_joined(seat) {
+            let id = self.nodes[seat].id;
+            let bound = self
+                .roster
+                .committed
+                .members()
+                .get(&id)
+                .and_then(|it| it.identity.clone());
+            let is_taken = bound.is_some_and(|identity| {
+                MembershipChange::Claim { id, identity } != self.claim(seat, disk_id(seat))
+            });
+            if self.has_joined(seat) || is_taken {
                 self.submit(self.removal(seat), &mut draw)?;
             } else if is_healing || !self.roster.machines[seat].is_held_back {
                 self.submit(self.claim(seat, disk_id(seat)), &mut draw)?;

@@ -1,25 +1,87 @@
-//! Drives the member-local [`Policy`] as the runtime does, with limits drawn from the seed.
+//! Runs members with [`Policy::production`], and lowers its numbers by the seed (P12).
 //!
-//! Half of the runs use one. Members that run the old version never do, so mixed clusters check
-//! that a policy changes no replicated state.
+//! One run in ten has no policy, as with the released library interface. Members that run the old
+//! version never do, so mixed clusters check that a policy changes no replicated state.
 
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 use quorate_core::replica::Input;
 use quorate_core::store::{Event, slices_to_evict};
-use quorate_core::{AutoCompaction, Policy, WatchId};
+use quorate_core::{AutoCompaction, Config, Policy, Thresholds, WatchId};
 
 use super::World;
+use crate::check::Verdict;
+use crate::faults::id::FaultId;
 use crate::rng::{Draw, Purpose};
 use crate::workload::client::Attempt;
 
 /// Separates these draws from those of the other options.
 const STREAM: u64 = 1 << 32;
 
+/// Replaces `value` in `percent` of the cases by one of the `choices`, if that is lower.
+fn lower<T: Copy + Ord>(draw: &mut Draw, percent: u64, value: &mut T, choices: &[T]) {
+    let choice = *draw.pick(choices);
+    if draw.percent(percent) {
+        *value = choice.min(*value);
+    }
+}
+
+/// Lowers the thresholds that only select a code path.
+fn lower_sizes(it: &mut Thresholds, draw: &mut Draw, percent: u64) {
+    let millis = Duration::from_millis;
+    lower(draw, percent, &mut it.inline_read_keys, &[0, 1, 4]);
+    lower(draw, percent, &mut it.cheap_read_keys, &[0, 2, 8]);
+    lower(draw, percent / 2, &mut it.views_max, &[1, 2, 4]);
+    lower(draw, percent / 2, &mut it.view_bytes_max, &[500, 20_000]);
+    lower(
+        draw,
+        percent / 2,
+        &mut it.view_idle_max,
+        &[millis(100), millis(2_000)],
+    );
+    lower(draw, percent, &mut it.comparisons_per_unit, &[1, 2]);
+    lower(draw, percent, &mut it.inline_history_units, &[1, 2, 4]);
+    lower(draw, percent, &mut it.orphans_per_step, &[1, 2]);
+    lower(draw, percent, &mut it.offered_events_max, &[1, 2, 5]);
+    lower(draw, percent, &mut it.matched_rows_max, &[0, 1, 3]);
+    lower(draw, percent, &mut it.backup_batch, &[1, 2, 7]);
+    lower(draw, percent, &mut it.keepalive_batch_max, &[1, 2]);
+    lower(draw, percent / 2, &mut it.keepalive_interval, &[millis(1)]);
+    lower(
+        draw,
+        percent,
+        &mut it.compaction_interval_max,
+        &[millis(500), millis(3_000)],
+    );
+    lower(draw, percent, &mut it.trim_step, &[1, 8]);
+    lower(draw, percent, &mut it.repair_padding, &[2, 8]);
+}
+
+/// Lowers the limits that delay or refuse requests. The bounds of the heal phase assume
+/// production's, so these end with the other faults.
+fn lower_limits(policy: &mut Policy, config: &Config, draw: &mut Draw, percent: u64) {
+    let bytes = config.checkpoint_bytes;
+    let backlogs = [0, bytes / 4, bytes, 4 * bytes].map(Some);
+    lower(draw, percent, &mut policy.checkpoint_backlog_max, &backlogs);
+    let it = &mut policy.thresholds;
+    lower(draw, percent / 2, &mut it.expiry_holds_max, &[0, 1, 3]);
+    lower(
+        draw,
+        percent / 2,
+        &mut it.forward_bytes_per_timeout,
+        &[2_000],
+    );
+    lower(draw, percent / 2, &mut it.leftover_bytes_max, &[200, 2_000]);
+    lower(draw, percent / 2, &mut it.drain_bytes_max, &[200, 2_000]);
+    lower(draw, percent / 2, &mut it.member_requests_max, &[1, 2]);
+    lower(draw, percent / 2, &mut it.member_queue_max, &[1, 2]);
+}
+
 impl World {
     /// Random numbers that are the same throughout a run; `None` if `seat` has no policy.
     fn policy_draw(&self, seat: usize, concern: u64) -> Option<Draw> {
-        let is_enabled = self.seed.draw(Purpose::Options, STREAM, 0).percent(50);
+        let is_enabled = self.seed.draw(Purpose::Options, STREAM, 0).percent(90);
         let draw = || {
             self.seed
                 .draw(Purpose::Options, STREAM | concern, seat as u64)
@@ -28,19 +90,51 @@ impl World {
     }
 
     /// The policy with which a member starts.
-    pub(super) fn policy(&self, seat: usize) -> Policy {
-        let mut policy = Policy::default();
-        if let Some(mut draw) = self.policy_draw(seat, 1) {
-            policy.removal_step = NonZeroUsize::new(*draw.pick(&[1, 1, 3, 1024]));
-            policy.watch_credit_bytes = NonZeroUsize::new(*draw.pick(&[8, 100, 16 << 10]));
-            policy.full_disk_allowance = *draw.pick(&[0, 200, 1_000]);
-            policy.reserve_first_indexes = true;
-            policy.steps_aside = true;
-            if self.options.run.has_v3() && draw.one_in(4) {
-                policy.auto_compaction = Some(AutoCompaction::Periodic(self.options.unit() * 5));
+    pub(super) fn policy(&mut self, seat: usize) -> Policy {
+        let Some(mut draw) = self.policy_draw(seat, 1) else {
+            return Policy::default();
+        };
+        let reserve_bytes = *draw.pick(&[0, 1_600, 8_000]);
+        let mut policy = Policy::production(&self.options.config, reserve_bytes);
+        lower(
+            &mut draw,
+            75,
+            &mut policy.removal_step,
+            &[1, 1, 3].map(NonZeroUsize::new),
+        );
+        lower(
+            &mut draw,
+            66,
+            &mut policy.watch_credit_bytes,
+            &[8, 100].map(NonZeroUsize::new),
+        );
+        let modes = [
+            AutoCompaction::Periodic(self.options.unit() * 5),
+            AutoCompaction::Revisions(20),
+        ];
+        let mode = *draw.pick(&modes);
+        if self.options.run.has_v3() && draw.one_in(3) {
+            policy.auto_compaction = Some(mode);
+        }
+        let intensity = self.options.dials.level(FaultId::P12);
+        if intensity > 0 {
+            self.fates.counters.record(FaultId::P12);
+            let percent = 50 + intensity / 3;
+            lower_sizes(&mut policy.thresholds, &mut draw, percent);
+            if self.chaos_ended.is_none() {
+                lower_limits(&mut policy, &self.options.config, &mut draw, percent);
             }
         }
         policy
+    }
+
+    /// Gives the running members production's limits when the fault phase ends.
+    pub(super) fn restore_policies(&mut self) -> Verdict {
+        for seat in self.seats_where(|seat| self.nodes[seat].process().is_some()) {
+            let policy = self.policy(seat);
+            self.input(seat, Input::SetPolicy(policy))?;
+        }
+        Ok(())
     }
 
     /// Sets the quota for a write that is about to arrive. Retries and probes are exempt, because

@@ -15,6 +15,8 @@ use crate::world::event::Event;
 
 /// So many looks at forked disks load the tables once.
 const TABLES_EVERY: u64 = 8;
+/// One look in this many also tries a forced recovery.
+const RECOVERY_EVERY: u64 = 4;
 
 impl World {
     pub(super) fn schedule_fork(&mut self, count: u64) {
@@ -33,7 +35,35 @@ impl World {
     /// Now and then all might lose power.
     pub(super) fn fork(&mut self, count: u64) -> Verdict {
         self.schedule_fork(count + 1);
-        self.look_at_forks(count)
+        self.look_at_forks(count)?;
+        self.force_new_cluster(count)
+    }
+
+    /// O3: what would `--force-new-cluster` make of one member's disk after a power cut now?
+    fn force_new_cluster(&mut self, count: u64) -> Verdict {
+        if !self.checks.are_on() || count % RECOVERY_EVERY != 1 {
+            return Ok(());
+        }
+        let mut draw = self.seed.draw(Purpose::Fork, count, u64::MAX);
+        let seat = draw.place(self.options.members);
+        let node = &self.nodes[seat];
+        let mut fates = FaultSchedule::of_chance(Intensities::off());
+        let (disk, tables) = node.fork(fates.at(Place::Node(seat), 0), &mut draw);
+        match recover(
+            &self.birth,
+            node.id,
+            &disk,
+            &tables,
+            self.limits,
+            node.impaired,
+            0,
+        ) {
+            Ok((found, _)) => self
+                .checks
+                .check_recovery(seat, found.store, &found.entries),
+            // R11 decides whether that is allowed.
+            Err(_) => Ok(()),
+        }
     }
 
     /// R11: what if all lost power now, for the `count`-th time?

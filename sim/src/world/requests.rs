@@ -9,6 +9,7 @@ use quorate_core::store::{Body, Response};
 use quorate_core::{NodeId, RequestError, RequestId};
 
 use super::World;
+use super::deferred::is_deferred;
 use crate::check::linearizability::{Asked, is_refusal};
 use crate::check::v3::request::Access;
 use crate::check::{Checks, Verdict, Violation, quota};
@@ -254,6 +255,8 @@ impl World {
             handed,
         };
         process.requests.insert(request, caller);
+        self.checks
+            .before_request(self.now, seat, request, asked, &process.replica);
         if is_needless || !is_awaited && attempt.is_multiple_of(2) {
             // Its connection is closed already, which some nodes learn soon.
             let cancel = Event::Cancel {
@@ -262,6 +265,9 @@ impl World {
                 request,
             };
             self.queue.push(self.now, cancel);
+        }
+        if client < self.options.clients {
+            self.cancel_soon(seat, request);
         }
         match asked {
             Asked::Write(command) => {
@@ -289,6 +295,36 @@ impl World {
         request: RequestId,
         result: Result<Reply, RequestError>,
     ) -> Verdict {
+        let process = self.nodes[seat].process_mut().expect("it just replied");
+        let Some(caller) = process.requests.remove(&request) else {
+            let what = format!("n{seat} responds to {request}, which is not pending: {result:?}");
+            return Err(Violation::new("L3", &[seat], what));
+        };
+        match result {
+            Ok(reply) if is_deferred(&reply) => {
+                // The checkers of a member's own state need its replies in their order.
+                let asked = &caller.letter.asked;
+                if asked.v3().is_none() || !Access::of(asked).is_read() {
+                    let result = Ok(reply.clone().into_response());
+                    self.checks
+                        .replies(self.now, seat, request, &result, None)?;
+                }
+                self.defer_reply(seat, request, caller, reply);
+                Ok(())
+            }
+            result => self.respond(seat, request, caller, result),
+        }
+    }
+
+    /// Evaluates and checks a result, and sends it to the client.
+    pub(super) fn respond(
+        &mut self,
+        seat: usize,
+        request: RequestId,
+        Caller { letter, handed }: Caller,
+        result: Result<Reply, RequestError>,
+    ) -> Verdict {
+        let was_deferred = result.as_ref().is_ok_and(is_deferred);
         let outcome = match &result {
             Ok(Reply {
                 body: ReplyBody::V3(outcome),
@@ -297,11 +333,7 @@ impl World {
             Ok(_) | Err(_) => None,
         };
         let mut result = result.map(Reply::into_response);
-        let process = self.nodes[seat].process_mut().expect("it just replied");
-        let Some(Caller { letter, handed }) = process.requests.remove(&request) else {
-            let what = format!("n{seat} responds to {request}, which is not pending: {result:?}");
-            return Err(Violation::new("L3", &[seat], what));
-        };
+        let process = self.nodes[seat].process().expect("it just replied");
         let (operation, attempt) = (letter.operation, letter.attempt);
         let is_read = Access::of(&letter.asked).is_read();
         let open = (is_read && result == Err(RequestError::Busy)).then(|| process.pending_reads());
@@ -312,7 +344,7 @@ impl World {
             is_v3_read = is_read;
         }
         // Those two replies look like the acknowledgement of a write, but are none.
-        if is_capable && !is_v3_read {
+        if is_capable && !is_v3_read && !was_deferred {
             self.checks
                 .replies(self.now, seat, request, &result, open)?;
         }

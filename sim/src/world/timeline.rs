@@ -8,6 +8,7 @@ use quorate_core::store::{Event as StoreEvent, Response};
 use quorate_core::{LogId, NodeId, RequestError, WatchId, Write};
 
 use super::World;
+use super::agenda::Due;
 use crate::env::clock::Time;
 use crate::env::network::{Cut, Packet, kind_of};
 use crate::faults::kind::{Counters, Fault, Shown, kinds};
@@ -64,13 +65,13 @@ impl World {
                 film.closes();
                 return;
             };
-            if let Event::Deliver {
+            if let Due::Event(Event::Deliver {
                 to,
                 from,
                 kind,
                 packet,
                 sent,
-            } = event
+            }) = event
                 && let Some(message) = message(from, to, kind, &packet, sent)
             {
                 film.message(Message {

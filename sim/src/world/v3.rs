@@ -11,11 +11,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::World;
 use super::event::Event;
-use crate::check::v3::marks::V3Mark;
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation};
 use crate::env::disk::SimFiles;
 use crate::env::tables::read_slice;
+use crate::marks::CoverageMark;
 use crate::rng::Purpose;
 use crate::trace::{self, labels};
 use crate::workload::v3;
@@ -81,7 +81,7 @@ impl World {
         };
         let revision = outcome.revision();
         let (reply, view) = outcome.evaluate(|slice| {
-            self.checks.model.marks.add(V3Mark::ColdRead);
+            self.checks.model.marks.add(CoverageMark::ColdRead);
             read_slice(&files, slice)
         });
         if let Some(view) = view {
@@ -200,7 +200,7 @@ impl World {
                 self.checks
                     .model
                     .marks
-                    .add_if(state.opened > 1, V3Mark::WatchResumed);
+                    .add_if(state.opened > 1, CoverageMark::WatchResumed);
                 state.next = after(batch.revision());
                 if state.credit == 0 {
                     let pause = self.chaos_ended.map_or(state.pace.1, |_| Duration::ZERO);

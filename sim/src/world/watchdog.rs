@@ -9,6 +9,7 @@ use crate::check::Verdict;
 use crate::check::leadership::{Lead, aged, deposed, remembers, stalled};
 use crate::check::membership::is_quorum;
 use crate::env::clock::{Time, nanos};
+use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Counters, Fault, kinds};
 use crate::world::event::Event;
 
@@ -230,5 +231,9 @@ impl World {
 /// How often those faults have happened that can keep others from leading.
 fn disturbances(counters: &Counters) -> u64 {
     let disturbing = kinds().filter(|kind| kind.disturbs);
-    disturbing.map(|kind| counters.of(kind.fault)).sum()
+    let added = ADDED.iter().filter(|kind| kind.disturbs);
+    let ids = disturbing
+        .map(|kind| kind.fault.into())
+        .chain(added.map(|kind| kind.id));
+    ids.map(|id: FaultId| counters.times(id)).sum()
 }

@@ -9,8 +9,6 @@ use crate::store::keyspace::Found;
 use crate::store::v3::KeyRange;
 use crate::store::{Path, Role, Row, RowKey, Snapshot, User, Value};
 
-/// An iterator cannot borrow from a snapshot that it owns, so it works in batches of this size.
-const BATCH: usize = 256;
 /// Omitted, so that a backup file cannot be used to forge tokens.
 const TOKEN_SECRET: &[u8] = b"/token-secret";
 
@@ -21,8 +19,14 @@ impl Snapshot {
         let others = self.auth_and_lease_records();
         // The first directory is the root, which has no record.
         let (mut keys, mut directory) = (KeyRange::all(), 1);
+        // An iterator cannot borrow from a snapshot that it owns, so it works in batches.
         let batches = core::iter::from_fn(move || {
-            let batch: Vec<_> = self.keyspace.all().range(&keys).take(BATCH).collect();
+            let batch: Vec<_> = self
+                .keyspace
+                .all()
+                .range(&keys)
+                .take(self.backup_batch)
+                .collect();
             if let Some((last, _)) = batch.last() {
                 keys.key = [&**last, &[0]].concat().into();
                 return Some(
@@ -32,8 +36,11 @@ impl Snapshot {
                         .collect(),
                 );
             }
-            let batch: Vec<_> = self.directory_records(directory).take(BATCH).collect();
-            directory += BATCH;
+            let batch: Vec<_> = self
+                .directory_records(directory)
+                .take(self.backup_batch)
+                .collect();
+            directory += self.backup_batch;
             (!batch.is_empty()).then_some(batch)
         });
         revision.into_iter().chain(batches.flatten()).chain(others)

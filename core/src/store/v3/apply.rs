@@ -23,9 +23,6 @@ use crate::store::{
 };
 use crate::time::ClusterTime;
 
-/// Keys compared in one unit of work.
-const COMPARISONS_PER_UNIT: usize = 64;
-
 /// How far the current entry has been applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
@@ -310,7 +307,7 @@ impl Store {
         let steps = match write.steps.take() {
             Some(steps) => steps,
             None => {
-                let comparisons = budget.saturating_mul(COMPARISONS_PER_UNIT);
+                let comparisons = budget.saturating_mul(self.thresholds.comparisons_per_unit);
                 let Some(steps) = write.planner.plan(op, self.keyspace.all(), comparisons) else {
                     return Ok(None);
                 };

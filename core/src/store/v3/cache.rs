@@ -5,13 +5,7 @@ use alloc::collections::VecDeque;
 use super::KeyRange;
 use crate::store::Store;
 use crate::store::key::Keys;
-use crate::time::{Duration, Instant};
-
-const VIEWS_MAX: usize = 256;
-/// The most memory that only cached views keep alive, besides the keys that the largest one has
-/// restored. Without that exception, every page from before a large delete would undo it again.
-const BYTES_MAX: u64 = 128 << 20;
-const IDLE_MAX: Duration = Duration::from_secs(60);
+use crate::time::Instant;
 
 /// The keys of one range at one revision.
 #[derive(Clone, Debug)]
@@ -53,19 +47,19 @@ impl ViewCache {
         self.views
             .retain(|(_, old)| old.revision != view.revision || !view.range.covers(&old.range));
         self.views.push_back((now, view));
-        self.measure();
+        self.measure(store);
         self.trim(now, store);
     }
 
     /// Enforces the limits. Costs O(1) if they hold.
     pub(crate) fn trim(&mut self, now: Instant, store: &Store) {
         while let Some((used, _)) = self.views.front()
-            && (self.views.len() > VIEWS_MAX
-                || now.since(*used) > IDLE_MAX
+            && (self.views.len() > store.thresholds.views_max
+                || now.since(*used) > store.thresholds.view_idle_max
                 || store.keyspace.all().displaced_bytes() >= self.valid_until)
         {
             self.views.pop_front();
-            self.measure();
+            self.measure(store);
         }
     }
 
@@ -90,11 +84,13 @@ impl ViewCache {
             .map(|(_, view)| (&view.keys, view.revision))
     }
 
-    fn measure(&mut self) {
+    fn measure(&mut self, store: &Store) {
         let views = self.views.iter().map(|(_, view)| view);
         let own = views.clone().map(|view| view.own_bytes);
         let own = own.clone().sum::<u64>() - own.max().unwrap_or(0);
         let oldest = views.map(|view| view.taken_at).min().unwrap_or(0);
-        self.valid_until = (oldest + BYTES_MAX).saturating_sub(own);
+        self.valid_until = oldest
+            .saturating_add(store.thresholds.view_bytes_max)
+            .saturating_sub(own);
     }
 }

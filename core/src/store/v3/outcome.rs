@@ -16,9 +16,6 @@ use crate::store::{
 };
 use crate::time::ClusterTime;
 
-/// The most keys that a cheap evaluation visits.
-const CHEAP_KEYS_MAX: usize = 1024;
-
 /// The result of HashKV for a store without keys, which is the same as in etcd.
 const EMPTY_HASH: u32 = 1_084_519_789;
 
@@ -151,7 +148,7 @@ impl Outcome {
             }
             Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => return false,
         };
-        source.history.is_empty() && cost <= CHEAP_KEYS_MAX
+        source.history.is_empty() && cost <= source.cheap_keys
     }
 
     /// Whether [`evaluate`](Self::evaluate) may load history slices.

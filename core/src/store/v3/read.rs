@@ -10,9 +10,6 @@ use crate::store::Store;
 use crate::store::key::Keys;
 use crate::time::{ClusterTime, Instant};
 
-/// Reading this many keys costs less than the node copies that a snapshot causes.
-const INLINE_KEYS_MAX: usize = 32;
-
 impl Store {
     /// Reads from this store alone. A write gets [`Error::NotCapable`].
     ///
@@ -115,7 +112,7 @@ impl Store {
                     self,
                 );
             }
-            if range.cost(live) <= INLINE_KEYS_MAX {
+            if range.cost(live) <= self.thresholds.inline_read_keys {
                 return Outcome::ready(current, Ok(Reply::Kv(range.evaluate(live, current))));
             }
             self.source(live, current, current)
@@ -126,7 +123,7 @@ impl Store {
     /// Reads the latest state in the middle of a transaction.
     pub(super) fn read_current(&self, range: &Range) -> Part {
         let (current, live) = (self.v3.revision, self.keyspace.all());
-        if range.cost(live) <= INLINE_KEYS_MAX {
+        if range.cost(live) <= self.thresholds.inline_read_keys {
             return Part::Ready(range.evaluate(live, current));
         }
         Part::deferred(
@@ -151,6 +148,7 @@ impl Store {
             keys: keys.clone(),
             revision,
             floor: self.v3_floor(),
+            cheap_keys: self.thresholds.cheap_read_keys,
             history: self.history.segments(oldest, revision),
         }
     }

@@ -19,6 +19,8 @@ pub(super) struct Source {
     pub(super) keys: Keys,
     pub(super) revision: i64,
     pub(super) floor: i64,
+    /// The most keys that a cheap evaluation visits.
+    pub(super) cheap_keys: usize,
     /// Oldest first, each with the revision at its end.
     pub(super) history: Vec<(i64, Segment)>,
 }

@@ -14,8 +14,6 @@ use crate::store::history::Place;
 use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
 use crate::store::{Event, SliceEvents, Store};
 
-/// A larger revision goes to every watch that it may concern, without matching each row here.
-const MATCHED_ROWS_MAX: usize = 256;
 /// The credit that a row uses besides its key and values.
 const ROW_BYTES: usize = 256;
 
@@ -170,16 +168,17 @@ impl Watches {
             else {
                 return self.rescan(store);
             };
-            revisions(rows).for_each(|rows| self.offer_revision(rows));
+            let matched_max = store.thresholds.matched_rows_max;
+            revisions(rows).for_each(|rows| self.offer_revision(rows, matched_max));
             self.ranges.seen = rows.last().map_or(recorded, |row| row.v3_revision());
         }
         self.ranges.seen = recorded;
     }
 
-    fn offer_revision(&mut self, rows: &[Arc<Event>]) {
+    fn offer_revision(&mut self, rows: &[Arc<Event>], matched_max: usize) {
         let revision = position(rows[0].v3_revision());
         let mut watches = Vec::new();
-        if rows.len() <= MATCHED_ROWS_MAX {
+        if rows.len() <= matched_max {
             for row in rows {
                 watches.extend(self.ranges.live.containing(&row.path));
             }
@@ -198,8 +197,8 @@ impl Watches {
                 .cursors
                 .get_mut(&watch)
                 .expect("a live watch has a cursor");
-            let is_wanted = rows.len() > MATCHED_ROWS_MAX
-                || rows.iter().any(|row| cursor.filter.matches_v3(row));
+            let is_wanted =
+                rows.len() > matched_max || rows.iter().any(|row| cursor.filter.matches_v3(row));
             if is_wanted && cursor.next <= revision {
                 cursor.next = revision.next();
                 let (rows, bytes) = shared.get_or_insert_with(|| {

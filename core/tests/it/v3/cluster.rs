@@ -90,6 +90,43 @@ fn keepalives_share_an_entry_and_outlast_the_leader() {
 }
 
 #[test]
+fn a_keepalive_waits_at_most_ten_milliseconds_behind_a_batch() {
+    let mut cluster = ReplicaSet::new(3);
+    let [leader, ..] = cluster.roles::<3>();
+    let (start, last) = (cluster.now, cluster.replica(leader).raft().last().index);
+    let proposed_by = |cluster: &mut ReplicaSet, millis| {
+        let replica = cluster.replica(leader);
+        while replica
+            .poll(start + Duration::from_millis(millis))
+            .is_some()
+        {}
+        replica.raft().last().index.0 - last.0
+    };
+    cluster.submit(leader, Request::KeepAlive(1));
+    assert_eq!(proposed_by(&mut cluster, 0), 1);
+    cluster.submit(leader, Request::KeepAlive(2));
+    assert_eq!(proposed_by(&mut cluster, 9), 1);
+    assert_eq!(proposed_by(&mut cluster, 10), 2);
+}
+
+#[test]
+fn a_cancelled_keepalive_does_not_fail_the_others_in_its_batch() {
+    let mut cluster = ReplicaSet::new(3);
+    let [leader, follower, _] = cluster.roles();
+    cluster
+        .call(leader, Request::Grant { id: 1, ttl: 10 })
+        .unwrap();
+    for at in [leader, follower] {
+        let [first, second] = [1, 1].map(|id| cluster.submit(at, Request::KeepAlive(id)));
+        cluster.exchange();
+        cluster.step(at, Input::Cancel { request: first });
+        assert_eq!(cluster.reply(first), Err(RequestError::Dropped));
+        let renewed = in_memory(cluster.outcome(at, second)).0;
+        assert_eq!(renewed, Ok(Reply::Lease { id: 1, ttl: 10 }));
+    }
+}
+
+#[test]
 fn a_long_delete_keeps_the_leader_and_shows_no_partial_state() {
     let mut cluster = ReplicaSet::new(3);
     let [leader, ..] = cluster.roles::<3>();

@@ -4,7 +4,7 @@
 use quorate_core::store::{Action, Path, Value};
 
 use super::{Lease, Model, Node};
-use crate::check::v3::marks::V3Mark;
+use crate::marks::CoverageMark;
 
 impl Model {
     /// Follows a v2 write of the node at `path`.
@@ -19,7 +19,7 @@ impl Model {
         let is_leased = self.v3.get(key).is_some_and(|kv| kv.lease != 0);
         match self.node(path).and_then(|node| node.value.clone()) {
             Some(value) if is_leased || !is_refresh => {
-                self.marks.add_if(is_leased, V3Mark::DetachedByV2);
+                self.marks.add_if(is_leased, CoverageMark::DetachedByV2);
                 self.v3.put(key, value, 0);
             }
             // A directory may have replaced a key.
@@ -35,7 +35,7 @@ impl Model {
         };
         for parent in path.ancestors() {
             if let Some(node) = self.node(&parent).filter(|it| it.value.is_some()).cloned() {
-                self.marks.add(V3Mark::Shadowed);
+                self.marks.add(CoverageMark::Shadowed);
                 self.write(&parent, None);
                 self.shadowed.insert(parent.clone(), node.clone());
                 self.removal(Action::Delete, true, &parent, node);
@@ -98,7 +98,7 @@ impl Model {
     pub(super) fn vacate(&mut self, path: &Path) {
         self.transient.remove(path);
         if let Some(mut node) = self.shadowed.remove(path) {
-            self.marks.add(V3Mark::Revealed);
+            self.marks.add(CoverageMark::Revealed);
             node.modified = self.revision() + 1;
             self.write(path, Some(node.clone()));
             self.change(Action::Set, true, path, node, None);

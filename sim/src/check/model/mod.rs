@@ -2,6 +2,7 @@
 //!
 //! It keeps every version of every path, so a response can be checked at any past index.
 
+mod advance;
 mod mirror;
 mod mvcc;
 mod node;
@@ -25,7 +26,7 @@ use requests::Requests;
 pub use tally::Tally;
 pub(crate) use v3::{V3Response, returns_keys};
 
-use super::v3::marks::Reached;
+use crate::marks::Reached;
 
 /// What a command is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,6 +82,9 @@ pub struct Model {
     shadowed: BTreeMap<Path, Node>,
     /// The directories that v3 created and v2 has not written to or into.
     transient: BTreeSet<Path>,
+    format: ClusterFormat,
+    /// The v2 indexes to which entries have skipped.
+    cleared: mvcc::Timeline<Index, u64>,
     pub(crate) marks: Reached,
 }
 
@@ -129,6 +133,8 @@ impl Model {
             v2_revisions: BTreeSet::new(),
             shadowed: BTreeMap::new(),
             transient: BTreeSet::new(),
+            format: ClusterFormat::V1,
+            cleared: mvcc::Timeline::default(),
             marks: Reached::default(),
         }
     }
@@ -141,6 +147,9 @@ impl Model {
         self.tallies.push(*self.tallies.last().expect("one more"));
         self.done.push(true);
         self.v3.begin();
+        if let Payload::Membership(membership) = payload {
+            self.format = membership.format();
+        }
         let answer = match payload {
             Payload::Membership(membership)
                 if membership.format() >= ClusterFormat::V3 && self.v3.revision == 0 =>

@@ -26,7 +26,7 @@ impl<At: Ord, T> Timeline<At, T> {
         self.0.push((at, value));
     }
 
-    fn get(&self, at: At) -> Option<&T> {
+    pub(super) fn get(&self, at: At) -> Option<&T> {
         let after = self.0.partition_point(|(since, _)| *since <= at);
         self.0[..after].last()?.1.as_ref()
     }
@@ -123,6 +123,10 @@ impl Mvcc {
 
     pub(super) fn get(&self, key: &Value) -> Option<&KeyValue> {
         self.keys.get(key)?.get(self.revision)
+    }
+
+    pub(crate) fn get_at(&self, at: Index, key: &Value) -> Option<&KeyValue> {
+        self.keys.get(key)?.get(self.revision_at(at))
     }
 
     pub(crate) fn revision_at(&self, at: Index) -> i64 {

@@ -9,7 +9,7 @@ use quorate_core::store::v3::{
 use quorate_core::{ClusterTime, Index};
 
 use super::{Lease, Model};
-use crate::check::v3::marks::V3Mark;
+use crate::marks::CoverageMark;
 
 /// The revision in a response's header, and the response.
 pub(crate) type V3Response = (i64, Result<Reply, Error>);
@@ -35,7 +35,8 @@ impl Model {
             })
         });
         let keys: Vec<_> = keys.collect();
-        self.marks.add_if(keys.len() > 2, V3Mark::ActivatedWithKeys);
+        self.marks
+            .add_if(keys.len() > 2, CoverageMark::ActivatedWithKeys);
         // A new cluster uses up two indexes, and still starts at revision 1.
         let is_new = keys.is_empty() && self.revision() <= 2;
         let last = if is_new {
@@ -78,7 +79,8 @@ impl Model {
                 Ok(Reply::Done)
             }
             Request::Renew(ref ids) => {
-                self.marks.add_if(ids.len() > 1, V3Mark::KeepalivesBatched);
+                self.marks
+                    .add_if(ids.len() > 1, CoverageMark::KeepalivesBatched);
                 Ok(Reply::Renewed(
                     ids.iter().map(|&id| Ok(self.keep_alive(id))).collect(),
                 ))
@@ -92,6 +94,7 @@ impl Model {
                 }
                 self.v3
                     .restart(at.next(), (self.v3.revision + 2).max(revision + 1));
+                self.marks.add_if(!kvs.is_empty(), CoverageMark::Imported);
                 for kv in kvs {
                     self.v3.insert(kv.clone());
                     self.mirror_put_to_v2(&kv.key, false);
@@ -124,7 +127,7 @@ impl Model {
                         (compare.relation, &compare.target)
                     && put.key == compare.keys.key
                 {
-                    self.marks.swap(old, succeeded, V3Mark::SwapWonByV3);
+                    self.marks.swap(old, succeeded, CoverageMark::SwapWonByV3);
                 }
                 OpResult::Txn {
                     succeeded,
@@ -152,8 +155,10 @@ impl Model {
         let Some(lease) = self.v3.lease(self.here(), id) else {
             return 0;
         };
-        self.marks
-            .add_if(lease.deadline < self.clock, V3Mark::OverdueLeaseRenewed);
+        self.marks.add_if(
+            lease.deadline < self.clock,
+            CoverageMark::OverdueLeaseRenewed,
+        );
         self.start_lease(id, lease.granted, self.here());
         lease.granted.as_secs().cast_signed()
     }
@@ -202,7 +207,7 @@ impl Model {
         let (at, keys) = (self.here(), self.v3.attached(self.v3.revision, id));
         self.marks.add_if(
             action == Action::Expire && keys.len() > 1,
-            V3Mark::SharedLeaseExpired,
+            CoverageMark::SharedLeaseExpired,
         );
         for key in keys {
             self.delete_key(&key, action);

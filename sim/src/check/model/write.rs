@@ -10,7 +10,7 @@ use quorate_core::{ClusterTime, Index};
 
 use super::requests::Kept;
 use super::{Answer, Change, Lease, Model, Node, Versions, place, weight};
-use crate::check::v3::marks::V3Mark;
+use crate::marks::CoverageMark;
 
 impl Model {
     pub(super) fn command(&mut self, command: &Command) -> Answer {
@@ -50,9 +50,13 @@ impl Model {
                 Ok(Answer::Done)
             }
             Operation::Publish(publish) => {
-                let at = self.applied().next();
-                let known = self.members.entry(publish.member).or_default();
-                known.push((at, publish.clone()));
+                if let Some(to) = self.requested_index(publish) {
+                    self.advance_index(to);
+                } else {
+                    let at = self.applied().next();
+                    let known = self.members.entry(publish.member).or_default();
+                    known.push((at, publish.clone()));
+                }
                 Ok(Answer::Done)
             }
             Operation::Authorize(edits) => {
@@ -135,7 +139,7 @@ impl Model {
                 let compared = check_compare(compare, old.as_ref().expect("needed and there"));
                 if let Some(expected) = &compare.value {
                     self.marks
-                        .swap(expected, compared.is_ok(), V3Mark::SwapWonByV2);
+                        .swap(expected, compared.is_ok(), CoverageMark::SwapWonByV2);
                 }
                 compared?;
                 Action::CompareAndSwap

@@ -3,7 +3,6 @@
 //! Real-time order, retries and lease timing are checked as for v2, in [`super::linearizability`]
 //! and [`super::ttl`].
 
-pub(crate) mod marks;
 pub(crate) mod request;
 mod response;
 mod watch;
@@ -14,10 +13,10 @@ use quorate_core::Index;
 use quorate_core::store::v3::{KeyRange, Op, Request};
 use quorate_core::store::{HistoryLost, Store};
 
-use self::marks::V3Mark;
 use self::watch::Watches;
 use super::rule::{Apply, Rest, Rules, Step};
 use super::{Checks, Verdict, ensure};
+use crate::marks::CoverageMark;
 
 pub(super) const RULES: Rules = Rules {
     step: &[track_member],
@@ -77,7 +76,7 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     checks
         .model
         .marks
-        .add_if(store.is_mid_entry(), V3Mark::PartlyApplied);
+        .add_if(store.is_mid_entry(), CoverageMark::PartlyApplied);
     Ok(())
 }
 

@@ -5,10 +5,10 @@ use quorate_core::store::Header;
 use quorate_core::store::v3::{Error, Reply, Request};
 use quorate_core::{ClusterTime, Index};
 
-use super::marks::V3Mark;
 use super::request::{Access, call_in, reads_below};
 use crate::check::model::{V3Response, returns_keys};
 use crate::check::{Checks, Verdict, ensure};
+use crate::marks::CoverageMark;
 
 impl Checks {
     pub(crate) fn check_v3_response(
@@ -50,15 +50,15 @@ impl Checks {
         });
 
         let marks = &mut self.model.marks;
-        marks.add_if(revision == 0, V3Mark::NotCapable);
-        marks.add_if(is_retry && reply.is_ok(), V3Mark::Replayed);
+        marks.add_if(revision == 0, CoverageMark::NotCapable);
+        marks.add_if(is_retry && reply.is_ok(), CoverageMark::Replayed);
         marks.add_if(
             is_write && member.full && reply.is_ok(),
-            V3Mark::WriteOnFullDisk,
+            CoverageMark::WriteOnFullDisk,
         );
         marks.add_if(
             !is_write && *reply == Err(Error::Compacted),
-            V3Mark::ReadCompacted,
+            CoverageMark::ReadCompacted,
         );
         ensure(agrees, "A1", &[seat], || {
             format!("{request:?} at index {at} returned {response:?}; expected {expected:?}")
@@ -99,7 +99,7 @@ impl Checks {
         clippy::wildcard_enum_match_arm,
         reason = "the other requests are writes"
     )]
-    pub(super) fn expected_read(
+    pub(in crate::check) fn expected_read(
         &self,
         at: Index,
         now: ClusterTime,

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use quorate_core::store::v3::{Notification, Watch, WatchEvent, WatchUpdate};
 use quorate_core::{EndReason, Replica, WatchId};
 
-use super::marks::V3Mark;
 use crate::check::model::{KeyEvent, Mvcc};
 use crate::check::{Checks, Verdict, ensure, queues};
+use crate::marks::CoverageMark;
 
 /// The v3 watches of one process.
 #[derive(Clone, Debug, Default)]
@@ -243,17 +243,19 @@ impl Checks {
                     .requested
                     .get(stream)
                     .is_some_and(|&at| batch.revision() <= at);
-                model.marks.add_if(is_large, V3Mark::LargeRevision);
-                model.marks.add_if(is_from_v2, V3Mark::WatchSeesV2);
-                model.marks.add_if(is_awaited, V3Mark::ProgressDelayed);
+                model.marks.add_if(is_large, CoverageMark::LargeRevision);
+                model.marks.add_if(is_from_v2, CoverageMark::WatchSeesV2);
                 model
                     .marks
-                    .add_if(cursor.crossed_snapshot, V3Mark::WatchAcrossSnapshot);
+                    .add_if(is_awaited, CoverageMark::ProgressDelayed);
+                model
+                    .marks
+                    .add_if(cursor.crossed_snapshot, CoverageMark::WatchAcrossSnapshot);
                 return cursor.deliver(seat, &events, batch.revision(), &model.v3);
             }
             WatchUpdate::Progress { revision } => return cursor.promise(seat, revision, &model.v3),
             WatchUpdate::Compacted { compact_revision } => {
-                model.marks.add(V3Mark::WatchCompacted);
+                model.marks.add(CoverageMark::WatchCompacted);
                 let needed = cursor.next.max(cursor.checked + 1);
                 cursor.is_created && needed < compact_revision && compact_revision <= member.floor
             }

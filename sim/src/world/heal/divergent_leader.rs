@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_core::replica::Input;
-
 use super::{Heal, Stage};
 use crate::check::liveness::Leader;
 use crate::check::{Verdict, liveness};
@@ -64,7 +62,7 @@ impl World {
             self.advance(heal, Stage::Again(seat));
             return match leader == seat {
                 true => Ok(()),
-                false => self.input(leader, Input::Transfer { to }),
+                false => self.transfer_leadership(leader, to),
             };
         }
         let waited = waited.saturating_sub(heal.backlog);

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_core::replica::Input;
 use quorate_core::store::{Consistency, Path, Query};
 
 use super::{Heal, Stage};
@@ -49,7 +48,7 @@ impl World {
         self.fill(seat, FEW_VOTES)?;
         if seat != leader {
             let to = self.nodes[seat].id;
-            self.input(leader, Input::Transfer { to })?;
+            self.transfer_leadership(leader, to)?;
         }
         Ok(())
     }

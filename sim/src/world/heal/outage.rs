@@ -270,6 +270,6 @@ impl World {
             return Ok(());
         }
         let to = self.nodes[self.next_voter(leader)].id;
-        self.input(leader, Input::Transfer { to })
+        self.transfer_leadership(leader, to)
     }
 }

@@ -90,7 +90,7 @@ impl World {
         let other = all.into_iter().find(|&seat| seat != leader && seat != to);
         self.ask_apart(self.fresh(self.options.clients), other.unwrap_or(to));
         let to = self.nodes[to].id;
-        self.input(leader, Input::Transfer { to })
+        self.transfer_leadership(leader, to)
     }
 
     /// M8: the leader was `asked` to hand over.
@@ -109,7 +109,7 @@ impl World {
             && term > asked.0
         {
             let to = self.nodes[asked.1].id;
-            return self.input(winner, Input::Transfer { to });
+            return self.transfer_leadership(winner, to);
         }
         Ok(())
     }

@@ -1,0 +1,270 @@
+//! O1 to O3: a backup, and a forced recovery, keep exactly what clients stored.
+
+use std::time::Duration;
+
+use quorate_core::membership::{ClusterOptions, ClusterSecret};
+use quorate_core::raft::Entry;
+use quorate_core::replica::{Input, Output, ReplyBody};
+use quorate_core::store::backup::{self, RESTORED_AT, Record};
+use quorate_core::store::v3::{KeyRange, Op, Reply, Request};
+use quorate_core::store::{
+    Command, Content, HistoryLost, Operation, Path, Put, Snapshot, Store, Tree, When,
+};
+use quorate_core::{
+    BirthRecord, ClusterTime, DiskId, Founder, HardState, Index, Instant, Opening, Policy, Replica,
+    RequestId, WriteSeq,
+};
+
+use super::model::Found;
+use super::{Checks, Verdict, Violation, ensure};
+use crate::marks::CoverageMark;
+
+/// The documented least distance between a recovered state and the new cluster.
+const DISTANCE_MIN: u64 = 1_000_000_000;
+
+impl Checks {
+    /// O1: the restored store has the model's state at the index of the snapshot.
+    /// O2: a new cluster starts from it, and continues after its index.
+    pub(crate) fn check_backup(&mut self, seat: usize, snapshot: Snapshot) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        let (at, index, clock) = (
+            snapshot.applied().index,
+            snapshot.revision(),
+            snapshot.clock(),
+        );
+        let store = restore(seat, snapshot)?;
+        self.has_state("O1", seat, &store, at, clock)?;
+        ensure(store.revision() >= index, "O1", &[seat], || {
+            format!(
+                "a backup at v2 index {index} is restored at {}",
+                store.revision()
+            )
+        })?;
+        self.model
+            .marks
+            .add_if(store.key_count() > 0, CoverageMark::Restored);
+        serves_a_write(seat, store, self)
+    }
+
+    /// O3: recovery applies the whole log, and then skips beyond every index and revision that the
+    /// cluster has issued. The model knows only committed entries, so the log is cut to those.
+    pub(crate) fn check_recovery(
+        &mut self,
+        seat: usize,
+        mut store: Store,
+        log: &[Entry],
+    ) -> Verdict {
+        let is_committed = |entry: &&Entry| {
+            self.ledger
+                .get(entry.id.index)
+                .is_some_and(|it| it.id == entry.id)
+        };
+        let (log, checkpoint) = (log.iter().take_while(is_committed), store.applied().index);
+        let at = log
+            .clone()
+            .last()
+            .map_or(checkpoint, |it| it.id.index.max(checkpoint));
+        store.replay_log(log);
+        self.has_state("O3", seat, &store, at, ClusterTime::ZERO)?;
+        let (index, revision, clock) = (store.revision().0, store.v3_revision(), store.clock());
+        store.skip_lost_writes(Duration::ZERO, Duration::ZERO);
+        let store = restore(seat, store.snapshot())?;
+        let distance = store.revision().0.saturating_sub(index);
+        let has_skipped = distance >= DISTANCE_MIN
+            && store.oldest() > store.revision()
+            && (revision == 0
+                || store.v3_revision() >= revision + DISTANCE_MIN.cast_signed()
+                    && store.v3_floor() == store.v3_revision());
+        ensure(has_skipped, "O3", &[seat], || {
+            let (new_index, new_revision) = (store.revision(), store.v3_revision());
+            format!("recovery moves from {index} and {revision} to {new_index} and {new_revision}")
+        })?;
+        self.model
+            .marks
+            .add_if(at > checkpoint, CoverageMark::Recovered);
+        self.has_v2_keys("O3", seat, &store, at, clock)
+    }
+
+    /// Compares `store`, whose cluster time began at `origin`, with the model after the entry `at`.
+    fn has_state(
+        &self,
+        id: &'static str,
+        seat: usize,
+        store: &Store,
+        at: Index,
+        origin: ClusterTime,
+    ) -> Verdict {
+        self.has_v2_keys(id, seat, store, at, origin)?;
+        let now = origin + store.clock().since(ClusterTime::ZERO);
+        let leases = self
+            .model
+            .v3
+            .leases(at)
+            .map(|(id, _)| Request::TimeToLive { id, keys: true });
+        let listings = [
+            Request::Kv(Op::Range(KeyRange::all().into())),
+            Request::Leases,
+        ];
+        for request in listings.into_iter().chain(leases) {
+            let mut expected = self.expected_read(at, now, &request);
+            let (mut found, _) = store
+                .read_v3(&request.into())
+                .evaluate(|_| Err(HistoryLost));
+            // Leases are listed by deadline, and a restore gives all overdue ones the same.
+            for reply in [&mut expected, &mut found] {
+                if let Ok(Reply::Leases(ids)) = reply {
+                    ids.sort_unstable();
+                }
+            }
+            ensure(found == expected, id, &[seat], || {
+                format!("the state of index {at} comes back as {found:?}; expected {expected:?}")
+            })?;
+        }
+        let (auth, expected) = (store.auth(), self.model.users(at));
+        let users = auth.users().iter().map(|(name, user)| (name, &**user));
+        let roles = auth.roles().iter().map(|(name, role)| (name, &**role));
+        let is_same = auth.is_enabled() == expected.enabled
+            && users.eq(&expected.users)
+            && roles.eq(&expected.roles);
+        ensure(is_same, id, &[seat], || {
+            format!("the users of index {at} come back as {auth:?}; expected {expected:?}")
+        })
+    }
+
+    fn has_v2_keys(
+        &self,
+        id: &'static str,
+        seat: usize,
+        store: &Store,
+        at: Index,
+        origin: ClusterTime,
+    ) -> Verdict {
+        // A listing omits hidden nodes, so each of those is read by itself.
+        let is_hidden = |path: &&Path| {
+            path.rsplit(|&byte| byte == b'/')
+                .next()
+                .is_some_and(|name| name.starts_with(b"_"))
+        };
+        let tops = self
+            .model
+            .paths()
+            .filter(|path| path.is_root() || is_hidden(path));
+        for path in tops {
+            let (found, expected) = (
+                store.get(path, true).ok(),
+                self.model.get(at, path, true).ok(),
+            );
+            let agrees = match (&found, &expected) {
+                (Some(found), Some(expected)) => is_same_tree(found, expected, origin),
+                _ => found.is_none() && expected.is_none(),
+            };
+            ensure(agrees, id, &[seat], || {
+                format!("{path} of index {at} comes back as {found:?}; expected {expected:?}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether values, indexes and remaining TTLs agree.
+fn is_same_tree(found: &Tree, expected: &Found, origin: ClusterTime) -> bool {
+    let (node, model) = (&found.node, &expected.node);
+    let mut children = found.children.iter().zip(&expected.children);
+    found.path == expected.path
+        && node.value == model.value
+        && (node.created.index().0, node.modified.index().0) == (model.created, model.modified)
+        && node.lease.map(|it| it.deadline.since(ClusterTime::ZERO))
+            == model.lease.map(|it| it.deadline.since(origin))
+        && found.children.len() == expected.children.len()
+        && children.all(|(found, expected)| is_same_tree(found, expected, origin))
+}
+
+/// Encodes a backup, decodes it and loads it.
+fn restore(seat: usize, snapshot: Snapshot) -> Result<Store, Violation> {
+    let index = snapshot.revision().0;
+    let records = snapshot.into_backup().map(|record| {
+        let bytes = postcard::to_allocvec(&record).expect("a record encodes");
+        postcard::from_bytes::<Record>(&bytes).expect("a record decodes")
+    });
+    backup::load(index, records).map_err(|error| {
+        Violation::new(
+            "O1",
+            &[seat],
+            format!("a backup of n{seat} cannot be restored: {error}"),
+        )
+    })
+}
+
+/// Runs a new cluster of one member on a restored store, with a disk that syncs at once.
+fn serves_a_write(seat: usize, store: Store, checks: &Checks) -> Verdict {
+    let founder = Founder {
+        name: "restored".to_owned(),
+        peer_urls: vec!["http://restored:2380".to_owned()],
+        disk: DiskId(1),
+        key: [0; 32],
+    };
+    let birth = BirthRecord::new("restored".to_owned(), vec![founder]);
+    let (index, revision) = (store.revision(), store.v3_revision());
+    let (node, _) = birth.nodes().next().expect("it has a member");
+    let opening = Opening {
+        node,
+        birth,
+        hard_state: HardState {
+            term: RESTORED_AT.term,
+            vote: None,
+        },
+        store,
+        log_start: RESTORED_AT,
+        entries: Vec::new(),
+        persisted: WriteSeq::ZERO,
+        held: None,
+        seed: 0,
+    };
+    let (config, options) = (&checks.config, ClusterOptions::new(ClusterSecret([1; 32])));
+    let mut replica = Replica::with_cluster(config.clone(), opening, options, Instant::default());
+    let now = Instant::default() + 2 * config.election_timeout;
+    replica.handle_input(now, Input::SetPolicy(Policy::production(config, 0)));
+    let operation = Operation::Put(Put {
+        path: Path::root().child(b"restored"),
+        content: Content::Value("yes".into()),
+        when: When::Missing,
+        ttl: None,
+    });
+    let command = Command {
+        client: None,
+        admitted: None,
+        operation,
+    };
+    replica.handle_input(
+        now,
+        Input::Propose {
+            request: RequestId(1),
+            command,
+        },
+    );
+    let result = first_reply(&mut replica, now, config.heartbeat_interval);
+    let is_served = matches!(&result, Some(ReplyBody::Changed(event)) if event.id.index() > index)
+        && replica.store().v3_revision() > revision
+        && replica.membership().version() > 0;
+    ensure(is_served, "O2", &[seat], || {
+        format!("a cluster restored at v2 index {index} responds to a write with {result:?}")
+    })
+}
+
+/// Drives a lone replica until a request ends, and returns its result if it succeeded.
+fn first_reply(replica: &mut Replica, mut now: Instant, pause: Duration) -> Option<ReplyBody> {
+    for _ in 0..100 {
+        while let Some(output) = replica.poll_output(now) {
+            if let Output::Persist(write) = output {
+                replica.handle_input(now, Input::Persisted { through: write.seq });
+            } else if let Output::Reply { result, .. } = output {
+                return result.ok().map(|reply| reply.body);
+            }
+        }
+        now = now + pause;
+        replica.handle_input(now, Input::Deadline);
+    }
+    None
+}

@@ -1,0 +1,341 @@
+//! G1 to G4: the preconditions of a new membership. J6: the reasons for refusing one.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use quorate_core::membership::{
+    ClusterFormat, Membership, MembershipChange, MembershipError, MembershipMessage,
+};
+use quorate_core::raft::{Configuration, MessageBody};
+use quorate_core::{Index, Instant, NodeId, Replica, Thresholds};
+
+use super::change::{Members, is_invalid};
+use crate::check::membership::is_quorum;
+use crate::check::rule::Step;
+use crate::check::{Checks, Verdict, Violation, ensure};
+use crate::env::clock::Time;
+use crate::marks::CoverageMark;
+
+/// A new cluster activates its format by this index, before its members have responded.
+const BOOTSTRAP_INDEX: Index = Index(3);
+
+/// What leaders have decided: when, on which change, and with which error if they refused it.
+pub(super) type Verdicts = Vec<(Time, MembershipChange, Option<MembershipError>)>;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Changes {
+    /// The requests that may await a decision here, with the time of their arrival.
+    local: Vec<(MembershipChange, Time)>,
+    forwarded: BTreeMap<u64, (MembershipChange, Time)>,
+    /// A refusal is repeated for a retry, whatever has changed since.
+    refused: BTreeSet<u64>,
+    /// The state at the previous step.
+    latest: Option<Arc<Membership>>,
+    formats: Vec<Option<ClusterFormat>>,
+    clock: Instant,
+    /// While it leads: each last index of its log, and since when.
+    lengths: VecDeque<(Instant, Index)>,
+}
+
+impl Changes {
+    pub(super) fn on_request(&mut self, now: Time, change: &MembershipChange) {
+        self.local.push((change.clone(), now));
+    }
+
+    pub(super) fn on_message(&mut self, now: Time, body: &MessageBody) {
+        if let MessageBody::Membership(MembershipMessage::Request { token, change, .. }) = body {
+            self.forwarded
+                .entry(*token)
+                .or_insert_with(|| (change.clone(), now));
+        }
+    }
+}
+
+impl Checks {
+    pub(super) fn check_new_membership(&mut self, step: &Step<'_>) -> Verdict {
+        let (seat, replica, raft) = (step.seat, step.replica, step.replica.raft());
+        let (new, changes) = (raft.membership(), &mut self.seats[seat].decisions.changes);
+        if changes
+            .latest
+            .as_ref()
+            .is_none_or(|old| !Arc::ptr_eq(old, new))
+            && let Some(old) = changes.latest.replace(new.clone())
+            && step.leads.is_some()
+            && old != *new
+        {
+            self.check_transition(step, &Members::of(&old), &Members::of(new))?;
+        }
+        let member = &mut self.seats[seat].decisions;
+        let (now, changes) = (member.now(), &mut member.changes);
+        changes.clock = now;
+        if new.format() < ClusterFormat::LATEST {
+            changes.formats.clear();
+            changes
+                .formats
+                .extend(self.ids.iter().map(|&id| replica.peer_format(id)));
+        }
+        if !step.still_leads() {
+            changes.lengths.clear();
+        }
+        if step.leads.is_some()
+            && changes
+                .lengths
+                .back()
+                .is_none_or(|it| it.1 != raft.last().index)
+        {
+            changes.lengths.push_back((now, raft.last().index));
+        }
+        Ok(())
+    }
+
+    /// G1: a membership ends a joint one, raises the format, or carries out one valid request.
+    fn check_transition(&mut self, step: &Step<'_>, old: &Members, new: &Members) -> Verdict {
+        let seat = step.seat;
+        let unexplained = || {
+            Violation::new(
+                "G1",
+                &[seat],
+                format!("nothing allows n{seat} to go from {old:?} to {new:?}"),
+            )
+        };
+        if !old.configuration.outgoing.is_empty() {
+            return (old.finalized() == *new)
+                .then_some(())
+                .ok_or_else(unexplained);
+        }
+        let mut activated = old.clone();
+        activated.format = new.format;
+        if new.format > old.format && activated == *new {
+            return self.check_activation(step, new.format);
+        }
+        let changes = &self.seats[seat].decisions.changes;
+        let requested = changes
+            .local
+            .iter()
+            .chain(changes.forwarded.values())
+            .cloned();
+        let automatic = old.automatic().map(|change| (change, Time(0)));
+        let causes = requested
+            .chain(automatic)
+            .filter(|(change, _)| old.after(change).as_ref() == Ok(new));
+        let causes: Vec<_> = causes.collect();
+        let (change, since) = causes
+            .iter()
+            .min_by_key(|it| it.1)
+            .ok_or_else(unexplained)?;
+        self.check_health("G2", seat, &old.configuration, *since)?;
+        self.check_health("G2", seat, &new.configuration, *since)?;
+        if let MembershipChange::Promote { id } = *change {
+            self.check_promotion(step, id)?;
+        }
+        let accepted = causes
+            .into_iter()
+            .map(|(change, _)| (step.now, change, None));
+        self.decisions.verdicts.extend(accepted);
+        Ok(())
+    }
+
+    /// G2: a quorum with intact logs has responded since the request arrived.
+    fn check_health(
+        &self,
+        id: &'static str,
+        seat: usize,
+        configuration: &Configuration,
+        since: Time,
+    ) -> Verdict {
+        let peers = &self.seats[seat].decisions.peers;
+        let is_healthy = |id| {
+            let peer = peers.get(id);
+            id == self.ids[seat]
+                || !peer.is_repairing && peer.responded.is_some_and(|it| it.1 >= since)
+        };
+        ensure(is_quorum(configuration, is_healthy), id, &[seat], || {
+            format!("n{seat} has no quorum of {configuration:?} since {since}: {peers:?}")
+        })
+    }
+
+    /// G3: a promoted learner responds, can store entries, and has all but the most recent ones.
+    fn check_promotion(&self, step: &Step<'_>, id: NodeId) -> Verdict {
+        let (seat, member) = (step.seat, &self.seats[step.seat].decisions);
+        let (now, timeout, peer) = (
+            member.now(),
+            self.config.election_timeout,
+            member.peers.get(id),
+        );
+        let lengths = &member.changes.lengths;
+        let old = lengths
+            .iter()
+            .rfind(|(at, _)| now.since(*at) >= 3 * timeout);
+        let needed = old.or(lengths.front()).map_or(Index::ZERO, |it| it.1);
+        let matched = step
+            .replica
+            .raft()
+            .matched()
+            .get(&id)
+            .copied()
+            .unwrap_or_default();
+        let is_ready = peer.responded.is_some()
+            && member.peers.silence(now, id) < 2 * timeout
+            && !peer.is_full
+            && !peer.is_repairing
+            && matched.next() >= needed;
+        ensure(is_ready, "G3", &[seat], || {
+            format!("at {now:?}, n{seat} promotes {id}, which has {matched} of {needed}: {peer:?}")
+        })
+    }
+
+    /// G4: every started member has announced the format, and is up, so it was not rolled back.
+    fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
+        let (seat, member, raft) = (
+            step.seat,
+            &self.seats[step.seat].decisions,
+            step.replica.raft(),
+        );
+        let appended = self.seats[seat]
+            .new_entries(raft)
+            .find(|it| it.payload.configuration().is_some());
+        let is_new = appended.is_some_and(|entry| entry.id.index <= BOOTSTRAP_INDEX);
+        for (other, &id) in self.ids.iter().enumerate() {
+            let info = raft.membership().members().get(&id);
+            if other == seat || info.is_none_or(|info| info.identity.is_none()) {
+                continue;
+            }
+            let before = member.changes.formats.get(other).copied().flatten();
+            let announced = before.max(step.replica.peer_format(id));
+            let is_up = member.peers.get(id).responded.is_some()
+                && member.peers.silence(member.changes.clock, id)
+                    < 2 * self.config.election_timeout;
+            ensure(
+                announced >= Some(format) && (is_up || is_new),
+                "G4",
+                &[seat, other],
+                || {
+                    format!(
+                        "n{seat} activates format {format}; n{other} has {announced:?}, up={is_up}"
+                    )
+                },
+            )?;
+        }
+        Ok(())
+    }
+
+    /// J6, for a refusal that the leader sends to another member.
+    pub(super) fn check_sent_refusal(
+        &mut self,
+        now: Time,
+        seat: usize,
+        body: &MessageBody,
+        replica: &Replica,
+    ) -> Verdict {
+        let changes = &mut self.seats[seat].decisions.changes;
+        if let MessageBody::Membership(MembershipMessage::Refused { token, error }) = body
+            && let Some((change, since)) = changes.forwarded.get(token).cloned()
+        {
+            if changes.refused.insert(*token) {
+                self.check_refusal(seat, &change, since, error, replica)?;
+            }
+            self.decisions
+                .verdicts
+                .push((now, change, Some(error.clone())));
+        }
+        Ok(())
+    }
+
+    /// J6, for the result of a request that arrived at `since`: a leader has decided so, or the
+    /// member itself has the grounds.
+    pub(super) fn check_verdict(
+        &mut self,
+        seat: usize,
+        change: &MembershipChange,
+        since: Time,
+        error: Option<&MembershipError>,
+        replica: &Replica,
+    ) -> Verdict {
+        let mut verdicts = self
+            .decisions
+            .verdicts
+            .iter()
+            .rev()
+            .take_while(|it| it.0 >= since);
+        if verdicts.any(|it| it.1 == *change && it.2.as_ref() == error) {
+            return Ok(());
+        }
+        let known = replica.membership();
+        let is_justified = match (error, change) {
+            // The removal may have been another request's.
+            (None, MembershipChange::Remove { .. }) => true,
+            (None, _) => false,
+            (Some(MembershipError::InvalidMember), _) => is_invalid(change),
+            (Some(MembershipError::Removed(it)), MembershipChange::Remove { id }) => {
+                it == id && known.is_removed(*id)
+            }
+            (Some(MembershipError::UpgradeRequired), _) if !replica.raft().is_leader() => {
+                let leader = replica
+                    .raft()
+                    .leader()
+                    .and_then(|id| replica.peer_format(id));
+                known.format().min(leader.unwrap_or_default()) < ClusterFormat::V2
+            }
+            (Some(error), _) => return self.check_refusal(seat, change, since, error, replica),
+        };
+        ensure(is_justified, "J6", &[seat], || {
+            format!("n{seat} ends {change:?} with {error:?}, which no leader has decided")
+        })
+    }
+
+    fn check_refusal(
+        &mut self,
+        seat: usize,
+        change: &MembershipChange,
+        since: Time,
+        error: &MembershipError,
+        replica: &Replica,
+    ) -> Verdict {
+        let (raft, member) = (replica.raft(), &self.seats[seat].decisions);
+        let old = Members::of(raft.membership());
+        let is_justified = match (error, old.after(change)) {
+            _ if !raft.is_leader() => false,
+            (MembershipError::QuorumAtRisk { unavailable }, next) => {
+                self.model.marks.add(CoverageMark::QuorumAtRisk);
+                let is_lost =
+                    |it: &Members| !is_quorum(&it.configuration, |id| !unavailable.contains(&id));
+                unavailable
+                    .iter()
+                    .all(|&id| self.may_be_unavailable(seat, id, replica))
+                    && (is_lost(&old) || next.as_ref().is_ok_and(is_lost))
+            }
+            (&MembershipError::LearnerNotReady(id), Ok(_)) => {
+                let peer = member.peers.get(id);
+                let timeout = self.config.election_timeout;
+                let is_ready = peer.is_current_for(member.now(), timeout)
+                    && !peer.is_full
+                    && !peer.is_repairing;
+                *change == MembershipChange::Promote { id } && !is_ready
+            }
+            (_, Ok(_)) => false,
+            (_, Err(errors)) => {
+                // A deposed leader's membership may be outdated.
+                self.check_health("J6", seat, &old.configuration, since)?;
+                errors.contains(error)
+            }
+        };
+        ensure(is_justified, "J6", &[seat], || {
+            let (now, peers) = (member.now(), &member.peers);
+            format!("at {now:?}, n{seat} refuses {change:?} with {error:?} in {old:?}: {peers:?}")
+        })
+    }
+
+    /// Whether `id` is silent, repairs its log, or has a full disk and a backlog that may not fit.
+    fn may_be_unavailable(&self, seat: usize, id: NodeId, replica: &Replica) -> bool {
+        let (member, raft) = (&self.seats[seat].decisions, replica.raft());
+        let (peer, silence) = (member.peers.get(id), member.peers.silence(member.now(), id));
+        let (limits, usual) = (replica.policy().thresholds, Thresholds::default());
+        let may_not_fit = limits.leftover_bytes_max < usual.leftover_bytes_max
+            || limits.drain_bytes_max < usual.drain_bytes_max
+            || raft.matched().get(&id) < Some(&raft.log_start().index);
+        id != self.ids[seat]
+            && (silence >= self.config.election_timeout / 2
+                || peer.is_repairing
+                || peer.is_full && may_not_fit)
+    }
+}

@@ -1,0 +1,143 @@
+//! J1 to J8: every refusal is justified. G1 to G9: a leader's decisions meet their preconditions.
+//!
+//! The evidence is what the driver gave a member: requests, messages and disk reports. From it,
+//! [`peers`] rebuilds what a leader can know, without the leader's own bookkeeping. Time limits
+//! have a margin of a factor of two either way, so that retuning a timeout is not a violation.
+
+mod change;
+mod changes;
+mod entries;
+mod peers;
+mod refusals;
+mod throttle;
+mod transfer;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::protocol::PeerMessage;
+use quorate_core::replica::{Input, Output};
+use quorate_core::{Instant, NodeId, Replica, RequestId};
+
+pub(super) use self::refusals::is_new_data;
+use super::rule::{Rules, Step};
+use super::{Checks, Verdict};
+use crate::env::clock::Time;
+
+pub(super) const RULES: Rules = Rules {
+    step: &[check_step],
+    rest: &[|checks, rest| checks.check_rest(rest.seat, rest.replica)],
+    ..Rules::NONE
+};
+
+/// What these checkers keep about the cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct State {
+    /// Every member that has been a leader.
+    leaders: BTreeSet<NodeId>,
+    verdicts: changes::Verdicts,
+}
+
+/// What they keep about one process.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Member {
+    /// Its clock. `None` under a driver without these hooks, such as the exhaustive search.
+    clock: Option<Instant>,
+    requests: refusals::Requests,
+    peers: peers::Peers,
+    changes: changes::Changes,
+    entries: entries::History,
+    throttle: throttle::Throttle,
+    transfers: BTreeMap<RequestId, transfer::Allowed>,
+}
+
+impl Member {
+    fn now(&self) -> Instant {
+        self.clock.unwrap_or_default()
+    }
+
+    /// Whether it was throttled when it last ran, so that a write may be refused as busy.
+    pub(super) const fn is_throttled(&self) -> bool {
+        self.throttle.at_rest
+    }
+
+    pub(super) fn on_input(&mut self, input: &Input) {
+        if let Input::Cancel { request } = input {
+            self.requests.cancel(*request);
+        } else if matches!(
+            input,
+            Input::Checkpointed { .. } | Input::CheckpointFailed { .. }
+        ) {
+            self.throttle.is_checkpointing = false;
+        }
+    }
+}
+
+impl Checks {
+    /// The clock of `seat` reads `local` during the calls that follow.
+    pub(crate) fn set_clock(&mut self, seat: usize, local: Instant) {
+        self.seats[seat].decisions.clock = self.on.then_some(local);
+    }
+
+    /// Checks an output before the driver carries it out.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the others decide nothing")]
+    pub(crate) fn check_output(
+        &mut self,
+        now: Time,
+        seat: usize,
+        output: &Output,
+        replica: &Replica,
+    ) -> Verdict {
+        if !self.on {
+            return Ok(());
+        }
+        match output {
+            Output::Reply { request, result } => {
+                self.seats[seat].quota.release(*request);
+                if let Some(allowed) = self.seats[seat].decisions.transfers.remove(request) {
+                    return allowed.check(seat, result);
+                }
+                self.check_reply(seat, *request, result, replica)
+            }
+            Output::Send {
+                to,
+                message: PeerMessage::Raft(message),
+            } => {
+                self.check_disk_report(seat, &message.body, replica)?;
+                transfer::check_handover(seat, *to, &message.body, replica)?;
+                self.check_sent_refusal(now, seat, &message.body, replica)
+            }
+            Output::Persist(write) => self.check_throttled_write(seat, write, replica),
+            Output::Checkpoint(_) => {
+                self.seats[seat].decisions.throttle.is_checkpointing = true;
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_rest(&mut self, seat: usize, replica: &Replica) -> Verdict {
+        let state = &mut self.seats[seat];
+        if state.decisions.clock.is_none() {
+            return Ok(());
+        }
+        state.quota.is_exact = true;
+        state.decisions.throttle.at_rest = state.decisions.throttle.is_due(replica);
+        self.check_impairment(seat, replica)?;
+        self.check_disk_alarm(seat, replica)?;
+        self.check_open_requests(seat, replica)
+    }
+}
+
+fn check_step(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let member = &mut checks.seats[step.seat].decisions;
+    let Some(local) = member.clock else {
+        return Ok(());
+    };
+    if step.elected().is_some() {
+        member.peers.elected(local);
+        checks.decisions.leaders.insert(checks.ids[step.seat]);
+    }
+    checks.note_excuses(step.seat, step.replica);
+    checks.check_new_membership(step)?;
+    checks.check_new_entries(step)
+}

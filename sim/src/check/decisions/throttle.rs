@@ -1,0 +1,61 @@
+//! G8: a member stops taking new data exactly while its checkpoints are too far behind.
+
+use quorate_core::raft::Entry;
+use quorate_core::{Index, Replica, Write};
+
+use crate::check::{Checks, Verdict, ensure};
+use crate::marks::CoverageMark;
+
+/// No run writes this much, so a higher limit needs no counting.
+const REACHABLE_BYTES: usize = 64 << 20;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Throttle {
+    pub is_checkpointing: bool,
+    /// Whether it was due when the member last had nothing to do.
+    pub at_rest: bool,
+}
+
+impl Throttle {
+    pub(super) fn is_due(&self, replica: &Replica) -> bool {
+        let limit = replica.policy().checkpoint_backlog_max;
+        limit.is_some_and(|limit| {
+            let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
+            let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));
+            self.is_checkpointing
+                && limit < REACHABLE_BYTES
+                && entries.map(Entry::weight).sum::<usize>() > limit
+        })
+    }
+
+    /// Whether the member has had the time to notice.
+    pub(super) fn is_in_force(&self, replica: &Replica) -> bool {
+        self.at_rest && self.is_due(replica)
+    }
+}
+
+impl Checks {
+    /// A throttled follower writes no entries, so it acknowledges none.
+    pub(super) fn check_throttled_write(
+        &mut self,
+        seat: usize,
+        write: &Write,
+        replica: &Replica,
+    ) -> Verdict {
+        let state = &self.seats[seat];
+        if replica.raft().is_leader() || state.full {
+            return Ok(());
+        }
+        let (throttle, is_empty) = (&state.decisions.throttle, write.entries.is_empty());
+        self.model.marks.add_if(
+            throttle.at_rest && !is_empty,
+            CoverageMark::FollowerThrottled,
+        );
+        ensure(
+            is_empty || !throttle.is_in_force(replica),
+            "G8",
+            &[seat],
+            || format!("n{seat} writes {write} although its checkpoint is too far behind"),
+        )
+    }
+}

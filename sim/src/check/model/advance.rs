@@ -1,0 +1,41 @@
+//! Applies [`Operation::advance_index`](quorate_core::store::Operation::advance_index).
+
+use quorate_core::membership::ClusterFormat;
+use quorate_core::store::{Action, Path, Publish};
+use quorate_core::{Index, NodeId};
+
+use super::{Model, Node};
+use crate::marks::CoverageMark;
+
+impl Model {
+    pub(super) fn requested_index(&self, publish: &Publish) -> Option<u64> {
+        let index = publish.name.strip_prefix("advance-index ")?.parse().ok();
+        index.filter(|_| publish.member == NodeId::ZERO && self.format >= ClusterFormat::V2)
+    }
+
+    /// Each skipped index gets a change that no watch sees, so clients must skip only a few.
+    pub(super) fn advance_index(&mut self, to: u64) {
+        if to <= self.revision() {
+            return;
+        }
+        self.marks.add(CoverageMark::IndexAdvanced);
+        if self.v3.revision > 0 {
+            self.v3.restart(self.here(), self.v3.revision + 1);
+        }
+        while self.revision() < to {
+            let node = Node {
+                value: None,
+                created: 0,
+                modified: 0,
+                lease: None,
+            };
+            self.change(Action::Set, false, &Path::root(), node, None);
+        }
+        self.cleared.set(self.here(), Some(to));
+    }
+
+    /// The last v2 index whose history was cleared by the entries through `at`.
+    pub(crate) fn cleared_through(&self, at: Index) -> u64 {
+        self.cleared.get(at).copied().unwrap_or(0)
+    }
+}

@@ -1,0 +1,167 @@
+//! The open set of fault kinds.
+//!
+//! To add a fault, add a row to the table below and inject it where the
+//! [`FaultSchedule`](super::schedule::FaultSchedule) allows. One with a `gap` is scheduled, and
+//! needs an arm in `World::inject_added`. Seeds, plans, sweeps and the shrinker need no change.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::kind::{Fault, KINDS, kinds};
+
+/// A fault kind that [`Fault`] does not have.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct AddedKind {
+    /// Its ID.
+    pub id: FaultId,
+    /// The ID as it appears in the manual and in plans.
+    pub name: &'static str,
+    /// What happens.
+    pub what: &'static str,
+    /// The percentage of runs, in every profile, that enable it.
+    pub runs: u64,
+    /// See [`Kind::gap`](super::kind::Kind::gap).
+    pub gap: u64,
+    /// See [`Kind::disturbs`](super::kind::Kind::disturbs).
+    pub disturbs: bool,
+}
+
+macro_rules! faults {
+    ($(
+        $id:ident $what:literal runs: $runs:literal gap: $gap:literal disturbs: $disturbs:literal,
+    )*) => {
+        /// Any kind of fault. It succeeds [`Fault`], which is released and cannot gain variants.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[serde(into = "String", try_from = "String")]
+        #[non_exhaustive]
+        pub enum FaultId {
+            /// One of the released kinds.
+            Released(Fault),
+            $(#[doc = $what] $id,)*
+        }
+
+        /// The kinds that [`Fault`] does not have.
+        pub const ADDED: &[AddedKind] = &[$(AddedKind {
+            id: FaultId::$id,
+            name: stringify!($id),
+            what: $what,
+            runs: $runs,
+            gap: $gap,
+            disturbs: $disturbs,
+        },)*];
+
+        impl FaultId {
+            /// Its position in a table of all kinds.
+            pub(crate) const fn index(self) -> usize {
+                enum Position { $($id,)* }
+                match self {
+                    Self::Released(fault) => fault as usize,
+                    $(Self::$id => KINDS + Position::$id as usize,)*
+                }
+            }
+        }
+    };
+}
+
+faults! {
+    P11 "each step of a large operation takes milliseconds, so requests arrive in between"
+        runs: 50 gap: 0 disturbs: true,
+    P12 "members run with lower thresholds and write throttling than in production"
+        runs: 75 gap: 0 disturbs: false,
+    K10 "a client cancels a request just after it has arrived"
+        runs: 40 gap: 0 disturbs: false,
+    O1 "an operator takes a backup of a member, and later restores it"
+        runs: 60 gap: 10 disturbs: false,
+}
+
+/// The number of kinds.
+pub(crate) const COUNT: usize = KINDS + ADDED.len();
+
+impl FaultId {
+    /// Every kind.
+    pub fn all() -> impl Iterator<Item = Self> {
+        let released = kinds().map(|kind| Self::Released(kind.fault));
+        released.chain(ADDED.iter().map(|kind| kind.id))
+    }
+
+    /// The same kind as a [`Fault`], if that has it.
+    #[must_use]
+    pub const fn released(self) -> Option<Fault> {
+        if let Self::Released(fault) = self {
+            Some(fault)
+        } else {
+            None
+        }
+    }
+
+    /// Its row in [`ADDED`], unless it is a released kind.
+    #[must_use]
+    pub fn added(self) -> Option<&'static AddedKind> {
+        ADDED.get(self.index().checked_sub(KINDS)?)
+    }
+
+    /// Separates its random numbers from those of other kinds, wherever its row stands.
+    pub(crate) fn stream(self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(self.to_string().as_bytes())
+    }
+}
+
+impl From<Fault> for FaultId {
+    fn from(fault: Fault) -> Self {
+        Self::Released(fault)
+    }
+}
+
+impl fmt::Display for FaultId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.released() {
+            Some(fault) => fault.fmt(f),
+            None => f.write_str(ADDED[self.index() - KINDS].name),
+        }
+    }
+}
+
+impl FromStr for FaultId {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match ADDED.iter().find(|kind| kind.name == text) {
+            Some(kind) => Ok(kind.id),
+            None => text.parse().map(Self::Released),
+        }
+    }
+}
+
+impl From<FaultId> for String {
+    fn from(id: FaultId) -> Self {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for FaultId {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kind_has_its_own_name_and_position() {
+        let mut positions = Vec::new();
+        for id in FaultId::all() {
+            assert_eq!(id.to_string().parse(), Ok(id));
+            assert_eq!(id.added().is_some(), id.released().is_none());
+            positions.push(id.index());
+        }
+        positions.sort_unstable();
+        assert_eq!(positions, Vec::from_iter(0..COUNT));
+    }
+}

@@ -1,0 +1,105 @@
+//! The open set of coverage marks: rare situations that a sweep must reach in order to pass.
+//!
+//! To add one, add a row to the table below and record it with `checks.model.marks.add`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+
+use quorate_core::store::Value;
+
+macro_rules! marks {
+    ($($mark:ident $name:literal $what:literal,)*) => {
+        /// A situation that a sweep must reach, besides those of the released
+        /// [`Mark`](crate::trace::coverage::Mark), which cannot gain variants.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[non_exhaustive]
+        pub enum CoverageMark {
+            $(#[doc = $what] $mark,)*
+        }
+
+        /// The name of each mark, in order.
+        pub(crate) const NAMES: &[&str] = &[$($name,)*];
+
+        impl FromStr for CoverageMark {
+            type Err = String;
+
+            fn from_str(text: &str) -> Result<Self, String> {
+                match text {
+                    $($name => Ok(Self::$mark),)*
+                    _ => Err(format!("unknown coverage mark `{text}`")),
+                }
+            }
+        }
+    };
+}
+
+marks! {
+    RemovalReported "removal-reported" "a member learns of its removal from a refused connection",
+    QuorumAtRisk "quorum-at-risk" "a membership change is refused because voters are unavailable",
+    LeaderThrottled "leader-throttled" "a write is refused because a checkpoint is too far behind",
+    FollowerThrottled "follower-throttled" "a follower delays entries until its checkpoint is done",
+    AutoCompacted "auto-compacted" "a leader compacts history by its policy",
+    TransferRefused "transfer-refused" "the leader refuses to transfer leadership to a member",
+    IndexAdvanced "index-advanced" "an entry raises the v2 index and clears history",
+    Imported "imported" "keys are imported with their revisions",
+    ReadOvertaken "read-overtaken" "the store changes before a deferred read is evaluated",
+    Restored "restored" "a backup with keys is restored, and the new cluster serves a write",
+    Recovered "recovered" "a forced recovery applies entries beyond the checkpoint",
+    ActivatedWithKeys "v3-activated-with-keys" "format 3 is activated on existing keys",
+    NotCapable "v3-not-capable" "a request arrives before activation",
+    Shadowed "v3-shadowed" "a v3 put hides a key from v2",
+    Revealed "v3-revealed" "a shadowed key reappears in v2",
+    DetachedByV2 "v3-detached-by-v2" "a v2 write detaches a key from its lease",
+    SwapWonByV2 "v3-swap-won-by-v2" "a v3 compare-and-swap loses to a v2 one",
+    SwapWonByV3 "v3-swap-won-by-v3" "a v2 compare-and-swap loses to a v3 one",
+    SeenByV2Watch "v3-seen-by-v2-watch" "a v2 watch delivers a v3 write",
+    WatchSeesV2 "v3-watch-sees-v2" "a v3 watch delivers a v2 write",
+    WatchResumed "v3-watch-resumed" "a watch delivers events after it was reopened",
+    WatchAcrossSnapshot "v3-watch-across-snapshot" "a watch continues across a snapshot",
+    WatchCompacted "v3-watch-compacted" "a watch ends because its next revision is compacted",
+    LargeRevision "v3-large-revision" "a watch delivers several events of one revision",
+    ProgressDelayed "v3-progress-delayed" "a progress request waits for a lagging watch",
+    ColdRead "v3-cold-read" "a range at a past revision reads history from disk",
+    ReadCompacted "v3-read-compacted" "a request names a compacted revision",
+    Replayed "v3-replayed" "a retry gets its stored response",
+    SharedLeaseExpired "v3-shared-lease-expired" "a lease with several keys expires",
+    OverdueLeaseRenewed "v3-overdue-lease-renewed" "a keepalive commits just before the expiry",
+    KeepalivesBatched "v3-keepalives-batched" "one entry carries several keepalives",
+    WriteOnFullDisk "v3-write-on-full-disk" "a member with a full disk completes a write",
+    PartlyApplied "v3-partly-applied" "a member pauses in the middle of an entry",
+}
+
+/// The marks that one run has reached.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reached {
+    marks: BTreeSet<CoverageMark>,
+    /// The values that a compare-and-swap has replaced, each with the winning API's mark.
+    swapped: BTreeMap<Value, CoverageMark>,
+}
+
+impl Reached {
+    pub(crate) fn add(&mut self, mark: CoverageMark) {
+        self.marks.insert(mark);
+    }
+
+    pub(crate) fn add_if(&mut self, is_reached: bool, mark: CoverageMark) {
+        self.marks.extend(is_reached.then_some(mark));
+    }
+
+    /// Records an attempt to replace `old`. `api` is the mark for a win of the attempting API.
+    pub(crate) fn swap(&mut self, old: &Value, succeeded: bool, api: CoverageMark) {
+        if succeeded {
+            self.swapped.insert(old.clone(), api);
+        } else if let Some(&winner) = self.swapped.get(old) {
+            self.add_if(winner != api && !old.is_empty(), winner);
+        }
+    }
+
+    pub(crate) fn contains(&self, mark: CoverageMark) -> bool {
+        self.marks.contains(&mark)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = CoverageMark> {
+        self.marks.iter().copied()
+    }
+}

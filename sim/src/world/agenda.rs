@@ -1,0 +1,59 @@
+//! The event queue, with the events that the released [`Event`] enum cannot gain.
+
+use super::deferred::{Backup, DeferredReply};
+use super::event::Event;
+use super::queue::{Queue, Ranked};
+use crate::env::clock::Time;
+use crate::faults::id::FaultId;
+
+/// Anything that can be due. New kinds of event are variants here.
+#[derive(Debug)]
+pub(crate) enum Due {
+    Event(Event),
+    /// A scheduled fault of an added kind. A plan also names the `seat`.
+    Inject {
+        fault: FaultId,
+        count: u64,
+        seat: Option<usize>,
+    },
+    /// Another thread evaluates a large result.
+    Evaluate(Box<DeferredReply>),
+    /// A backup has been streamed, and is restored.
+    Restore(Box<Backup>),
+}
+
+impl From<Event> for Due {
+    fn from(event: Event) -> Self {
+        Self::Event(event)
+    }
+}
+
+impl Ranked for Due {
+    fn rank(&self) -> (u8, u8) {
+        match self {
+            Self::Event(event) => event.rank(),
+            Self::Inject { fault, .. } => (128, u8::try_from(fault.index()).unwrap_or(u8::MAX)),
+            Self::Evaluate(_) => (129, 0),
+            Self::Restore(_) => (130, 0),
+        }
+    }
+}
+
+/// Everything that is due, in order.
+#[derive(Debug, Default)]
+pub(crate) struct Agenda(Queue<Due>);
+
+impl Agenda {
+    pub(crate) fn push(&mut self, time: Time, due: impl Into<Due>) {
+        self.0.push(time, due.into());
+    }
+
+    /// See [`Queue::push_first`].
+    pub(crate) fn push_first(&mut self, time: Time, due: impl Into<Due>) {
+        self.0.push_first(time, due.into());
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<(Time, Due)> {
+        self.0.pop()
+    }
+}

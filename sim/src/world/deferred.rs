@@ -1,0 +1,109 @@
+//! Work that production does on other threads while the replica moves on: evaluating large results,
+//! and streaming backups (O1).
+
+use std::time::Duration;
+
+use quorate_core::RequestId;
+use quorate_core::replica::{Reply, ReplyBody};
+use quorate_core::store::Snapshot;
+
+use super::World;
+use super::agenda::Due;
+use super::node::Caller;
+use crate::check::Verdict;
+use crate::env::clock::nanos;
+use crate::marks::CoverageMark;
+use crate::rng::{Draw, Purpose};
+
+/// A reply whose result is still to be computed from its snapshot.
+#[derive(Debug)]
+pub(crate) struct DeferredReply {
+    seat: usize,
+    incarnation: u64,
+    request: RequestId,
+    caller: Caller,
+    reply: Reply,
+}
+
+/// The snapshot from which a backup is streamed.
+#[derive(Debug)]
+pub(crate) struct Backup {
+    seat: usize,
+    snapshot: Snapshot,
+}
+
+/// Whether the runtime evaluates this result on another thread.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the others are small")]
+pub(super) fn is_deferred(reply: &Reply) -> bool {
+    match &reply.body {
+        ReplyBody::V3(outcome) => !outcome.is_cheap(),
+        ReplyBody::Found { children, .. } => children.is_some(),
+        _ => false,
+    }
+}
+
+impl World {
+    pub(super) fn defer_reply(
+        &mut self,
+        seat: usize,
+        request: RequestId,
+        caller: Caller,
+        reply: Reply,
+    ) {
+        let (operation, attempt) = (caller.letter.operation, caller.letter.attempt);
+        let mut draw = self
+            .seed
+            .draw(Purpose::Request, operation, (1 << 34) | attempt);
+        let delay = match self.chaos_ended {
+            None => draw.skewed(nanos(self.options.unit()) / 32),
+            Some(_) => 1_000,
+        };
+        let deferred = DeferredReply {
+            seat,
+            incarnation: self.nodes[seat].incarnation,
+            request,
+            caller,
+            reply,
+        };
+        let at = self.now + Duration::from_nanos(delay);
+        self.queue.push(at, Due::Evaluate(Box::new(deferred)));
+    }
+
+    /// If the process has ended meanwhile, the client times out.
+    pub(super) fn evaluate(&mut self, deferred: DeferredReply) -> Verdict {
+        let DeferredReply {
+            seat,
+            incarnation,
+            request,
+            caller,
+            reply,
+        } = deferred;
+        let process = self.nodes[seat].process();
+        let Some(process) = process.filter(|_| self.is(seat, incarnation)) else {
+            return Ok(());
+        };
+        let is_overtaken = process.replica.store().revision() > reply.header.revision;
+        self.checks
+            .model
+            .marks
+            .add_if(is_overtaken, CoverageMark::ReadOvertaken);
+        self.respond(seat, request, caller, Ok(reply))
+    }
+
+    /// O1. Like the runtime, it takes no snapshot in the middle of an entry.
+    pub(super) fn take_backup(&mut self, seat: usize, draw: &mut Draw) {
+        let store = self.nodes[seat].process().map(|it| it.replica.store());
+        if let Some(store) = store.filter(|store| !store.is_mid_entry()) {
+            let backup = Backup {
+                seat,
+                snapshot: store.snapshot(),
+            };
+            let at = self.now + Duration::from_nanos(draw.skewed(nanos(self.options.unit())));
+            self.queue.push(at, Due::Restore(Box::new(backup)));
+        }
+    }
+
+    pub(super) fn restore(&mut self, backup: Backup) -> Verdict {
+        self.checks.check_backup(backup.seat, backup.snapshot)
+    }
+}
