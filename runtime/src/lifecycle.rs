@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::{self, Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::Replica;
 use quorate_core::membership::ClusterOptions;
 use quorate_core::replica::Input;
@@ -21,6 +21,7 @@ use crate::driver::{Driver, policy};
 use crate::error::{Fatal, StartError};
 use crate::identity::cluster_secret;
 use crate::mailbox::inbox::Inbox;
+use crate::mailbox::recovered_auth::RecoveredAuth;
 use crate::mailbox::space::SpaceState;
 use crate::mailbox::v3::V3Shared;
 use crate::mailbox::{Mail, Shared};
@@ -187,6 +188,7 @@ fn live(
         }
     };
     let (changes, member_changes) = watch::channel(());
+    let recovered_auth = RecoveredAuth::new(&start.opening.store, &start.opening.entries);
     let shared = Arc::new(Shared {
         inbox: Arc::clone(inbox),
         id: start.opening.node,
@@ -195,6 +197,7 @@ fn live(
         watch_credit: options.watch_credit,
         auth_changes: watch::Sender::new(()),
         auth: ArcSwap::new(Arc::clone(start.opening.store.auth())),
+        recovered_auth: ArcSwapOption::from_pointee(recovered_auth),
         membership: ArcSwap::from_pointee(start.membership.clone()),
         member_changes,
         is_removed: false.into(),

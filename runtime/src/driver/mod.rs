@@ -350,6 +350,11 @@ impl Driver {
             self.shared.auth.store(Arc::clone(auth));
             self.shared.auth_changes.send_replace(());
         }
+        if let Some(recovered) = &*self.shared.recovered_auth.load()
+            && recovered.is_settled(self.replica.store().applied())
+        {
+            self.shared.recovered_auth.store(None);
+        }
     }
 
     fn handle(&mut self, now: Instant, output: Output) {

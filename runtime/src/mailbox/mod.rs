@@ -3,6 +3,7 @@
 //! Workers and client handles depend on this module, so they need not import the driver.
 
 pub(crate) mod inbox;
+pub(crate) mod recovered_auth;
 pub(crate) mod space;
 pub(crate) mod v3;
 pub(crate) mod watcher;
@@ -11,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
@@ -27,6 +28,7 @@ use crate::storage::format_gate::FormatGate;
 use crate::storage::snapshot_source::SnapshotSource;
 use crate::transport::Arrival;
 use inbox::Inbox;
+use recovered_auth::RecoveredAuth;
 use watcher::{WatchEnd, Watcher};
 
 /// State shared by the driver, its workers and all client handles.
@@ -39,6 +41,8 @@ pub(crate) struct Shared {
     pub(crate) watch_credit: u32,
     /// Users and roles as far as this member has applied the log.
     pub(crate) auth: ArcSwap<Auth>,
+    /// Cleared after `auth` has caught up with it.
+    pub(crate) recovered_auth: ArcSwapOption<RecoveredAuth>,
     /// The applied membership.
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) member_changes: watch::Receiver<()>,

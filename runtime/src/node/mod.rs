@@ -223,6 +223,14 @@ impl Node {
         self.shared.auth.load_full()
     }
 
+    /// After a restart, the users and roles at the end of this member's log, until it has applied
+    /// them again. A request must satisfy these too. Read them before [`Node::auth`].
+    #[must_use]
+    pub fn recovered_auth(&self) -> Option<Arc<Auth>> {
+        let recovered = self.shared.recovered_auth.load();
+        recovered.as_ref().map(|it| Arc::clone(&it.auth))
+    }
+
     /// The version of [`Node::auth`], which is cheaper to read.
     #[must_use]
     pub fn auth_version(&self) -> Index {

@@ -73,10 +73,8 @@ impl Authorizer<'_> {
 
     /// Requires the root role under the given users and roles.
     pub(crate) async fn check_root(&self, auth: Arc<Auth>) -> Result<(), Denied> {
-        let (mut authorization, version) = (Authorization::default(), auth.changed());
-        self.verify(&mut authorization, auth, Need::Root).await?;
-        let is_allowed = matches!(authorization.poll(version), session::Step::Submit(_));
-        is_allowed.then_some(()).ok_or(Denied::Credentials)
+        driver::check(self, auth, Need::Root).await??;
+        Ok(())
     }
 
     /// Admits any user with a password or a token, and any trusted certificate.

@@ -40,6 +40,9 @@ pub(crate) async fn run<V: Verifier, F: Future>(
     loop {
         match authorization.poll(node.auth_version()) {
             Step::Identify => {
+                if let Some(recovered) = node.recovered_auth() {
+                    Box::pin(check_recovered(node, verifier, need, recovered)).await?;
+                }
                 verifier
                     .verify(&mut authorization, node.auth(), need)
                     .await?;
@@ -52,6 +55,45 @@ pub(crate) async fn run<V: Verifier, F: Future>(
             }
             Step::Respond => return Ok(result.expect("a response follows a submission")),
             Step::Deny(denial) => return Err(denial.into()),
+        }
+    }
+}
+
+/// Keeps a restart from undoing a revocation: see [`Node::recovered_auth`].
+async fn check_recovered<V: Verifier>(
+    node: &Node,
+    verifier: &V,
+    need: Need<'_>,
+    recovered: Arc<Auth>,
+) -> Result<(), V::Error> {
+    let denial = match check(verifier, recovered, need).await? {
+        Ok(permit) => match check(verifier, node.auth(), need).await? {
+            Ok(applied) if !permit.kinds().includes(applied.kinds()) => Denial::Forbidden,
+            Ok(_) | Err(_) => return Ok(()),
+        },
+        Err(denial) => denial,
+    };
+    try_catch_up(node).await;
+    node.recovered_auth().map_or(Ok(()), |_| Err(denial.into()))
+}
+
+/// Checks a request against the given users and roles, without catching up.
+pub(crate) async fn check<V: Verifier>(
+    verifier: &V,
+    auth: Arc<Auth>,
+    need: Need<'_>,
+) -> Result<Result<Permit, Denial>, V::Error> {
+    let (mut authorization, version) = (Authorization::default(), auth.changed());
+    loop {
+        match authorization.poll(version) {
+            Step::Identify => {
+                let auth = Arc::clone(&auth);
+                verifier.verify(&mut authorization, auth, need).await?;
+            }
+            Step::CatchUp => {}
+            Step::Submit(permit) => return Ok(Ok(permit)),
+            Step::Deny(denial) => return Ok(Err(denial)),
+            Step::Respond => unreachable!("nothing was submitted"),
         }
     }
 }

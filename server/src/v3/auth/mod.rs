@@ -122,11 +122,15 @@ pub(super) fn is_failed_login(status: &Status) -> bool {
 /// Admits root, and other users if `is_own` says that they are reading about themselves.
 async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<Auth>, Status> {
     try_catch_up(call.node()).await;
-    let permit = call.caller.check(call.node().auth(), Need::User)?;
-    match permit.user() {
-        Some(user) if !is_own(permit.auth(), user) => Err(AuthError::PermissionDenied.into()),
-        _ => Ok(Arc::clone(permit.auth())),
-    }
+    let check = |auth| {
+        let permit = call.caller.check(auth, Need::User)?;
+        match permit.user() {
+            Some(user) if !is_own(permit.auth(), user) => Err(AuthError::PermissionDenied),
+            _ => Ok(Arc::clone(permit.auth())),
+        }
+    };
+    call.node().recovered_auth().map(check).transpose()?;
+    Ok(check(call.node().auth())?)
 }
 
 type Edits = Result<Vec<AuthEdit>, Status>;

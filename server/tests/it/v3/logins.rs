@@ -11,6 +11,7 @@ use tonic::Code;
 use super::session::Session;
 use super::*;
 use crate::authority::Authority;
+use crate::cluster::Cluster;
 use crate::harness::{Scratch, Served};
 
 const TTL: Duration = Duration::from_secs(4);
@@ -161,4 +162,66 @@ async fn without_v2_the_member_list_needs_a_login() {
         }
     }
     user.ok("cluster/member/list", json!({})).await;
+}
+
+/// Starts the members that are down, and waits for a write.
+async fn revive(cluster: &mut Cluster, members: &[usize], root: &Session) {
+    for &member in members {
+        cluster.run(member);
+        cluster.serves(member).await;
+    }
+    let write = || async {
+        let put = r#"{"key":"</secret>","value":"<1>"}"#;
+        let response = root.call("kv/put", put).await;
+        response["error"].is_null().then_some(())
+    };
+    cluster.until("a write succeeds", write).await;
+}
+
+/// Leaves member 0 alone, with everything since its last checkpoint unapplied.
+async fn crash(cluster: &mut Cluster) {
+    cluster.kill(1);
+    cluster.kill(0);
+    cluster.run(0);
+    cluster.serves(0).await;
+}
+
+#[tokio::test]
+async fn a_crash_without_a_quorum_undoes_neither_authentication_nor_a_revocation() {
+    const READ: &str = r#"{"key":"</secret>","serializable":true}"#;
+    const WATCH: &str = r#"{"create_request":{"key":"</secret>","start_revision":1}}"#;
+    let assert_refused = async |client: &Session, error: &str| {
+        let (_, _, watch, read, status) = tokio::join!(
+            client.fails("kv/range", READ, error),
+            client.fails("auth/user/list", "{}", error),
+            client.call("watch", WATCH),
+            client.v2("GET", "keys/secret?quorum=false", ""),
+            client.v2("GET", "auth/users", ""),
+        );
+        let reason = watch["result"]["cancel_reason"].as_str();
+        assert!(reason.is_some_and(|it| it.ends_with(error)), "{watch}");
+        assert_eq!((read.status, status.status), (401, 401));
+    };
+    let mut cluster = Cluster::start(2, &[]).await;
+    let anonymous = Session::anonymous(cluster.addresses()[0]);
+    revive(&mut cluster, &[], &anonymous).await;
+    // Stopping writes a checkpoint.
+    cluster.stop(0).await;
+    revive(&mut cluster, &[0], &anonymous).await;
+    let root = anonymous.enable_auth().await;
+    crash(&mut cluster).await;
+    assert_refused(&anonymous, "user name is empty").await;
+    assert_eq!(root.ok("kv/range", READ).await["count"], "1");
+
+    revive(&mut cluster, &[1], &root).await;
+    root.add_user("app", &[["READ", "/secret", ""]]).await;
+    let app = root.login("app").await;
+    app.ok("kv/range", READ).await;
+    cluster.stop(0).await;
+    revive(&mut cluster, &[0], &root).await;
+    let revocation = json!({"name": "app", "role": "app"});
+    root.ok("auth/user/revoke", revocation).await;
+    crash(&mut cluster).await;
+    assert_refused(&app, "permission denied").await;
+    root.ok("kv/range", READ).await;
 }
