@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use http::StatusCode;
+use quorate_runtime::LogThrottle;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::Relay;
 use super::pool::Endpoint;
@@ -24,6 +26,9 @@ const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a member may take to name the others.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Limits the warnings about members that refuse to list the cluster.
+static REFUSALS: LogThrottle = LogThrottle::new(1, Duration::from_secs(600));
 
 /// Nobody says where the endpoints are.
 #[derive(Debug, thiserror::Error)]
@@ -208,6 +213,13 @@ impl Members {
                 else {
                     continue;
                 };
+                if response.status == StatusCode::UNAUTHORIZED && REFUSALS.allow(()) {
+                    warn!(
+                        url,
+                        "--follow-members has no effect, because the member list needs a login \
+                         with --enable-v2=false; list all members in --endpoints or in DNS"
+                    );
+                }
                 let members = Self {
                     client: client.clone(),
                     urls: MemberUrls::read(&response.body).clients,

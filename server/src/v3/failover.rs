@@ -13,6 +13,7 @@ use quorate_core::replica::Impairment;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
+use super::auth::is_failed_login;
 use super::call::{Call, Format};
 use super::error;
 
@@ -38,12 +39,7 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
         || is(RequestError::Busy)
         || is(RequestError::Stopping)
         || is(RequestError::NotLeader { leader: None });
-    // Such a member checks logins and permissions against outdated users and roles.
-    let may_be_stale = at_start.is_some_and(|it| !it.keeps_up())
-        && matches!(
-            status.code(),
-            Code::Unauthenticated | Code::PermissionDenied
-        );
+    let may_be_stale = at_start.is_some_and(|it| may_be_stale(it, &status));
     if !is_refusal && !may_be_stale || is_about_this_member(call) {
         return status;
     }
@@ -65,6 +61,17 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
     status
 }
 
+/// Whether an error may be due to the outdated users and roles of an impaired member.
+fn may_be_stale(impairment: Impairment, status: &Status) -> bool {
+    let is_denial = matches!(
+        status.code(),
+        Code::Unauthenticated | Code::PermissionDenied
+    );
+    // An isolated member may be the last one, and its operator must learn of a wrong password.
+    let is_login = is_failed_login(status) && impairment != Impairment::Isolated;
+    !impairment.keeps_up() && (is_denial || is_login)
+}
+
 /// Completes when a stream must end because the member no longer keeps up.
 pub(super) async fn stepped_aside(call: &Call) {
     let mut changes = call.node().impairment_changes();
@@ -84,4 +91,23 @@ fn is_about_this_member(call: &Call) -> bool {
     ];
     let path = call.head.uri.path();
     prefixes.iter().any(|prefix| path.starts_with(prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_that_fails_on_a_lagging_member_is_sent_elsewhere() {
+        let failed = error::invalid("authentication failed, invalid user ID or password");
+        for (impairment, expected) in [
+            (Impairment::Lagging, true),
+            (Impairment::StalledByFullDisk, true),
+            (Impairment::DiskFull, false),
+            (Impairment::Isolated, false),
+        ] {
+            assert_eq!(may_be_stale(impairment, &failed), expected, "{impairment}");
+            assert!(!may_be_stale(impairment, &error::invalid("key not found")));
+        }
+    }
 }
