@@ -616,14 +616,17 @@ impl Replica {
             self.expiry.inherits(self.store.last_lease(), after * 2);
             self.expiry.term_start = entry.stamp;
         }
+        let commit_delay = self.raft.take_commit_delay(now, entry);
         if let Payload::Command(command) = &entry.payload {
             if let (Some(granted), true) = (command.granted(), is_own) {
-                let stamped = self.raft.cluster_time(now).since(entry.stamp);
-                // Elsewhere it is answered once the news of it has got there.
-                let legs = if proposal.is_some() { 1 } else { 2 };
-                self.expiry.answered(entry.stamp + granted, stamped * legs);
+                let mut delay = self.raft.cluster_time(now).since(entry.stamp);
+                if proposal.is_none() {
+                    // The forwarding member responds only when it learns of the commit.
+                    delay += commit_delay;
+                }
+                self.expiry.answered(entry.stamp + granted, delay);
                 for deadline in self.store.renewed_deadlines(command) {
-                    self.expiry.answered(deadline, stamped * legs);
+                    self.expiry.answered(deadline, delay);
                 }
             }
             if let Some(id) = &command.client {

@@ -203,12 +203,12 @@ impl Operation {
                 write: GuardedWrite::Delete(_),
                 ..
             } => true,
-            // Expiry continues on full disks, so refreshes must too.
+            // Expiry continues on full disks, so refreshes must too, unless they create the key.
             Self::Put(put)
             | Self::Guarded {
                 write: GuardedWrite::Put(put),
                 ..
-            } => put.content == Content::Kept,
+            } => put.content == Content::Kept && put.when != When::Missing,
             Self::V3(call) => !call.request.adds_data(),
             Self::Append(_) | Self::Configure(_) | Self::Publish(_) | Self::Authorize(_) => false,
         }

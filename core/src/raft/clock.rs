@@ -1,7 +1,7 @@
 //! Estimates cluster time from the last log entry and a lower bound on the time elapsed since.
 
-use crate::raft::Raft;
-use crate::time::{ClusterTime, Instant, certain, until_certain};
+use crate::raft::{Entry, Raft};
+use crate::time::{ClusterTime, Duration, Instant, certain, until_certain};
 
 /// Where this member's estimate of cluster time hangs: the last entry of its own log, and when that
 /// arrived here. After a truncation or a restart: the stamp of what remains, and that moment.
@@ -53,12 +53,29 @@ impl Raft {
         }
         self.clock_limit = limit;
     }
+
+    /// Records when an entry was appended, if its stamp does not show that because cluster time has
+    /// stopped.
+    pub(super) fn time_append(&mut self, now: Instant, entry: &Entry) {
+        if self.is_leader() && self.clock_limit.is_some_and(|limit| entry.stamp >= limit) {
+            self.stopped_appends.insert(entry.id.index, now);
+        } else {
+            self.stopped_appends.remove(&entry.id.index);
+        }
+    }
+
+    /// How long the entry that was just applied took to commit. Call it for every entry.
+    pub(crate) fn take_commit_delay(&mut self, now: Instant, entry: &Entry) -> Duration {
+        match self.stopped_appends.remove(&entry.id.index) {
+            Some(appended) => now.since(appended),
+            None => self.cluster_time(now).since(entry.stamp),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::Duration;
 
     #[test]
     fn an_estimate_grows_from_the_anchor_a_little_slower_than_the_clock() {

@@ -110,6 +110,7 @@ impl Raft {
                 at: now,
             },
             clock_limit: None,
+            stopped_appends: BTreeMap::new(),
             log,
             committed: opening.applied.index,
             delivered: opening.applied.index,

@@ -392,6 +392,7 @@ impl Raft {
         if self.configurations.append_entry(&entry) {
             self.learn_disks();
         }
+        self.time_append(now, &entry);
         self.anchor = Anchor {
             stamp: entry.stamp,
             at: now,
