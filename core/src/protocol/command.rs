@@ -21,9 +21,9 @@ use crate::time::Duration;
 pub struct Command {
     /// The client's own id of this request, with which a retry finds the first answer.
     pub client: Option<ClientRequest>,
-    /// The state of users and roles that allowed it: [`Auth::changed`](crate::store::Auth::changed). Where
-    /// that is another one when it is applied, it is refused, unless it is a retry that has its
-    /// answer. `None` is a member's own word.
+    /// The [version](crate::store::Auth::changed) of the users and roles that authorized it. If the
+    /// version differs when it is applied, it is refused, unless it is a retry with a stored
+    /// response. `None` skips the check.
     pub admitted: Option<Index>,
     /// What to do.
     pub operation: Operation,

@@ -26,6 +26,7 @@ pub struct Contender {
     /// Whether an earlier call with this lease holds the lock, so that the key must stay.
     was_held: bool,
     is_canceled: bool,
+    read_revision: i64,
     state: State,
 }
 
@@ -37,7 +38,7 @@ pub enum ContenderStep {
     Call(Request),
     /// Wait for [`Contender::on_notification`] or [`Contender::cancel`].
     Wait,
-    /// The call has succeeded: the ticket was first in the queue at the revision of the last reply.
+    /// The call has succeeded: the ticket was first in the queue at [`Contender::read_revision`].
     Acquired(Ticket),
     /// The call has failed.
     Failed(QueueError),
@@ -67,6 +68,7 @@ impl Contender {
             changes: Changes::new(limits),
             was_held: false,
             is_canceled: false,
+            read_revision: 0,
             state: match lease {
                 0 => State::Granting,
                 _ => State::Joining,
@@ -105,10 +107,19 @@ impl Contender {
         })
     }
 
+    /// The revision at which the queue was last read. As in etcd, the response carries it.
+    #[must_use]
+    pub const fn read_revision(&self) -> i64 {
+        self.read_revision
+    }
+
     /// Completes [`ContenderStep::Call`] with a reply at `revision`.
     pub fn on_reply(&mut self, link: &mut impl WatchLink, revision: i64, reply: Reply) {
         if let (State::Granting, &Reply::Lease { id, .. }) = (&self.state, &reply) {
             self.ticket = self.queue.ticket(id);
+        }
+        if matches!(self.state, State::Joining | State::Checking) {
+            self.read_revision = revision;
         }
         let reply = QueueReply::from(reply);
         self.state = match &self.state {

@@ -27,7 +27,7 @@ pub(crate) struct WatchStreams {
 enum Stream {
     /// Core has not accepted or refused it yet.
     Requested { credit: u32, started: Started },
-    /// Core has accepted it. The channel has capacity for the credit, a progress report and the end.
+    /// Core has accepted it. The channel can hold the credit, a progress report and the end.
     Started(Outbox<WatchItem>, mpsc::Sender<WatchItem>),
 }
 

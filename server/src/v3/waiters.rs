@@ -59,7 +59,10 @@ async fn contend(
                 }
                 () = client.closed() => {}
             },
-            ContenderStep::Acquired(ticket) => return Ok((header, ticket)),
+            ContenderStep::Acquired(ticket) => {
+                header.revision = contender.read_revision();
+                return Ok((header, ticket));
+            }
             ContenderStep::Failed(error) => {
                 let cause = first_error.filter(|_| error == QueueError::Call);
                 return Err(cause.unwrap_or_else(|| status(error)));

@@ -127,7 +127,8 @@ impl Import {
         }
         let client = Client::connect(options).await?;
         if let Some(protection) = protection.filter(|_| !self.allow_wider_access)
-            && let Some(access) = AccessCheck::new(Policy::from_protection(&protection), &client).await?
+            && let policy = Policy::from_protection(&protection)
+            && let Some(access) = AccessCheck::new(policy, &client).await?
             // A user who cannot read the rules may still put keys back under the same ones.
             && (access.knows_target() || cluster_id(&client).await? != protection.cluster_id)
         {
