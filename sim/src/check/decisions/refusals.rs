@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use quorate_core::membership::MembershipChange;
 use quorate_core::raft::Entry;
 use quorate_core::replica::{Impairment, Reply};
-use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal};
+use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
 use quorate_core::{Index, Replica, RequestError, RequestId};
 
 use crate::check::linearizability::Asked;
@@ -72,7 +72,7 @@ impl Requests {
 }
 
 fn is_refresh(put: &Put) -> bool {
-    put.content == Content::Kept
+    put.content == Content::Kept && put.when != When::Missing
 }
 
 /// Whether a full disk or throttling refuses it.
