@@ -9,29 +9,29 @@ use thiserror::Error;
 /// Why a member did not start. Nothing in its directory was changed.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Another process uses the directory. The operator ends it, or names another directory.
+    /// Another process holds the directory's lock.
     #[error(
         "{} is in use by another process: stop that one first, or choose another --data-dir",
         .path.display()
     )]
     InUse {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
     },
     /// The directory is etcd's. The operator converts it with `quoratectl`.
     #[error("{}", import_advice(.path))]
     Etcd {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
     },
-    /// A proxy had the directory. The operator names another one.
+    /// The directory belongs to a proxy.
     #[error(
         "{} is the data directory of a proxy: choose another --data-dir for a member, or pass \
          --proxy on",
         .path.display()
     )]
     Proxy {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
     },
     /// A new data directory contains a nested data directory, or a file with a reserved name.
@@ -41,9 +41,9 @@ pub enum StartError {
         .path.display()
     )]
     Foreign {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
-        /// The first thing found.
+        /// The name of the first such entry.
         found: String,
     },
     /// The directory is empty, and the options allow neither a bootstrap nor a join.
@@ -53,21 +53,21 @@ pub enum StartError {
         .path.display()
     )]
     Unformatted {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
     },
-    /// Written by another version. The operator takes the program that fits.
+    /// A file is in a format that this version of quorate does not read.
     #[error(
         "{} was written in format {found}; this program reads format {known}: use the version of \
          quorate that wrote it",
         .path.display()
     )]
     OtherVersion {
-        /// The file that says so.
+        /// The file that records the format.
         path: PathBuf,
-        /// What it says.
+        /// The format found in the file.
         found: String,
-        /// What is understood here.
+        /// The format that this version reads.
         known: u32,
     },
     /// The cluster knows this member with another data directory. Remove it and add it again.
@@ -77,42 +77,42 @@ pub enum StartError {
          start with --initial-cluster-state existing"
     )]
     NotFounded {
-        /// What this member is called.
+        /// This member's name.
         member: String,
     },
     /// The list of initial members does not include this one.
     #[error("--initial-cluster does not name this member, {member:?}")]
     NotListed {
-        /// What this member is called.
+        /// This member's name.
         member: String,
     },
-    /// Something is damaged or missing. The operator restores or replaces the member.
+    /// A file is corrupt or missing. The operator restores or replaces the member.
     #[error(transparent)]
     Damaged(#[from] Damage),
     /// An I/O error, or a refusal to join a cluster or to force a new one.
     #[error("cannot {doing} {}: {source}", .path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb phrase.
         doing: &'static str,
-        /// On what.
+        /// The file or directory involved.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
     /// The table store failed although its files are intact.
     #[error("cannot open the tables in {}: {what}", .path.display())]
     Tables {
-        /// The directory.
+        /// The table store's directory.
         path: PathBuf,
-        /// The store's answer.
+        /// The table store's error message.
         what: String,
     },
     /// The peer port cannot be opened.
     #[error("cannot listen for peers on {address} (UDP): {source}; see --listen-peer-urls")]
     Listen {
-        /// Where.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
     /// The peer certificate files are unusable.
@@ -144,12 +144,11 @@ fn import_advice(path: &Path) -> String {
 }
 
 impl StartError {
-    /// Whether there was no room.
+    /// Whether the cause is a full disk or an exhausted disk quota.
     pub(crate) fn is_full(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_full(source))
     }
 
-    /// Wraps the system's answer.
     pub(crate) fn io(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io {
             doing,
@@ -168,23 +167,23 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 #[derive(Debug, Error)]
 #[error("{}{}: {what}. {advice}", .path.display(), at(*.offset))]
 pub struct Damage {
-    /// The file.
+    /// The affected file.
     pub path: PathBuf,
-    /// Where in it, if that is known.
+    /// The byte offset of the corruption, if known.
     pub offset: Option<u64>,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
-    /// What to do.
+    /// Recovery advice for the operator.
     pub advice: &'static str,
 }
 
-/// What to do about damage no file of which can be done without.
+/// The advice for corruption of a file that the member cannot start without.
 pub(crate) const RESTORE: &str = "Nothing was changed. Restore a backup with `quoratectl snapshot \
     restore`, or, in a cluster of several members, remove this member and add it again with an \
     empty directory";
 
 impl Damage {
-    /// Damage that only a backup or another member can undo.
+    /// Corruption that requires restoring a backup or replacing the member.
     pub(crate) fn new(path: &Path, offset: Option<u64>, what: impl Into<String>) -> Self {
         Self {
             path: path.to_owned(),
@@ -194,7 +193,7 @@ impl Damage {
         }
     }
 
-    /// A file that should be there.
+    /// A required file is missing.
     pub(crate) fn missing(path: &Path) -> Self {
         Self::new(path, None, "missing")
     }
@@ -204,26 +203,25 @@ fn at(offset: Option<u64>) -> String {
     offset.map_or_else(String::new, |offset| format!(" at byte {offset}"))
 }
 
-/// Why a running member stopped by itself. What it acknowledged is on its disk; starting again
-/// verifies it.
+/// Why a running member stopped by itself. Everything it acknowledged is on disk, and is verified
+/// at the next start.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Fatal {
-    /// The disk failed a write or a sync of the log. It must not be tried again: nobody knows what
-    /// of it is on disk.
+    /// A WAL write or sync failed. It must not be retried, because the state on disk is unknown.
     #[error("cannot write the WAL: {0}")]
     Log(String),
-    /// A thread panicked: a bug. The member stops rather than to go on with half of its parts.
+    /// A thread panicked, which is a bug. The member stops rather than run without that thread.
     #[error("the {thread} thread panicked: {message}")]
     Panic {
-        /// Which.
+        /// The thread's name.
         thread: &'static str,
-        /// What it said.
+        /// The panic message.
         message: String,
     },
-    /// The last checkpoint did not end in time. Nothing is lost: the log has it all.
+    /// The final checkpoint timed out. Nothing is lost, because the WAL holds its changes.
     #[error("the final checkpoint timed out after {seconds} s; its changes remain in the WAL")]
     Stuck {
-        /// How long it was waited for.
+        /// The timeout.
         seconds: u64,
     },
 }

@@ -11,14 +11,13 @@ use serde::{Deserialize, Serialize};
 /// A member's identity, generated when its data directory is formatted.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// Names the directory.
+    /// Identifies the data directory.
     pub(crate) disk: DiskId,
-    /// The Ed25519 key pair that proves the member to its peers, as PKCS#8.
+    /// The Ed25519 key pair that authenticates the member to its peers, as PKCS#8.
     pkcs8: Vec<u8>,
 }
 
 impl Identity {
-    /// A new one, at random.
     pub(crate) fn generate() -> Self {
         let random = SystemRandom::new();
         let key = Ed25519KeyPair::generate_pkcs8(&random).expect("the system has randomness");
@@ -30,20 +29,20 @@ impl Identity {
         }
     }
 
-    /// Signs `message` with the key; `None` where what was stored is no key pair.
+    /// Signs `message`. Returns `None` if the stored key pair is invalid.
     pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         let pair = Ed25519KeyPair::from_pkcs8(&self.pkcs8).ok()?;
         Some(pair.sign(message).as_ref().to_vec())
     }
 
-    /// The public half of the key; `None` where what was stored is no key pair.
+    /// Returns `None` if the stored key pair is invalid.
     pub(crate) fn public_key(&self) -> Option<[u8; 32]> {
         let pair = Ed25519KeyPair::from_pkcs8(&self.pkcs8).ok()?;
         pair.public_key().as_ref().try_into().ok()
     }
 }
 
-/// Says nothing of the key.
+/// Omits the private key.
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Identity({})", self.disk)

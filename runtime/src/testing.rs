@@ -6,14 +6,14 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A directory of its own, gone when dropped.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 pub(crate) struct Scratch(PathBuf);
 
 impl Scratch {
     pub(crate) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(0);
-        // Memory where there is some: these tests sync thousands of times, and damage by hand.
+        // Prefer tmpfs: these tests sync thousands of times, and inject corruption themselves.
         let shm = Path::new("/dev/shm");
         let base = if shm.is_dir() {
             shm.to_owned()
@@ -52,7 +52,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
             fs::create_dir(&target)?;
             copy_tree(&entry.path(), &target)?;
         } else if found.blocks() == 0 {
-            // Keeps holes holes: the table store's journal is 64 MiB of nothing.
+            // Keep sparse files sparse: the table store's journal is a 64 MiB hole.
             File::create(&target)?.set_len(found.len())?;
         } else {
             fs::copy(entry.path(), &target)?;
@@ -79,10 +79,10 @@ pub(crate) fn files_below(root: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Files up to this length are damaged at every byte.
+/// Files up to this length are corrupted at every byte.
 const SMALL_BYTES: u64 = 256;
 
-/// One thing done to one file.
+/// One way to corrupt a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Corruption {
     Flip { at: u64, mask: u8 },
@@ -91,8 +91,8 @@ pub(crate) enum Corruption {
 }
 
 impl Corruption {
-    /// Flips of every byte of a small file and of about `sampled` bytes of a big one, cuts, and
-    /// deletion.
+    /// The corruptions to try on `file`: deletion, truncations, and a bit flip in every byte of a
+    /// small file or in about `sampled` bytes of a large one.
     pub(crate) fn of(file: &Path, sampled: u64) -> Vec<Self> {
         let length = fs::metadata(file).expect("there").len();
         let small = length <= SMALL_BYTES;
@@ -102,7 +102,7 @@ impl Corruption {
             .step_by(usize::try_from(step).expect("small"))
             .enumerate()
         {
-            // Another bit each time, and another place in the step.
+            // Vary the bit, and the offset within the step.
             let shift = u32::try_from(n % 8).expect("below 8");
             let at = (at + (n as u64 * 7919) % step).min(length - 1);
             all.push(Self::Flip {

@@ -8,13 +8,13 @@ use quorate_core::{Duration, Instant, RequestError, RequestId};
 
 use crate::mailbox::Reply;
 
-/// Requests without an answer yet, oldest first: ids rise with time, and all wait equally long, so
-/// the first in line is always the next to run out of time. That costs no timer per request.
+/// Requests that await a reply, oldest first. IDs increase with time and all requests have the same
+/// timeout, so the first one always expires next and no per-request timer is needed.
 #[derive(Debug)]
 pub(crate) struct PendingRequests {
     waiting: BTreeMap<RequestId, PendingRequest>,
     last: RequestId,
-    /// All through this one were told of, if they still wait.
+    /// The highest ID that `time_out` has returned. Requests up to it may still await their reply.
     timed_out: RequestId,
     patience: Duration,
 }
@@ -36,7 +36,7 @@ impl PendingRequests {
         }
     }
 
-    /// Somebody waits from now on; the request gets a name.
+    /// Registers a request, starts its timeout and returns its ID.
     pub(crate) fn add(&mut self, now: Instant, reply: Reply, is_read: bool) -> RequestId {
         self.last = self.last.next();
         let until = now + self.patience;
@@ -49,13 +49,13 @@ impl PendingRequests {
         self.last
     }
 
-    /// Whether it is a read that still waits.
+    /// Whether `request` is a pending read.
     pub(crate) fn is_read(&self, request: RequestId) -> bool {
         let caller = self.waiting.get(&request);
         caller.is_some_and(|caller| caller.is_read)
     }
 
-    /// Gives the answer, if it is still waited for.
+    /// Sends the reply, if the request is still pending.
     pub(crate) fn answer(
         &mut self,
         request: RequestId,
@@ -67,8 +67,8 @@ impl PendingRequests {
         }
     }
 
-    /// Those who have waited too long since the last call. They still wait: for what core says when
-    /// it hears of it.
+    /// Returns the requests that have timed out since the last call. They stay pending until core,
+    /// notified of the timeout, replies to them.
     pub(crate) fn time_out(&mut self, now: Instant) -> Vec<RequestId> {
         let waiting = self.patient();
         let timed_out = waiting.take_while(|(_, caller)| caller.until <= now);
@@ -79,12 +79,12 @@ impl PendingRequests {
         timed_out
     }
 
-    /// When the next one has waited too long.
+    /// When the next request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.patient().next().map(|(_, caller)| caller.until)
     }
 
-    /// Those who have not waited too long yet, oldest first.
+    /// The requests not yet reported as timed out, oldest first.
     fn patient(&self) -> impl Iterator<Item = (&RequestId, &PendingRequest)> {
         let after = (Bound::Excluded(self.timed_out), Bound::Unbounded);
         self.waiting.range(after)
@@ -114,7 +114,7 @@ mod tests {
         pending.answer(second, Err(RequestError::Busy), || None);
         assert_eq!(second_answer.try_recv(), Ok(Err(RequestError::Busy)));
         assert_eq!(pending.deadline(), None);
-        // An answer that comes too late is nobody's.
+        // A second reply is ignored.
         pending.answer(second, Err(RequestError::Busy), || None);
     }
 }

@@ -9,13 +9,14 @@ use std::time::Instant;
 /// The most payload bytes that clients can have waiting. A larger item is accepted on its own.
 const BYTES_MAX: usize = 64 << 20;
 
-/// A queue into one thread or task.
+/// A queue that is read by one thread or task.
 ///
-/// The reader takes everything at once by swapping buffers, so a busy queue costs one lock and at
-/// most one wake-up for each batch, not for each item.
+/// The reader takes all items at once by swapping buffers, so under load it needs one lock and at
+/// most one wake-up per batch.
 ///
-/// [`Inbox::offer`] respects the limit and is for clients. [`Inbox::send`] does not, and is for
-/// what is bounded elsewhere and must not be lost: answers of the disk, and watchers that go away.
+/// [`Inbox::offer`] enforces the limit and is for client requests. [`Inbox::send`] does not, and is
+/// for messages that are bounded elsewhere and must not be lost, such as disk completions and watch
+/// cancellations.
 pub(crate) struct Inbox<T> {
     state: Mutex<State<T>>,
     arrived: Condvar,
@@ -33,17 +34,17 @@ struct State<T> {
     closed: bool,
 }
 
-/// Why an item was not taken.
+/// Why an item was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
     /// The limit on items or bytes is reached.
     Full,
-    /// The reader is gone.
+    /// The queue is closed.
     Closed,
 }
 
 impl<T> Inbox<T> {
-    /// A queue that [`Inbox::offer`] fills up to `limit` items.
+    /// Creates a queue in which [`Inbox::offer`] accepts up to `limit` items.
     pub(crate) fn new(limit: usize) -> Self {
         assert!(limit > 0, "a queue that takes nothing");
         Self {
@@ -64,13 +65,13 @@ impl<T> Inbox<T> {
         self.add(item, bytes, self.limit)
     }
 
-    /// Adds an item, room or not. Fails only once the reader is gone.
+    /// Adds an item regardless of the limits. Fails only if the queue is closed.
     pub(crate) fn send(&self, item: T) -> Result<(), Refused> {
         self.add(item, 0, usize::MAX)
     }
 
-    /// Waits for items until `until` (`None`: for ever) and moves them all to the end of `into`.
-    /// `false` once the queue is closed and empty.
+    /// Waits for items, at most until `until` if given, and moves them all to the end of `into`.
+    /// Returns `false` once the queue is closed and empty.
     pub(crate) fn receive(&self, into: &mut Vec<T>, until: Option<Instant>) -> bool {
         let mut state = self.lock();
         while state.items.is_empty() && !state.closed {
@@ -108,14 +109,14 @@ impl<T> Inbox<T> {
         Poll::Pending
     }
 
-    /// Takes nothing more. What waits is still read.
+    /// Refuses new items. Queued ones can still be received.
     pub(crate) fn close(&self) {
         self.lock().closed = true;
         self.arrived.notify_one();
     }
 
-    /// Takes nothing more and drops what waits: whoever waits for an answer to it learns that there
-    /// will be none.
+    /// Closes the queue and drops its items. This drops their reply channels, so the senders stop
+    /// waiting.
     pub(crate) fn abandon(&self) {
         let dropped = {
             let mut state = self.lock();
@@ -123,11 +124,10 @@ impl<T> Inbox<T> {
             mem::take(&mut state.items)
         };
         self.arrived.notify_one();
-        // Outside the lock: dropping an item may come back here.
+        // Dropped outside the lock, because an item's destructor may send to this queue.
         drop(dropped);
     }
 
-    /// How many items wait.
     pub(crate) fn len(&self) -> usize {
         self.lock().items.len()
     }
@@ -154,7 +154,7 @@ impl<T> Inbox<T> {
         Ok(())
     }
 
-    /// A panic elsewhere leaves a list that is whole: nothing under this lock can stop half-way.
+    /// Ignores poisoning: no operation under this lock can leave the state half updated.
     fn lock(&self) -> MutexGuard<'_, State<T>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

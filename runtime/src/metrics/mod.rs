@@ -37,14 +37,13 @@ pub struct Metrics {
     pub(crate) space: SpaceMetrics,
     pub(crate) v3: V3Metrics,
     pub(crate) peers: Arc<PeerMetrics>,
-    /// The longest time the driver was busy without looking at its inbox, since start: what a
-    /// request may have waited for nothing. In nanoseconds.
+    /// The driver's longest time without reading its inbox, in nanoseconds. A request may have been
+    /// delayed by that much.
     longest_pause: AtomicU64,
     longest_pause_gauge: Gauge<f64, AtomicU64>,
 }
 
 impl Metrics {
-    /// All at zero.
     pub(crate) fn new() -> Self {
         let mut registry = Registry::default();
         let raft = RaftMetrics::registered(&mut registry);
@@ -74,12 +73,12 @@ impl Metrics {
         }
     }
 
-    /// Lets the caller register metrics of its own.
+    /// Registers additional metrics in this member's registry.
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut self.registry.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The text format 0.0.4 of Prometheus, which etcd's users scrape ([`CONTENT_TYPE`]).
+    /// Encodes all metrics in Prometheus text format 0.0.4 ([`CONTENT_TYPE`]), as etcd does.
     #[must_use]
     pub fn encode(&self) -> String {
         self.longest_pause_gauge
@@ -94,20 +93,21 @@ impl Metrics {
         Duration::from_nanos(self.longest_pause.load(Ordering::Relaxed))
     }
 
-    /// Forgets the longest pause: a bench asks for that of one phase.
+    /// Resets the longest pause, so that a benchmark can measure a single phase.
     pub fn reset_pause(&self) {
         self.longest_pause.store(0, Ordering::Relaxed);
     }
 
-    /// Checkpoints done, and the bytes of rows and slices written for them: what changed, not what
-    /// is stored. Compaction writes more; the system's own count of bytes written tells how much.
+    /// The number of completed checkpoints, and the bytes of rows and history slices that they
+    /// wrote. The bytes reflect changes rather than the store's size, and exclude compaction, which
+    /// shows only in the operating system's I/O counters.
     #[must_use]
     pub fn checkpoints(&self) -> (u64, u64) {
         let written = self.checkpoint.bytes.get() + self.checkpoint.slice_bytes.get();
         (self.checkpoint.done.get(), written)
     }
 
-    /// Time spent in checkpoints, all together.
+    /// The total time spent writing checkpoints.
     #[must_use]
     pub fn checkpoint_time(&self) -> Duration {
         Duration::from_nanos(self.checkpoint.nanos.load(Ordering::Relaxed))
@@ -124,10 +124,10 @@ impl Metrics {
         }
     }
 
-    /// One round of the driver.
+    /// Records a period in which the driver did not read its inbox.
     pub(crate) fn paused(&self, pause: Duration) {
         let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
-        // Only the driver writes this, so nothing is lost between the two steps but a reset.
+        // Only the driver raises this value, so the load and store can race only with a reset.
         if nanos > self.longest_pause.load(Ordering::Relaxed) {
             self.longest_pause.store(nanos, Ordering::Relaxed);
         }
@@ -169,7 +169,7 @@ mod tests {
             );
         }
         assert!(!text.contains("EOF"));
-        // Each described name is sampled under that name.
+        // Every name in a `TYPE` line has a sample.
         let stats = StoreStats::default();
         metrics.store.show(&stats, 0, Revision::ZERO, 0);
         let text = metrics.encode();

@@ -16,7 +16,6 @@ use quorate_core::{Founder, Index, NodeId};
 
 use super::gauge;
 
-/// Between this member and the others.
 #[derive(Debug, Default)]
 pub(crate) struct PeerMetrics {
     pub(crate) connected: Family<PeerLabel, Gauge>,
@@ -32,7 +31,7 @@ pub(crate) struct PeerMetrics {
     shown: Shown,
 }
 
-/// Under etcd's names, with etcd's labels.
+/// The metrics that are exported under etcd's names and labels, and replication lag.
 #[derive(Debug, Default)]
 struct Shown {
     connected: Family<Labels<3>, Gauge>,
@@ -47,7 +46,7 @@ struct Shown {
     lag: Family<PeerLabel, Gauge>,
 }
 
-/// Labels whose names no field of Rust can have.
+/// Labels as pairs, because etcd's label names (`To`, `From`) are not snake-case field names.
 type Labels<const N: usize> = [(&'static str, String); N];
 
 /// Round trip times, in etcd's buckets.
@@ -62,13 +61,14 @@ impl Default for Times {
     }
 }
 
-/// Which peer. Only names that an operator listed, or that the birth record has, become labels.
+/// A peer's name. Only names from the configuration or the membership become labels, which bounds
+/// the number of series.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct PeerLabel {
     pub(crate) peer: String,
 }
 
-/// What was dropped, and why.
+/// The queue that dropped a message, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct DropLabel {
     pub(crate) queue: &'static str,
@@ -177,8 +177,8 @@ impl PeerMetrics {
         }
     }
 
-    /// Shows how far followers are behind, which only their leader knows: whoever does not lead has
-    /// none.
+    /// Publishes how many entries each follower is behind. Only the leader knows this, so other
+    /// members export no such series.
     pub(crate) fn show_lag(&self, last: Index, matched: &BTreeMap<String, Index>) {
         self.shown.lag.clear();
         for (name, matched) in matched {
@@ -188,7 +188,7 @@ impl PeerMetrics {
         }
     }
 
-    /// How long the way to a member and back takes, at this moment.
+    /// Records a sample of the round-trip time to a member.
     pub(crate) fn measured(&self, to: NodeId, name: &str, seconds: f64) {
         let times = &self.shown.round_trip.0;
         times
@@ -196,13 +196,13 @@ impl PeerMetrics {
             .observe(seconds);
     }
 
-    /// A snapshot leaves for a member.
+    /// Records the start of a snapshot transfer to a member.
     pub(crate) fn snapshot_begun(&self, to: NodeId, name: &str) {
         let to = labels("To", to, name);
         self.shown.snapshots_under_way.get_or_create(&to).set(1);
     }
 
-    /// What became of it.
+    /// Records the outcome of a snapshot transfer.
     pub(crate) fn snapshot_ended(&self, to: NodeId, name: &str, delivered: bool) {
         let to = labels("To", to, name);
         let shown = &self.shown;

@@ -6,10 +6,10 @@ use prometheus_client::registry::Registry;
 /// The content type of [`encode`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What `OpenMetrics` wants at the end of a counter's name.
+/// The suffix that `OpenMetrics` adds to a counter's name.
 const TOTAL: &str = "_total";
 
-/// Counters that etcd names without it.
+/// Counters that etcd names without that suffix.
 const BARE: &[&str] = &[
     "etcd_network_snapshot_send_failures",
     "etcd_network_snapshot_send_success",
@@ -17,7 +17,7 @@ const BARE: &[&str] = &[
     "etcd_server_health_success",
 ];
 
-/// What `registry` holds, in text format 0.0.4.
+/// Encodes `registry` in text format 0.0.4.
 #[must_use]
 pub fn encode(registry: &Registry) -> String {
     let mut open_metrics = String::new();
@@ -25,15 +25,15 @@ pub fn encode(registry: &Registry) -> String {
     classic(&open_metrics)
 }
 
-/// `OpenMetrics` text to text format 0.0.4: a counter is described under the name it is sampled by,
-/// and there is neither a unit nor an end mark.
+/// Converts `OpenMetrics` text to text format 0.0.4, in which a counter's `HELP` and `TYPE` lines
+/// use the sample's full name, and there are no `UNIT` or `EOF` lines.
 fn classic(open_metrics: &str) -> String {
     let mut classic = String::with_capacity(open_metrics.len());
     let mut help = None;
     let mut is_bare = false;
     for line in open_metrics.lines() {
         if line.starts_with("# HELP ") {
-            // The kind follows on the next line and decides the name here.
+            // The name in this line depends on the metric's type, which is on the next line.
             help = Some(line);
         } else if let Some(described) = line.strip_prefix("# TYPE ") {
             let (name, kind) = described.split_once(' ').expect("a name and a kind");

@@ -4,36 +4,34 @@ use quorate_core::codec::{self, DecodeError, HEADER_BYTES};
 use quorate_core::snapshot::{SnapshotFrame, SnapshotReply};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The longest frame that is taken: a row alone may hold an event, which has a value and the one
-/// before it, and nothing larger.
+/// The frame size limit. The largest valid frame is a single row that holds an event with its new
+/// and previous value.
 const FRAME_BYTES_MAX: usize = 32 << 20;
 
-/// Why no frame came.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
-    /// The stream broke off; another may go on.
+    /// The stream was interrupted. The transfer can resume on another one.
     #[error("stream interrupted: {0}")]
     Broken(#[from] std::io::Error),
-    /// What came is no frame.
+    /// The bytes are not a valid frame.
     #[error("invalid frame: {0}")]
     Damaged(#[from] DecodeError),
 }
 
-/// The next frame of a snapshot.
 pub(super) async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<SnapshotFrame, FrameError> {
     Ok(codec::decode_snapshot(&read(stream).await?)?)
 }
 
-/// The next thing that the receiver says.
+/// Reads the receiver's next reply.
 pub(super) async fn read_reply(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<SnapshotReply, FrameError> {
     Ok(codec::decode_snapshot_reply(&read(stream).await?)?)
 }
 
-/// Says something to the sender, at once.
+/// Writes a reply to the snapshot's sender and flushes it.
 pub(super) async fn write_reply(
     stream: &mut (impl AsyncWrite + Unpin),
     reply: &SnapshotReply,

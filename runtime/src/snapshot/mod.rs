@@ -26,7 +26,7 @@ use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
 use crate::storage::snapshot_source::SnapshotSource;
 
-/// The snapshots under way to and from a member. Dropped, it ends them.
+/// A member's incoming and outgoing snapshot transfers. Dropping this aborts them.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     incoming: Arc<Incoming>,
@@ -45,7 +45,7 @@ impl Snapshots {
         }
     }
 
-    /// Sends `source`, and tells the driver what came of it.
+    /// Sends `source` in the background and reports the outcome to the driver.
     pub(crate) fn send(
         &mut self,
         to: NodeId,
@@ -66,7 +66,7 @@ impl Snapshots {
         });
     }
 
-    /// Takes in what a stream of the member called `from` brings.
+    /// Receives a snapshot in the background, on a stream that the member `from` opened.
     pub(crate) fn receive(
         &mut self,
         from: String,

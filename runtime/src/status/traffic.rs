@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_core::raft::{Entry, Message, MessageBody};
 use quorate_core::{Duration, Instant, NodeId};
 
-/// Appends since the start, and what the followers of a leader made of them since it leads.
+/// Append statistics since startup and, on the leader, per follower since its election.
 #[derive(Clone, Debug, Default)]
 pub struct Traffic {
     /// Appends received.
@@ -14,43 +14,43 @@ pub struct Traffic {
     pub sent: u64,
     pub(crate) receiving: Flow,
     pub(crate) sending: Flow,
-    /// Of a leader: its followers. Those that nothing was sent to are missing.
+    /// The leader's statistics per follower. A follower appears with the first append sent to it.
     pub followers: BTreeMap<NodeId, Follower>,
 }
 
-/// One follower, as its leader sees it.
+/// The leader's statistics for one follower.
 #[derive(Clone, Debug, Default)]
 pub struct Follower {
-    /// Appends answered.
+    /// Append responses received.
     pub answered: u64,
-    /// How often it could not be reached.
+    /// How often the follower was reported unreachable.
     pub failed: u64,
-    /// The time from the first append without an answer to that answer, in milliseconds.
+    /// The time from the oldest unacknowledged append to the next response, in milliseconds.
     pub latency: Latency,
     asked: Option<Instant>,
 }
 
-/// The last appends of one direction: when they passed, and about how many bytes they had.
+/// The times and approximate sizes of the latest appends in one direction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flow(VecDeque<(Instant, usize)>);
 
-/// How fast appends pass.
+/// Append throughput.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rate {
-    /// Appends a second.
+    /// Appends per second.
     pub messages: f64,
-    /// About so many bytes a second.
+    /// Approximate bytes per second.
     pub bytes: f64,
 }
 
-/// Times, in milliseconds.
+/// Latency statistics, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Latency {
-    /// The last one.
+    /// The latest sample.
     pub current: f64,
-    /// The shortest.
+    /// The smallest sample.
     pub minimum: f64,
-    /// The longest.
+    /// The largest sample.
     pub maximum: f64,
     count: f64,
     sum: f64,
@@ -58,7 +58,6 @@ pub struct Latency {
 }
 
 impl Traffic {
-    /// A message leaves.
     pub(crate) fn on_send(&mut self, now: Instant, to: NodeId, message: &Message) {
         if let MessageBody::Append { entries, .. } = &message.body {
             self.sent += 1;
@@ -68,7 +67,6 @@ impl Traffic {
         }
     }
 
-    /// A message of a member came.
     pub(crate) fn on_receive(&mut self, now: Instant, from: NodeId, message: &Message) {
         if let MessageBody::Append { entries, .. } = &message.body {
             self.received += 1;
@@ -84,7 +82,6 @@ impl Traffic {
         }
     }
 
-    /// A member cannot be reached.
     pub(crate) fn on_unreachable(&mut self, peer: NodeId) {
         if let Some(follower) = self.followers.get_mut(&peer) {
             follower.failed += 1;
@@ -92,17 +89,16 @@ impl Traffic {
         }
     }
 
-    /// Another one leads, or nobody.
     pub(crate) fn on_leader_change(&mut self) {
         self.followers.clear();
     }
 }
 
 impl Flow {
-    /// As many as etcd looks at.
+    /// The number of appends that a rate covers, as in etcd.
     const MOST: usize = 200;
 
-    /// What is neither entry nor payload.
+    /// The estimated size of an append without its entries.
     const FIXED_BYTES: usize = 48;
 
     fn add(&mut self, now: Instant, entries: &[Entry]) {
@@ -113,7 +109,7 @@ impl Flow {
         self.0.push_back((now, Self::FIXED_BYTES + bytes));
     }
 
-    /// Over all of them; none where there was nothing for a second.
+    /// The rate over the recorded appends, or zero if there was none in the last second.
     pub(crate) fn rate(&self, now: Instant) -> Rate {
         let (Some((first, _)), Some((last, _))) = (self.0.front(), self.0.back()) else {
             return Rate::default();
@@ -131,13 +127,13 @@ impl Flow {
 }
 
 impl Latency {
-    /// The mean; 0 where there is none.
+    /// The mean, or 0 without samples.
     #[must_use]
     pub fn average(&self) -> f64 {
         self.sum / self.count.max(1.0)
     }
 
-    /// The standard deviation; 0 where there is none.
+    /// The standard deviation, or 0 without samples.
     #[must_use]
     pub fn deviation(&self) -> f64 {
         let variance = self.squares / self.count.max(1.0) - self.average().powi(2);

@@ -9,30 +9,30 @@ use quorate_core::{Duration, Instant, NodeId, Replica, Revision};
 
 use crate::status::traffic::{Rate, Traffic};
 
-/// What a member shows of itself.
+/// A member's status at one point in time.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// What it is in Raft, and how far it has come.
+    /// The Raft role and progress.
     pub status: Status,
-    /// What was done to the store since this member started.
+    /// Counts of store operations since this member started.
     pub stats: StoreStats,
-    /// What members published of themselves, by id.
+    /// The attributes that each member has published, by ID.
     pub members: BTreeMap<NodeId, Arc<Member>>,
     /// The replicated settings in force.
     pub settings: Settings,
     /// The oldest v2 index that history still has.
     pub oldest: Revision,
-    /// Keys, leases and answers kept for retries.
+    /// The numbers of keys, leases and responses cached for retries.
     pub counts: (usize, usize, usize),
     /// Bytes of history kept, in canonical encoding.
     pub history_bytes: u64,
-    /// Whether there is no room on the disk: writes are refused.
+    /// Whether the disk is full, so that writes are refused.
     pub is_full: bool,
-    /// How long the leader, or that there is none, has been known.
+    /// The time since this member last saw the leader change, including to no leader.
     pub leader_for: Duration,
-    /// What went to other members and came from them.
+    /// Append statistics.
     pub traffic: Traffic,
-    /// How fast appends come, and leave.
+    /// The rates of received and sent appends, in that order.
     pub rates: [Rate; 2],
 }
 

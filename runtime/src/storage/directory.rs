@@ -65,10 +65,10 @@ const RESERVE: &str = "reserve";
 const INCOMING: &str = "incoming";
 const FIXTURES: &str = "fixtures";
 
-/// What the file system puts at the top of a disk. Not ours to touch.
+/// Created by the file system at the root of a volume, and left alone.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Where things are in a data directory. Whoever has no more than this knows only where.
+/// The paths inside a data directory. Holding this does not imply holding the directory's lock.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     path: PathBuf,
@@ -76,42 +76,41 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// The generation of tables that counts.
+    /// The current generation of tables.
     pub(crate) fn generation(&self) -> Result<u64, StartError> {
         self.load(CURRENT)
     }
 
-    /// Makes `generation` the one that counts, durably.
+    /// Durably makes `generation` the current one.
     pub(crate) fn set_generation(&self, generation: u64) -> Result<(), StartError> {
         self.store(CURRENT, &generation)
     }
 
-    /// Where a generation of tables is.
+    /// The directory of a generation of tables.
     pub(crate) fn tables(&self, generation: u64) -> PathBuf {
         self.path.join(format!("{TABLES}{generation}"))
     }
 
-    /// The files of the log.
     pub(crate) fn wal(&self) -> Directory {
         Directory::new(self.path.join(WAL), self.space.clone())
     }
 
-    /// The files of closed slices.
+    /// The directory of closed history slices.
     pub(crate) fn history(&self) -> Directory {
         Directory::new(self.path.join(HISTORY), self.space.clone())
     }
 
-    /// Where the slices of a snapshot go that is still arriving.
+    /// The directory for the history slices of an incoming snapshot.
     pub(crate) fn incoming(&self) -> PathBuf {
         self.path.join(INCOMING)
     }
 
-    /// The file that holds room in reserve.
+    /// The file that reserves disk space.
     pub(crate) fn reserve(&self) -> PathBuf {
         self.path.join(RESERVE)
     }
 
-    /// Whether there is room; for tests.
+    /// The handle through which tests simulate a full disk.
     pub(crate) fn space(&self) -> DiskSpace {
         self.space.clone()
     }
@@ -147,7 +146,7 @@ impl Layout {
     }
 }
 
-/// A data directory of this process: formatted, of this version, locked.
+/// A formatted data directory in a supported format, locked by this process.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     layout: Layout,
@@ -155,24 +154,25 @@ pub(crate) struct DataDir {
     _lock: File,
 }
 
-/// What a directory holds, by its names alone.
+/// The state of a directory, judged by its file names alone.
 enum Contents {
     /// No member data. There may be unrelated files and empty directories.
     Nothing,
-    /// Formatting began and did not end: nothing was ever acknowledged from here.
+    /// Formatting was interrupted. No write was ever acknowledged, so it can start over.
     HalfMade,
     Ours,
 }
 
 impl DataDir {
-    /// Opens the directory, or makes it.
+    /// Opens and locks the directory, formatting it if needed.
     ///
     /// # Errors
-    /// Every reason but damage of the log and the tables. Nothing is changed then, but for a lock
-    /// file in a directory that is ours.
+    ///
+    /// The directory is unusable. The WAL and the tables are not checked here. A refusal changes
+    /// nothing, except that it may create the lock file in a quorate directory.
     pub(crate) fn open(options: &Options, space: DiskSpace) -> Result<Self, StartError> {
         let path = &options.data_dir;
-        // Looked at before a lock file is put there: it may be anybody's.
+        // Check before creating the lock file: the directory may belong to another program.
         match look(path)? {
             Contents::Ours => {}
             Contents::Nothing | Contents::HalfMade if options.format => {
@@ -189,7 +189,7 @@ impl DataDir {
             },
             _lock: lock(path)?,
         };
-        // And again: another process may have formatted it before it let go of the lock.
+        // Check again under the lock: another process may have formatted it in between.
         match look(path)? {
             Contents::Ours if data_dir.is_restored() => {}
             Contents::Ours => data_dir.check_version()?,
@@ -200,7 +200,8 @@ impl DataDir {
             }
         }
         data_dir.remove_file(FORMATTING)?;
-        // A name may have changed just before the process was killed: what follows relies on it.
+        // The previous process may have been killed between a rename and its directory sync.
+        // Recovery relies on the names that it sees being durable.
         data_dir.sync()?;
         Ok(data_dir)
     }
@@ -215,26 +216,26 @@ impl DataDir {
         Ok((identity, state))
     }
 
-    /// Replaces what is known of the cluster's birth, durably.
+    /// Durably replaces the bootstrap state.
     pub(crate) fn set_birth(&self, state: &BirthState) -> Result<(), StartError> {
         self.store(BIRTH, state)
     }
 
-    /// Moves tables that are of no use aside, for whoever wants to look into them.
+    /// Renames corrupt tables to `*.damaged`, keeping them for inspection.
     pub(crate) fn set_aside(&self, generation: u64) -> Result<(), StartError> {
         let from = self.tables(generation);
         let mut to = from.clone();
         to.as_mut_os_string().push(".damaged");
         match fs::rename(&from, &to) {
             Ok(()) => self.sync(),
-            // They are gone altogether.
+            // The tables are missing entirely.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(StartError::io("rename", &from, error)),
         }
     }
 
-    /// Deletes generations of tables that do not count, and slices that came with them: an
-    /// installation was cut off.
+    /// Deletes what an interrupted snapshot installation left: all generations of tables except
+    /// `current`, and the incoming history slices.
     pub(crate) fn remove_other_tables(&self, current: u64) -> Result<(), StartError> {
         let incoming = self.incoming();
         match fs::remove_dir_all(&incoming) {
@@ -270,7 +271,7 @@ impl DataDir {
         File::create(&marker).map_err(|e| StartError::io("create", &marker, e))?;
         self.sync()?;
         self.create_files(options.wal, &Identity::generate())?;
-        // Last: from here on the directory is a member's.
+        // Written last, because this file marks the directory as formatted.
         self.store(VERSION, &FORMAT)
     }
 
@@ -352,7 +353,7 @@ impl Deref for DataDir {
     }
 }
 
-/// An error of the log or of a file like it, in `directory`.
+/// Converts an error from the WAL, or from another of core's files, in `directory`.
 pub(crate) fn wal_error(directory: &Path, error: WalError) -> StartError {
     match error {
         WalError::Full => StartError::io("write to", directory, io::ErrorKind::StorageFull.into()),
@@ -385,16 +386,17 @@ pub(crate) fn wal_error(directory: &Path, error: WalError) -> StartError {
     }
 }
 
-/// Whether the directory at `path` is a member's, born or not.
+/// Whether `path` is a member's data directory, whether or not bootstrap has finished.
 #[must_use]
 pub fn is_formatted(path: &Path) -> bool {
     path.join(VERSION).exists() || path.join(RESTORED).exists()
 }
 
-/// What names the data directory of `options`, which is made first if it is empty and may be. No
-/// other directory has that name, ever.
+/// Returns the data directory's unique disk ID. An empty directory is formatted first, if `options`
+/// allow that.
 ///
 /// # Errors
+///
 /// The directory cannot be used.
 pub fn disk_id(options: &Options) -> Result<DiskId, StartError> {
     let data_dir = DataDir::open(options, DiskSpace::default())?;
@@ -402,8 +404,8 @@ pub fn disk_id(options: &Options) -> Result<DiskId, StartError> {
     Ok(identity.disk)
 }
 
-/// Whether the directory at `path` holds a member that is born: nothing of what its command line
-/// says about a new cluster counts for it. Where it cannot be read, that shows when it is opened.
+/// Whether the member at `path` is initialized, so that the `--initial-*` flags are ignored.
+/// Returns `false` for an unreadable directory, whose error is reported when it is opened.
 #[must_use]
 pub fn is_initialized(path: &Path) -> bool {
     let root = Directory::new(path.to_owned(), DiskSpace::default());
@@ -424,8 +426,7 @@ fn look(path: &Path) -> Result<Contents, StartError> {
     if has(FORMATTING) {
         return Ok(Contents::HalfMade);
     }
-    // etcd 2 and 3 keep all of a member below `member`, and what a proxy knows below `proxy`, as
-    // quorate's does.
+    // etcd 2 and 3 keep a member's data in `member`. Their proxies, like quorate's, use `proxy`.
     if has("member") {
         return Err(StartError::Etcd {
             path: path.to_owned(),
@@ -458,7 +459,7 @@ fn is_empty_directory(path: &Path) -> bool {
     names(path).is_ok_and(|names| names.iter().all(|name| name == LOST_AND_FOUND))
 }
 
-/// Whether a file of this name may be ours.
+/// Whether quorate uses this file name in a data directory.
 fn is_ours(name: &str) -> bool {
     let known = [
         LOCK, VERSION, FORMATTING, IDENTITY, BIRTH, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
@@ -485,9 +486,9 @@ fn names(path: &Path) -> Result<Vec<String>, StartError> {
     Ok(names)
 }
 
-/// Makes the directory, if it is not there, durably.
+/// Durably creates the directory and any missing parents.
 fn create_directory(path: &Path) -> Result<(), StartError> {
-    // Asked before: afterwards nobody can tell which were missing.
+    // Must run first, while the missing directories can still be identified.
     let changed = parents_of_missing(path);
     make_directory(path).map_err(|e| StartError::io("create", path, e))?;
     for parent in changed {
@@ -496,7 +497,7 @@ fn create_directory(path: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The directories that change when `path` is made with all that is missing above it.
+/// The directories that gain an entry when `path` and its missing ancestors are created.
 fn parents_of_missing(path: &Path) -> Vec<&Path> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing = path.ancestors().take_while(is_missing);

@@ -23,15 +23,16 @@ const PREFILL_BYTES_MIN: u64 = 1 << 20;
 /// must find out at once whether the next segment fits.
 const PREFILL_MARGIN_BYTES: u64 = 1 << 30;
 
-/// The mode of files: among them are the member's private key and everything its clients store.
+/// The mode of new files, which hold the member's private key and all client data.
 pub(crate) const OWNER_ONLY: u32 = 0o600;
 
 /// The mode of directories, for the same reason.
 const OWNER_ONLY_DIRECTORY: u32 = 0o700;
 
-/// A directory as core sees it.
+/// A directory behind core's file interface.
 ///
-/// Files written to stay open, so that a sync costs no look-up; reading is rare and opens anew.
+/// Written files stay open, so that a sync needs no path lookup. Reads are rare and open other
+/// files on demand.
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
@@ -41,12 +42,12 @@ pub(crate) struct Directory {
     prefill: Option<Prefill>,
 }
 
-/// Whether new files may be made. Tests say no, and so play a full disk; otherwise the file system
-/// alone decides.
+/// Reports free disk space, and lets tests simulate a full disk. In production only the file system
+/// refuses writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DiskSpace {
     gone: Arc<AtomicBool>,
-    /// Only checkpoints are too large for what is left.
+    /// Simulates a disk with space for everything except checkpoints.
     is_scarce: Arc<AtomicBool>,
     #[cfg(test)]
     available: Arc<std::sync::OnceLock<tests::AvailableBytes>>,
@@ -86,10 +87,11 @@ impl DiskSpace {
         self.is_scarce.store(is_scarce, Ordering::SeqCst);
     }
 
-    /// As the file system would, of a checkpoint.
+    /// Like `check`, but also fails while only checkpoints lack space.
     ///
     /// # Errors
-    /// `StorageFull` while a test says so.
+    ///
+    /// `StorageFull` while a test simulates either condition.
     pub(crate) fn check_for_checkpoint(&self) -> io::Result<()> {
         if self.is_scarce.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -97,10 +99,11 @@ impl DiskSpace {
         self.check()
     }
 
-    /// As the file system would.
+    /// Fails as a full file system would.
     ///
     /// # Errors
-    /// `StorageFull` while a test says so.
+    ///
+    /// `StorageFull` while a test simulates a full disk.
     pub(crate) fn check(&self) -> io::Result<()> {
         if self.gone.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -110,7 +113,7 @@ impl DiskSpace {
 }
 
 impl Directory {
-    /// The directory at `path`, which is there.
+    /// Wraps the existing directory at `path`.
     pub(crate) fn new(path: PathBuf, space: DiskSpace) -> Self {
         Self {
             path,
@@ -121,12 +124,11 @@ impl Directory {
         }
     }
 
-    /// Bytes written to files, but for the zeros they begin with.
+    /// Bytes written to files, excluding their initial zero fill.
     pub(crate) const fn written(&self) -> u64 {
         self.written
     }
 
-    /// Where it is.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -231,7 +233,7 @@ impl Files for Directory {
                 Ok(())
             }
             Err(error) => {
-                // What there was of it would only take away room.
+                // A partial file would only waste disk space.
                 let _ = fs::remove_file(&path);
                 Err(file_error(error))
             }
@@ -276,8 +278,7 @@ impl Files for Directory {
     }
 }
 
-/// Makes a directory that is not there, with all above it that are missing. They are durable once
-/// their parents are synced.
+/// Creates a directory and any missing ancestors. Each is durable only after its parent is synced.
 pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
@@ -301,7 +302,6 @@ pub(crate) fn disk_usage(directory: &Path) -> u64 {
     usage.sum()
 }
 
-/// The system's answer in core's words.
 pub(crate) fn file_error(error: io::Error) -> FileError {
     if error.kind() == io::ErrorKind::NotFound {
         FileError::NotFound

@@ -17,7 +17,7 @@ use crate::error::{Damage, StartError};
 use crate::storage::directory::wal_error;
 use crate::storage::files::{Directory, OWNER_ONLY, sync_directory};
 
-/// What an operator can do about a slice beyond restoring it.
+/// The advice for a corrupt or missing slice.
 const LOST: &str = "Nothing was changed. Restore this file from a backup, or create an empty \
     file with the same name plus .lost to start without this part of the history \
     (no key is lost; watches that need it get an error)";
@@ -34,8 +34,8 @@ pub(crate) fn write(files: &Directory, closed: &ClosedSlice) -> Result<u64, WalE
     }
 }
 
-/// Removes slices that are not in `kept`: dropped from history, or never listed by a checkpoint.
-/// One that cannot be removed costs no more than its room, until this is tried again.
+/// Removes the slices that are not in `kept`: those trimmed from history or never listed by a
+/// checkpoint. A failure only wastes disk space until the next call, so it is just logged.
 pub(crate) fn remove_others<'a>(
     files: &mut Directory,
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
@@ -45,8 +45,7 @@ pub(crate) fn remove_others<'a>(
     }
 }
 
-/// # Errors
-/// The first of those there were; all others are removed.
+/// Continues past a failed removal, and returns the first error.
 fn try_remove_others<'a>(
     files: &mut Directory,
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
@@ -58,7 +57,7 @@ fn try_remove_others<'a>(
     let mut result = Ok(());
     let mut is_changed = false;
     for name in files.list().map_err(|e| failed("", e))? {
-        // What is no slice at all is not ours to remove, but for what a cut-off write left behind.
+        // Remove only slices, their `.lost` markers and the leftovers of interrupted writes.
         let stem = name.strip_suffix(".new").or(name.strip_suffix(".lost"));
         let is_slice = slice::id_of(stem.unwrap_or(&name)).is_some();
         let is_kept = kept.iter().any(|kept| *kept == name || name == lost(kept));
@@ -74,13 +73,14 @@ fn try_remove_others<'a>(
     result
 }
 
-/// What each slice file adds up to (`None`: to nothing), or why it cannot be read.
+/// Each slice file's summary (`None` if it has no valid one), or the error from reading it.
 pub(crate) type Survey = BTreeMap<SliceId, Result<Option<SliceSum>, WalError>>;
 
-/// Reads every slice there is, whether or not it counts: the tables, which tell, are read
-/// meanwhile.
+/// Reads all slice files, including obsolete ones. This runs in parallel with loading the tables,
+/// so the list of live slices is not known yet.
 ///
 /// # Errors
+///
 /// The directory cannot be read.
 pub(crate) fn survey(files: &Directory) -> Result<Survey, StartError> {
     let names = files.list();
@@ -90,10 +90,11 @@ pub(crate) fn survey(files: &Directory) -> Result<Survey, StartError> {
     Ok(ids.map(|id| (id, sum(id))).collect())
 }
 
-/// Checks that every slice of `kept` is there and is what the tables say.
+/// Checks that every slice in `kept` exists and matches the checkpoint.
 ///
 /// # Errors
-/// `Damaged`, unless an operator has said that the slice may be lost.
+///
+/// `Damaged`, unless the slice was evicted or an operator has marked it `.lost`.
 pub(crate) fn verify<'a>(
     files: &Directory,
     mut survey: Survey,
@@ -133,7 +134,7 @@ pub(crate) fn read(files: &Directory, id: SliceId) -> Result<SliceEvents, String
 fn decode(records: &slice::SliceRecords) -> Option<Vec<Arc<Event>>> {
     let decode = |record| match Row::decode(&RowKey::Event(SliceId::ZERO), record)? {
         Row::Event(event) => Some(event),
-        // A key of an event decodes to an event.
+        // Unreachable: an event key decodes only to an event.
         Row::Head(_)
         | Row::Settings(_)
         | Row::Configuration(_)
@@ -160,7 +161,7 @@ fn failed(file: &str, error: FileError) -> WalError {
     }
 }
 
-/// The file that says that somebody has decided to go on without this slice.
+/// The name of the marker file that lets the member start without this slice.
 pub(crate) fn lost(name: &str) -> String {
     format!("{name}.lost")
 }

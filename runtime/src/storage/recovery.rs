@@ -18,7 +18,6 @@ use crate::storage::files::{Directory, make_directory};
 use crate::storage::history;
 use crate::storage::tables::{Tables, verify};
 
-/// What a member starts with.
 pub(crate) struct RecoveredState {
     pub(crate) opening: Opening,
     /// The latest membership on disk, which may be uncommitted.
@@ -29,10 +28,11 @@ pub(crate) struct RecoveredState {
     pub(crate) generation: u64,
 }
 
-/// Reads, checks and, where that loses nothing, repairs.
+/// Loads and verifies the directory, and repairs what can be repaired without losing data.
 ///
 /// # Errors
-/// Whatever cannot be trusted, by name; nothing that counts is changed then.
+///
+/// Names the corrupt or unreadable file. No live data has been changed in that case.
 pub(crate) fn recover(
     data_dir: &DataDir,
     enrollment: Enrollment,
@@ -48,7 +48,7 @@ pub(crate) fn recover(
     let generation = data_dir.generation()?;
     let directory = data_dir.tables(generation);
 
-    // The tables take longest; log and history are read meanwhile.
+    // The tables take longest, so the WAL and history are read in parallel.
     let (tables, log, survey) = thread::scope(|scope| {
         let log = scope.spawn(|| Wal::recover(data_dir.wal(), options.wal));
         let survey = scope.spawn(|| history::survey(&data_dir.history()));
@@ -78,7 +78,7 @@ pub(crate) fn recover(
         membership.clone_from(&ticket.membership);
     }
 
-    // From here on files change.
+    // Verification is complete, so files may now be modified.
     log.resume_with(&tail)
         .map_err(|error: WalError| wal_error(data_dir.wal().path(), error))?;
     data_dir.remove_other_tables(generation)?;
@@ -112,7 +112,7 @@ pub(crate) fn recover(
     })
 }
 
-/// The store in the tables, checked before and after they are opened.
+/// Verifies the table files, opens them, and loads and checks the store.
 fn open_tables(directory: &Path) -> Result<(Store, Tables), StartError> {
     verify(directory)?;
     let refused = |what: String| StartError::Tables {
@@ -124,7 +124,7 @@ fn open_tables(directory: &Path) -> Result<(Store, Tables), StartError> {
     Ok((store, tables))
 }
 
-/// The store in the tables, or what is wrong with them.
+/// Loads the store from the tables.
 pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
     let mut broken = None;
     let rows = tables.rows().map_while(|row| match row {
@@ -135,7 +135,7 @@ pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
         }
     });
     let mut rows = rows.peekable();
-    // Before the first checkpoint there are no rows, and the log reaches back to the beginning.
+    // Before the first checkpoint there are no rows, and the WAL holds every entry.
     let loaded = if rows.peek().is_none() {
         Ok(Store::new())
     } else {
@@ -147,7 +147,8 @@ pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
     }
 }
 
-/// Without tables the log alone can tell everything, if it reaches back to the beginning.
+/// Replaces corrupt tables with empty ones, if the WAL is intact from its first entry and can
+/// therefore rebuild the whole state.
 fn rebuild(
     data_dir: &DataDir,
     generation: u64,
@@ -162,7 +163,7 @@ fn rebuild(
         return Err(damage.into());
     }
     warn!(%damage, "tables are corrupt; rebuilding them from the complete WAL");
-    // An earlier try that was cut off may have left some behind.
+    // An interrupted rebuild may have left tables behind.
     data_dir.remove_other_tables(generation)?;
     let next = generation + 1;
     let directory = data_dir.tables(next);
@@ -176,7 +177,7 @@ fn rebuild(
     Ok((Store::new(), tables, next))
 }
 
-/// What counts of the log beside tables that end with `applied`.
+/// Matches the recovered WAL against a checkpoint at `applied`, and returns the part to keep.
 fn beside(
     data_dir: &DataDir,
     is_alone: bool,
@@ -209,7 +210,7 @@ fn beside(
     Ok(tail)
 }
 
-/// Log and tables do not go together, perhaps for `damage` in the log.
+/// The error for a WAL that does not match the checkpoint. Points at `damage` if that is the cause.
 fn unfit(data_dir: &DataDir, misfit: Misfit, damage: Option<&wal::Damage>) -> Damage {
     let wal = data_dir.wal();
     let path = wal.path();

@@ -9,9 +9,9 @@ use crate::storage::files::{DiskSpace, OWNER_ONLY};
 
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// A file that is given back when the disk is full, so that what is begun (a segment, a checkpoint)
-/// can be finished, and made again once there is room. Nobody reads it, and a power cut may take
-/// it: it is neither written, where the file system can set room aside, nor synced.
+/// Disk space that is released when the disk fills up, so that a segment or checkpoint in progress
+/// can finish, and is reserved again once space is free. The file is never read and need not
+/// survive a power loss, so it is not synced, and is written only where `fallocate` is unavailable.
 #[derive(Debug)]
 pub(crate) struct Reserve {
     path: PathBuf,
@@ -24,16 +24,17 @@ impl Reserve {
         Self { path, bytes, space }
     }
 
-    /// Makes sure that the reserve is there.
+    /// Creates the reserve unless it is already fully allocated.
     ///
     /// # Errors
-    /// `StorageFull`, or whatever else the system says; then there is no reserve.
+    ///
+    /// `StorageFull` or another I/O error. No space is reserved in that case.
     pub(crate) fn hold(&self) -> io::Result<()> {
         if self.bytes == 0 {
             self.release();
             return Ok(());
         }
-        // A copy of the directory may have made a hole of it, which holds no room.
+        // Copying the directory may have made the file sparse, and a sparse file reserves nothing.
         let is_held = fs::metadata(&self.path)
             .is_ok_and(|found| found.len() == self.bytes && found.blocks() >= self.bytes / 512);
         if is_held {
@@ -42,9 +43,9 @@ impl Reserve {
         self.fill().inspect_err(|_| self.release())
     }
 
-    /// Gives the room back.
+    /// Frees the reserved space.
     pub(crate) fn release(&self) {
-        // A reserve that is not there is as good as one given back.
+        // The file may already be gone.
         let _ = fs::remove_file(&self.path);
     }
 
@@ -93,14 +94,14 @@ mod tests {
         reserve.release();
         assert!(!path.exists());
 
-        // A hole of the right length holds nothing.
+        // A sparse file of the right length reserves nothing.
         File::create(&path)
             .and_then(|file| file.set_len(3 << 20))
             .expect("made");
         reserve.hold().expect("room");
         assert!(held() >= 3 << 20);
 
-        // Another size, then none.
+        // Resize the reserve, then disable it.
         Reserve::new(path.clone(), 1 << 20, space.clone())
             .hold()
             .expect("room");

@@ -10,15 +10,15 @@ use quorate_core::NodeId;
 use super::*;
 use crate::testing::Scratch;
 
-/// How long anything may take before a test fails.
+/// The timeout for every wait in these tests.
 const PATIENCE: StdDuration = StdDuration::from_secs(30);
 
-/// So long a member that cannot be born is watched not being born.
+/// How long a test waits to confirm that bootstrap does not finish.
 const WHILE: StdDuration = StdDuration::from_millis(700);
 
 type Member = (Node, Running);
 
-/// A cluster to be founded.
+/// The configuration of a new three-member cluster.
 struct Trio {
     names: [&'static str; 3],
     listen: [SocketAddr; 3],
@@ -67,7 +67,7 @@ impl Trio {
             )
             .await
             {
-                // Whoever was asked to stop before its birth, and its socket, may take a moment.
+                // A member stopped during bootstrap may still hold its directory or socket.
                 Err(StartError::InUse { .. } | StartError::Listen { .. }) => pause().await,
                 started => return started,
             }
@@ -82,7 +82,7 @@ impl Trio {
     }
 }
 
-/// A UDP port of 127.0.0.1 that nobody has, and no other test of this process was given.
+/// An unused UDP port on 127.0.0.1 that no other test in this process has received.
 pub(super) fn free_port() -> SocketAddr {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
@@ -99,7 +99,7 @@ async fn pause() {
     tokio::time::sleep(StdDuration::from_millis(5)).await;
 }
 
-/// The place of the leader that all of `members` know.
+/// Waits until all `members` agree on a leader, and returns its index in the slice.
 async fn leader(members: &[Member]) -> usize {
     let end = StdInstant::now() + PATIENCE;
     loop {
@@ -118,7 +118,7 @@ async fn leader(members: &[Member]) -> usize {
     }
 }
 
-/// Writes through whoever leads.
+/// Writes through the current leader, retrying on errors.
 async fn write(members: &[Member], key: &str, value: &str) {
     let end = StdInstant::now() + PATIENCE;
     loop {
@@ -130,7 +130,7 @@ async fn write(members: &[Member], key: &str, value: &str) {
     }
 }
 
-/// Waits until all of `members` have applied the same.
+/// Waits until all `members` have the same applied index and state hash.
 async fn agree(members: &[Member]) {
     let end = StdInstant::now() + PATIENCE;
     loop {
@@ -188,7 +188,7 @@ async fn three_are_born_agree_and_start_again() {
     let view = members[first].0.view().await.expect("it runs");
     assert_eq!(view.traffic.followers.len(), 2);
 
-    // One is killed: the others go on, and it catches up.
+    // Kill one member. The others continue, and it catches up after a restart.
     let [a, b, c] = members;
     c.1.kill().await;
     let two = [a, b];
@@ -198,7 +198,7 @@ async fn three_are_born_agree_and_start_again() {
     agree(&members).await;
     assert_eq!(local(&members[2].0, "/k").await.0.as_deref(), Some("two"));
 
-    // All are stopped, one after the other, and all come back.
+    // Stop all members in turn, then restart them.
     for (_, running) in members {
         running.stop().await.expect("an orderly end");
     }
@@ -218,7 +218,7 @@ async fn nobody_is_born_while_one_is_missing_or_wiped() {
         tokio::time::timeout(WHILE, early).await.is_err(),
         "b is missing"
     );
-    // What c had when a met it is gone. Nobody served with it, so nothing is lost.
+    // Wipe c after a has seen its disk ID. The cluster has not served yet, so nothing is lost.
     let end = StdInstant::now() + PATIENCE;
     while std::fs::remove_dir_all(trio.directory(2)).is_err() {
         assert!(StdInstant::now() < end, "c does not stop");

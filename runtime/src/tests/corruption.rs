@@ -9,7 +9,7 @@ use quorate_core::EndReason;
 use super::*;
 use crate::testing::{Corruption, Scratch, files_below};
 
-/// So many bytes of a big file are flipped, one at a time.
+/// The number of single-bit flips to try in a large file.
 const SAMPLED: u64 = 24;
 
 struct Sample {
@@ -18,7 +18,8 @@ struct Sample {
     history: Vec<(Revision, String, String)>,
 }
 
-/// Several checkpoints, closed slices, entries after the last checkpoint.
+/// Builds a directory with several checkpoints, closed slices and entries after the last
+/// checkpoint.
 async fn sample(kill: bool) -> Sample {
     let scratch = Scratch::new();
     let mut expected = Contents::new();
@@ -42,8 +43,8 @@ async fn sample(kill: bool) -> Sample {
     }
 }
 
-/// Waits until the log rests: before that, damage to its last batch cannot be told from a torn
-/// write that nobody was told of.
+/// Waits until the WAL is sealed. Before that, corruption of its last batch is indistinguishable
+/// from a torn write that was never acknowledged.
 async fn sealed(directory: &FilePath) {
     let seals = directory.join("wal/wal.seals");
     let read = || fs::read(&seals).expect("readable");
@@ -87,7 +88,7 @@ async fn check_all(sample: &Sample) {
             match check(sample, &file, damage).await {
                 None => survived += 1,
                 Some(words) => {
-                    // A pointer that leads nowhere is told by where it leads.
+                    // For a corrupt pointer file, the error may name the file that it points to.
                     let pointed = name == "current" && words.contains("/v")
                         || name == "CURRENT" && words.contains("tables.");
                     assert!(
@@ -113,7 +114,7 @@ async fn of_a_killed_member() {
     check_all(&sample(true).await).await;
 }
 
-/// Without tables, the log tells everything if it reaches back to the beginning.
+/// Missing tables are rebuilt if the WAL still starts at the first entry.
 #[tokio::test]
 async fn lost_tables_are_made_anew_from_a_whole_log() {
     for lost in ["tables.1", "tables.1/keyspaces", "tables.1/version"] {
@@ -123,7 +124,7 @@ async fn lost_tables_are_made_anew_from_a_whole_log() {
         fill(&node, 0, 10, &mut expected).await;
         running.stop().await.expect("an orderly end");
         Corruption::Delete.apply(&scratch.path().join(lost));
-        // What an earlier try left behind is in nobody's way.
+        // Leftovers of an interrupted rebuild must not interfere.
         fs::create_dir_all(scratch.path().join("tables.2/keyspaces")).expect("made");
         for round in 0..3 {
             let (node, running) = open(scratch.path()).await;
@@ -136,7 +137,7 @@ async fn lost_tables_are_made_anew_from_a_whole_log() {
     }
 }
 
-/// A slice that is lost for good can be done without, if an operator says so.
+/// A member starts without a lost slice once an operator has marked it `.lost`.
 #[tokio::test]
 async fn a_lost_slice_is_told_to_those_who_need_it() {
     let sample = sample(false).await;
@@ -161,7 +162,7 @@ async fn a_lost_slice_is_told_to_those_who_need_it() {
     assert_eq!(end.reason, EndReason::HistoryLost);
 }
 
-/// A log of another time beside the tables is no log of theirs.
+/// A WAL that is older than the tables is refused.
 #[tokio::test]
 async fn an_old_copy_of_the_log_is_refused() {
     let scratch = Scratch::new();

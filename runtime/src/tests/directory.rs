@@ -111,7 +111,7 @@ async fn another_version_is_refused() {
     assert!(error.to_string().contains("99"), "{error}");
 }
 
-/// A crash at any point of formatting: what is half made is made anew.
+/// After a crash during formatting, the next start formats the directory again.
 #[tokio::test]
 async fn formatting_that_was_cut_off_begins_again() {
     let scratch = Scratch::new();
@@ -120,7 +120,7 @@ async fn formatting_that_was_cut_off_begins_again() {
     fs::write(scratch.path().join("formatting"), b"").expect("written");
     fs::remove_file(scratch.path().join("version")).expect("removed");
     fs::remove_file(scratch.path().join("birth")).expect("removed");
-    // What is not ours stays.
+    // Unrelated files are kept.
     let found = scratch.path().join("lost+found/inode-17");
     fs::create_dir(scratch.path().join("lost+found")).expect("made");
     fs::write(&found, b"somebody's").expect("written");
@@ -129,13 +129,13 @@ async fn formatting_that_was_cut_off_begins_again() {
     running.stop().await.expect("an orderly end");
     assert!(!scratch.path().join("formatting").exists());
     assert_eq!(fs::read(found).expect("left alone"), b"somebody's");
-    // A marker that outlived the version file means nothing.
+    // The marker is ignored if the version file exists.
     fs::write(scratch.path().join("formatting"), b"").expect("written");
     let (node, _running) = open(scratch.path()).await;
     put(&node, "/a", "b").await.expect("written");
 }
 
-/// The private key is in it, and everything clients store.
+/// The directory holds the private key and all client data.
 #[tokio::test]
 async fn nobody_else_may_look_into_a_directory() {
     let scratch = Scratch::new();

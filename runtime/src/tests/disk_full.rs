@@ -16,7 +16,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
     fill(&node, 0, 20, &mut expected).await;
 
     space.set(false);
-    // What stands ready is used up first.
+    // Writes succeed until the preallocated segments are used up.
     let mut written = 0;
     let mut unknown = BTreeSet::new();
     let refused = loop {
@@ -29,7 +29,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
                 expected.insert(key, (value, event.id.index()));
                 written += 1;
             }
-            // It waits in the log, and will be there when there is room.
+            // The entry is in the log in memory, and commits once there is space.
             Err(RequestError::Dropped) => {
                 unknown.insert(key);
                 written += 1;
@@ -69,7 +69,7 @@ async fn checkpoints_that_fail_are_made_up_for() {
         let text = node.metrics().encode();
         !text.contains("quorate_checkpoints_failed_total 0")
     };
-    // Refused or not: what counts is that a checkpoint is tried.
+    // These writes may be refused. They only need to trigger a checkpoint.
     let mut unknown = BTreeSet::new();
     for n in 0_u32.. {
         if failed() {
@@ -101,7 +101,7 @@ async fn checkpoints_that_fail_are_made_up_for() {
     assert_eq!(history(&node).await, events);
 }
 
-/// The room that was held in reserve is for the checkpoint, and not for the next reserve.
+/// The released reserve must go to the checkpoint, not to a new reserve.
 #[tokio::test]
 async fn a_disk_is_full_until_the_checkpoint_has_found_room() {
     let scratch = Scratch::new();
@@ -158,7 +158,7 @@ async fn a_member_that_starts_on_a_full_disk_answers_reads_and_heals() {
 
     let space = DiskSpace::default();
     space.set(false);
-    // A reserve of another size has to be made anew, for which there is no room.
+    // Changing the reserve's size forces a new allocation, which fails on the full disk.
     let mut options = options(scratch.path());
     options.reserve_bytes += 1;
     let (node, _running) = open_with(options, space.clone()).await.expect("it starts");

@@ -88,7 +88,7 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
     let (header, mut watcher) = node.watch(filter.clone(), None).await.expect("it stands");
     assert_eq!(header.member, node.id());
     let (_, mut once) = node.watch_once(filter, None).await.expect("it stands");
-    // Far more than its credit.
+    // Write far more events than the watch has credit for.
     fill(&node, 0, 900, &mut Contents::new()).await;
     let mut last = Revision::ZERO;
     for _ in 0..300 {

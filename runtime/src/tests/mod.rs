@@ -25,7 +25,7 @@ use crate::node::Node;
 use crate::storage::files::DiskSpace;
 use crate::{ExtendedOptions, Options, StartError};
 
-/// Small and quick: segments of 32 KiB, an election in no time, checkpoints by the kilobyte.
+/// Options for fast tests: 32 KiB segments, short timeouts and a checkpoint every 8 KiB.
 fn options(directory: &FilePath) -> Options {
     Options {
         reserve_bytes: 1 << 16,
@@ -46,7 +46,7 @@ fn options(directory: &FilePath) -> Options {
     }
 }
 
-/// A member that leads.
+/// Starts a single member and waits until it is the leader.
 async fn open(directory: &FilePath) -> (Node, Running) {
     let (node, running) = try_open(directory).await.expect("it starts");
     (node, running)
@@ -61,7 +61,7 @@ async fn open_with(options: Options, space: DiskSpace) -> Result<(Node, Running)
     loop {
         match get(&node, "/").await {
             Ok(_) => return Ok((node, running)),
-            // Nobody leads yet: each question takes a turn of the driver.
+            // No leader yet. Each read waits for a driver round, so this loop does not spin.
             Err(RequestError::NotLeader { .. } | RequestError::Dropped) => {
                 tokio::task::yield_now().await;
             }
@@ -93,7 +93,7 @@ async fn propose(node: &Node, operation: Operation) -> Result<Response, RequestE
     node.propose(command).await
 }
 
-/// History in slices of a kilobyte.
+/// Sets the size of history slices to 1 KiB.
 async fn slice_finely(node: &Node) {
     let settings = Settings {
         slice_bytes: 1 << 10,
@@ -135,14 +135,14 @@ async fn contents(node: &Node) -> Contents {
     all
 }
 
-/// Writes `count` values over 20 keys, and says what must then be there.
+/// Writes `count` values over a small set of keys, and records the expected state in `contents`.
 async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
     for n in 0..count {
         let key = format!("/d{}/k{}", n % 3, n % 20);
         let value = format!("value {n} of round {round}");
         let response = loop {
             match put(node, &key, &value).await {
-                // A checkpoint that ran out of room may say so when there is room again.
+                // A checkpoint may report a full disk after space has been freed.
                 Err(RequestError::DiskFull) => tokio::time::sleep(Duration::from_millis(20)).await,
                 answer => break answer.expect("written"),
             }

@@ -13,7 +13,7 @@ use rustls::{InconsistentKeys, RootCertStore};
 use super::crypto::provider;
 use super::x509;
 
-/// Where systems keep the CAs they trust; the first that exists counts.
+/// Common locations of the system's CA bundle. The first that exists is used.
 const SYSTEM_CAS: [&str; 5] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -25,7 +25,7 @@ const SYSTEM_CAS: [&str; 5] = [
 const UNSUPPORTED_KEY: &str = "malformed or unsupported private key; use RSA (2048, 3072 or 4096 \
     bits), Ed25519, or ECDSA (P-256, P-384, P-521) with the uncompressed public key included";
 
-/// A file as it was read. All errors are one line that names it.
+/// The contents of a PEM file. Every error is a single line that includes the file's path.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PemFile {
     path: PathBuf,
@@ -33,10 +33,11 @@ pub struct PemFile {
 }
 
 impl PemFile {
-    /// Reads a file, which blocks.
+    /// Reads the file. Blocks.
     ///
     /// # Errors
-    /// It cannot be read.
+    ///
+    /// The file cannot be read.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
         // A byte order mark would hide the first PEM section.
@@ -47,20 +48,23 @@ impl PemFile {
         })
     }
 
-    /// Reads the CAs at `path`, which `flag` gives, or else those that this system trusts.
+    /// Reads the CA file at `path`, or the system's CA bundle if there is no path. `flag` is the
+    /// flag that sets `path`, for the error message.
     ///
     /// # Errors
-    /// They cannot be read, or there are none.
+    ///
+    /// The file cannot be read, or the system has no bundle.
     pub fn read_ca(path: Option<&Path>, flag: &str) -> Result<Self, String> {
         let system = || SYSTEM_CAS.iter().map(Path::new).find(|path| path.exists());
         let none = || format!("no system CA bundle found; set {flag}");
         Self::read(path.or_else(system).ok_or_else(none)?)
     }
 
-    /// The certificates in it: at least one.
+    /// Parses the file's certificates.
     ///
     /// # Errors
-    /// There is none, or a broken one.
+    ///
+    /// The file has no certificate, or a malformed one.
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let certs: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.text).collect();
         let certs = certs.map_err(|e| self.wrong(e))?;
@@ -70,10 +74,11 @@ impl PemFile {
         Ok(certs)
     }
 
-    /// The private key in it.
+    /// Parses the file's private key.
     ///
     /// # Errors
-    /// There is none, or a broken one.
+    ///
+    /// The key is missing or malformed.
     pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
         PrivateKeyDer::from_pem_slice(&self.text).map_err(|e| {
             self.wrong(format_args!(
@@ -104,10 +109,11 @@ impl PemFile {
         Ok(Arc::new(CertifiedKey::new(chain, signer).into()))
     }
 
-    /// The certificates in it as those of CAs.
+    /// Parses the file's certificates as trust anchors.
     ///
     /// # Errors
-    /// None is usable.
+    ///
+    /// The file has no usable CA certificate.
     pub fn roots(&self) -> Result<RootCertStore, String> {
         let mut roots = RootCertStore::empty();
         let (added, _) = roots.add_parsable_certificates(self.certificates()?);
@@ -117,11 +123,12 @@ impl PemFile {
         Ok(roots)
     }
 
-    /// The lists of revoked certificates in it: at least one. A list may also be there as it is,
-    /// without PEM around it.
+    /// Returns the file's certificate revocation lists. A file without a PEM list is taken to be
+    /// one list in DER.
     ///
     /// # Errors
-    /// One of them is broken. A list itself is looked at by who uses it.
+    ///
+    /// The PEM encoding is malformed. The caller validates the lists themselves.
     pub fn revocations(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
         let lists = CertificateRevocationListDer::pem_slice_iter(&self.text);
         let mut lists: Vec<_> = lists.collect::<Result<_, _>>().map_err(|e| self.wrong(e))?;
@@ -131,13 +138,13 @@ impl PemFile {
         Ok(lists)
     }
 
-    /// Says that this file is no good, and why.
+    /// Formats an error message about this file.
     #[must_use]
     pub fn wrong(&self, why: impl fmt::Display) -> String {
         format!("{}: {why}", self.path.display())
     }
 
-    /// Says why this certificate cannot be used with `key`.
+    /// Formats an error message about using this certificate with `key`.
     #[must_use]
     pub fn wrong_with(&self, key: &Self, why: &rustls::Error) -> String {
         let (cert, key) = (self.path.display(), key.path.display());
@@ -149,7 +156,7 @@ impl PemFile {
 }
 
 impl fmt::Debug for PemFile {
-    /// Without the text, which may be a key.
+    /// Omits the contents, which may be a private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PemFile({})", self.path.display())
     }

@@ -8,24 +8,26 @@ use tracing::{info, warn};
 
 /// A set of files and the configuration that is built from them.
 pub trait Source {
-    /// The files as they were read.
+    /// The contents of the files.
     type Read: PartialEq;
-    /// What is made of them.
+    /// The configuration built from them.
     type Made;
 
-    /// What the log calls the files.
+    /// A name for the files in log messages.
     fn name(&self) -> &'static str;
 
-    /// Reads the files, which blocks.
+    /// Reads the files. Blocks.
     ///
     /// # Errors
-    /// Which file, and what is wrong with it.
+    ///
+    /// A message that names the file and the problem.
     fn read(&self) -> Result<Self::Read, String>;
 
-    /// Makes something of them.
+    /// Builds the configuration from the files' contents.
     ///
     /// # Errors
-    /// Which file, and what is wrong with it.
+    ///
+    /// A message that names the file and the problem.
     fn make(&self, read: &Self::Read) -> Result<Self::Made, String>;
 }
 
@@ -33,15 +35,16 @@ pub trait Source {
 pub struct Reloader<S: Source> {
     source: S,
     current: ArcSwap<S::Made>,
-    /// What was read last, good or not: the same is not tried twice.
+    /// The result of the last read, valid or not, so that unchanged files are not processed again.
     read: Mutex<Result<S::Read, String>>,
 }
 
 impl<S: Source> Reloader<S> {
-    /// Reads the files for the first time, which blocks.
+    /// Reads the files and builds the first configuration. Blocks.
     ///
     /// # Errors
-    /// Which file is wrong, and how.
+    ///
+    /// A message that names the file and the problem.
     pub fn load(source: S) -> Result<Self, String> {
         let read = source.read()?;
         let made = source.make(&read)?;
@@ -52,18 +55,18 @@ impl<S: Source> Reloader<S> {
         })
     }
 
-    /// How it is made.
+    /// The source of the configuration.
     pub fn source(&self) -> &S {
         &self.source
     }
 
-    /// What was made last.
+    /// The latest valid configuration.
     pub fn current(&self) -> Arc<S::Made> {
         self.current.load_full()
     }
 
-    /// Reads the files again, which blocks. Tells what is new, if it is good; what is broken
-    /// changes nothing, and is told in the log once.
+    /// Rereads the files, and returns the new configuration if they changed and are valid. Invalid
+    /// files are logged once and leave the current configuration in place. Blocks.
     pub fn refresh(&self) -> Option<Arc<S::Made>> {
         let read = self.source.read();
         let mut last = self.read.lock().unwrap_or_else(PoisonError::into_inner);

@@ -38,7 +38,7 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
             link.run().await;
             lasted = began.elapsed();
         }
-        // A connection that breaks at once, again and again, is no success.
+        // Reset the backoff only after a connection that lasted, so that a flapping one backs off.
         if lasted >= max {
             pause = min;
         }
@@ -133,7 +133,7 @@ pub(super) async fn dial(
     result
 }
 
-/// Tells the peer why a connection is not taken.
+/// Closes a connection with the code and reason for `failure`.
 pub(super) fn close(connection: &quinn::Connection, failure: &Failure) {
     match failure {
         Failure::Refused(refusal) => refusal.close(connection),
@@ -143,8 +143,8 @@ pub(super) fn close(connection: &quinn::Connection, failure: &Failure) {
     }
 }
 
-/// The host and the addresses that a peer URL means now, or did when the name service last knew:
-/// whoever is there has to prove who it is.
+/// Resolves a peer URL to its host and addresses. If DNS fails, falls back to the last known
+/// addresses, which is safe because the peer must still authenticate.
 pub(super) async fn resolve<'a>(
     network: &Network,
     url: &'a str,
@@ -183,7 +183,7 @@ fn host_and_port(url: &str) -> Option<(&str, u16)> {
     (!host.is_empty()).then_some((host, port))
 }
 
-/// Between half of it and all of it: members that lost each other do not dial in step.
+/// A random duration between half of `pause` and all of it, so that members do not redial in step.
 fn jittered(pause: Duration) -> Duration {
     let half = pause / 2;
     let nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);

@@ -27,24 +27,25 @@ use super::refusal::{About, Failure, Reason};
 use super::{join, socket};
 use crate::error::StartError;
 
-/// Unread bytes that a connection may hold of which nothing is proved: a hello fits.
+/// The receive window of a connection until it is authenticated. Large enough for a hello.
 const UNPROVED_BYTES: u32 = 128 << 10;
-/// Connections that may wait for the accepting task. It never waits itself.
+/// The limit on connections queued for the accept loop, which never blocks.
 const INCOMING_MAX: usize = 1024;
-/// What one of them may have sent ahead, and all of them.
+/// The limits on bytes buffered for one queued connection, and for all of them.
 const INCOMING_BYTES: u64 = 16 << 10;
 const INCOMING_BYTES_ALL: u64 = 4 << 20;
-/// A round trip inside a site. The default, 333 ms, waits long for the first packet lost.
+/// The initial round-trip estimate, for a data center. With the default of 333 ms, a lost first
+/// packet would be retransmitted late.
 const INITIAL_ROUND_TRIP_MILLIS: u64 = 20;
 /// Time for a removed member to verify this member's hello, without which it would not believe
 /// the refusal that follows.
 const HELLO_DELIVERY: Duration = Duration::from_millis(500);
-/// The only version of QUIC spoken: RFC 9000.
+/// The only supported QUIC version: RFC 9000.
 const QUIC_VERSION: u32 = 1;
 
 const _: () = assert!(UNPROVED_BYTES < RECEIVE_BYTES);
 
-/// What connections are like, whoever dials.
+/// The settings for both incoming and outgoing connections.
 pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     let idle = IdleTimeout::try_from(limits.idle_max).ok();
@@ -80,8 +81,8 @@ fn endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpo
     Endpoint::new(config, server, socket, Arc::new(TokioRuntime))
 }
 
-/// Sockets to dial from, apart from those that listen: one bound to a loopback address would reach
-/// no other machine. `None` where the system lacks the family.
+/// Opens the IPv4 and IPv6 endpoints for dialing; `None` for a family that the system lacks. They
+/// are separate from the listeners, because one bound to loopback cannot reach other machines.
 pub(super) fn dialing() -> [Option<Endpoint>; 2] {
     let any = [
         SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
@@ -93,7 +94,7 @@ pub(super) fn dialing() -> [Option<Endpoint>; 2] {
     })
 }
 
-/// Hears peers on `sockets`.
+/// Creates the endpoints that accept peer connections on `sockets`.
 pub(super) fn listening(
     sockets: Vec<UdpSocket>,
     tls: &Arc<QuicServerConfig>,
@@ -108,7 +109,7 @@ pub(super) fn listening(
     sockets.into_iter().map(listen).collect()
 }
 
-/// Takes in whoever dials. Lives as long as the transport.
+/// Accepts connections until the transport shuts down.
 pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
     let mut tasks = JoinSet::new();
     loop {
@@ -126,13 +127,13 @@ pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
     }
 }
 
-/// Lets in only so many of whom nothing is proved; once half of them are in, only who proves its
-/// address.
+/// Limits the number of unauthenticated connections. Above half the limit, a client must first
+/// validate its address with a QUIC retry, so that spoofed packets cannot take the rest.
 fn admit(network: &Network, incoming: Incoming) -> Option<(Incoming, OwnedSemaphorePermit)> {
     let room = &network.handshakes;
     let is_crowded = room.available_permits() * 2 < network.limits.handshakes;
     if is_crowded && incoming.may_retry() {
-        // It fails only where it may not be asked for.
+        // Fails only if `may_retry` is false.
         let _ = incoming.retry();
         return None;
     }
@@ -199,7 +200,7 @@ async fn handshake(
     Ok((connection, hello))
 }
 
-/// A connection whose hello does not come in time is dropped by its task: the peer is told why.
+/// Closes the connection with a reason when the hello timeout cancels the handshake's future.
 struct HelloTimeoutGuard(Option<quinn::Connection>);
 
 impl Drop for HelloTimeoutGuard {
@@ -211,7 +212,7 @@ impl Drop for HelloTimeoutGuard {
     }
 }
 
-/// Looks at the TLS files again and again. Lives as long as the transport.
+/// Polls the TLS files and applies changes, until the transport shuts down.
 pub(super) async fn reload_tls_loop(network: Arc<Network>, endpoints: Vec<Endpoint>) {
     let mut ticks = interval(network.limits.files_poll);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

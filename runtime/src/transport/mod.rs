@@ -54,55 +54,51 @@ pub use options::{PeerTls, PeerTlsOptions};
 use refusal::CODE_BYE;
 use tls::Credentials;
 
-/// How long the peers of one socket may take to hear goodbye.
+/// How long to wait, per endpoint, for peers to receive the connection close.
 const GOODBYE_MAX: Duration = Duration::from_millis(500);
 
-/// Takes what arrives: the driver's side.
+/// The driver's interface for receiving from the transport.
 pub(crate) trait Receiver: Send + Sync + 'static {
-    /// Takes one arrival. Never blocks.
+    /// Must not block.
     fn receive(&self, arrival: Arrival);
 }
 
-/// Room taken by a message that waits for the driver. Drop it once the driver has the message.
+/// A queued message's share of the receive budget. Drop it once the driver has taken the message.
 pub(crate) type Permit = OwnedSemaphorePermit;
 
-/// What the transport tells.
+/// An event from the transport to the driver.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// From a member of the cluster this one is born into.
+    /// A message from a member of this cluster.
     Message {
-        /// Who.
         from: NodeId,
-        /// What.
         message: PeerMessage,
-        /// Held until the driver has taken the message in.
+        /// Held until the driver has processed the message.
         permit: Permit,
     },
-    /// A peer proved who it is, in answer to a challenge of this process.
+    /// A peer has authenticated by signing a challenge from this process.
     Handshake {
-        /// Numbers rise in the order in which the challenges were made.
+        /// The challenge's sequence number. Later challenges have higher numbers.
         challenge: u64,
-        /// Who it is.
+        /// The peer's identity.
         founder: Founder,
     },
-    /// A peer confirms a record, or asks to confirm one.
+    /// A peer confirms a bootstrap record, or requests a confirmation.
     Confirmation {
-        /// What it is called.
+        /// The peer's name.
         from: String,
-        /// The disk it has proved to be.
+        /// The peer's authenticated disk ID.
         disk: DiskId,
-        /// What it says.
         confirmation: Confirmation,
-        /// As of a message.
+        /// Held until the driver has processed the confirmation.
         permit: Permit,
     },
-    /// A member has a snapshot to send.
+    /// A member has opened a stream to send a snapshot.
     Snapshot {
-        /// Who.
         from: NodeId,
-        /// What it says.
+        /// Carries the snapshot's frames.
         read: RecvStream,
-        /// What it is told.
+        /// Carries this member's replies.
         write: SendStream,
     },
     /// A member was authenticated. Precedes the messages of that connection.
@@ -120,9 +116,8 @@ pub(crate) enum Arrival {
     },
     /// The result of [`Transport::request_join`].
     JoinReply { url: String, reply: JoinReply },
-    /// A connection with a member broke, or a dial failed: once for each time.
+    /// Sent once for each lost connection to a member and each failed dial.
     Unreachable {
-        /// Who.
         peer: NodeId,
     },
 }
@@ -148,7 +143,7 @@ fn lane(message: &PeerMessage) -> Lane {
     }
 }
 
-/// The transport of one member. Dropped, it closes its connections without waiting for anything.
+/// A member's peer transport. Dropping it closes its connections without waiting.
 #[derive(Debug)]
 pub(crate) struct Transport {
     network: Arc<Network>,
@@ -156,11 +151,12 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// Listens, and dials the others from now on. `runtime` is a tokio runtime with time and I/O.
-    /// Blocks on the TLS files.
+    /// Starts listening and dialing peers. `runtime` must have timers and I/O enabled. Blocks while
+    /// it reads the TLS files.
     ///
     /// # Errors
-    /// `Listen` and `PeerTls`: the operator acts.
+    ///
+    /// `Listen` or `PeerTls`, which the operator must fix.
     pub(crate) fn start(
         options: TransportOptions,
         identity: Arc<Identity>,
@@ -172,7 +168,7 @@ impl Transport {
         Self::start_on(sockets, options, identity, receiver, metrics, runtime)
     }
 
-    /// As [`Transport::start`], on sockets that are open.
+    /// Like [`Transport::start`], on sockets that are already bound.
     fn start_on(
         sockets: Vec<UdpSocket>,
         options: TransportOptions,
@@ -195,14 +191,14 @@ impl Transport {
         Ok(transport)
     }
 
-    /// Queues a message. Never blocks; where there is no connection, or the queue is full, it is
-    /// dropped and counted.
+    /// Queues a message without blocking. If the peer is not connected or the queue is full, the
+    /// message is dropped and counted.
     pub(crate) fn send(&self, to: NodeId, message: impl Into<PeerMessage>) {
         self.network.send(to, message.into());
     }
 
-    /// Queues a confirmation for every connection of the peer called `to`. Never blocks; may be
-    /// lost.
+    /// Queues a bootstrap confirmation on every connection to the peer named `to`, without
+    /// blocking. It may be lost.
     pub(crate) fn confirm(&self, to: String, confirmation: Confirmation) {
         self.network.confirm(&to, &confirmation);
     }
@@ -250,7 +246,7 @@ impl Transport {
         }
     }
 
-    /// The way on which a snapshot goes to a member.
+    /// Returns a handle that opens snapshot streams to the member `to`.
     pub(crate) fn snapshot_streams(&self, to: NodeId) -> SnapshotStreams {
         SnapshotStreams {
             network: Arc::clone(&self.network),
@@ -258,17 +254,17 @@ impl Transport {
         }
     }
 
-    /// Where peers are heard.
+    /// The addresses that the transport listens on.
     pub(crate) fn local_addresses(&self) -> Vec<SocketAddr> {
         let addresses = self.endpoints.iter().map(Endpoint::local_addr);
         addresses.filter_map(Result::ok).collect()
     }
 
-    /// Says goodbye to all peers and ends. What still waits to be sent is dropped.
+    /// Closes all connections and waits briefly for peers to be notified. Drops unsent messages.
     pub(crate) async fn close(self) {
         self.end();
         for endpoint in self.all_endpoints() {
-            // A peer that does not answer has a while to; the others know at once.
+            // The timeout matters only for unresponsive peers; the others see the close at once.
             let _ = timeout(GOODBYE_MAX, endpoint.wait_idle()).await;
         }
     }
@@ -287,7 +283,7 @@ impl Transport {
     }
 
     fn end(&self) {
-        // Before the tasks: the first reason of a connection's end is the one that is told.
+        // Close before stopping the tasks, because a peer sees only the first close reason.
         for endpoint in self.all_endpoints() {
             endpoint.close(CODE_BYE, b"member is stopping");
         }
@@ -306,7 +302,8 @@ impl Drop for Transport {
     }
 }
 
-/// Identity keys prove who speaks, but whoever reaches the port may listen to a founding cluster.
+/// Warns about unverified certificates on a non-loopback address. Identity keys authenticate known
+/// members, but any host that reaches the port can claim to be one that has not started yet.
 fn warn_of_open_network(options: &TransportOptions) {
     let is_open = options.listen.iter().any(|at| !at.ip().is_loopback());
     if options.tls == PeerTls::SelfMade && is_open {
@@ -318,7 +315,7 @@ fn warn_of_open_network(options: &TransportOptions) {
     }
 }
 
-/// The way on which a snapshot goes to a member: whatever connection there is when it is opened.
+/// Opens snapshot streams to one member, each on the connection that is current at the time.
 pub(crate) struct SnapshotStreams {
     network: Arc<Network>,
     to: NodeId,

@@ -9,24 +9,24 @@ use quorate_core::Founder;
 use quorate_core::membership::ClusterFormat;
 use rustls::pki_types::ServerName;
 
-/// How members prove to each other that a network may be theirs. Which member speaks is proved by
-/// its identity key in any case.
+/// How TLS decides which hosts may connect as peers. In either mode, a member is also authenticated
+/// by its identity key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerTls {
-    /// A certificate made at start, which nobody checks: for `http` peer URLs and
-    /// `--peer-auto-tls`.
+    /// A self-signed certificate that is generated at startup and never verified. Used for `http`
+    /// peer URLs and `--peer-auto-tls`.
     SelfMade,
-    /// Certificates from files, which are read again when they change.
+    /// Certificates from files, which are reloaded when they change.
     Files {
-        /// `--peer-cert-file`: this member's certificate and what leads from it to the CA, in PEM.
+        /// `--peer-cert-file`: this member's certificate and any intermediates, in PEM.
         cert: PathBuf,
         /// `--peer-key-file`: its private key, in PEM.
         key: PathBuf,
-        /// `--peer-trusted-ca-file`: who may sign the certificates of peers, in PEM. Without it,
-        /// those whom this system trusts.
+        /// `--peer-trusted-ca-file`: the CAs that may sign peer certificates, in PEM. Defaults to
+        /// the system's CAs.
         trusted_ca: Option<PathBuf>,
-        /// `--peer-client-cert-auth`: whoever connects must show a certificate. A `trusted_ca` or
-        /// an `allowed_cn` demands it too.
+        /// `--peer-client-cert-auth`: requires a certificate on incoming connections. Setting
+        /// `trusted_ca` or `allowed_cn` implies it.
         client_cert_auth: bool,
         /// `--peer-cert-allowed-cn`: the common name that the certificate of every peer must have.
         allowed_cn: Option<String>,
@@ -45,24 +45,21 @@ pub struct PeerTlsOptions {
     pub client_pair: Option<(PathBuf, PathBuf)>,
 }
 
-/// Everything the transport needs to know.
 #[derive(Clone, Debug)]
 pub(crate) struct TransportOptions {
-    /// Where peers reach this member, UDP. Port 0 is any free one. A loopback address that the
-    /// system does not have is left out, as long as there is another.
+    /// The UDP addresses to listen on. Port 0 picks a free port. A loopback address that the system
+    /// lacks is skipped, provided that another address remains.
     pub(crate) listen: Vec<SocketAddr>,
-    /// How the network is proved.
     pub(crate) tls: PeerTls,
     pub(crate) tls_options: PeerTlsOptions,
     /// `--initial-cluster-token`.
     pub(crate) token: String,
-    /// Who this member is. Disk and key are those of its identity.
+    /// This member. Its disk ID and key must match its `Identity`.
     pub(crate) me: Founder,
     /// The other initial members and their peer URLs. Empty unless this member is bootstrapping.
     pub(crate) peers: BTreeMap<String, Vec<String>>,
     /// The highest cluster format to offer.
     pub(crate) format_max: ClusterFormat,
-    /// Sizes and times.
     pub(crate) limits: Limits,
 }
 
@@ -88,37 +85,36 @@ impl TransportOptions {
     }
 }
 
-/// How much may wait, and how long.
+/// Queue limits and timeouts.
 #[derive(Clone, Debug)]
 pub(crate) struct Limits {
-    /// Messages that wait for one peer and one lane. Reached: the newest is dropped.
+    /// Messages queued per peer and lane. Further messages are dropped.
     pub(crate) queue_messages: usize,
-    /// Bytes of messages, about, that wait for one peer and one lane. Reached: the newest is
-    /// dropped, unless nothing else waits.
+    /// Approximate bytes queued per peer and lane. Further messages are dropped, but an empty queue
+    /// accepts a message of any size.
     pub(crate) queue_bytes: usize,
-    /// Bytes of messages of one peer that wait for the driver. Reached: nothing more is read from
-    /// that peer, and its sender fills up.
+    /// Bytes from one peer that may wait for the driver. At the limit, reading from that peer
+    /// stops, which applies backpressure to its sender.
     pub(crate) waiting_bytes: usize,
-    /// Connections of strangers, of whom nothing is proved yet. From half of it on they must prove
-    /// their address first; reached: refused.
+    /// Unauthenticated connections. Above half of this, new ones must validate their address first;
+    /// at the limit, they are refused.
     pub(crate) handshakes: usize,
-    /// From the first packet of a connection to the proof of who it is. Reached: closed.
+    /// The time from a connection's first packet until it must be authenticated.
     pub(crate) hello_timeout: Duration,
-    /// How long one address may take to answer a dial. Reached: the next one is tried.
+    /// How long to wait for one address before dialing the next.
     pub(crate) dial_timeout: Duration,
-    /// The pause after the first failed dial; it doubles with each further one.
+    /// The backoff after the first failed dial. It doubles with each further failure.
     pub(crate) dial_pause_min: Duration,
-    /// The longest pause between dials, and how long a connection must have lasted for the next
-    /// pause to be short again.
+    /// The maximum backoff, and how long a connection must last for the backoff to be reset.
     pub(crate) dial_pause_max: Duration,
-    /// A connection that is silent for so long is probed.
+    /// The idle time after which a keepalive is sent.
     pub(crate) keep_alive: Duration,
-    /// A connection that is silent for so long is dead.
+    /// The idle time after which a connection is considered dead.
     pub(crate) idle_max: Duration,
-    /// How often the TLS files are looked at.
+    /// How often the TLS files are checked for changes.
     pub(crate) files_poll: Duration,
-    /// Whether the system may cut datagrams (GSO): twice the bulk speed, but some drivers and
-    /// filters lose them.
+    /// Whether to use UDP segmentation offload (GSO). It doubles bulk throughput, but some drivers
+    /// and packet filters drop such datagrams.
     pub(crate) segmentation_offload: bool,
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-/// A queue into one task, bounded in number and in bytes. Adding never blocks.
+/// A single-consumer queue with limits on items and bytes. Pushing never blocks.
 #[derive(Debug)]
 pub(super) struct Queue<T> {
     state: Mutex<State<T>>,
@@ -33,8 +33,8 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Adds an item of about so many bytes; `false` where there is no room. A single item has
-    /// always room, or one larger than the limit would never leave.
+    /// Adds an item of approximately `bytes`, or returns `false` if the queue is full. An empty
+    /// queue accepts any item, because one above the byte limit could otherwise never be sent.
     pub(super) fn push(&self, item: T, bytes: usize) -> bool {
         let mut state = self.lock();
         let is_full = state.items.len() >= self.items_max
@@ -52,7 +52,7 @@ impl<T> Queue<T> {
         true
     }
 
-    /// Waits for items and takes the first ones, until they are about so many bytes.
+    /// Waits for items, then takes the oldest ones until their total size reaches `bytes`.
     pub(super) async fn take(&self, bytes: usize) -> Vec<T> {
         loop {
             let taken = self.take_now(bytes);
@@ -74,12 +74,12 @@ impl<T> Queue<T> {
                 break;
             }
         }
-        // What a single item weighs above the limit was never added to more than itself.
+        // An item above the byte limit was counted in full, so this is exact for it too.
         state.bytes = state.bytes.saturating_sub(taken);
         state.items.drain(..count).map(|(item, _)| item).collect()
     }
 
-    /// A panic elsewhere leaves a list that is whole: nothing under this lock can stop half-way.
+    /// Ignores poisoning: no operation under this lock can leave the state half updated.
     fn lock(&self) -> MutexGuard<'_, State<T>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -11,14 +11,14 @@ use crate::metrics::{PeerMetrics, RefusalLabel};
 use crate::tls::explain;
 use crate::util::log_throttle::LogThrottle;
 
-/// The code of a connection closed since its member ends.
+/// Close code: the member is stopping.
 pub(super) const CODE_BYE: VarInt = VarInt::from_u32(0);
-/// The code of a connection closed since there is a better one with the same peer.
+/// Close code: another connection to the same peer is preferred.
 pub(super) const CODE_DUPLICATE: VarInt = VarInt::from_u32(1);
-/// The code of a stream that is not wanted.
+/// Stream error code: the receiver does not want this stream.
 pub(super) const CODE_UNWANTED: VarInt = VarInt::from_u32(2);
 
-/// Refusals of this transport are closed with this and the place in [`Reason::ALL`].
+/// A refusal's close code is this plus the reason's index in [`Reason::ALL`].
 const CODE_REFUSED: u32 = 0x100;
 
 /// Why a connection is refused. The order is part of the protocol: only append.
@@ -62,7 +62,7 @@ impl Reason {
         Self::Removed,
     ];
 
-    /// How metrics call it.
+    /// The reason's metric label.
     pub(super) const fn label(self) -> &'static str {
         match self {
             Self::HelloTimeout => "hello_timeout",
@@ -109,7 +109,7 @@ impl Reason {
         }
     }
 
-    /// What is wrong with `whose` side of TLS.
+    /// Describes a TLS failure. `whose` names the owner of the certificate, such as "the peer's".
     fn tls_words(self, whose: &str, what: &str) -> String {
         let words = match self {
             Self::NoCertificate => {
@@ -145,7 +145,7 @@ impl Reason {
     }
 }
 
-/// A refusal of one side, to be told to both.
+/// A refusal and its message, which both sides log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) reason: Reason,
@@ -160,22 +160,22 @@ impl Refusal {
         }
     }
 
-    /// Tells the peer, and ends the connection.
+    /// Closes the connection, sending the refusal to the peer.
     pub(super) fn close(&self, connection: &quinn::Connection) {
         connection.close(self.reason.code(), self.words.as_bytes());
     }
 }
 
-/// Why there is no connection, or no longer.
+/// Why a connection could not be established, or has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// This member refuses.
+    /// This member refused the peer.
     Refused(Refusal),
-    /// The peer refuses.
+    /// The peer refused this member.
     RefusedByPeer(Refusal),
-    /// There is a better connection with the same peer.
+    /// Another connection to the same peer is preferred.
     Duplicate,
-    /// It broke, nobody answered, or one side ends.
+    /// The connection broke or timed out, or one side is stopping.
     Lost(String),
 }
 
@@ -259,12 +259,12 @@ impl From<WriteError> for Failure {
     }
 }
 
-/// Whom a complaint is about.
+/// The remote side, as named in a log message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum About {
-    /// A peer of this name.
+    /// A peer, by name.
     Peer(String),
-    /// Somebody unproved at this address.
+    /// An unauthenticated host, by address.
     Address(IpAddr),
 }
 
@@ -277,7 +277,7 @@ impl fmt::Display for About {
     }
 }
 
-/// What is told once a minute: about whom, by whom, why.
+/// The key for throttling log messages: the remote side, which side refused, and the reason.
 type Subject = (About, &'static str, &'static str);
 
 impl fmt::Display for Failure {
@@ -291,7 +291,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Counts refusals, and tells each once a minute.
+/// Counts refusals, and logs each distinct one at most once a minute.
 #[derive(Debug)]
 pub(super) struct RefusalLog {
     metrics: Arc<PeerMetrics>,
@@ -300,7 +300,7 @@ pub(super) struct RefusalLog {
 
 impl RefusalLog {
     pub(super) fn new(metrics: Arc<PeerMetrics>) -> Self {
-        // Prometheus sees an increase only of what was there before.
+        // Create every series at zero, or Prometheus would miss its first increase.
         for reason in Reason::ALL.map(Reason::label) {
             for by in ["this", "peer"] {
                 metrics
@@ -314,7 +314,7 @@ impl RefusalLog {
         }
     }
 
-    /// What became of a connection; only refusals are news.
+    /// Counts and logs `failure` if it is a refusal.
     pub(super) fn hear(&self, about: About, failure: &Failure) {
         let (by, refusal) = match failure {
             Failure::Refused(refusal) => ("this", refusal),
@@ -336,7 +336,7 @@ impl RefusalLog {
         }
     }
 
-    /// A peer cannot be reached, for all that was tried.
+    /// Logs that all attempts to reach a peer have failed.
     pub(super) fn unreachable(&self, peer: &str, cause: &'static str, words: &str) {
         let about = About::Peer(peer.to_owned());
         if self.throttle.allow((about, "dial", cause)) {

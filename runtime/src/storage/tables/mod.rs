@@ -26,37 +26,36 @@ use writeback::Writeback;
 use crate::error::is_full;
 use crate::storage::files::sync_directory;
 
-/// The one keyspace.
+/// The name of the only keyspace.
 const STATE: &str = "state";
-/// Target size of a table. The default of 64 MiB rewrote four times as much (measured).
+/// The target size of a table. The default of 64 MiB measured four times the write amplification.
 const TABLE_BYTES: u64 = 8 << 20;
 /// Table files kept open. fjall's default, 900, exceeds the descriptors that the server sets aside,
 /// and two stores are open while a snapshot arrives.
 const CACHED_FILES_MAX: usize = 32;
-/// Tables in level 0 above which compaction is taken to be dead and the store is opened anew.
+/// With more tables than this in level 0, compaction is assumed dead and the store is reopened.
 const LEVEL0_MAX: usize = 64;
-/// Where that did not help, no more are written: the manifest counts runs of them in one byte.
+/// Ingestion fails at this many tables in level 0, because the manifest counts runs in one byte.
 const LEVEL0_LIMIT: usize = 128;
-/// The longest key: its length is stored in two bytes, unchecked. Whoever takes requests refuses
-/// longer ones.
+/// fjall stores a key's length in two bytes without checking it. The server refuses longer keys.
 const KEY_BYTES_MAX: usize = 65_535;
 
-/// An open table store. Blocks: never for an async thread.
+/// An open table store. Its methods block, so they must not run on an async thread.
 pub(crate) struct Tables {
     directory: PathBuf,
     state: Keyspace,
-    /// Runs compactions as long as it is there.
+    /// Runs background compactions until dropped.
     database: Database,
-    /// It is to be closed, which takes all views of it.
+    /// Asks the holders of views to drop them, because the store cannot close while any exists.
     closing: Arc<AtomicBool>,
 }
 
-/// What the store said. Final for this handle.
+/// An error from fjall. The handle is unusable afterwards.
 #[derive(Debug)]
 pub(crate) struct TablesError {
     /// The disk is full.
     pub(crate) full: bool,
-    /// In the store's words.
+    /// fjall's error message.
     pub(crate) what: String,
 }
 
@@ -70,25 +69,27 @@ pub(crate) enum Compaction {
     Paused,
 }
 
-/// A row to write; without a value, to remove.
+/// A key and its new value, or `None` to delete the row.
 pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
 
 impl Tables {
-    /// Makes an empty store in `directory`, or opens the one there. The caller has verified it.
+    /// Opens the store in `directory`, which the caller has verified, or creates an empty one.
     pub(crate) fn open(directory: &Path) -> Result<Self, TablesError> {
         Self::open_with(directory, Compaction::Background)
     }
 
     pub(crate) fn open_with(directory: &Path, compaction: Compaction) -> Result<Self, TablesError> {
         let database = Database::builder(directory)
-            // With two, one re-queues compactions in a loop while the other works (measured).
+            // At most one worker: a second one spins, re-queueing compactions while the first
+            // works.
             .worker_threads_unchecked(usize::from(compaction == Compaction::Background))
-            // Read once at start and by compactions: a cache would hold what is never read again.
+            // Blocks are read once, at startup or by a compaction, so a larger cache would not
+            // help.
             .cache_size(1 << 20)
             .max_cached_files(Some(CACHED_FILES_MAX))
             .open()?;
         let state = database.keyspace(STATE, options)?;
-        // The store syncs what is in the directory of a keyspace, and not its name.
+        // fjall syncs the contents of a keyspace's directory, but not the entry in its parent.
         sync_directory(&directory.join("keyspaces")).map_err(fjall::Error::from)?;
         Ok(Self {
             directory: directory.to_owned(),
@@ -98,8 +99,8 @@ impl Tables {
         })
     }
 
-    /// Closes and opens the store: after an error its compaction never runs again. Not as long as
-    /// there are views of it; those who have one are asked to leave.
+    /// Closes and reopens the store, because compaction never resumes after an error. Fails while
+    /// any view is open, but asks the holders of views to drop them.
     pub(crate) fn reopen(self, compaction: Compaction) -> Result<Self, TablesError> {
         self.closing.store(true, Ordering::Relaxed);
         let directory = self.directory.clone();
@@ -107,8 +108,8 @@ impl Tables {
         Self::open_with(&directory, compaction)
     }
 
-    /// Writes `changes`, which ascend by key, atomically and durably. Says how many bytes of keys
-    /// and values that were.
+    /// Atomically and durably writes `changes`, which must be sorted by key. Returns the total size
+    /// of their keys and values.
     pub(crate) fn ingest(
         &self,
         changes: impl IntoIterator<Item = Change>,
@@ -123,7 +124,7 @@ impl Tables {
         let mut writeback = Writeback::new(self.state.path());
         let mut bytes = 0;
         for (key, value) in changes {
-            // The store would cut the length off, and the next start find other rows than these.
+            // fjall would truncate the length, and the next start would load different rows.
             if key.len() > KEY_BYTES_MAX {
                 return Err(TablesError {
                     full: false,
@@ -155,8 +156,8 @@ impl Tables {
             .map(|row| row.into_inner().map_err(TablesError::from))
     }
 
-    /// What is in the store now, whatever is ingested later. Held for long it keeps the room of
-    /// what was replaced since.
+    /// A snapshot that later ingestions do not affect. While it is held, the disk space of replaced
+    /// rows cannot be freed.
     pub(crate) fn view(&self) -> View {
         View {
             snapshot: self.database.snapshot(),
@@ -170,28 +171,28 @@ impl Tables {
         Arc::strong_count(&self.closing) > 1
     }
 
-    /// Whether compaction has fallen so far behind that it must be dead.
+    /// Whether level 0 has grown so large that compaction must have stopped.
     pub(crate) fn is_choked(&self) -> bool {
         self.level0() > LEVEL0_MAX
     }
 
-    /// Tables that no compaction has touched yet.
+    /// The number of tables in level 0, which have not been compacted yet.
     pub(crate) fn level0(&self) -> usize {
         self.state.l0_table_count()
     }
 
-    /// Bytes of the tables.
+    /// The disk space that the tables use.
     pub(crate) fn bytes(&self) -> u64 {
         self.state.disk_space()
     }
 
-    /// Compactions that ended since the store was opened.
+    /// The number of compactions completed since the store was opened.
     pub(crate) fn compactions(&self) -> usize {
         self.database.compactions_completed()
     }
 }
 
-/// The store at one moment. Blocks, too.
+/// A snapshot of the table store. Reading it blocks.
 pub(crate) struct View {
     snapshot: Snapshot,
     state: Keyspace,
@@ -202,12 +203,12 @@ pub(crate) struct View {
 pub(crate) type ViewRows = Box<dyn Iterator<Item = Result<(Slice, Slice), TablesError>> + Send>;
 
 impl View {
-    /// Whether the store is to be opened anew, and waits for this.
+    /// Whether the store is waiting for this view to be dropped, so that it can reopen.
     pub(crate) fn is_unwelcome(&self) -> bool {
         self.closing.load(Ordering::Relaxed)
     }
 
-    /// The rows after this key, or all.
+    /// The rows with keys above `after`, or all rows.
     pub(crate) fn rows_after(&self, after: Option<&[u8]>) -> ViewRows {
         let rows = match after {
             Some(key) => {
@@ -241,7 +242,7 @@ impl From<fjall::Error> for TablesError {
     }
 }
 
-/// Follows the causes down to the system's answer.
+/// Whether any error in the source chain reports a full disk.
 fn says_full(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -260,7 +261,7 @@ fn options() -> KeyspaceCreateOptions {
         .compaction_strategy(Arc::new(
             Leveled::default().with_table_target_size(TABLE_BYTES),
         ))
-        // Only ever scanned: filters and pinned blocks would be memory without a reader.
+        // The tables are only scanned, so Bloom filters and pinned blocks would waste memory.
         .filter_policy(FilterPolicy::all(FilterPolicyEntry::None))
         .filter_block_pinning_policy(PinningPolicy::all(false))
         .index_block_pinning_policy(PinningPolicy::all(false))

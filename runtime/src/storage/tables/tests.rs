@@ -13,7 +13,7 @@ fn row(n: u32, round: u32) -> Change {
     (n.to_be_bytes().to_vec(), (n % 7 != round).then_some(value))
 }
 
-/// Two checkpoints, the second of which overwrites and removes.
+/// Writes three checkpoints that overwrite and delete each other's rows.
 fn fill(directory: &Path) -> Rows {
     let tables = Tables::open(directory).expect("a new store");
     let mut rows = Rows::new();
@@ -78,7 +78,7 @@ fn a_key_that_would_be_cut_is_refused() {
     assert_eq!(found, [KEY_BYTES_MAX]);
 }
 
-/// Each file: flipped here and there, cut, emptied, deleted.
+/// Corrupts each file in turn: bit flips, truncation, emptying and deletion.
 #[test]
 fn damage_is_named_or_mended() {
     let scratch = Scratch::new();

@@ -27,16 +27,16 @@ use crate::error::Damage;
 use crate::error::StartError;
 
 const VERSION: &[u8] = b"FJL\x03";
-/// The catalogue, and the one keyspace made when the directory was formatted.
+/// fjall's own catalog, and the keyspace created when the directory was formatted.
 const KEYSPACES: [&str; 2] = ["0", "1"];
 const JOURNAL: &str = "0.jnl";
-/// A manifest number, a sum, and the kind of the sum.
+/// The size of `current`: a manifest number, a checksum and the checksum's type.
 const CURRENT_BYTES: usize = 8 + 16 + 1;
 
-/// Checks every file of the store in `directory` against the sums the store itself keeps, and mends
-/// the two whose only right content is known: the lock and the journal are empty.
+/// Checks every file of the store in `directory` against fjall's own checksums. Repairs the lock
+/// file and the journal, which are known to be empty.
 ///
-/// Reads everything once; what the scan that follows needs is then in memory.
+/// Reading every file also warms the page cache for the scan that follows.
 pub(crate) fn verify(directory: &Path) -> Result<(), StartError> {
     let version = directory.join("version");
     if read(&version)? != VERSION {
@@ -62,7 +62,7 @@ pub(crate) fn verify(directory: &Path) -> Result<(), StartError> {
     ensure_empty(&directory.join(JOURNAL))
 }
 
-/// Checks one keyspace down to its tables.
+/// Checks one keyspace's `current` file, manifest and tables.
 fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
     let current = directory.join("current");
     let pointer = read(&current)?;
@@ -87,8 +87,8 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
             return Err(Damage::new(&path, None, "checksum mismatch").into());
         }
     }
-    // A table that is not listed is the rest of a checkpoint or compaction that was cut off: the
-    // store deletes it. Anything else it would stumble over.
+    // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
+    // deletes it. Any other file would make fjall fail.
     for name in names(&directory.join("tables"))? {
         let is_table = name.parse::<u64>().is_ok();
         if !is_table && !name.starts_with("._") && name != ".DS_Store" {
@@ -99,11 +99,12 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The tables a manifest lists, with their sums. `None` where it does not read as one.
+/// Returns the ID and checksum of each table in a manifest, or `None` if it is malformed.
 ///
-/// The file is an archive of named sections: the last 38 bytes say where the table of contents
-/// begins, which says where section `tables` is. In it: the number of levels; for each the number
-/// of runs; for each the number of tables; for each id, kind of sum (0), sum, sequence number.
+/// The file is an archive of named sections. Its last 38 bytes locate the table of contents, which
+/// locates the section `tables`. That section nests three lists, each preceded by its length:
+/// levels, their runs, and their tables. A table has an ID, a checksum type (0), a checksum and a
+/// sequence number.
 fn listed_tables(manifest: &[u8]) -> Option<BTreeMap<u64, u128>> {
     let mut trailer = Cursor(manifest.get(manifest.len().checked_sub(38)?..)?);
     if trailer.take(4)? != b"SFA!" {
@@ -143,15 +144,15 @@ fn listed_tables(manifest: &[u8]) -> Option<BTreeMap<u64, u128>> {
     section.0.is_empty().then_some(tables)
 }
 
-/// Makes `path` an empty file if it is missing or has anything in it. A sparse file of zeros, as
-/// the store makes its journal, is as good as empty.
+/// Recreates `path` as an empty file if it is missing or holds data. A file of zeros counts as
+/// empty, because fjall creates its journal as a sparse file.
 fn ensure_empty(path: &Path) -> Result<(), StartError> {
     let sound = match File::open(path) {
         Ok(file) => {
             let found = file
                 .metadata()
                 .map_err(|e| StartError::io("stat", path, e))?;
-            // A file without blocks is a hole, and reads as zeros.
+            // A file without blocks is entirely sparse, and reads as zeros.
             found.blocks() == 0 || all_zero(file).map_err(|e| StartError::io("read", path, e))?
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,

@@ -7,14 +7,14 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// So much of a table waits to be written at most, about.
+/// The approximate limit on a table's unsynced bytes.
 const STEP_BYTES: usize = 2 << 20;
 
 /// Syncs the table that is being written after every [`STEP_BYTES`].
 pub(super) struct Writeback {
-    /// Where the tables are.
+    /// The directory of the table files.
     tables: PathBuf,
-    /// Bytes since the last step.
+    /// Bytes written since the last sync.
     waiting: usize,
 }
 
@@ -27,10 +27,11 @@ impl Writeback {
         }
     }
 
-    /// Takes note of so many bytes more.
+    /// Counts `bytes` more as written, and syncs if a step is complete.
     ///
     /// # Errors
-    /// The sync.
+    ///
+    /// The sync failed.
     pub(super) fn wrote(&mut self, bytes: usize) -> io::Result<()> {
         self.waiting += bytes;
         if self.waiting < STEP_BYTES {
@@ -38,7 +39,7 @@ impl Writeback {
         }
         self.waiting = 0;
         match newest(&self.tables)? {
-            // The store removes tables that a compaction has replaced.
+            // A compaction may have replaced and removed the table in the meantime.
             Some(path) => match File::open(path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
                 opened => opened?.sync_data(),
@@ -48,7 +49,7 @@ impl Writeback {
     }
 }
 
-/// The table that was begun last: names are numbers, and grow.
+/// The most recently created table. File names are increasing numbers.
 fn newest(tables: &Path) -> io::Result<Option<PathBuf>> {
     let mut last = None;
     for entry in fs::read_dir(tables)? {

@@ -75,7 +75,7 @@ async fn control_messages_overtake_stalled_appends() {
     assert_eq!(b.next_message().await.1, 3);
 }
 
-/// About 2 MiB on their way, more than a window before the hello.
+/// An append of about 2 MiB, which exceeds the receive window before authentication.
 fn many_entries() -> MessageBody {
     let entries = (2..200_000).map(|index| Entry {
         id: LogId {
@@ -113,7 +113,7 @@ async fn a_stopped_peer_is_told_of_and_found_again() {
     }
 }
 
-/// A machine that loses its power says no goodbye, and nobody takes its place.
+/// A machine that loses power does not close its connections, so the idle timeout must detect it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_vanishes_is_told_of() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
@@ -138,7 +138,8 @@ async fn a_peer_that_vanishes_is_told_of() {
     still_talk(&mut a, &mut b, &record).await;
 }
 
-/// A process that was killed says no goodbye; its successor need not wait for anything.
+/// A killed process does not close its connection. Its successor must not have to wait for a
+/// timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_process_replaces_its_old_connection() {
     for (disk_a, disk_b) in [(1, 2), (2, 1)] {
@@ -154,7 +155,7 @@ async fn a_restarted_process_replaces_its_old_connection() {
     }
 }
 
-/// Only B knows where the other is.
+/// Two members of which only B knows the other's address.
 fn pair_dialed_by_b(disk_a: u128, disk_b: u128) -> (Member, Member) {
     let mut a = Member::new("a").with_disk(disk_a);
     let mut b = Member::new("b").with_disk(disk_b);
@@ -163,7 +164,7 @@ fn pair_dialed_by_b(disk_a: u128, disk_b: u128) -> (Member, Member) {
     (a, b)
 }
 
-/// Two members with a connection that no other one replaces, which may lose messages.
+/// Two members with a single connection. Replacing a duplicate connection could lose messages.
 fn pair() -> ([Member; 2], BirthRecord) {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let record = record(&[&a, &b]);
@@ -212,7 +213,7 @@ async fn members_that_dial_at_once_end_with_one_connection() {
     for _ in 0..10 {
         let ([mut a, mut b], record) = born(["a", "b"]);
         let [of_a, of_b] = [&a, &b].map(|m| Arc::clone(&m.transport().network.all_peers()[0]));
-        // One of them dialed and the other accepted, or they would not be one.
+        // They share one connection only if one side dialed it and the other accepted it.
         until(|| match (of_a.member(), of_b.member()) {
             (Some(one), Some(other)) => one.dialed != other.dialed,
             (None | Some(_), None | Some(_)) => false,
@@ -238,7 +239,7 @@ async fn a_peer_that_does_not_read_delays_nobody() {
     a.connected("b").await;
     a.connected("c").await;
     c.connected("a").await;
-    // Nobody takes what comes to B: at last its reader, the streams and the queue are full.
+    // B never consumes its messages, so its reader, the streams and A's queue eventually fill up.
     let mut number = 0;
     let full = timeout(PATIENCE, async {
         while a.dropped("raft", "full") == 0 {
@@ -336,12 +337,12 @@ async fn members_meet_confirm_and_are_born_on_one_connection() {
     let expected = ("a".to_owned(), a.me().disk, said);
     assert_eq!(next_confirmation(&mut b).await, expected);
 
-    // Nobody has an id yet.
+    // Members have no IDs before they are initialized.
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
     a.send(to_b, 1);
     assert_eq!(a.dropped("send", "unknown"), 1);
     a.initialize(&record);
-    // B is not born: it does not know who that is.
+    // B is not initialized, so it does not recognize the sender.
     a.send(to_b, 2);
     until(|| b.dropped("received", "not_a_member") == 1).await;
     b.initialize(&record);
@@ -359,7 +360,7 @@ fn confirmation(record: &BirthRecord) -> Confirmation {
     }
 }
 
-/// Who confirms, and what.
+/// The next confirmation, with its sender's name and disk ID.
 async fn next_confirmation(member: &mut Member) -> (String, DiskId, Confirmation) {
     member
         .next(|arrival| match arrival {
@@ -402,12 +403,12 @@ async fn a_wiped_member_may_ask_and_is_answered_but_sends_no_messages() {
     a.transport().confirm("b".to_owned(), answer.clone());
     assert_eq!(next_confirmation(&mut wiped).await.2, answer);
 
-    // Whatever it claims to be, its disk is no founder's.
+    // Its disk ID is not in the bootstrap record, whatever it claims.
     wiped.initialize(&record);
     wiped.send(to_a, 1);
     until(|| a.dropped("received", "not_a_member") == 1).await;
     assert!(!a.is_connected("b"));
-    // Nor does it stand in the way of others, and of the founder if it comes back.
+    // It does not disturb the other members, or the real b when that returns.
     still_talk(&mut a, &mut c, &record).await;
     b.start();
     b.initialize(&record);
@@ -435,7 +436,7 @@ async fn a_disk_that_turns_out_at_birth_to_be_none_of_the_record_gives_way() {
     still_talk(&mut a, &mut b, &record).await;
 }
 
-/// Somebody who only has the founder's name keeps nobody from dialing the founder.
+/// A connection from an unknown peer with a member's name must not stop that member being dialed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_founder_is_dialed_while_a_stranger_calls_itself_by_its_name() {
     let mut a = Member::new("a");
@@ -459,7 +460,7 @@ async fn hosts_are_names_or_addresses_of_either_family() {
     let mut b = Member::new("b");
     let mut a = Member::new("a");
     b.expects(&a.me());
-    // Of these the second may or may not exist here.
+    // This machine may lack the IPv6 address.
     b.options.listen = vec![
         "127.0.0.1:0".parse().expect("an address"),
         "[::1]:0".parse().expect("an address"),
@@ -475,7 +476,7 @@ async fn hosts_are_names_or_addresses_of_either_family() {
     let heard = b.transport().local_addresses();
     assert!(heard.iter().any(|address| address.is_ipv4()));
     for address in heard {
-        // Not every system has a name for the other one.
+        // Not every system has a host name for the IPv6 loopback address.
         let url = match address {
             SocketAddr::V4(_) => format!("http://localhost:{}", address.port()),
             SocketAddr::V6(_) => format!("http://{address}"),

@@ -1,4 +1,4 @@
-//! Two or three members in one process, over real sockets of the loopback.
+//! Transport tests with two or three members in one process, over loopback sockets.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -28,10 +28,10 @@ use crate::metrics::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
 
 const TOKEN: &str = "test";
 
-/// Longer than anything here takes, on a busy machine too.
+/// The timeout for every wait, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One member, its transport perhaps not started.
+/// A test member, whose transport may not be started yet.
 struct Member {
     socket: UdpSocket,
     identity: Arc<Identity>,
@@ -46,7 +46,7 @@ struct Inbox(UnboundedSender<Arrival>);
 
 impl Receiver for Inbox {
     fn receive(&self, arrival: Arrival) {
-        // Nobody looks any more where it fails.
+        // The test may already have dropped the receiver.
         let _ = self.0.send(arrival);
     }
 }
@@ -77,7 +77,7 @@ impl Member {
         }
     }
 
-    /// Which of two is to have the lower disk id is for the test to say.
+    /// Sets the disk ID, so that a test controls which member has the lower one.
     fn with_disk(mut self, disk: u128) -> Self {
         let mut identity = (*self.identity).clone();
         identity.disk = DiskId(disk);
@@ -101,7 +101,7 @@ impl Member {
         }
     }
 
-    /// Knows a peer, but not where it is.
+    /// Adds a peer without an address, so that it is accepted but never dialed.
     fn expects(&mut self, peer: &Founder) {
         let name = peer.name.clone();
         self.options.peers.insert(name, Vec::new());
@@ -146,7 +146,7 @@ impl Member {
         self.transport().send(to, message(number));
     }
 
-    /// The next arrival that `want` makes something of; others are dropped.
+    /// Returns the first arrival for which `want` returns a value, and drops those before it.
     async fn next<T>(&mut self, mut want: impl FnMut(Arrival) -> Option<T>) -> T {
         let name = self.options.me.name.clone();
         let next = async {
@@ -161,7 +161,7 @@ impl Member {
         next.unwrap_or_else(|_| panic!("nothing came to {name}"))
     }
 
-    /// The next message: from whom, and its number.
+    /// The sender and number of the next message.
     async fn next_message(&mut self) -> (NodeId, u64) {
         self.next(|arrival| match arrival {
             Arrival::Message {
@@ -219,7 +219,7 @@ impl Member {
         }
     }
 
-    /// What the metrics say of a connection with the member called so.
+    /// Whether the metrics report the peer `name` as connected.
     fn shows_connected(&self, name: &str) -> bool {
         let label = PeerLabel {
             peer: name.to_owned(),
@@ -235,7 +235,7 @@ impl Member {
 
 const TICK: Duration = Duration::from_millis(2);
 
-/// Returns once it is so.
+/// Polls until the condition holds.
 async fn until(mut is_so: impl FnMut() -> bool) {
     let so = timeout(PATIENCE, async {
         while !is_so() {
@@ -278,7 +278,7 @@ fn id(record: &BirthRecord, member: &Member) -> NodeId {
     record.node_of(member.options.me.disk).expect("a founder")
 }
 
-/// Members of these names that know each other, started and born.
+/// Creates, starts and initializes members with these names, which know each other's addresses.
 fn born<const N: usize>(names: [&str; N]) -> ([Member; N], BirthRecord) {
     let mut members = names.map(Member::new);
     introduce(&mut members);
@@ -299,7 +299,7 @@ fn introduce(members: &mut [Member]) {
     }
 }
 
-/// Both can still talk to each other. A message may be lost, where both dialed at once.
+/// Checks that messages pass in both directions. Retries, because simultaneous dials can lose one.
 async fn still_talk(a: &mut Member, b: &mut Member, record: &BirthRecord) {
     says(a, b, record).await;
     says(b, a, record).await;
