@@ -6,13 +6,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_core::ClusterTime;
 
-/// How far the wall clock and cluster time may drift apart before dates are set anew.
+/// How far, in nanoseconds, the wall clock and cluster time may drift apart before the offset
+/// between them is updated.
 ///
-/// Cluster time runs up to a thousandth slower than true time, and a date must
-/// not flicker between two looks at one key.
+/// Cluster time runs up to 0.1% slow. Without this tolerance, a key's expiration date would differ
+/// between two reads.
 const DRIFT_MAX: u64 = 100_000_000;
 
-/// What the wall clock says at a moment in cluster time.
+/// Maps cluster time to wall-clock time.
 #[derive(Debug, Default)]
 pub struct Calendar {
     /// Nanoseconds from the Unix epoch to cluster time zero; zero before the first observation.
@@ -20,15 +21,15 @@ pub struct Calendar {
 }
 
 impl Calendar {
-    /// Learns that it is `now` in cluster time at this moment.
+    /// Records that the current cluster time is `now`.
     pub fn observe(&self, now: ClusterTime) {
         self.observe_at(now, unix_nanos(SystemTime::now()));
     }
 
-    /// Learns that it is `now` in cluster time when the wall clock shows `unix` nanoseconds.
+    /// Records that cluster time `now` corresponds to `unix` nanoseconds since the Unix epoch.
     pub fn observe_at(&self, now: ClusterTime, unix: u64) {
         let origin = unix.saturating_sub(now.0);
-        // A race between two observers only decides which of two good values stays.
+        // A race between two callers is harmless, because either value is valid.
         if self.origin.load(Ordering::Relaxed).abs_diff(origin) > DRIFT_MAX {
             self.origin.store(origin, Ordering::Relaxed);
         }
@@ -41,7 +42,7 @@ impl Calendar {
         }
     }
 
-    /// Writes the date of `moment`.
+    /// Writes the wall-clock time of `moment` in RFC 3339 format.
     pub fn write(&self, out: &mut Vec<u8>, moment: ClusterTime) {
         let origin = self.origin.load(Ordering::Relaxed);
         write_rfc3339(out, u128::from(origin) + u128::from(moment.0));
@@ -55,7 +56,7 @@ pub fn unix_nanos(time: SystemTime) -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Writes a moment as RFC 3339 in UTC, with up to nine digits of fraction and no zeros at its end.
+/// Writes an RFC 3339 timestamp in UTC, with up to nine fractional digits and no trailing zeros.
 pub fn write_rfc3339(out: &mut Vec<u8>, unix_nanos: u128) {
     const NANOS: u128 = 1_000_000_000;
     const DAY: u128 = 86_400;
@@ -78,9 +79,9 @@ pub fn write_rfc3339(out: &mut Vec<u8>, unix_nanos: u128) {
     out.push(b'Z');
 }
 
-/// The date of a day counted from the Unix epoch, by the Gregorian calendar.
+/// Converts days since the Unix epoch to a Gregorian year, month and day.
 const fn civil(days: u64) -> (u64, u64, u64) {
-    // Years that begin in March have their leap day at the end; 719468 days from 0000-03-01.
+    // Count from 0000-03-01, 719,468 days before the epoch, so that leap days end a year.
     let days = days + 719_468;
     let (era, day_of_era) = (days / 146_097, days % 146_097);
     let year_of_era =

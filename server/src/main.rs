@@ -27,7 +27,7 @@ fn main() -> ExitCode {
             };
         }
         Ok(Invocation::Print(text)) => {
-            // Whoever closed the pipe has read enough.
+            // Ignore a closed pipe, as with `| head`.
             let _ = io::stdout().write_all(text.as_bytes());
             return ExitCode::SUCCESS;
         }
@@ -39,7 +39,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// One line, whatever the logs look like.
+/// Prints the error as one plain line, regardless of the log format.
 fn fail(error: &dyn Display) -> ExitCode {
     let _ = writeln!(io::stderr(), "quorate: {error}");
     ExitCode::FAILURE
@@ -72,7 +72,7 @@ fn run(mut options: Options) -> Result<(), ServeError> {
         };
         server.run(stop).await
     });
-    // A file system that hangs keeps what reads it, but not this process.
+    // Do not wait for blocking tasks, which may be stuck on a hung file system.
     runtime.shutdown_background();
     served
 }
@@ -90,7 +90,7 @@ fn worker_threads(options: &Options) -> usize {
 
 fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
     let (_, _written) = logging::start(&options.log_level, options.log_format);
-    // Each takes two: one for the client, one for the member.
+    // Each relayed connection needs two descriptors: one for the client, one for the member.
     let connections = server::raise_files().saturating_sub(64) / 2;
     info!(connections, "starting gateway");
     let runtime = tokio::runtime::Runtime::new()?;
@@ -111,9 +111,9 @@ fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
     served
 }
 
-/// Is over once somebody asks this process to end.
+/// Returns a future that completes on SIGINT or SIGTERM.
 fn stop_signal() -> io::Result<impl Future<Output = ()>> {
-    // Whoever rolls certificates sends it, and need not know whether there are any here.
+    // SIGHUP must not end the process: certificate rotation tools send it even if TLS is unused.
     let hangup = signal(SignalKind::hangup())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -2,7 +2,6 @@
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-/// Random bytes.
 pub(crate) fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
@@ -10,8 +9,8 @@ pub(crate) fn bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A number below `end`, which is not 0.
+/// A random number below `end`, which must not be 0.
 pub(crate) fn below(end: u64) -> u64 {
-    // Of 64 bits: what is missing to equal chances, nobody can measure.
+    // The modulo bias is negligible with 64 bits.
     u64::from_le_bytes(bytes()) % end
 }

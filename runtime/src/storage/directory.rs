@@ -1,21 +1,21 @@
 //! Layout, locking and formatting of the data directory.
 //!
 //! ```text
-//! lock           held as long as a process uses the directory
-//! version        written last when the directory is made: without it nothing else counts
+//! lock           locked while a process uses the directory
+//! version        the format; written last, so a directory without it is unformatted
 //! pending-restore  replaces `version` between a restore and the end of bootstrap
-//! identity       the disk's id and the member's key pair
+//! identity       the disk ID and the member's key pair
 //! birth          the bootstrap record, and whether this member is initialized
 //! ticket         the ID and first membership of a member that joined later
 //! force-new-cluster  present while `--force-new-cluster` changes the directory
 //! forced         present if the last start had `--force-new-cluster`
-//! CURRENT        which generation of tables counts
+//! CURRENT        the current generation of tables
 //! tables.<gen>/  the table store: the last checkpoint
-//! wal/           the log since then, at least
+//! wal/           the log, from that checkpoint or earlier
 //! history/       closed slices of history
-//! incoming/      slices of a snapshot that arrives; its tables are of the next generation
-//! reserve        room given back when the disk is full
-//! fixtures/      not of this crate: the certificate that the server makes for `--auto-tls`
+//! incoming/      slices of an incoming snapshot, whose tables are the next generation
+//! reserve        disk space that is released when the disk is full
+//! fixtures/      the `--auto-tls` certificate, which the server crate generates
 //! ```
 
 pub(crate) mod offline;

@@ -17,13 +17,13 @@ use rustls::{DigitallySignedStruct, SignatureScheme};
 use super::options::{PeerTls, PeerTlsOptions};
 use crate::tls::{NameRule, PemFile, Reloader, Source, Verifier, provider};
 
-/// What both sides must speak.
+/// The ALPN protocol name that both sides must offer.
 pub(super) const ALPN: &[u8] = b"quorate/1";
 
 /// The name in generated certificates, also sent for hosts that are not valid TLS server names.
 const PLACEHOLDER_NAME: &str = "quorate";
 
-/// The TLS part of both directions.
+/// The TLS configurations for outgoing and incoming connections.
 #[derive(Clone)]
 pub(super) struct Sides {
     pub(super) client: Arc<QuicClientConfig>,
@@ -32,15 +32,16 @@ pub(super) struct Sides {
     verifying: Option<(Arc<rustls::ClientConfig>, Arc<Verifier>)>,
 }
 
-/// What new connections use, replaced when the files change.
+/// The TLS configurations for new connections, replaced when the files change.
 #[derive(Debug)]
 pub(super) struct Credentials(Reloader<Certificates>);
 
 impl Credentials {
-    /// Makes or reads them.
+    /// Generates a certificate or reads the files.
     ///
     /// # Errors
-    /// Which file is wrong, and how.
+    ///
+    /// A message that names the file and the problem.
     pub(super) fn load(tls: PeerTls, options: PeerTlsOptions) -> Result<Self, String> {
         Reloader::load(Certificates(tls, options)).map(Self)
     }
@@ -67,22 +68,21 @@ impl Credentials {
         (Arc::new(config), PLACEHOLDER_NAME)
     }
 
-    /// Whether there is anything that may change.
+    /// Whether the certificates come from files, and so may change.
     pub(super) fn are_files(&self) -> bool {
         self.0.source().0 != PeerTls::SelfMade
     }
 
-    /// Reads the files again, which blocks, and tells what is new.
+    /// Rereads the files, and returns the new configurations if they changed. Blocks.
     pub(super) fn refresh(&self) -> Option<Sides> {
         self.0.refresh().map(|sides| Sides::clone(&sides))
     }
 }
 
-/// Where the certificates come from.
 #[derive(Debug)]
 struct Certificates(PeerTls, PeerTlsOptions);
 
-/// The files as they were read, and what is done with them.
+/// The contents of the TLS files, and the verification settings.
 #[derive(PartialEq, Eq)]
 struct Material {
     cert: PemFile,
@@ -96,7 +96,7 @@ struct Material {
 }
 
 impl Source for Certificates {
-    /// Nothing where there are no files.
+    /// `None` for a self-signed certificate.
     type Read = Option<Material>;
     type Made = Sides;
 
@@ -165,7 +165,7 @@ impl Material {
     }
 }
 
-/// A certificate that proves nothing, for peers that check nothing.
+/// Generates a self-signed certificate, with configurations that do not verify the peer's.
 fn self_made() -> Result<Sides, String> {
     let what = |e: rcgen::Error| format!("cannot generate a certificate: {e}");
     let key = rcgen::KeyPair::generate().map_err(what)?;
@@ -220,7 +220,7 @@ fn finish(
     })
 }
 
-/// Takes any certificate, but only from who has its key: the handshake itself stays sound.
+/// Accepts any certificate, but still verifies the handshake signature made with its key.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 

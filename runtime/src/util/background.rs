@@ -3,10 +3,11 @@
 use std::io;
 use std::thread;
 
-/// Runs `work` on a thread of its own, which may block.
+/// Runs `work`, which may block, on a new low-priority thread.
 ///
 /// # Errors
-/// The system has no thread left.
+///
+/// The thread cannot be spawned.
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let thread = thread::Builder::new().name(name.to_owned());
     let spawned = thread.spawn(move || {

@@ -4,28 +4,26 @@ use std::time;
 
 use quorate_core::{Duration, Instant};
 
-/// This process's monotonic clock, as core wants it: nanoseconds from an origin of its own.
+/// A monotonic clock in core's representation: nanoseconds since the clock was started.
 ///
-/// `std::time::Instant` is `CLOCK_MONOTONIC`: jumps of the wall clock do not reach it.
+/// `std::time::Instant` uses `CLOCK_MONOTONIC`, so wall-clock jumps do not affect it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     origin: time::Instant,
 }
 
 impl Clock {
-    /// A clock that begins now.
     pub(crate) fn start() -> Self {
         Self {
             origin: time::Instant::now(),
         }
     }
 
-    /// The time on it.
     pub(crate) fn now(&self) -> Instant {
         Instant::default() + self.origin.elapsed()
     }
 
-    /// The same moment for a wait of the standard library; `None` where it is past all time.
+    /// Converts `at` to a standard `Instant`, or `None` if that would overflow.
     pub(crate) fn moment(&self, at: Instant) -> Option<time::Instant> {
         self.origin.checked_add(Duration::from_nanos(at.0))
     }
@@ -42,7 +40,7 @@ mod tests {
         let moment = clock.moment(now).expect("a moment of today");
         assert!(moment <= time::Instant::now());
         assert!(clock.now() >= now);
-        // Either the end of time is representable or it is reported as such; it never panics.
+        // The largest instant may or may not be representable, but must not cause a panic.
         let _ = clock.moment(Instant(u64::MAX));
     }
 }

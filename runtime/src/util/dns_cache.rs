@@ -13,37 +13,37 @@ use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Whoever has an older answer waits no longer for a newer one.
+/// How long to wait for a lookup before falling back to the cached addresses.
 const STALE_FALLBACK: Duration = Duration::from_secs(1);
 
-/// Asks where names lead, and remembers it: as many names as this process is told to connect to.
-/// Clones share what they know.
+/// Resolves host names and caches the results. Entries are never evicted, because the process only
+/// connects to configured hosts. Clones share the cache.
 #[derive(Clone, Debug, Default)]
 pub struct DnsCache(Arc<Mutex<BTreeMap<String, Entry>>>);
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// Where it led when that was last known.
+    /// The result of the last successful lookup.
     known: Vec<SocketAddr>,
-    /// What is being asked now.
+    /// The lookup in progress.
     query: Option<Lookup>,
 }
 
 type Lookup = watch::Receiver<Option<Result<Vec<SocketAddr>, String>>>;
 
 impl DnsCache {
-    /// Where `place` leads, a name and a port: now, or where the name service takes its time, when
-    /// that was last known.
+    /// Resolves `authority` (`host:port`). Returns the cached addresses if the lookup is slow.
     ///
     /// # Errors
-    /// What the name service says.
+    ///
+    /// The lookup failed.
     pub async fn addresses(&self, authority: &str) -> io::Result<Vec<SocketAddr>> {
         let asked = authority.to_owned();
         let query = async move { Ok(lookup_host(asked).await?.collect()) };
         self.resolve(authority, query, STALE_FALLBACK).await
     }
 
-    /// Where `place` led when that was last known: nowhere, if it never was.
+    /// The cached addresses of `authority`; empty if it has never been resolved.
     #[must_use]
     pub fn known(&self, authority: &str) -> Vec<SocketAddr> {
         let names = self.lock();
@@ -75,7 +75,7 @@ impl DnsCache {
         answer.map_err(io::Error::other)
     }
 
-    /// Asks, unless that is being done.
+    /// Starts a lookup, or joins the one in progress.
     fn start_lookup(
         &self,
         authority: &str,
@@ -83,7 +83,7 @@ impl DnsCache {
     ) -> Lookup {
         let mut names = self.lock();
         let name = names.entry(authority.to_owned()).or_default();
-        // Where nobody will answer any more, its runtime has ended.
+        // A closed channel means that the lookup's runtime has shut down, so start a new one.
         if let Some(lookup) = name.query.as_ref().filter(|it| it.has_changed().is_ok()) {
             return lookup.clone();
         }

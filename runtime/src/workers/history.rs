@@ -12,8 +12,8 @@ use crate::mailbox::{Mail, Shared};
 use crate::storage::files::Directory;
 use crate::storage::history::read;
 
-/// Reads slices for watches that lag, apart from the checkpoint thread: a long checkpoint must not
-/// hold up a reader.
+/// Reads slices for lagging watches. It has its own thread, so that a long checkpoint does not
+/// delay them.
 pub(crate) struct HistoryReader {
     files: Directory,
     inbox: Arc<Inbox<SliceId>>,
@@ -29,7 +29,7 @@ impl HistoryReader {
         }
     }
 
-    /// Runs until the inbox is closed. A slice that cannot be read costs the watches that need it.
+    /// Runs until the inbox is closed. An unreadable slice ends the watches that need it.
     pub(crate) fn run(self) -> Result<(), Fatal> {
         let mut batch = Vec::new();
         while self.inbox.receive(&mut batch, None) {

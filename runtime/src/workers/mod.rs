@@ -14,7 +14,7 @@ use crate::mailbox::inbox::Inbox;
 use checkpoint::CheckpointMail;
 use wal::LogMail;
 
-/// The threads the driver hands work to.
+/// The queues into the worker threads.
 #[derive(Clone)]
 pub(crate) struct Workers {
     pub(crate) log: Arc<Inbox<LogMail>>,

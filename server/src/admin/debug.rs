@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
-/// `GET /debug/vars`: what the process is and does, for people.
+/// `GET /debug/vars`: details of the process and its Raft state, for debugging.
 pub async fn variables(app: &App, method: &Method) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
@@ -51,7 +51,7 @@ pub async fn variables(app: &App, method: &Method) -> Reply {
     reply::full(StatusCode::OK, kind, document)
 }
 
-/// `PUT /config/local/log`: how much is logged from now on.
+/// `PUT /config/local/log`: changes the log level.
 pub async fn log_level<B>(app: &App, head: &Parts, body: B) -> Reply
 where
     B: http_body::Body<Data = Bytes> + Unpin,

@@ -9,9 +9,9 @@ use quorate_runtime::CONTENT_TYPE;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 
-/// Any method; the text format 0.0.4 of Prometheus.
+/// Responds to any method with the metrics in Prometheus text format 0.0.4.
 pub async fn serve(app: &App) -> Reply {
-    // The registry shows the member as of its last view; one that is dead has no newer one.
+    // Taking a view refreshes the gauges. If the member has stopped, the last values are served.
     let _ = app.node.view().await;
     let process = Arc::clone(&app.process);
     let node = app.node.clone();

@@ -28,39 +28,39 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::token::TokenLifetimes;
 
-/// Outcomes remembered of each kind, at least.
+/// The size of one generation of the result cache, for correct and for wrong passwords each.
 const REMEMBERED: usize = 8192;
 
-/// Queues by name. Names that share one only keep each other waiting.
+/// The number of queues that user names are hashed into. A collision only causes extra waiting.
 const LANES: usize = 64;
 
-/// Checks that may wait in one queue. Reached: [`PasswordError::Busy`].
+/// Checks that may wait in one queue. Further ones fail with [`PasswordError::Busy`].
 const WAITING_MAX: usize = 256;
 
-/// How long one may wait there. Over: the same.
+/// How long a check may wait in its queue before it fails as busy.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// After a wrong password its queue rests for so many times as long as the check took.
+/// After a wrong password, its queue pauses for this multiple of the time that the check took.
 const REST: u32 = 9;
 
-/// Rounds of bcrypt, as powers of two, in hashes that are taken over. More take too long to check.
+/// The accepted costs (log2 of the rounds) of imported bcrypt hashes. Higher ones are too slow.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=12;
 
-/// KiB of memory and passes of Argon2 beyond which a hash is not taken over.
+/// The most memory, in KiB, and the most passes that an imported Argon2 hash may use.
 const ARGON2_MAX: (u32, u32) = (64 << 10, 4);
 
-/// What the password of somebody who does not exist is compared with, so that it takes as long.
-/// Nobody knows what it is the hash of.
+/// A dummy hash that is checked for unknown users, so that timing does not reveal whether a user
+/// exists. Its password is unknown.
 const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$\
                       bm9ib2R5IGlzIGhlcmU$h1NfLrFPDz2tTzk0N9RZXLHdmBzv8r9uYAi8dPcXbSQ";
 
-/// Why a password was not looked at.
+/// Why a password could not be checked or hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
-    /// Too many wait for that. The client may try again.
+    /// Too many checks are waiting. The client may retry.
     #[error("quorate: too many pending password checks")]
     Busy,
-    /// It is a hash itself, of a kind that nobody should have to check. The operator acts.
+    /// The password is itself a hash, but a malformed one or one that is too expensive to check.
     #[error("quorate: the password hash is malformed or its cost is too high")]
     Unfit,
 }
@@ -74,15 +74,15 @@ struct Shared {
     key: hmac::Key,
     names: RandomState,
     lanes: [Lane; LANES],
-    /// Of names that nobody has.
+    /// The queue for unknown users.
     nobody: Lane,
-    /// Of new passwords.
+    /// The queue for hashing new passwords.
     new: Lane,
     bench: Arc<Bench>,
     tokens: TokenLifetimes,
 }
 
-/// Where the work is done, one password at a time, and what came of it.
+/// Runs one hash computation at a time, and caches the results of checks.
 #[derive(Debug)]
 struct Bench {
     turn: Semaphore,
@@ -90,7 +90,7 @@ struct Bench {
     wrong: Mutex<Memory>,
 }
 
-/// Those who wait for the same. One of them at a time waits for the bench.
+/// A queue of password operations. Only its head competes for the `Bench`.
 #[derive(Debug)]
 struct Lane {
     head: Arc<Semaphore>,
@@ -126,11 +126,12 @@ impl Passwords {
         &self.0.tokens
     }
 
-    /// Whether this is the password of `name`, whose hash is `hash`; `None` where there is nobody
-    /// of that name.
+    /// Checks `password` against `hash`, the stored hash of the user `name`. `hash` is `None` if
+    /// that user does not exist.
     ///
     /// # Errors
-    /// It was not checked.
+    ///
+    /// Too many checks are waiting.
     pub async fn is_right(
         &self,
         name: &str,
@@ -149,7 +150,7 @@ impl Passwords {
             None => &self.0.nobody,
         };
         let head = lane.wait().await?;
-        // Many connections of one client come at once: the first one has answered for all.
+        // A client often opens many connections at once, and the first check has filled the cache.
         if let Some(known) = self.0.bench.recall(&sum) {
             return Ok(known);
         }
@@ -171,10 +172,11 @@ impl Passwords {
         Ok(check.await.expect("checking a password does not panic"))
     }
 
-    /// What to keep of a new password. One that is a hash already is kept as it is, so that users
-    /// can be taken over from elsewhere.
+    /// Hashes a new password for storage. A value that is already a hash is returned unchanged, so
+    /// that users can be imported.
     ///
     /// # Errors
+    ///
     /// See [`PasswordError`].
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         if is_hash(&password)? {
@@ -231,7 +233,7 @@ impl Default for Lane {
 }
 
 impl Lane {
-    /// Waits until nobody is before.
+    /// Waits to reach the head of the queue.
     async fn wait(&self) -> Result<OwnedSemaphorePermit, PasswordError> {
         let _place = Place::take(&self.waiting)?;
         let head = Arc::clone(&self.head).acquire_owned();
@@ -243,7 +245,8 @@ impl Lane {
 
 type Sum = [u8; 32];
 
-/// Sums seen lately, in two generations: what was not asked for during one of them is forgotten.
+/// An approximate LRU set in two generations. A key that goes unused for a whole generation is
+/// evicted.
 #[derive(Debug, Default)]
 struct Memory {
     young: BTreeSet<Sum>,
@@ -274,7 +277,7 @@ fn lock(memory: &Mutex<Memory>) -> std::sync::MutexGuard<'_, Memory> {
     memory.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A place among those that wait.
+/// Counts one waiter in a queue, until dropped.
 struct Place<'a>(&'a AtomicUsize);
 
 impl<'a> Place<'a> {
@@ -308,7 +311,7 @@ fn verify(password: &[u8], hash: &str) -> bool {
     }
 }
 
-/// Whether a text is a hash as bcrypt or Argon2 write them.
+/// Whether `text` is a bcrypt or Argon2 hash. Fails for one that is unsupported or too expensive.
 pub(crate) fn is_hash(text: &str) -> Result<bool, PasswordError> {
     let is_fit = if let Ok(parts) = text.parse::<HashParts>() {
         BCRYPT_COSTS.contains(&parts.get_cost())
@@ -329,7 +332,7 @@ pub(crate) fn is_hash(text: &str) -> Result<bool, PasswordError> {
 mod tests {
     use super::*;
 
-    /// As etcd stores it, for the password «rp».
+    /// The hash that etcd stores for the password "rp".
     const FROM_ETCD: &str = "$2a$10$7JWmjzdEWU.FiN3/9HibFO57c03Vxh9UPN1P12MGyfY9JKXthU81.";
 
     #[tokio::test]

@@ -15,49 +15,49 @@ use url::Url;
 use crate::config::parse_members;
 use crate::http::client::{Answer, ApiClient};
 
-/// How long the service may take to answer.
+/// The timeout for a request to the discovery service.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait for somebody else to come before looking again, in case nothing tells of it.
+/// How long to watch for new registrations before listing them again, in case an event is missed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to leave a service alone that does not answer; twice as long each time.
+/// The initial backoff after a failed request. It doubles with each failure.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The longest such pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Redirects followed per request, as in etcd's client.
 const REDIRECTS_MAX: usize = 10;
 
-/// etcd's codes of errors.
+/// etcd's v2 error codes.
 const KEY_NOT_FOUND: u64 = 100;
 const KEY_EXISTS: u64 = 105;
 
-/// A token of a discovery service.
+/// A client for one discovery token URL.
 #[derive(Debug)]
 pub(super) struct Discovery {
     caller: ApiClient,
     url: String,
 }
 
-/// Who wants to join.
+/// The member that is registering.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
-    /// Never that of another one, and the same after a restart.
+    /// Unique, and stable across restarts.
     pub(super) id: String,
     pub(super) name: String,
     pub(super) peer_urls: Vec<String>,
 }
 
-/// What is written under a token.
+/// The contents of a token's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Register {
-    /// How many members the cluster is to have.
+    /// The cluster size.
     size: usize,
-    /// Who came, in this order.
+    /// The registrations, oldest first.
     entries: Vec<Entry>,
-    /// When it was read.
+    /// The service's index when the directory was read.
     index: u64,
 }
 
@@ -68,55 +68,55 @@ struct Entry {
     members: BTreeMap<String, Vec<String>>,
 }
 
-/// Why this member cannot join. Nothing that is tried again would help.
+/// Why discovery failed. Retrying would not help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiscoveryError {
-    /// Nobody said how many members there will be.
+    /// The token has no cluster size.
     #[error(
         "--discovery: {0}/_config/size does not exist; set it to the cluster size, or create a \
          token with GET /new?size=3 on a quorate server"
     )]
     NoSize(String),
-    /// What is said there is no number of members.
+    /// The token's cluster size is not a positive number.
     #[error("--discovery: {url}/_config/size is {found:?}; expected a positive number of members")]
     BadSize {
-        /// The token.
+        /// The token URL.
         url: String,
-        /// What is there.
+        /// The stored value.
         found: String,
     },
-    /// All members are there without this one.
+    /// The cluster is full without this member.
     #[error(
         "--discovery: {url}: the cluster is full, with {size} members; to start a new cluster, \
          use a new token"
     )]
     Full {
-        /// The token.
+        /// The token URL.
         url: String,
-        /// How many they are.
+        /// The cluster size.
         size: usize,
     },
-    /// Somebody else goes by the same name, or is reached there.
+    /// Another registration has the same name or peer URL.
     #[error(
         "--discovery: {url}: duplicate: {what} is already registered, by another member or by \
          this one before its data directory was emptied; change --name and \
          --initial-advertise-peer-urls, or use a new token"
     )]
     Duplicate {
-        /// The token.
+        /// The token URL.
         url: String,
-        /// The name or the URL.
+        /// The duplicate name or URL.
         what: String,
     },
-    /// Something else is there.
+    /// The URL does not behave like a discovery token.
     #[error("--discovery: {url} is not a discovery token: {what}")]
     Foreign {
-        /// What was asked.
+        /// The URL.
         url: String,
-        /// What it said.
+        /// What was unexpected in the response.
         what: String,
     },
-    /// TLS with the service is not possible.
+    /// TLS could not be configured.
     #[error("--discovery: {0}")]
     Tls(String),
 }
@@ -131,7 +131,7 @@ impl Discovery {
         Ok(Self { caller, url })
     }
 
-    /// Whether somebody new may still come.
+    /// Fails if the cluster is already full.
     pub(super) async fn has_place(&self) -> Result<(), DiscoveryError> {
         let register = self.read().await?;
         if register.founders().len() < register.size {
@@ -140,7 +140,7 @@ impl Discovery {
         Err(self.full(&register))
     }
 
-    /// Where the members that came hear peers.
+    /// The peer URLs of the initial members registered so far.
     pub(super) async fn peer_urls(&self) -> Result<Vec<String>, DiscoveryError> {
         let register = self.read().await?;
         let founders = register.founders().into_iter();
@@ -148,7 +148,7 @@ impl Discovery {
         Ok(urls.cloned().collect())
     }
 
-    /// What is written there now. Waits for a service that does not answer.
+    /// Reads the cluster size and the registrations, retrying until the service responds.
     async fn read(&self) -> Result<Register, DiscoveryError> {
         let size = self.ask(Method::GET, "/_config/size", "").await?;
         if size.error() == Some(KEY_NOT_FOUND) {
@@ -175,7 +175,7 @@ impl Discovery {
         })
     }
 
-    /// Writes `candidate` down, and waits until all members are there: who they are.
+    /// Registers `candidate` and waits until the cluster is full. Returns the initial members.
     pub(super) async fn join(
         &self,
         candidate: &Candidate,
@@ -202,7 +202,7 @@ impl Discovery {
         let mut missing = usize::MAX;
         loop {
             if let Err(error) = self.check(&register, candidate) {
-                // Somebody was faster: the place is free for others again.
+                // Another member registered first. Withdraw, so that this entry blocks no others.
                 let _ = self
                     .ask(Method::DELETE, &format!("/{}", candidate.id), "")
                     .await;
@@ -228,7 +228,7 @@ impl Discovery {
         }
     }
 
-    /// Whether `candidate` has a place among the founders, or may still get one.
+    /// Fails unless `candidate` is, or can still become, an initial member.
     fn check(&self, register: &Register, candidate: &Candidate) -> Result<(), DiscoveryError> {
         if let Some(what) = register.taken(candidate) {
             let url = self.url.clone();
@@ -249,7 +249,7 @@ impl Discovery {
         }
     }
 
-    /// Writes `candidate` down, or anew in the place that it has.
+    /// Creates the registration, or updates it in place, which keeps its position.
     async fn write(&self, candidate: &Candidate, is_known: bool) -> Result<(), DiscoveryError> {
         let Candidate {
             id,
@@ -265,14 +265,14 @@ impl Discovery {
             .finish();
         let path = format!("/{id}?prevExist={is_known}");
         let written = self.ask(Method::PUT, &path, &form).await?;
-        // An answer that was lost is asked for again, and then it is there.
+        // The key exists if an earlier attempt succeeded but its response was lost.
         if !is_known && written.error() == Some(KEY_EXISTS) {
             return Ok(());
         }
         self.node(&written).map(drop)
     }
 
-    /// Waits until something happens after `index`, or might have.
+    /// Waits for a change after `index`. May also return without one.
     async fn wait_for_change(&self, index: u64) {
         let wait = format!(
             "{}?wait=true&recursive=true&waitIndex={}",
@@ -285,7 +285,7 @@ impl Discovery {
         }
     }
 
-    /// Asks until there is an answer.
+    /// Sends a request, retrying with backoff on network errors and 5xx responses.
     async fn ask(&self, method: Method, path: &str, form: &str) -> Result<Answer, DiscoveryError> {
         let url = format!("{}{path}", self.url);
         let mut pause = PAUSE;
@@ -328,7 +328,7 @@ impl Discovery {
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
-    /// The node that an answer is about.
+    /// The `node` of a successful response.
     fn node<'a>(&self, answer: &'a Answer) -> Result<&'a Value, DiscoveryError> {
         if answer.status.is_success() && answer.body["node"].is_object() {
             return Ok(&answer.body["node"]);
@@ -380,21 +380,22 @@ impl Candidate {
 }
 
 impl Answer {
-    /// The code of an error in etcd's words.
+    /// The etcd error code, if the response is an error.
     fn error(&self) -> Option<u64> {
         self.body["errorCode"].as_u64()
     }
 }
 
 impl Register {
-    /// What who came under this id has written.
+    /// The name and peer URLs registered under `id`.
     fn members_of(&self, id: &str) -> Option<&BTreeMap<String, Vec<String>>> {
         let mut entries = self.entries.iter();
         let entry = entries.find(|entry| entry.id == id)?;
         Some(&entry.members)
     }
 
-    /// Those of the first so many who clash with nobody before them. Who does leaves again.
+    /// The first `size` registrations, skipping any that share a name or URL with an earlier one.
+    /// Such duplicates withdraw.
     fn founders(&self) -> Vec<&Entry> {
         let mut founders: Vec<&Entry> = Vec::new();
         for entry in &self.entries {
@@ -405,14 +406,14 @@ impl Register {
         founders
     }
 
-    /// What `candidate` has in common with somebody who came before it.
+    /// A name or URL that `candidate` shares with an earlier registration.
     fn taken(&self, candidate: &Candidate) -> Option<String> {
         let own = candidate.entry();
         let mut before = self.entries.iter().take_while(|entry| entry.id != own.id);
         before.find_map(|entry| entry.clash(&own))
     }
 
-    /// What `candidate` has in common with anybody else.
+    /// A name or URL that `candidate` shares with any other registration.
     fn taken_by_any(&self, candidate: &Candidate) -> Option<String> {
         let own = candidate.entry();
         let mut others = self.entries.iter().filter(|entry| entry.id != own.id);
@@ -421,7 +422,7 @@ impl Register {
 }
 
 impl Entry {
-    /// A name or a URL that both have.
+    /// A name or URL that both registrations have.
     fn clash(&self, other: &Self) -> Option<String> {
         let same_name = other
             .members

@@ -15,29 +15,31 @@ use discovery::{Candidate, Discovery};
 
 pub use discovery::DiscoveryError;
 
-/// How long a proxy waits at its start for a word on its token.
+/// How long a starting proxy waits for the discovery service to validate its token.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why it is not known who founds the cluster. The operator acts.
+/// Why the initial members could not be determined.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The discovery service cannot help.
+    /// The discovery protocol failed.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
-    /// What was found does not hold together, or has no place for this member.
+    /// The members found are inconsistent, or do not include this one.
     #[error(transparent)]
     Usage(#[from] UsageError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Start(#[from] quorate_runtime::StartError),
-    /// The system does not do what it is asked.
+    /// An operating system error.
     #[error("{0}")]
     System(#[from] std::io::Error),
 }
 
-/// Finds out who founds the cluster of a member that is not born. Waits for whom it has to ask.
+/// Determines the initial members for an uninitialized member. Waits as long as necessary for the
+/// discovery service or DNS.
 ///
 /// # Errors
+///
 /// See [`BootstrapError`].
 pub async fn founders(
     cluster: &Cluster,
@@ -50,11 +52,12 @@ pub async fn founders(
     }
 }
 
-/// Where the members of a cluster hear peers, as flags and whom they name say: for who does not
-/// become one.
+/// Finds the cluster's peer URLs from the flags, the discovery service or DNS, without registering
+/// as a member. Used by proxies.
 ///
 /// # Errors
-/// Nobody says so, in one line.
+///
+/// A one-line message if the lookup fails.
 pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     match &cluster.way {
         BootstrapMethod::Listed => Ok(cluster.members.values().flatten().cloned().collect()),
@@ -69,15 +72,16 @@ pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     }
 }
 
-/// Whether what a new proxy is given is a token of a discovery service, as far as that can be said
-/// soon.
+/// Checks that a new proxy's `--discovery` URL is a valid token. Passes if the service does not
+/// respond in time.
 ///
 /// # Errors
-/// It is none.
+///
+/// The URL is not a valid token.
 pub async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
     if let BootstrapMethod::Discovery { url, .. } = &cluster.way {
         let discovery = Discovery::new(url)?;
-        // Whoever does not answer is asked again later, for as long as it takes.
+        // An unresponsive service is not an error here, because the proxy keeps retrying later.
         if let Ok(asked) = timeout(TOKEN_TIMEOUT, discovery.peer_urls()).await {
             asked?;
         }
@@ -96,7 +100,7 @@ async fn by_service(
         "querying the discovery service for the initial members"
     );
     if !quorate_runtime::is_formatted(&member.data_dir) {
-        // Who comes too late needs no directory.
+        // Check first, so that a member that finds the cluster full creates no data directory.
         discovery.has_place().await?;
     }
     let candidate = Candidate {
@@ -105,7 +109,7 @@ async fn by_service(
         peer_urls: cluster.peer_urls.clone(),
     };
     let members = discovery.join(&candidate).await?;
-    // The same for all who have the token, by whichever name they reach the service.
+    // Use only the last path segment, because members may reach the service under different names.
     let token = url.trim_end_matches('/').rsplit('/').next();
     let token = token.unwrap_or_default().to_owned();
     let listed_in = format!("--discovery {url}");
@@ -114,7 +118,7 @@ async fn by_service(
     Ok(found)
 }
 
-/// What names the data directory, which is made if it is not there.
+/// Returns the data directory's disk ID, creating the directory if needed.
 async fn disk_id(member: &quorate_runtime::Options) -> Result<String, BootstrapError> {
     let member = member.clone();
     let disk = spawn_blocking(move || quorate_runtime::disk_id(&member)).await;

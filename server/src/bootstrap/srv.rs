@@ -15,37 +15,38 @@ use tracing::{info, warn};
 use crate::config::{Cluster, UsageError};
 use crate::net::dns::{Dns, DnsError, Target};
 
-/// How long records must have been the same.
+/// How long the records must stay unchanged before they are used.
 const STEADY: Duration = Duration::from_secs(2);
 
-/// How long to wait for records that are not there; twice as long each time.
+/// The initial backoff while the records are missing. It doubles with each attempt.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The longest such pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// What DNS says of a cluster.
+/// The members listed in DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Found {
     /// `host:port` of each member.
     places: BTreeSet<String>,
-    /// Where this one is.
+    /// This member's `host:port`.
     own: String,
 }
 
-/// Why a look at DNS gave no cluster.
+/// Why a lookup did not yield the initial members.
 #[derive(Debug)]
 enum Trouble {
-    /// That may change by itself.
+    /// A temporary failure, which is retried.
     Passing(String),
-    /// Somebody has to change something.
+    /// A configuration error.
     Lasting(UsageError),
 }
 
-/// Waits until `domain` says who founds the cluster.
+/// Waits until the SRV records of `domain` list the initial members.
 ///
 /// # Errors
-/// It says so, and `cluster` does not fit that.
+///
+/// The records contradict the configuration in `cluster`.
 pub(super) async fn founders(
     cluster: &Cluster,
     domain: &str,
@@ -53,7 +54,7 @@ pub(super) async fn founders(
 ) -> Result<Cluster, UsageError> {
     let (mut before, mut pause) = (None, PAUSE);
     loop {
-        // What the system says of name servers may change, too.
+        // Reread the resolver configuration each time, because it may change too.
         let found = match Dns::of_system() {
             Ok(dns) => look(&dns, cluster, domain, name).await,
             Err(reason) => Err(Trouble::Passing(reason)),
@@ -108,7 +109,7 @@ async fn look(dns: &Dns, cluster: &Cluster, domain: &str, name: &str) -> Result<
     Ok(Found { places, own })
 }
 
-/// Where the members of `domain` hear peers, whichever way they speak.
+/// The peer URLs in the SRV records of `domain`: `https` if there are any, otherwise `http`.
 pub(super) async fn peer_urls(domain: &str, name: &str) -> Result<Vec<String>, String> {
     let dns = Dns::of_system()?;
     let mut wrong = String::new();
@@ -124,7 +125,7 @@ pub(super) async fn peer_urls(domain: &str, name: &str) -> Result<Vec<String>, S
     Err(wrong)
 }
 
-/// Where members are that speak `scheme`. Our own name for them goes first.
+/// The SRV targets for `scheme`. quorate's service name takes precedence over etcd's.
 async fn targets(
     dns: &Dns,
     scheme: &str,
@@ -143,7 +144,7 @@ async fn targets(
     }
 }
 
-/// Which of `places` is reached by one of `urls`: by its name, or else by its address.
+/// Finds the entry of `places` that matches one of `urls`, by host name or else by address.
 async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String, Trouble> {
     let told: Vec<_> = urls
         .iter()

@@ -31,7 +31,7 @@ pub(crate) fn tls_config(trust: &Trust) -> Result<ClientConfig, String> {
     client::tls_config(verifier, pair, ALL_VERSIONS)
 }
 
-/// The files as they were read.
+/// The contents of the TLS files.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Read {
     trusted_ca: Option<PemFile>,
@@ -53,7 +53,7 @@ impl Source for Connector {
         let pair = pair.as_ref();
         let pair = pair.map(|(cert, key)| Ok([PemFile::read(cert)?, PemFile::read(key)?]));
         Ok(Read {
-            // A system without CAs does for members that speak no TLS.
+            // A missing system CA bundle is acceptable, because the members may not use TLS.
             trusted_ca: match found {
                 Err(_) if trusted_ca.is_none() => None,
                 found => Some(found?),
@@ -68,13 +68,13 @@ impl Source for Connector {
         let pair = pair.map(|[cert, key]| cert.with_key(key));
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(self.dial_timeout);
-        // What is sent and not taken in this time breaks the connection, as in `tcp(7)`.
+        // Drop the connection if sent data stays unacknowledged this long; see `tcp(7)`.
         #[cfg(target_os = "linux")]
         http.set_tcp_user_timeout(self.write_timeout);
         http.set_keepalive(Some(KEEPALIVE));
         http.set_keepalive_interval(Some(KEEPALIVE));
         http.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
-        // Small requests must not wait for large ones (Nagle).
+        // Disable Nagle's algorithm, which would delay small requests.
         http.set_nodelay(true);
         let verifier = verifier.transpose()?.unwrap_or_default();
         carrier(http, verifier, pair.transpose()?, &self.tls_versions)

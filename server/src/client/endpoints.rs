@@ -137,7 +137,7 @@ mod tests {
         names.split(' ').map(str::to_owned).collect()
     }
 
-    /// Those that are up, and those that are not.
+    /// Formats the endpoints as `up | down`.
     fn states(endpoints: &Endpoints, now: Instant) -> String {
         let (up, down) = endpoints.order(now);
         format!("{} | {}", up.join(" "), down.join(" "))

@@ -2,29 +2,30 @@
 
 use std::collections::BTreeSet;
 
-/// Which web pages may read the answers.
+/// The origins whose web pages may read responses (`--cors`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origins {
-    /// All of them.
+    /// Any origin.
     Any,
-    /// Those from here, as browsers write it.
+    /// Only these origins, in the form that browsers send.
     Listed(BTreeSet<String>),
 }
 
-/// The names under which this server is asked without TLS.
+/// The host names accepted in requests without TLS (`--host-whitelist`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hosts {
-    /// Whatever they are.
+    /// Any host name.
     Any,
-    /// These, in lower case and without a port.
+    /// Only these names, in lower case and without a port.
     Listed(BTreeSet<String>),
 }
 
 impl Origins {
-    /// `*`, or origins separated by commas.
+    /// Parses `*` or a comma-separated list of origins.
     ///
     /// # Errors
-    /// Anything else, in a few words.
+    ///
+    /// An entry is not a valid origin.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text == "*" {
             return Ok(Self::Any);
@@ -37,7 +38,7 @@ impl Origins {
 }
 
 impl Hosts {
-    /// Names separated by commas; `*` among them, or nothing at all, is any.
+    /// Parses a comma-separated list of names. An empty list, or one with `*`, allows any name.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let names = text.split(',').map(str::trim);
@@ -52,7 +53,7 @@ impl Hosts {
     }
 }
 
-/// An origin as browsers write it: in lower case, and without the port that goes without saying.
+/// Normalizes an origin to the form that browsers send: lower case, without the default port.
 pub(crate) fn origin(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
     let (scheme, place) = text.trim_end_matches('/').split_once("://")?;

@@ -15,54 +15,54 @@ use super::urls::{
     Listen, clean, has_address, is_everywhere, is_https, listens, member_urls, service_url,
 };
 
-/// This member's place in the cluster.
+/// This member's cluster and peer configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
     /// This member's name.
     pub name: String,
-    /// What it tells peers, as URLs.
+    /// The peer URLs that this member advertises.
     pub peer_urls: Vec<String>,
     /// `--initial-cluster-token`.
     pub token: String,
     /// Whether an empty data directory may be formatted.
     pub may_format: bool,
-    /// How the founders of a new cluster are found.
+    /// How the initial members of a new cluster are found.
     pub way: BootstrapMethod,
-    /// The founders, by name. Listed by `--initial-cluster`; without it, this member alone. None
-    /// where they are still to be found.
+    /// The initial members' peer URLs, by name: those of `--initial-cluster`, or this member alone
+    /// without that flag. Empty until discovery has found them.
     pub members: BTreeMap<String, Vec<String>>,
-    /// Under which of these names this member is.
+    /// This member's key in `members`.
     pub listed_as: String,
-    /// What lists them, for messages.
+    /// The source of `members`, for error messages.
     pub listed_in: String,
-    /// Where peers are heard, as URLs.
+    /// `--listen-peer-urls`.
     pub listen_urls: Vec<String>,
-    /// The same, with what they stand for.
+    /// The listen URLs with their resolved addresses.
     pub listen: Vec<Listen>,
-    /// How peers prove that the network may be theirs.
+    /// The peer TLS configuration.
     pub tls: PeerTls,
-    /// Where the flags that all this is from were given.
+    /// Where each flag was set, for error messages.
     origins: Origins,
     pub(super) extended: Extended,
 }
 
-/// How the founders of a new cluster are found.
+/// How the initial members of a new cluster are found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMethod {
-    /// By the flags themselves.
+    /// From `--initial-cluster`, or this member alone.
     Listed,
     /// `--discovery`.
     Discovery {
-        /// The token.
+        /// The token URL.
         url: String,
-        /// `--discovery-fallback`: who comes too late ends.
+        /// `--discovery-fallback`: exit instead of becoming a proxy if the cluster is full.
         or_exit: bool,
     },
     /// `--discovery-srv`.
     Dns {
-        /// The domain.
+        /// The domain to query.
         domain: String,
-        /// `--discovery-srv-name`, or nothing: what tells several clusters of a domain apart.
+        /// `--discovery-srv-name`, which distinguishes clusters in one domain. May be empty.
         name: String,
     },
 }
@@ -101,11 +101,12 @@ impl Cluster {
         })
     }
 
-    /// Whether what is said of a new cluster holds together. Of a member that is born it does not
-    /// count any more.
+    /// Checks that the flags for a new cluster are consistent. They are irrelevant once the member
+    /// is initialized.
     ///
     /// # Errors
-    /// What does not, in one line.
+    ///
+    /// The first inconsistency.
     pub fn check_founders(&self) -> Result<(), UsageError> {
         if self.way != BootstrapMethod::Listed {
             return Ok(());
@@ -114,11 +115,12 @@ impl Cluster {
         checked.map_err(|error| self.origins.name(error))
     }
 
-    /// The same, with founders that were found: `listed_in` says where, and this one is there as
-    /// `listed_as`.
+    /// Returns a copy with the discovered initial `members`. `listed_as` is this member's key among
+    /// them, and `listed_in` names their source.
     ///
     /// # Errors
-    /// They cannot all reach each other.
+    ///
+    /// Their URLs would not let all members reach each other.
     pub fn founded_by(
         &self,
         members: BTreeMap<String, Vec<String>>,
@@ -134,14 +136,14 @@ impl Cluster {
         found.check_urls().map(|()| found)
     }
 
-    /// What members speak with each other.
+    /// The scheme of the peer URLs: `http` or `https`.
     #[must_use]
     pub fn scheme(&self) -> &'static str {
         let is_tls = self.listen_urls.iter().any(|url| is_https(url));
         if is_tls { "https" } else { "http" }
     }
 
-    /// Whether this member is listed, with the URLs it tells.
+    /// Checks that `--initial-cluster` lists this member with its advertised peer URLs.
     fn check_listed(&self) -> Result<(), UsageError> {
         let name = &self.name;
         let Some(listed) = self.members.get(name) else {
@@ -168,7 +170,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether the members can reach each other by their URLs.
+    /// Checks that the members' URLs let them reach each other.
     fn check_urls(&self) -> Result<(), UsageError> {
         self.check_distinct()?;
         if self.members.len() == 1 {
@@ -225,8 +227,8 @@ impl Cluster {
     }
 }
 
-/// Whether each of these URLs leads where one of the others does, as far as a host is named here
-/// and given as an address there: etcd takes either. Asks the name service.
+/// Whether two URL lists resolve to the same addresses. Like etcd, this accepts a host name in one
+/// and an IP address in the other; lists of names alone never match. Blocks on DNS.
 fn lead_alike(some: &[String], others: &[String]) -> bool {
     if !some.iter().chain(others).any(|url| has_address(url)) {
         return false;
@@ -241,7 +243,7 @@ fn lead_alike(some: &[String], others: &[String]) -> bool {
         && others.iter().all(|place| is_among(place, &some))
 }
 
-/// Whether somebody speaks TLS there, and the addresses where.
+/// Whether a URL uses TLS, and its resolved addresses.
 type Place = (bool, BTreeSet<SocketAddr>);
 
 fn place(url: &str) -> Place {
@@ -250,7 +252,7 @@ fn place(url: &str) -> Place {
     (is_https(url), found.unwrap_or_default())
 }
 
-/// How the founders are to be found.
+/// Selects the bootstrap method from the flags.
 fn way(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
     const WAYS: [&str; 3] = ["initial-cluster", "discovery", "discovery-srv"];
     let given: Vec<_> = WAYS.into_iter().filter(|way| flags.is_given(way)).collect();
@@ -280,10 +282,11 @@ fn way(flags: &Flags) -> Result<BootstrapMethod, UsageError> {
     }
 }
 
-/// Reads `name=url,name2=url2`; a name may come several times.
+/// Parses `name=url,name2=url2`. A name may be repeated to give it several URLs.
 ///
 /// # Errors
-/// Anything else.
+///
+/// An entry is malformed or has an invalid URL.
 pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageError> {
     let mut members: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for member in text.split(',').map(str::trim).filter(|m| !m.is_empty()) {
@@ -299,7 +302,7 @@ pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageE
     Ok(members)
 }
 
-/// What is given besides the certificate itself: all of it restricts who may be a peer.
+/// The peer TLS settings that restrict which peers are accepted.
 struct Restrictions {
     trusted_ca: Option<PathBuf>,
     client_cert_auth: bool,
@@ -317,7 +320,7 @@ impl Restrictions {
         }
     }
 
-    /// The first flag of them that was given.
+    /// The first flag that sets a restriction.
     fn first(&self, flags: &Flags) -> Option<&'static str> {
         first_given([
             ("peer-trusted-ca-file", self.trusted_ca.is_some()),
@@ -332,7 +335,7 @@ impl Restrictions {
     }
 }
 
-/// How peers speak, by the URLs they are heard on.
+/// Derives the peer TLS configuration from the flags and the scheme of the listen URLs.
 fn tls(
     flags: &Flags,
     listen: &[String],
@@ -350,7 +353,7 @@ fn tls(
     let restrictions = Restrictions::of(flags);
     let auto_tls = flags.is_on("peer-auto-tls");
     if secure == 0 {
-        // A proxy has no peers, and checks members with these.
+        // A proxy has no peers. It uses the peer TLS flags to verify members.
         if proxy::is_wanted(flags) {
             return Ok(PeerTls::SelfMade);
         }

@@ -7,13 +7,14 @@ use std::os::unix::ffi::OsStrExt as _;
 use super::flags::{Layer, Setting};
 use super::{UsageError, hints, table, values};
 
-/// Characters that word processors and web pages make of dashes.
+/// Unicode dashes that word processors and web pages substitute for hyphens.
 const LONG_DASHES: [char; 4] = ['\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
 
-/// Reads a command line without the program's name.
+/// Parses the arguments after the program's name.
 ///
 /// # Errors
-/// What is no flag, or a flag without its value.
+///
+/// An argument is not a known flag, or a flag lacks its value.
 pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setting>, UsageError> {
     let mut given: Vec<Setting> = Vec::new();
     let mut args = args.into_iter().peekable();
@@ -45,7 +46,7 @@ pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setti
     Ok(given)
 }
 
-/// The name of a flag, and the value after its `=`.
+/// Splits a flag into its name and the value after `=`. `None` if `arg` has no leading dash.
 fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
     let bytes = arg.as_bytes().strip_prefix(b"-")?;
     let bytes = bytes.strip_prefix(b"-").unwrap_or(bytes);
@@ -57,7 +58,7 @@ fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
     Some((String::from_utf8_lossy(name).into_owned(), value))
 }
 
-/// A flag that is none.
+/// The error for an unknown flag.
 fn unknown(arg: &str, name: &str) -> UsageError {
     if name.contains(char::is_whitespace) {
         return UsageError::new(format!(
@@ -71,7 +72,7 @@ fn unknown(arg: &str, name: &str) -> UsageError {
     })
 }
 
-/// An argument that is neither a flag nor the value of `before`.
+/// The error for an argument that is neither a flag nor the value of the preceding flag, `before`.
 fn stray(arg: &str, before: Option<&Setting>) -> UsageError {
     let name = arg.split('=').next().unwrap_or_default();
     if let Some(flag) = arg.strip_prefix(LONG_DASHES) {

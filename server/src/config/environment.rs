@@ -19,7 +19,7 @@ pub(super) fn read(
             continue;
         };
         if let Some(flag) = table::find(&name) {
-            // Images set ETCD_VERSION to something else. An empty variable counts as not set.
+            // Container images use ETCD_VERSION for their own version. Empty means unset.
             if !matches!(flag.current_name(), "version" | "help") && !value.is_empty() {
                 given.push(Setting {
                     flag,

@@ -187,7 +187,7 @@ fn can_be_in_a_file(flag: &Flag) -> bool {
     !matches!(flag.current_name(), "config-file" | "help" | "version")
 }
 
-/// Whether a line is `ETCD_NAME=value`, as packages of etcd have them in `/etc/etcd/etcd.conf`.
+/// Whether a line looks like `ETCD_NAME=value`, as in the `/etc/etcd/etcd.conf` of etcd packages.
 fn is_variable(line: &str) -> bool {
     let line = line.strip_prefix("export ").unwrap_or(line);
     let name = line.split_once('=').map_or("", |(name, _)| name);

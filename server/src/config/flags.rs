@@ -15,7 +15,7 @@ pub(super) struct Setting {
     pub flag: &'static Flag,
     pub value: OsString,
     pub layer: Layer,
-    /// Where an operator finds it. Empty on the command line, which is seen at once.
+    /// Where it was set, for error messages. Empty for the command line, which needs no hint.
     pub origin: String,
 }
 
@@ -26,7 +26,7 @@ impl Setting {
     }
 }
 
-/// Where flags are given. A later layer beats an earlier one.
+/// A source of flags. Later variants override earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layer {
     /// Variables for images and service units, which must not override a user's file.
@@ -67,9 +67,9 @@ impl Layer {
 /// Flags for which an empty value also cancels the value of a lower layer.
 const CLEARABLE: [&str; 3] = ["discovery", "discovery-srv", "discovery-srv-name"];
 
-/// All flags: what was given, and the defaults of the rest.
+/// The values of all flags, with defaults for those that are not set.
 ///
-/// The methods that read one panic if the table has no such flag: then no command line works.
+/// The accessors panic on a name that is not in the flag table. Such a bug would break every start.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
     current: BTreeMap<&'static str, Setting>,
@@ -201,12 +201,12 @@ used.value, lost.origin, lost.value));
         Ok(without_effect)
     }
 
-    /// Whether somebody gave the flag.
+    /// Whether the flag was set in any layer.
     pub(super) fn is_given(&self, name: &str) -> bool {
         self.current.contains_key(name)
     }
 
-    /// A flag as it was given, or its default.
+    /// The flag's value, or its default.
     pub(super) fn text(&self, name: &str) -> &str {
         let given = self
             .current
@@ -215,19 +215,19 @@ used.value, lost.origin, lost.value));
         given.unwrap_or(row(name).default)
     }
 
-    /// A flag that is nothing by default.
+    /// The value of a path flag, which has no default.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         self.current
             .get(name)
             .map(|given| PathBuf::from(&given.value))
     }
 
-    /// Whether a switch is on.
+    /// The value of a boolean flag.
     pub(super) fn is_on(&self, name: &str) -> bool {
         values::boolean(self.text(name)) == Ok(true)
     }
 
-    /// A flag that has only some values: what those mean, in the table's order.
+    /// Maps an enumerated flag's value to one of `meanings`, which are in the table's order.
     pub(super) fn one_of<T, const N: usize>(&self, name: &str, meanings: [T; N]) -> T {
         let mut words = row(name).words().expect("a flag with words");
         let place = words.position(|word| word == self.text(name));
@@ -236,10 +236,11 @@ used.value, lost.origin, lost.value));
         meaning.expect("as many meanings as words")
     }
 
-    /// A flag in the words of `read`.
+    /// Parses the flag's value, or its default, with `read`.
     ///
     /// # Errors
-    /// It is something else.
+    ///
+    /// The value is invalid.
     pub(super) fn read<T>(
         &self,
         name: &str,
@@ -262,10 +263,11 @@ used.value, lost.origin, lost.value));
         Ok(value)
     }
 
-    /// A flag in the words of `read`, if it is given.
+    /// Parses the flag's value with `read`, if it is set.
     ///
     /// # Errors
-    /// It is something else.
+    ///
+    /// The value is invalid.
     pub(super) fn read_given<T>(
         &self,
         name: &str,
@@ -275,10 +277,11 @@ used.value, lost.origin, lost.value));
         given.transpose()
     }
 
-    /// A number in the words of `read`, that is in a range.
+    /// Parses a number with `read` and checks it against `range`.
     ///
     /// # Errors
-    /// It is something else, or out of range.
+    ///
+    /// The value is invalid or out of range.
     pub(super) fn number<T: TryFrom<u64>>(
         &self,
         name: &str,
@@ -298,7 +301,7 @@ used.value, lost.origin, lost.value));
         }
     }
 
-    /// Where flags were given that are not on the command line.
+    /// The origins of the flags that were set outside the command line.
     pub(super) fn origins(&self) -> Origins {
         let elsewhere = self
             .current
@@ -316,7 +319,7 @@ fn row(name: &str) -> &'static Flag {
     table::find(name).expect("a flag of the table")
 }
 
-/// Takes only what asks for nothing.
+/// Fails for an unsupported flag, unless its value is empty or the default.
 fn refuse(given: &Setting) -> Result<(), UsageError> {
     let flag = given.flag;
     let value = given.value.to_string_lossy();
@@ -337,8 +340,8 @@ fn refuse(given: &Setting) -> Result<(), UsageError> {
     Err(UsageError::new(text))
 }
 
-/// Checks a value that is served by what the table knows, and for what shells, unit files and
-/// editors leave in it.
+/// Validates a supported flag's value against the table, and detects quoting and expansion
+/// mistakes.
 fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
     let flag = row(name);
     let wrong = |why: &str| {
@@ -372,12 +375,12 @@ fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
     Ok(())
 }
 
-/// Where flags were given, to be named beside what is wrong with them.
+/// Where each flag was set, for error messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Origins(BTreeMap<&'static str, String>);
 
 impl Origins {
-    /// Says of the flags that an error names where they were given.
+    /// Appends to `error` the origins of the flags that it mentions.
     pub(super) fn name(&self, error: UsageError) -> UsageError {
         let words = error
             .0

@@ -10,7 +10,7 @@ use super::values::duration;
 use super::{LogFormat, UsageError};
 use crate::net::dns::Target;
 
-/// Where the members of a cluster are served to clients.
+/// The port of an endpoint that names none.
 const CLIENTS_PORT: u16 = 2379;
 
 /// A TCP proxy that gives clients one stable address for a cluster.
@@ -78,22 +78,22 @@ struct Flags {
     log_format: String,
 }
 
-/// What a gateway needs to know to start.
+/// The validated configuration of a gateway.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where to listen.
+    /// The address to listen on.
     pub listen: String,
-    /// Where connections go.
+    /// Where the endpoints come from.
     pub source: Source,
-    /// How long an endpoint that failed is left alone.
+    /// The interval between reconnection attempts to a failed endpoint.
     pub retry_delay: Duration,
-    /// Who may sign certificates of endpoints that must show one.
+    /// The CA file for verifying endpoints that must present a certificate.
     pub trusted_ca: Option<PathBuf>,
-    /// Whether the cluster is asked for its members.
+    /// Whether to refresh the endpoints from the cluster's member list.
     pub follow_members: bool,
-    /// How much is logged.
+    /// The log level.
     pub log_level: String,
-    /// How it is logged.
+    /// The log format.
     pub log_format: LogFormat,
 }
 
@@ -104,9 +104,9 @@ pub enum Source {
     Listed(Vec<Target>),
     /// `--discovery-srv`.
     Dns {
-        /// The domain.
+        /// The domain to query.
         domain: String,
-        /// What tells several clusters of it apart, or nothing.
+        /// `--discovery-srv-name`, which distinguishes clusters in one domain. May be empty.
         name: String,
         /// `--insecure-discovery`.
         insecure: bool,
@@ -116,16 +116,17 @@ pub enum Source {
 /// What the command line of a gateway asks for.
 #[derive(Debug)]
 pub enum Invocation {
-    /// To be one.
+    /// Run a gateway.
     Start(Box<Options>),
-    /// To print this and end well.
+    /// Print this text and exit successfully.
     Print(String),
 }
 
-/// Reads what follows `gateway`.
+/// Parses the arguments after `gateway`.
 ///
 /// # Errors
-/// What cannot be served.
+///
+/// A flag is unknown or has an invalid value.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, UsageError> {
     let name = OsString::from("quorate gateway");
     let flags = match Flags::try_parse_from(std::iter::once(name).chain(args)) {
@@ -183,7 +184,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
     })))
 }
 
-/// An endpoint as people write it: `host`, `host:port`, or the URL of a member.
+/// Parses an endpoint: `host`, `host:port` or a member's client URL.
 pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
     let wrong = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
     let place = match text.split_once("://") {
@@ -192,7 +193,7 @@ pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
         None => text,
     };
     let (host, port) = match place.rsplit_once(':') {
-        // An address of IPv6 alone has colons and no port.
+        // A bare IPv6 address has colons but no port.
         Some((host, _)) if host.contains(':') && !host.ends_with(']') => (place, None),
         Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
         Some(_) | None => (place, None),

@@ -7,10 +7,10 @@ use super::table::{self, Flag, GROUPS, State};
 /// What clients and scripts that ask for etcd's version are told.
 pub const ETCD_VERSION: &str = "3.5.33";
 
-/// As wide as terminals are.
+/// The width of the help text.
 const COLUMNS: usize = 100;
 
-/// Where help begins to describe a flag.
+/// The column at which a flag's description starts.
 const INDENT: usize = 41;
 
 const INTRODUCTION: &str = "\
@@ -25,7 +25,7 @@ overrides the environment, which overrides the file. Flags marked * are specific
 others are etcd's. Defaults are in brackets.
 ";
 
-/// The answer to `--help`.
+/// The output of `--help`.
 pub(super) fn help() -> String {
     let mut help = INTRODUCTION.to_owned();
     for (title, flags) in GROUPS {
@@ -78,13 +78,13 @@ fn describe(flag: &Flag) -> String {
     }
 }
 
-/// The answer to `--version`. Scripts look for etcd's in the words of its second line.
+/// The output of `--version`. The second line is for scripts that parse etcd's version.
 pub(super) fn version() -> String {
     let own = env!("CARGO_PKG_VERSION");
     format!("quorate {own}\netcd Version: {ETCD_VERSION}\n")
 }
 
-/// Breaks a text between words.
+/// Wraps `text` at spaces.
 pub(super) fn wrap(text: &str, columns: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {

@@ -2,12 +2,12 @@
 
 use super::table::{self, Flag};
 
-/// The flag whose name was probably meant by `name`, which is none.
+/// Suggests the flag that the unknown `name` most likely means.
 pub(super) fn near(name: &str) -> Option<&'static Flag> {
     let name = name.to_ascii_lowercase().replace('_', "-");
     let far = |flag: &Flag| edits(&name, flag.name);
     let near = table::all().min_by_key(|flag| far(flag))?;
-    // A letter in four, or it is another word.
+    // Allow one edit per four letters. More than that is probably a different word.
     (far(near) * 4 <= name.len()).then_some(near)
 }
 
@@ -16,7 +16,7 @@ pub(super) fn misspelled(name: &str) -> Option<&'static Flag> {
     near(name).filter(|flag| edits(name, flag.name) <= 2)
 }
 
-/// What shells, unit files and editors leave in a value, in words of what to do.
+/// Describes a quoting, expansion or line-ending mistake in a value, if it has one.
 pub(super) fn leftover(value: &str, is_path: bool) -> Option<String> {
     const QUOTES: [char; 2] = ['"', '\''];
 
@@ -44,7 +44,7 @@ pub(super) fn leftover(value: &str, is_path: bool) -> Option<String> {
     }
 }
 
-/// How many letters to add, drop, change or swap with the next one.
+/// The edit distance, counting insertions, deletions, substitutions and adjacent transpositions.
 fn edits(one: &str, other: &str) -> usize {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let mut before = Vec::new();
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(near("nmae"), Some("name"));
         assert_eq!(near("DATA_DIR"), Some("data-dir"));
         assert_eq!(near("listen-clients-url"), Some("listen-client-urls"));
-        // What Kubernetes and images set beside it.
+        // Unrelated `ETCD_*` variables that Kubernetes and container images set.
         for other in [
             "port",
             "service-host",

@@ -45,15 +45,15 @@ use flags::{Flags, Setting};
 /// What the command line asks for.
 #[derive(Debug)]
 pub enum Invocation {
-    /// Serve.
+    /// Run a member or a proxy.
     Serve(Box<Options>),
-    /// Be a gateway.
+    /// Run a gateway.
     Gateway(Box<gateway::Options>),
-    /// Print this and end well.
+    /// Print this text and exit successfully.
     Print(String),
 }
 
-/// Flags that cannot be served: one line that says why.
+/// A configuration error, as a one-line message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct UsageError(String);
@@ -64,11 +64,12 @@ impl UsageError {
     }
 }
 
-/// Reads the command line `args`, without the program's name, the environment, and the file that
-/// one of them names.
+/// Parses the arguments after the program's name, the environment, and any configuration file that
+/// they name.
 ///
 /// # Errors
-/// Anything that cannot be served, in one line.
+///
+/// A flag is unknown, unsupported or invalid.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -98,7 +99,7 @@ pub fn parse(
     Ok(Invocation::Serve(Box::new(options)))
 }
 
-/// Puts all that is given into `flags`. Returns what to warn about.
+/// Merges `given` and the configuration file into `flags`. Returns the warnings.
 fn collect(
     flags: &mut Flags,
     given: impl Iterator<Item = Setting>,

@@ -16,91 +16,91 @@ use super::tls::ClientTls;
 use super::urls::{Listen, client_urls, listens, unreachable};
 use super::values;
 
-/// The largest body read, in bytes. An event may have two values of that size, and peers and
-/// snapshots take frames large enough for it.
+/// The size limit for a request body. An event can hold two values of this size, and the frame
+/// limits for peers and snapshots allow for that.
 pub const BODY_BYTES_MAX: usize = 10 << 20;
 
-/// Bytes of bodies in pieces that are read at one time.
+/// The memory limit for all request bodies that are assembled from several frames.
 pub(crate) const BODIES_BYTES_MAX: usize = 256 << 20;
 
-/// Smaller segments would be changed more often than written to.
+/// With smaller WAL segments, switching between them would dominate the cost of writing.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
-/// Larger ones take longer to write in advance than anybody waits for a start.
+/// Zero-filling larger segments would make startup too slow.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-/// The same.
+/// A larger reserve could also take too long to fill at startup.
 const RESERVE_BYTES_MAX: u64 = 64 << 30;
 
-/// More only get in each other's way.
+/// More threads would only add contention.
 const WORKER_THREADS_MAX: u64 = 1024;
 
-/// Everything the server needs to know to start.
+/// The validated configuration of a member or proxy.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Who founds the cluster, and how its members speak to each other.
+    /// The bootstrap and peer configuration.
     pub cluster: Cluster,
-    /// Whether this is a proxy, and how.
+    /// The proxy configuration.
     pub proxy: ProxyOptions,
-    /// Where the data is.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Where clients are served.
+    /// The client listeners.
     pub listen: Vec<Listen>,
-    /// Where metrics are served besides.
+    /// Additional listeners for metrics.
     pub listen_metrics: Vec<Listen>,
-    /// Whose web pages may read answers.
+    /// The origins whose web pages may read responses.
     pub cors: Origins,
-    /// What this server may be called without TLS.
+    /// The host names accepted in requests without TLS.
     pub host_whitelist: Hosts,
-    /// What clients are told, as URLs.
+    /// The client URLs that this member advertises.
     pub advertise_client_urls: Vec<String>,
-    /// How they are served on `https` URLs, if there are any.
+    /// The TLS configuration for `https` listeners, if there are any.
     pub client_tls: Option<ClientTls>,
-    /// Between heartbeats.
+    /// The time between the leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// Without a leader before an election.
+    /// How long a follower waits for the leader before it starts an election.
     pub election_timeout: Duration,
     /// The largest value, in bytes.
     pub value_bytes_max: usize,
-    /// How long changes stay in history. All members share this and the next two: one that is not
-    /// given stays as it is.
+    /// How long events stay in history. This and the next two limits are cluster-wide, and `None`
+    /// keeps the cluster's current value.
     pub history_age: Option<Duration>,
     /// How many bytes of history are kept.
     pub history_bytes: Option<u64>,
-    /// How many events are kept; 0 is no limit.
+    /// How many events are kept; 0 means no limit.
     pub history_events: Option<u64>,
-    /// Whether `quorum=false` is heeded.
+    /// Whether `quorum=false` is honored.
     pub local_reads: LocalReads,
-    /// Bytes of log that make a checkpoint due.
+    /// The amount of new log, in bytes, that triggers a checkpoint.
     pub checkpoint_bytes: usize,
-    /// Bytes of log kept in memory for members that lag.
+    /// Bytes of log kept in memory for lagging followers.
     pub log_bytes_max: usize,
-    /// The age of a change that makes a checkpoint due.
+    /// How old a change may get before it triggers a checkpoint.
     pub checkpoint_interval: Duration,
-    /// Bytes of one segment of the log.
+    /// The size of a WAL segment.
     pub segment_bytes: u64,
-    /// Bytes held in reserve for when the disk is full.
+    /// Disk space reserved for use when the disk is full.
     pub reserve_bytes: u64,
-    /// Client connections open at once.
+    /// The limit on concurrent client connections.
     pub connections_max: usize,
     /// Threads that serve clients; 0 chooses by the number of cores.
     pub worker_threads: usize,
-    /// Whether `/metrics` has more than it must.
+    /// Whether `/metrics` includes the optional, more detailed metrics.
     pub extensive_metrics: bool,
-    /// How long a request takes that is logged; 0 logs none.
+    /// Requests slower than this are logged; 0 disables that.
     pub slow_requests: Duration,
-    /// What is logged, in the words of `tracing`.
+    /// The log level, as a `tracing` filter.
     pub log_level: &'static str,
-    /// How it is logged.
+    /// The log format.
     pub log_format: LogFormat,
-    /// What to say once logging works.
+    /// Configuration warnings, to be logged once logging is set up.
     pub warnings: Vec<String>,
 }
 
 /// `--local-reads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalReads {
-    /// A read with `quorum=false` is answered from this member's own state.
+    /// A read with `quorum=false` is served from this member's local state.
     Asked,
     /// Every read is linearizable.
     Never,
@@ -109,11 +109,11 @@ pub enum LocalReads {
 /// `--log-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people on a terminal, JSON elsewhere.
+    /// Human-readable on a terminal, otherwise JSON.
     Auto,
-    /// For people.
+    /// Human-readable text.
     Human,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -124,8 +124,8 @@ impl Options {
         &self.cluster.extended
     }
 
-    /// What all members share, as `known`, with what the flags say of it: one that is not given
-    /// must not undo what another member was given.
+    /// Applies the flags to the cluster-wide settings `known`. Unset flags keep the current value,
+    /// so that this member does not undo another member's flags.
     #[must_use]
     pub fn settings(&self, known: &Settings) -> Settings {
         Settings {
@@ -237,7 +237,7 @@ impl Options {
     }
 }
 
-/// The time between heartbeats, and that without a leader before an election.
+/// Validates and returns the heartbeat interval and the election timeout.
 fn timing(flags: &Flags) -> Result<(Duration, Duration), UsageError> {
     const ELECTION_MAX: Duration = Duration::from_secs(50);
     let heartbeat = flags.read("heartbeat-interval", values::millis)?;

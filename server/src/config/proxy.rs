@@ -8,40 +8,41 @@ use super::flags::Flags;
 use super::tls::pair;
 use super::values;
 
-/// Shorter ones would only keep members busy.
+/// Refreshing more often would only add load on the members.
 const REFRESH_MIN: Duration = Duration::from_millis(100);
 
-/// How a proxy works. A member that comes too late to its cluster becomes one, too.
+/// The proxy configuration. It also applies to a member that finds its discovery cluster full and
+/// becomes a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProxyOptions {
-    /// Whether this process is one from the start.
+    /// Whether `--proxy` makes this process a proxy from the start.
     pub is_wanted: bool,
-    /// Whether it passes on nothing but reads.
+    /// Whether the proxy forwards only reads.
     pub is_read_only: bool,
-    /// Whether flags name the members to ask first, and not only by default.
+    /// Whether `--initial-cluster` explicitly lists the members to contact first.
     pub names_members: bool,
-    /// Between two looks at who the members are.
+    /// The time between refreshes of the member list.
     pub refresh_interval: Duration,
-    /// How long a member that failed is left alone.
+    /// How long a failed member is avoided.
     pub failure_wait: Duration,
-    /// Until a connection with a member stands.
+    /// The timeout for connecting to a member.
     pub dial_timeout: Option<Duration>,
-    /// Until a member has taken what was sent.
+    /// How long data sent to a member may stay unacknowledged.
     pub write_timeout: Option<Duration>,
-    /// How long a member may be silent in the middle of an answer.
+    /// How long a member may stall in the middle of a response.
     pub read_timeout: Option<Duration>,
-    /// Towards the client URLs of members.
+    /// TLS settings for the members' client URLs.
     pub for_clients: Trust,
-    /// Towards their peer URLs.
+    /// TLS settings for the members' peer URLs.
     pub for_peers: Trust,
 }
 
-/// Who is believed to be a member, and what it is shown.
+/// The TLS files for connecting to members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
-    /// A certificate and its key, in PEM.
+    /// The client certificate and its key, in PEM.
     pub pair: Option<(PathBuf, PathBuf)>,
-    /// Who may sign the certificates of members, in PEM; without it, whom this system trusts.
+    /// The CAs that may sign members' certificates, in PEM. Defaults to the system's CAs.
     pub trusted_ca: Option<PathBuf>,
 }
 
@@ -69,7 +70,7 @@ impl ProxyOptions {
             dial_timeout: timeout("proxy-dial-timeout")?,
             write_timeout: timeout("proxy-write-timeout")?,
             read_timeout: timeout("proxy-read-timeout")?,
-            // As in etcd: whose flags for clients say nothing goes by those for peers.
+            // As in etcd, the peer TLS flags apply if no client TLS flag is set.
             for_clients: if is_same {
                 for_peers.clone()
             } else {
@@ -80,7 +81,7 @@ impl ProxyOptions {
     }
 }
 
-/// Whether a proxy is asked for.
+/// Whether `--proxy` enables proxy mode.
 pub(super) fn is_wanted(flags: &Flags) -> bool {
     flags.text("proxy") != "off"
 }

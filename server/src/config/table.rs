@@ -9,37 +9,37 @@ use State::{Address, Ignored, Own, Refused, Renamed, Supported};
 /// One flag.
 #[derive(Debug)]
 pub(super) struct Flag {
-    /// Without its dashes.
+    /// The name, without leading dashes.
     pub name: &'static str,
-    /// What help calls its value. Words between bars are all there are; a switch has nothing.
+    /// The value's placeholder in `--help`. `a|b` lists all allowed values; empty means boolean.
     pub takes: &'static str,
-    /// What it is where nobody gives it. Empty where that is worked out, or nothing.
+    /// The default value. Empty if there is none or it is computed.
     pub default: &'static str,
-    /// What becomes of it.
+    /// How quorate treats the flag.
     pub state: State,
-    /// A line for help; of a flag that is refused, why.
+    /// The help text or, for a refused flag, the reason.
     pub text: &'static str,
 }
 
-/// What becomes of a flag.
+/// How quorate treats a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// It is etcd's, and does what it does there.
+    /// An etcd flag that behaves as in etcd.
     Supported,
-    /// It is quorate's, and served.
+    /// A flag specific to quorate.
     Own,
-    /// Its value is not looked at; one warning names all of these.
+    /// Accepted without validation and has no effect. One warning lists all such flags.
     Ignored,
-    /// Only the default may be given, which asks for nothing.
+    /// Unsupported: any value but the default is an error.
     Refused,
-    /// An older name of that flag.
+    /// An older alias of the named flag.
     Renamed(&'static str),
-    /// An older name of that flag, with host:port where that one has a URL.
+    /// An older alias of the named flag, which takes `host:port` instead of a URL.
     Address(&'static str),
 }
 
 impl Flag {
-    /// What the flag is called now.
+    /// The flag's name after resolving an alias.
     pub(super) fn current_name(&self) -> &'static str {
         match self.state {
             Renamed(name) | Address(name) => name,
@@ -47,13 +47,13 @@ impl Flag {
         }
     }
 
-    /// How it is written where it asks for something.
+    /// The flag as written to change its default: `--name`, or `--name=false` if it is on.
     pub(super) fn written(&self) -> String {
         let off = if self.default == "true" { "=false" } else { "" };
         format!("--{}{off}", self.name)
     }
 
-    /// Whether it stands alone, as Go's booleans do.
+    /// Whether it is a boolean flag, which needs no value.
     pub(super) fn is_switch(&self) -> bool {
         self.takes.is_empty()
     }
@@ -63,23 +63,22 @@ impl Flag {
         matches!(self.takes, "FILE" | "DIR")
     }
 
-    /// All its values, where there are only some.
+    /// The allowed values of an enumerated flag.
     pub(super) fn words(&self) -> Option<impl Iterator<Item = &'static str> + use<>> {
         self.takes.contains('|').then(|| self.takes.split('|'))
     }
 }
 
-/// The flag of this name.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-/// All flags, in the order of help.
+/// All flags, in `--help` order.
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|(_, flags)| *flags)
 }
 
-/// Whether a flag may keep somebody out.
+/// Whether the flag restricts access.
 pub(super) fn restricts(flag: &Flag) -> bool {
     SECURITY.iter().any(|one| one.name == flag.name)
 }
@@ -108,7 +107,7 @@ const fn old(name: &'static str, takes: &'static str, state: State) -> Flag {
     flag(state, name, takes, "", "")
 }
 
-/// The groups of help.
+/// The sections of `--help`.
 pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),

@@ -44,7 +44,7 @@ fn without_flags_it_serves_one_member_here() {
     assert_eq!(options.listen.len(), 1);
     assert_eq!(options.listen[0].addresses[0].to_string(), "127.0.0.1:2379");
     assert_eq!(options.advertise_client_urls, ["http://127.0.0.1:2379"]);
-    // What all members share stays as it is.
+    // The cluster-wide settings are left unchanged.
     assert_eq!((options.history_age, options.history_bytes), (None, None));
     assert_eq!(options.history_events, None);
     assert_eq!(options.value_bytes_max, 1_572_864);
@@ -259,7 +259,7 @@ fn urls_to_listen_on_are_addresses() {
     assert_eq!(texts(&listen(twice)), ["127.0.0.1:1"]);
 }
 
-/// The flags of member a of three.
+/// The flags of member a in a three-member cluster.
 fn of_three<'a>(more: &[&'a str]) -> Vec<&'a str> {
     let cluster = "--initial-cluster=a=http://h:1,b=http://h:2,c=http://h:3/,a=http://h:4";
     let told = "--initial-advertise-peer-urls=http://h:4,http://h:1";
@@ -425,7 +425,7 @@ fn help_has_every_flag_and_fits() {
     assert!(help.contains("\n  --listen-client-urls URLS"), "{help}");
 }
 
-/// Their names are those that `etcd --help` of 3.4.23 prints.
+/// The flag names that `etcd --help` prints in 3.4.23.
 fn flags_of_etcd() -> Vec<&'static str> {
     include_str!("../../testdata/etcd-3.4-flags.txt")
         .lines()

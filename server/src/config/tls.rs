@@ -14,16 +14,16 @@ use super::flags::Flags;
 use super::proxy;
 use super::urls::{Listen, host, is_https};
 
-/// TLS towards clients.
+/// The TLS configuration for client listeners.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientTls {
-    /// `--cert-file` and `--key-file`, in PEM. Without them, for `--auto-tls`, a certificate is
-    /// made and kept in the data directory.
+    /// `--cert-file` and `--key-file`, in PEM. `None` for `--auto-tls`, which generates a
+    /// certificate and keeps it in the data directory.
     pub pair: Option<(PathBuf, PathBuf)>,
-    /// The hosts that clients are told to ask for: what the certificate must be for.
+    /// The hosts of the advertised `https` URLs, for which the certificate must be valid.
     pub hosts: Vec<ServerName<'static>>,
-    /// `--trusted-ca-file`: who may sign the certificates of clients, in PEM. Without it, those
-    /// whom this system trusts.
+    /// `--trusted-ca-file`: the CAs that may sign client certificates, in PEM. Defaults to the
+    /// system's CAs.
     pub trusted_ca: Option<PathBuf>,
     /// `--client-cert-auth`: the common name of a client's certificate is its user.
     pub client_cert_auth: bool,
@@ -31,7 +31,7 @@ pub struct ClientTls {
     pub allowed_host: Option<ServerName<'static>>,
     /// `--client-crl-file`.
     pub revoked: Option<PathBuf>,
-    /// What may be spoken: `--cipher-suites`, or everything.
+    /// The allowed cipher suites: those of `--cipher-suites`, or all.
     pub cipher_suites: Vec<SupportedCipherSuite>,
 }
 
@@ -57,7 +57,7 @@ impl ClientTls {
         let is_given = tls.pair.is_some();
         if !listen.iter().chain(metrics).any(Listen::is_https) {
             let is_proxy = proxy::is_wanted(flags);
-            // A proxy checks members with it.
+            // A proxy uses this CA to verify members, so it is no restriction on clients.
             let trusted_ca = tls.trusted_ca.clone().filter(|_| !is_proxy);
             if let Some(flag) = (Self { trusted_ca, ..tls }).restriction() {
                 return Err(UsageError::new(format!(
@@ -85,8 +85,8 @@ impl ClientTls {
         Ok(Some(tls))
     }
 
-    /// How peers are answered by TCP. Nothing where no file says how: they have no certificate that
-    /// anybody could check.
+    /// The TLS configuration for the TCP listener on peer URLs. `None` without certificate files,
+    /// because no client could verify a generated certificate.
     #[must_use]
     pub fn for_peers(tls: &PeerTls) -> Option<Self> {
         let PeerTls::Files {
@@ -110,13 +110,13 @@ impl ClientTls {
         })
     }
 
-    /// Whether clients must show a certificate.
+    /// Whether clients must present a certificate.
     #[must_use]
     pub fn asks(&self) -> bool {
         self.restriction().is_some()
     }
 
-    /// The first flag that restricts who may be a client.
+    /// The first flag that restricts which clients are accepted.
     fn restriction(&self) -> Option<&'static str> {
         first_given([
             ("client-cert-auth", self.client_cert_auth),
@@ -126,7 +126,7 @@ impl ClientTls {
         ])
     }
 
-    /// Where others get in than `flag` lets one think.
+    /// Warnings about clients that `flag` appears to exclude but does not.
     fn gaps(&self, flag: &str, listen: &[Listen]) -> Vec<String> {
         let mut gaps = Vec::new();
         if self.trusted_ca.is_none() {
@@ -146,7 +146,7 @@ impl ClientTls {
     }
 }
 
-/// The first of these flags that was given.
+/// The first of these flags that is set.
 pub(super) fn first_given<const N: usize>(
     flags: [(&'static str, bool); N],
 ) -> Option<&'static str> {
@@ -154,7 +154,7 @@ pub(super) fn first_given<const N: usize>(
     flags.find_map(|(flag, given)| given.then_some(flag))
 }
 
-/// A certificate and its key, which come together or not at all. Their flags begin with `whose`.
+/// The certificate and key flags with the prefix `whose`, which must be set together.
 pub(super) fn pair(flags: &Flags, whose: &str) -> Result<Option<(PathBuf, PathBuf)>, UsageError> {
     let file = |which| flags.path(&format!("{whose}{which}-file"));
     let lonely = |given, missing| {
@@ -169,7 +169,7 @@ pub(super) fn pair(flags: &Flags, whose: &str) -> Result<Option<(PathBuf, PathBu
     }
 }
 
-/// The host that a client asks for by this URL, if it is `https` and not all hosts.
+/// The host of an `https` URL, unless it is a wildcard address.
 fn secure_host(url: &str) -> Option<ServerName<'static>> {
     let host = host(url);
     let is_any = host
@@ -209,8 +209,8 @@ pub(super) fn versions(
     Ok([&TLS12, &TLS13][min..=max].to_vec())
 }
 
-/// As etcd does it: what is named counts for TLS 1.2, and 1.3, whose suites are all good, keeps
-/// them. Those of 1.3 may be named too, and count alone then.
+/// Parses `--cipher-suites`. As in etcd, naming only TLS 1.2 suites leaves all TLS 1.3 suites
+/// enabled, since those are all secure. If any TLS 1.3 suite is named, only the named ones are.
 fn cipher_suites(
     flags: &Flags,
     warnings: &mut Vec<String>,
@@ -253,11 +253,11 @@ fn cipher_suites(
 
 fn is_called(suite: &SupportedCipherSuite, called: &str) -> bool {
     let name = name(suite);
-    // Go once called some of them without their hash.
+    // Go's legacy names for some suites omit the hash.
     name == called || name.strip_suffix("_SHA256") == Some(called)
 }
 
-/// The name that the standard gives it.
+/// The suite's IANA name.
 fn name(suite: &SupportedCipherSuite) -> String {
     let name = suite.suite().as_str().unwrap_or_default();
     name.replace("TLS13_", "TLS_")

@@ -8,14 +8,14 @@ use super::UsageError;
 /// One URL to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listen {
-    /// As it was given.
+    /// The URL as configured.
     pub url: String,
-    /// What it stands for: `localhost` means 127.0.0.1 and ::1, the second where there is one.
+    /// The addresses to bind. `localhost` means 127.0.0.1 and, if available, ::1.
     pub addresses: Vec<SocketAddr>,
 }
 
 impl Listen {
-    /// Whether clients speak TLS there.
+    /// Whether the listener uses TLS.
     #[must_use]
     pub fn is_https(&self) -> bool {
         is_https(&self.url)
@@ -33,13 +33,12 @@ impl Listen {
     }
 }
 
-/// A URL taken apart.
 struct Url<'a> {
     host: &'a str,
     port: u16,
 }
 
-/// The URLs in `urls`.
+/// Splits and validates a comma-separated list of `http` or `https` URLs.
 pub(super) fn member_urls(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
     let urls = split(flag, urls)?;
     for url in &urls {
@@ -63,7 +62,7 @@ fn socket_path(url: &str) -> Option<&Path> {
     matches!(scheme, "unix" | "unixs").then(|| Path::new(path))
 }
 
-/// The URL of a token of a discovery service.
+/// Validates a discovery token URL.
 pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
     const FORM: &str = "http://host:2379/v2/keys/discovery/TOKEN";
     let url = clean(url);
@@ -78,7 +77,7 @@ pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
     Ok(url)
 }
 
-/// The same URL, written in one way.
+/// Normalizes a URL: trims whitespace and trailing slashes, and lowercases the scheme.
 pub(super) fn clean(url: &str) -> String {
     let url = url.trim().trim_end_matches('/');
     match url.split_once("://") {
@@ -87,12 +86,12 @@ pub(super) fn clean(url: &str) -> String {
     }
 }
 
-/// Whether a URL that was checked says that TLS is spoken.
+/// Whether a validated URL uses TLS.
 pub(super) fn is_https(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with("unixs://")
 }
 
-/// The host of a URL that was checked, without the brackets of IPv6.
+/// The host of a validated URL, without the brackets around an IPv6 address.
 pub(super) fn host(url: &str) -> &str {
     let host = parse("", url).map_or("", |url| url.host);
     let bare = host
@@ -101,7 +100,7 @@ pub(super) fn host(url: &str) -> &str {
     bare.unwrap_or(host)
 }
 
-/// What `urls`, which were checked, stand for.
+/// Resolves validated listen URLs, and refuses two that would bind the same address.
 pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, UsageError> {
     let mut listens: Vec<Listen> = Vec::new();
     for url in urls {
@@ -124,7 +123,7 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
     Ok(listens)
 }
 
-/// Whether only one of two addresses can be listened on.
+/// Whether binding both addresses would conflict.
 fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
     let (a, b) = (one.ip(), other.ip());
     let is_everywhere = a.is_unspecified() || b.is_unspecified();
@@ -133,7 +132,7 @@ fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
         && (a == b || is_everywhere && a.is_ipv4() == b.is_ipv4())
 }
 
-/// Says if clients are told URLs that they cannot reach.
+/// Returns a warning if clients could not reach an advertised URL.
 pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<String> {
     let ip = |url: &str| host_address(url.split_once("://")?.1.rsplit_once(':')?.0);
     if let Some(url) = advertised.iter().find(|url| is_everywhere(url)) {
@@ -153,12 +152,12 @@ pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<St
     ))
 }
 
-/// Whether a URL that was checked means every address, and so none to connect to.
+/// Whether a validated URL has a wildcard address, which cannot be connected to.
 pub(super) fn is_everywhere(url: &str) -> bool {
     address(url).is_some_and(|ip| ip.is_unspecified())
 }
 
-/// Whether a URL that was checked gives its host as an address, and not by name.
+/// Whether a validated URL's host is an IP address.
 pub(super) fn has_address(url: &str) -> bool {
     address(url).is_some()
 }
@@ -182,7 +181,7 @@ fn split(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
     Ok(split)
 }
 
-/// Takes `http://host:port` apart.
+/// Parses `http://host:port`.
 fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     const SCHEMES: &str = "http:// or https://";
     let wrong = |why: &str| UsageError::new(format!("--{flag}: {url}: {why}"));
@@ -246,7 +245,7 @@ pub(super) fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageE
         .collect())
 }
 
-/// A host that is an address.
+/// Parses `host` as an IP address, with or without brackets.
 fn host_address(host: &str) -> Option<IpAddr> {
     let bare = host
         .strip_prefix('[')

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-/// Go's booleans.
+/// Parses a boolean as Go does.
 ///
 /// # Errors
-/// Anything else.
+///
+/// The text is not one of Go's spellings.
 pub fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -14,10 +15,11 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// A length of time as Go writes it: `72h`, `1h30m`, `1.5s`, `100ms`; plain digits are seconds.
+/// Parses a Go duration such as `72h`, `1h30m`, `1.5s` or `100ms`. A bare integer is seconds.
 ///
 /// # Errors
-/// Anything else.
+///
+/// The text is not a valid duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let wrong = || "expected a length of time like 72h, 90s or 100ms".to_owned();
     if let Ok(seconds) = text.parse::<u64>() {
@@ -48,10 +50,11 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A number of bytes: digits, then nothing or a unit of 1000 (`MB`) or of 1024 (`MiB`).
+/// Parses a size in bytes, with an optional decimal (`MB`) or binary (`MiB`) unit.
 ///
 /// # Errors
-/// Anything else, or more than fits.
+///
+/// The text is malformed, or the size overflows.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let wrong = || "expected a number of bytes like 1572864, 512MiB or 1GB".to_owned();
     let unit = text.find(|c: char| !c.is_ascii_digit());
@@ -86,18 +89,20 @@ pub(super) fn quota(text: &str) -> Result<Option<u64>, String> {
     }
 }
 
-/// A plain number.
+/// Parses an unsigned integer.
 ///
 /// # Errors
-/// Anything else, or more than fits.
+///
+/// The text is malformed, or the number overflows.
 pub(super) fn count(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| "expected a number".to_owned())
 }
 
-/// Milliseconds, in etcd's flags a plain number; quorate takes Go's lengths of time too.
+/// Parses a bare integer as milliseconds, as etcd does, or else a Go duration.
 ///
 /// # Errors
-/// Anything else.
+///
+/// The text is neither.
 pub(super) fn millis(text: &str) -> Result<Duration, String> {
     match text.parse::<u64>() {
         Ok(millis) => Ok(Duration::from_millis(millis)),

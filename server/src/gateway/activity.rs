@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::time::Instant;
 
-/// When a side last said something.
+/// When one side of a connection last sent data.
 #[derive(Debug, Default)]
 pub(super) struct LastActivity(Mutex<Option<Instant>>);
 
@@ -25,7 +25,7 @@ impl LastActivity {
     }
 }
 
-/// The side behind `stream`, where what it says is noted in `spoken`.
+/// Wraps `stream` so that its reads are recorded in `spoken`.
 pub(super) fn listened<'a>(
     stream: &'a mut TcpStream,
     spoken: &'a LastActivity,
@@ -34,7 +34,7 @@ pub(super) fn listened<'a>(
     join(TrackedReader { says, spoken }, hears)
 }
 
-/// What a side says, noted as it comes.
+/// A reader that records the time of each read.
 #[derive(Debug)]
 pub(super) struct TrackedReader<'a> {
     says: ReadHalf<'a>,
@@ -49,7 +49,7 @@ impl AsyncRead for TrackedReader<'_> {
     ) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.says).poll_read(context, buffer);
         if polled.is_ready() {
-            // Its end, or a failure, is a word as well.
+            // End of stream and errors count as activity too.
             self.spoken.now();
         }
         polled

@@ -36,52 +36,52 @@ pub use source::SourceError;
 /// How long an endpoint may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long an endpoint may say nothing to a client that has said something. Members answer at
-/// once, or say after some seconds that they cannot.
+/// How long an endpoint may leave a client's first request unanswered before it is probed. A
+/// working member responds, at least with an error, within a few seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// How long accepting rests when the process has no more file descriptors.
+/// The pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why there is no gateway. The operator acts.
+/// Why the gateway could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
-    /// Nobody can be served where clients should be.
+    /// The listen address cannot be bound.
     #[error("gateway: cannot listen on {address}: {error}; choose another --listen-addr")]
     Bind {
-        /// As it was given.
+        /// The configured address.
         address: String,
-        /// What the system says.
+        /// The underlying error.
         error: io::Error,
     },
-    /// All endpoints are the gateway itself.
+    /// Every endpoint points back to the gateway.
     #[error(
         "gateway: --endpoints point back to this gateway at {0}; change --listen-addr, or list \
          the members' addresses"
     )]
     Itself(SocketAddr),
-    /// Nobody says where the endpoints are.
+    /// The endpoints could not be determined.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// The system does not do what it is asked.
+    /// An operating system error.
     #[error("gateway: {0}")]
     System(#[from] io::Error),
 }
 
-/// A gateway that takes in clients.
+/// A gateway that is listening and ready to run.
 #[derive(Debug)]
 pub struct Gateway {
     listener: TcpListener,
     relay: Arc<Relay>,
     options: Options,
-    /// Those of the start.
+    /// The endpoints found at startup.
     endpoints: Endpoints,
 }
 
-/// What all connections share.
+/// State shared by all connections.
 #[derive(Debug)]
 struct Relay {
-    /// Where clients are served.
+    /// The gateway's own listen address.
     own: SocketAddr,
     pool: Mutex<Pool>,
     prover: Verifier,
@@ -90,9 +90,10 @@ struct Relay {
 }
 
 impl Gateway {
-    /// Listens, and finds out where the endpoints are.
+    /// Binds the listener and finds the endpoints.
     ///
     /// # Errors
+    ///
     /// See [`GatewayError`].
     pub async fn start(options: Options) -> Result<Self, GatewayError> {
         let listener = bind(&options.listen).await.map_err(|error| {
@@ -114,7 +115,7 @@ impl Gateway {
             throttle: LogThrottle::default(),
         });
         relay.pool().replace(endpoints.all.clone());
-        // The words that scripts wait for.
+        // Scripts wait for this exact message from etcd's gateway.
         info!(
             "tcpproxy: ready to proxy client requests to [{}]",
             places.join(" ")
@@ -127,16 +128,17 @@ impl Gateway {
         })
     }
 
-    /// Where clients are served.
+    /// The address that the gateway listens on.
     ///
     /// # Errors
-    /// The system does not tell.
+    ///
+    /// The socket's address cannot be read.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Serves for ever, so many clients at a time; others wait. Dropping the future ends all
-    /// connections.
+    /// Relays up to `connections_max` connections at a time; further clients wait. Never returns.
+    /// Dropping the future closes all connections.
     pub async fn run(self, connections_max: usize) {
         let Self {
             listener,
@@ -152,9 +154,9 @@ impl Gateway {
     }
 }
 
-/// Listens at the first of the addresses that `address` stands for.
+/// Listens on the first address that `address` resolves to.
 async fn bind(address: &str) -> io::Result<TcpListener> {
-    // As Go has it, a port alone is that of every address.
+    // As in Go, `:port` means all interfaces.
     let address = match address.strip_prefix(':') {
         Some(port) => format!("[::]:{port}"),
         None => address.to_owned(),
@@ -189,7 +191,7 @@ async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usi
     }
 }
 
-/// Looks now and then whether endpoints that failed are back.
+/// Periodically checks whether failed endpoints have recovered.
 async fn look_after(relay: &Relay, retry_delay: Duration) {
     loop {
         sleep(retry_delay.max(Duration::from_millis(10))).await;
@@ -208,7 +210,7 @@ impl Relay {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Connections go to these from now on.
+    /// Replaces the endpoints for new connections.
     fn becomes(&self, endpoints: Vec<Endpoint>) {
         let places: Vec<_> = endpoints.iter().map(Endpoint::place).collect();
         if self.pool().replace(endpoints) {
@@ -216,14 +218,14 @@ impl Relay {
         }
     }
 
-    /// Connects `client` with the first endpoint that is there. If none is, it hears nothing.
+    /// Relays `client` to the first reachable endpoint, or closes the connection if there is none.
     async fn serve(&self, client: TcpStream) {
         let order = self.pool().order(random::below);
         for endpoint in order {
             match self.connect(&endpoint).await {
                 Ok(server) => {
                     self.pool().chosen(&endpoint);
-                    // Small answers must not wait for large ones (Nagle).
+                    // Disable Nagle's algorithm, which would delay small messages.
                     let _ = client.set_nodelay(true).and(server.set_nodelay(true));
                     let _ = tcp::keep_alive(&server);
                     self.carry(client, server, &endpoint).await;
@@ -243,7 +245,8 @@ impl Relay {
         }
     }
 
-    /// Hands on what both sides say, until both have ended.
+    /// Copies data in both directions until both sides have closed. Marks the endpoint as failed if
+    /// it responds neither to the client nor to a probe.
     async fn carry(&self, mut client: TcpStream, mut server: TcpStream, endpoint: &Endpoint) {
         let (asks, answers) = (LastActivity::default(), LastActivity::default());
         let mut client = activity::listened(&mut client, &asks);
@@ -277,8 +280,9 @@ impl Relay {
         debug!(?ended, endpoint = endpoint.place(), "connection closed");
     }
 
-    /// Whether an endpoint does not even answer a question that every member answers at once: a
-    /// client may have asked only half of one. Whoever speaks TLS complains, which is an answer.
+    /// Whether the endpoint fails to respond to `GET /version`, which every member serves at once.
+    /// Silence toward a client proves nothing, because its request may be incomplete. A TLS
+    /// endpoint rejects the plaintext probe, which also counts as a response.
     async fn is_mute(&self, endpoint: &Endpoint) -> bool {
         let Ok(mut server) = self.connect(endpoint).await else {
             return true;
@@ -291,7 +295,8 @@ impl Relay {
     }
 
     /// # Errors
-    /// Nobody is there, or not who should be.
+    ///
+    /// The endpoint is unreachable, or its certificate fails verification.
     async fn connect(&self, endpoint: &Endpoint) -> Result<TcpStream, String> {
         if self.pool().must_prove(endpoint) {
             self.prover.check(&endpoint.target).await?;
@@ -314,7 +319,7 @@ enum Unfit {
     System(#[from] io::Error),
 }
 
-/// Whether none of `endpoints` is anybody else, as far as can be said soon.
+/// Whether every endpoint resolves to the gateway itself. A slow or failed lookup counts as no.
 async fn lead_back(names: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) -> bool {
     for endpoint in endpoints {
         let place = endpoint.place();
@@ -326,7 +331,7 @@ async fn lead_back(names: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) ->
     true
 }
 
-/// What `place` stands for, but for the gateway at `own`: it would connect to itself for ever.
+/// Resolves `place`, omitting the gateway's own address, which would cause a connection loop.
 async fn addresses(
     names: &DnsCache,
     own: SocketAddr,
@@ -341,7 +346,8 @@ async fn addresses(
 }
 
 /// # Errors
-/// Nobody accepts a connection there, in one line.
+///
+/// The lookup or the connection failed or timed out.
 async fn connect(place: &str) -> Result<TcpStream, String> {
     let connecting = async { tcp::connect(lookup_host(place).await?).await };
     in_time(connecting).await

@@ -2,15 +2,15 @@
 
 use crate::net::dns::Target;
 
-/// Where connections can go.
+/// A server that connections can be relayed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) target: Target,
-    /// It has to show a certificate before anything is sent there.
+    /// Its certificate must be verified before any client data is sent to it.
     pub(super) must_prove: bool,
 }
 
-/// All endpoints, and what is known of them.
+/// The endpoints and their health.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     places: Vec<Place>,
@@ -19,16 +19,17 @@ pub(super) struct Pool {
 #[derive(Clone, Debug)]
 struct Place {
     endpoint: Endpoint,
-    /// The last connection went there.
+    /// The last connection went to this endpoint.
     is_current: bool,
-    /// Nobody was there the last time.
+    /// The last attempt to use it failed.
     is_down: bool,
-    /// It has proved who it is.
+    /// It has passed any required certificate check since it last failed.
     has_proved: bool,
 }
 
 impl Pool {
-    /// Only these from now on. What is known of them stays. Whether that changes anything.
+    /// Replaces the endpoints, keeping the state of those that remain. Returns whether the list
+    /// changed.
     pub(super) fn replace(&mut self, endpoints: Vec<Endpoint>) -> bool {
         let known = |endpoint: &Endpoint| {
             let mut places = self.places.iter();
@@ -49,16 +50,16 @@ impl Pool {
         is_new
     }
 
-    /// All of them, as they were given.
+    /// All endpoints, in their original order.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.places.iter().map(|place| &place.endpoint)
     }
 
-    /// In which order to try them. `dice` gives a number below the one it is given.
+    /// The order in which to try the endpoints. `dice(n)` returns a random number below `n`.
     pub(super) fn order(&self, mut dice: impl FnMut(u64) -> u64) -> Vec<Endpoint> {
         let mut rest: Vec<&Place> = self.places.iter().collect();
         let mut order = Vec::new();
-        // Who was down is tried as well, after all others: it may be back.
+        // Failed endpoints come last but are still tried, because they may have recovered.
         while let Some(class) = rest.iter().map(|place| place.class()).min() {
             let (mut equals, others) = rest.into_iter().partition(|p| p.class() == class);
             rest = others;
@@ -73,7 +74,7 @@ impl Pool {
         order
     }
 
-    /// A connection goes there.
+    /// Makes `endpoint` the current one, after a successful connection.
     pub(super) fn chosen(&mut self, endpoint: &Endpoint) {
         for place in &mut self.places {
             place.is_current = place.endpoint == *endpoint;
@@ -81,27 +82,27 @@ impl Pool {
         self.is_back(endpoint);
     }
 
-    /// Somebody is there, and has proved who it is if it must.
+    /// Marks `endpoint` as reachable and verified.
     pub(super) fn is_back(&mut self, endpoint: &Endpoint) {
         if let Some(place) = self.place(endpoint) {
             (place.is_down, place.has_proved) = (false, true);
         }
     }
 
-    /// Nobody is there, or not who should be.
+    /// Marks `endpoint` as down. It must be verified again before its next use.
     pub(super) fn failed(&mut self, endpoint: &Endpoint) {
         if let Some(place) = self.place(endpoint) {
             (place.is_down, place.has_proved, place.is_current) = (true, false, false);
         }
     }
 
-    /// Who has to be looked at before it is preferred again.
+    /// The endpoints that are marked as down.
     pub(super) fn down(&self) -> Vec<Endpoint> {
         let down = self.places.iter().filter(|place| place.is_down);
         down.map(|place| place.endpoint.clone()).collect()
     }
 
-    /// Whether this one still has to prove who it is.
+    /// Whether the endpoint's certificate still needs to be verified.
     pub(super) fn must_prove(&self, endpoint: &Endpoint) -> bool {
         let mut places = self.places.iter();
         let place = places.find(|place| place.endpoint == *endpoint);
@@ -128,8 +129,8 @@ impl Place {
     }
 }
 
-/// One of `places` by their weights (RFC 2782): who has none is hardly ever taken, unless nobody
-/// has one.
+/// Picks one of `places` at random by weight (RFC 2782). One with weight 0 is rarely picked, unless
+/// all have weight 0.
 fn choose(places: &[&Place], dice: &mut impl FnMut(u64) -> u64) -> usize {
     let weight = |place: &Place| u64::from(place.endpoint.target.weight);
     let sum: u64 = places.iter().map(|place| weight(place)).sum();

@@ -15,16 +15,16 @@ use crate::http::member_watch;
 use crate::net::dns::{Dns, DnsError};
 use crate::random;
 
-/// How long DNS may take at the start, whatever is asked of it.
+/// The total time allowed for the DNS lookups at startup.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between two questions to a DNS that does not answer.
+/// The delay before a failed DNS lookup is retried.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How often the cluster is asked for its members.
+/// How often the member list is fetched.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a member may take to name the others.
+/// The timeout for fetching the member list from one endpoint.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Limits the warnings about members that refuse to list the cluster.
@@ -33,22 +33,22 @@ static REFUSALS: LogThrottle = LogThrottle::new(1, Duration::from_secs(600));
 /// Nobody says where the endpoints are.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// DNS does not.
+    /// The SRV lookup failed.
     #[error("gateway: {0}; add the SRV records, or use --endpoints")]
     Dns(#[from] DnsError),
-    /// They cannot be asked for, or not be checked.
+    /// The resolver configuration or the CA file cannot be loaded.
     #[error("gateway: {0}")]
     System(String),
 }
 
-/// What the endpoints are, and until when that counts.
+/// The endpoints, and when their DNS records expire.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     pub(super) all: Vec<Endpoint>,
     valid_until: Option<Instant>,
 }
 
-/// What the endpoints are at the start.
+/// Finds the endpoints at startup.
 pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
     let Source::Dns {
         domain,
@@ -63,7 +63,7 @@ pub(super) async fn first(options: &Options) -> Result<Endpoints, SourceError> {
     let looking = async {
         loop {
             match look(&dns, domain, name, *insecure).await {
-                // The network of a machine that starts may come later than this process.
+                // At boot, the network may come up after this process, so retry.
                 Err(error @ DnsError::Unknown { .. }) => wrong = Some(error),
                 found => return found,
             }
@@ -112,7 +112,7 @@ pub(super) async fn follow(options: &Options, relay: &Relay, mut known: Endpoint
     }
 }
 
-/// What DNS says now; if it says nothing, what it said before, for a little longer.
+/// Refreshes the endpoints from DNS. On failure, keeps `known` until the next attempt.
 async fn again(options: &Options, known: Endpoints) -> Endpoints {
     let Source::Dns {
         domain,
@@ -155,8 +155,8 @@ fn listed(options: &Options) -> Endpoints {
     }
 }
 
-/// Asks for the services a domain may have. Whoever does not want proof is served best by plain
-/// endpoints, everybody else by those that speak TLS: a client speaks only one of both.
+/// Looks up the client SRV records of `domain`. Returns only plaintext or only TLS endpoints,
+/// because a client speaks one or the other. Prefers plaintext if `insecure`, otherwise TLS.
 async fn look(dns: &Dns, domain: &str, name: &str, insecure: bool) -> Result<Endpoints, DnsError> {
     let dash = if name.is_empty() { "" } else { "-" };
     let kinds = if insecure { ["", "-ssl"] } else { ["-ssl", ""] };
@@ -175,13 +175,13 @@ async fn look(dns: &Dns, domain: &str, name: &str, insecure: bool) -> Result<End
                         valid_until: Some(found.valid_until),
                     });
                 }
-                // That nobody answers weighs more than that there is none of another name.
+                // Keep a failed lookup as the error, rather than a later "no such record".
                 Err(_) if is_unsure(&wrong) => {}
                 Err(error) => wrong = Some(error),
             }
         }
         if is_unsure(&wrong) {
-            // There may be some of this kind, and clients speak only one.
+            // Records of the preferred kind may exist, so do not fall back to the other kind.
             break;
         }
     }
@@ -253,7 +253,7 @@ impl Members {
     }
 }
 
-/// `members`, and where nobody of them is there the endpoints that were `known`.
+/// Appends the other `known` endpoints to `members` at the lowest priority, as a fallback.
 fn with_last_resort(mut members: Vec<Endpoint>, known: &[Endpoint]) -> Vec<Endpoint> {
     for endpoint in known {
         if members

@@ -18,7 +18,7 @@ use super::{CONNECT_TIMEOUT, connect};
 use crate::config::gateway::{Options, Source};
 use crate::net::dns::Target;
 
-/// Has endpoints of `_etcd-client-ssl` prove that they are of the domain that names them.
+/// Checks that an endpoint from `_etcd-client-ssl` records has a trusted certificate.
 #[derive(Debug)]
 pub(super) struct Verifier {
     domain: String,
@@ -27,7 +27,8 @@ pub(super) struct Verifier {
 
 impl Verifier {
     /// # Errors
-    /// The CAs cannot be read that are needed to check `endpoints`.
+    ///
+    /// `endpoints` need verification, and the CAs cannot be read.
     pub(super) fn new(options: &Options, endpoints: &Endpoints) -> Result<Self, SourceError> {
         let domain = match &options.source {
             Source::Dns { domain, .. } => domain.clone(),
@@ -43,10 +44,11 @@ impl Verifier {
         Ok(prover)
     }
 
-    /// Whether the certificate at `target` is for its host, or for the domain that names it.
+    /// Checks that the certificate at `target` is valid for its host or for the discovery domain.
     ///
     /// # Errors
-    /// It is not, in one line.
+    ///
+    /// The connection or the verification failed.
     pub(super) async fn check(&self, target: &Target) -> Result<(), String> {
         let by_host = shake(self.witness()?, target, &target.host).await;
         let Err(error) = by_host else {
@@ -56,7 +58,7 @@ impl Verifier {
         by_domain.map_err(|_| error)
     }
 
-    /// The CAs are read each time, for the file may have changed.
+    /// Reads the CAs on every call, because the file may have changed.
     fn witness(&self) -> Result<Witness, String> {
         let roots = PemFile::read_ca(self.trusted_ca.as_deref(), "--trusted-ca-file")?;
         Ok(Witness {
@@ -66,14 +68,14 @@ impl Verifier {
     }
 }
 
-/// Checks one certificate as any client would, and remembers whether it was right.
+/// A normal certificate verifier that also records whether the server passed.
 #[derive(Debug)]
 struct Witness {
     verifier: tls::Verifier,
     has_seen: AtomicBool,
 }
 
-/// A handshake with `target` as `name`, and no more.
+/// Performs a TLS handshake with `target`, expecting the server name `name`, and disconnects.
 async fn shake(witness: Witness, target: &Target, name: &str) -> Result<(), String> {
     let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
     let witness = Arc::new(witness);
@@ -88,7 +90,8 @@ async fn shake(witness: Witness, target: &Target, name: &str) -> Result<(), Stri
     };
     match shaken {
         Ok(_) => Ok(()),
-        // It is sure of itself, and wants to be sure of the client.
+        // The server passed verification, and only then refused to go on without a client
+        // certificate.
         Err(error) if wants_certificate(&error) && witness.has_seen.load(Ordering::Relaxed) => {
             Ok(())
         }
@@ -96,7 +99,7 @@ async fn shake(witness: Witness, target: &Target, name: &str) -> Result<(), Stri
     }
 }
 
-/// Whether a server complains of the client's certificate.
+/// Whether the server sent an alert about the client's certificate.
 fn wants_certificate(error: &std::io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     matches!(
@@ -108,7 +111,7 @@ fn wants_certificate(error: &std::io::Error) -> bool {
 }
 
 impl Witness {
-    /// The last word of a server: that it has the key of its certificate.
+    /// Records the result of the handshake signature check, the last step of verifying a server.
     fn hear(
         &self,
         signature: Result<HandshakeSignatureValid, TlsError>,
@@ -161,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    /// Whoever complains of the client before it has shown who it is has proved nothing.
+    /// An alert about the client's certificate proves nothing if the server is not yet verified.
     #[tokio::test]
     async fn an_alert_is_no_proof() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");

@@ -14,7 +14,7 @@ use super::cross_site::{self, Certified};
 use super::reply::{self, Reply};
 use crate::config::{Hosts, Origins, origin};
 
-/// What pages may do, and with which headers: as in etcd.
+/// The methods and headers that cross-origin requests may use, as in etcd.
 const CORS: [(header::HeaderName, &str); 2] = [
     (
         header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -26,7 +26,7 @@ const CORS: [(header::HeaderName, &str); 2] = [
     ),
 ];
 
-/// The longest name that can be one (RFC 1035 §2.3.4), and so the longest repeated to its sender.
+/// The longest valid host name (RFC 1035 §2.3.4). Longer ones are truncated before being echoed.
 const NAME_BYTES_MAX: usize = 255;
 
 /// The kinds of route for which the rules on cross-site requests differ.
@@ -41,7 +41,7 @@ pub(crate) enum Route {
     Other,
 }
 
-/// What the flags say, applied to requests.
+/// Applies `--cors` and `--host-whitelist` to requests.
 #[derive(Debug)]
 pub struct AccessPolicy {
     origins: Origins,
@@ -50,7 +50,7 @@ pub struct AccessPolicy {
 }
 
 impl AccessPolicy {
-    /// Heeds what the flags say.
+    /// Creates a policy from the values of the two flags.
     #[must_use]
     pub const fn new(origins: Origins, hosts: Hosts) -> Self {
         Self {
@@ -60,8 +60,9 @@ impl AccessPolicy {
         }
     }
 
-    /// The answer to a request for a name that this server does not have. A page that had its own
-    /// name resolved to this machine asks for that name: the browser takes both for one site.
+    /// Refuses a request whose host is not in `--host-whitelist`. This prevents DNS rebinding, in
+    /// which a page resolves its own name to this server so that the browser treats both as one
+    /// origin.
     #[must_use]
     pub fn refuse(&self, head: &Parts) -> Option<Reply> {
         let Hosts::Listed(names) = &self.hosts else {
@@ -117,12 +118,12 @@ impl AccessPolicy {
         Some(reply)
     }
 
-    /// Tells the browser whether the page may read the answer.
+    /// Adds the CORS headers if the request's origin may read the response.
     pub fn allow(&self, head: &Parts, fields: &mut HeaderMap) {
         let allowed = match &self.origins {
             Origins::Any => HeaderValue::from_static("*"),
             Origins::Listed(origins) => {
-                // Caches must not give the answer for one page to another.
+                // The response depends on the origin, so caches must not share it between origins.
                 fields.insert(header::VARY, HeaderValue::from_static("Origin"));
                 let asking = head.headers.get(header::ORIGIN);
                 let named = asking.and_then(|asking| origin(asking.to_str().ok()?));
@@ -139,11 +140,11 @@ impl AccessPolicy {
     }
 }
 
-/// The name that was asked for, in lower case, without a port.
+/// The request's host, in lower case and without a port.
 fn host(head: &Parts) -> String {
     let given = head.headers.get(header::HOST);
     let given = given.and_then(|given| given.to_str().ok());
-    // HTTP/2 has it in the URL, and there it counts first in HTTP/1.1 too (RFC 9112 §3.2.2).
+    // HTTP/2 puts the host in the URI, which also takes precedence in HTTP/1.1 (RFC 9112 §3.2.2).
     let given = head.uri.host().or(given).unwrap_or_default();
     let name = match given.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -238,7 +239,7 @@ mod tests {
                 "{host}"
             );
         }
-        // What HTTP/2 asks for stands in the URL, and wins.
+        // The host in the URI, as HTTP/2 sends it, overrides the header.
         let both = head("http://evil.com/", &[("Host", "localhost")]);
         assert!(listed.refuse(&both).is_some());
         for any in ["*", "", "localhost,*"] {

@@ -11,40 +11,40 @@ use tokio::time::Instant;
 
 use super::streaming::Streamer;
 
-/// How long a client may take over the next piece of a body.
+/// How long to wait for the next frame of a body.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The slowest a body may come on the whole, in bytes a second, beside that patience: otherwise a
-/// byte now and then would hold a connection for ever.
+/// The minimum average rate in bytes per second, after a grace period of `TIMEOUT`. Without it, a
+/// client could hold a connection forever by sending an occasional byte.
 const PACE_MIN: u64 = 16 << 10;
 
-/// How much of a body that is too large is read and thrown away, so that a client which sends all
-/// of it before it listens gets its answer. Beyond it the connection just closes.
+/// How much of an oversized body is read and discarded, so that a client that sends everything
+/// before reading still gets the error. Beyond this, the connection is closed.
 const DRAIN_MAX: usize = 64 << 20;
 
-/// How much of a body that nobody wanted is read before the answer, and for how long, so that the
-/// connection can go on: as much as etcd reads.
+/// How much of an unused body is discarded before responding, and for how long, to keep the
+/// connection reusable. The size matches etcd's.
 const PASSED_MAX: usize = 256 << 10;
 const PASSING_MAX: Duration = Duration::from_secs(1);
 
-/// Why a body was not read. The client acts.
+/// Why a request body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
-    /// It is longer than it may be.
+    /// The body exceeds the size limit.
     #[error("http: POST too large")]
     TooLarge,
-    /// Nothing came for half a minute, or little for long.
+    /// No data arrived for 30 seconds, or the average rate was too low.
     #[error("timed out reading the request body")]
     Slow,
-    /// The connection broke, or its framing is wrong.
+    /// The connection broke, or the body's framing is invalid.
     #[error("the request body is malformed or truncated")]
     Broken,
-    /// The bodies being read hold all the memory they may.
+    /// The memory limit for all request bodies is reached.
     #[error("quorate: too busy")]
     Busy,
 }
 
-/// Reads the bodies of requests. Shared by all connections: it bounds what they hold together.
+/// Reads request bodies. All connections share one reader, which limits their total memory.
 #[derive(Debug)]
 pub struct BodyReader {
     body_bytes_max: usize,
@@ -55,9 +55,9 @@ pub struct BodyReader {
 }
 
 impl BodyReader {
-    /// Bodies of up to `body_bytes_max` bytes; those that come in several pieces may hold
-    /// `total_bytes_max` together, beyond which they end as [`BodyError::Busy`]. They hold it for
-    /// as long as they are kept.
+    /// Creates a reader for bodies of up to `body_bytes_max` bytes. Bodies assembled from several
+    /// frames count against `total_bytes_max` until they are dropped, and fail with
+    /// [`BodyError::Busy`] beyond it.
     #[must_use]
     pub fn new(body_bytes_max: usize, total_bytes_max: usize) -> Self {
         Self {
@@ -68,10 +68,11 @@ impl BodyReader {
         }
     }
 
-    /// Reads a body to its end. `waits` says that the client waits for leave to send it.
+    /// Reads a whole body. `waits` means that the client sent `Expect: 100-continue`.
     ///
     /// # Errors
-    /// See [`BodyError`]. The rest of the body may be unread then.
+    ///
+    /// See [`BodyError`]. Part of the body may remain unread.
     pub async fn read<B>(&self, mut body: B, waits: bool) -> Result<Bytes, BodyError>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -114,7 +115,7 @@ impl BodyReader {
     }
 }
 
-/// A body that came in several pieces.
+/// An assembled body, which holds its share of the memory limit until dropped.
 struct Held {
     whole: Vec<u8>,
     _share: Share,
@@ -126,7 +127,7 @@ impl AsRef<[u8]> for Held {
     }
 }
 
-/// What one body holds of the memory for all.
+/// One body's share of the total memory limit.
 struct Share {
     held: Arc<AtomicUsize>,
     most: usize,
@@ -158,7 +159,7 @@ impl Drop for Share {
     }
 }
 
-/// How fast one body comes.
+/// Enforces the timeout and the minimum rate for one body.
 struct Pace {
     began: Instant,
     bytes: u64,
@@ -172,7 +173,7 @@ impl Pace {
         }
     }
 
-    /// The next piece; `None` at the end. Trailers are nobody's business.
+    /// The next data frame, or `None` at the end. Skips trailers.
     async fn piece<B>(&mut self, body: &mut B) -> Result<Option<Bytes>, BodyError>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -199,8 +200,8 @@ impl Pace {
     }
 }
 
-/// Reads what is left of a body, if that is little and comes soon. Otherwise the connection closes
-/// after the answer.
+/// Discards the rest of a body if it is small and arrives soon. Otherwise the connection closes
+/// after the response.
 pub async fn pass_over<B>(body: &mut B)
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -242,7 +243,7 @@ mod tests {
     use super::*;
     use crate::http::body::Body;
 
-    /// A body that comes in pieces and does not say how long it will be.
+    /// A body of unknown length that arrives in several frames.
     struct Pieces(Vec<&'static str>);
 
     impl http_body::Body for Pieces {
@@ -291,7 +292,7 @@ mod tests {
         check(&["abcdefg"], Err(BodyError::TooLarge)).await;
     }
 
-    /// A body that never ends, and comes a byte every so often.
+    /// An endless body that yields one byte per interval.
     struct Trickle(Pin<Box<tokio::time::Sleep>>, Duration);
 
     impl http_body::Body for Trickle {

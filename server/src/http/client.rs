@@ -27,19 +27,18 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tower_service::Service;
 
-/// How long it takes at most to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The largest answer that is read.
+/// The size limit for a response body.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// The header that identifies a member list, for use in a long poll.
 pub(crate) const MEMBERS_VERSION: &str = "x-quorate-members-version";
 
-/// Carries requests to other servers. Connections are kept for the next one.
+/// An HTTP/1 client with a connection pool.
 pub(crate) type HttpClient = Client<HttpsConnector<HttpConnector<Hosts>>, Full<Bytes>>;
 
-/// Where the hosts of URLs are.
+/// A caching DNS resolver for hyper.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hosts(DnsCache);
 
@@ -54,37 +53,38 @@ impl Service<Name> for Hosts {
 
     fn call(&mut self, host: Name) -> Self::Future {
         let names = self.0.clone();
-        // The port is that of the URL.
+        // The connector replaces port 0 with the URL's port.
         Box::pin(async move { Ok(names.addresses(&format!("{host}:0")).await?.into_iter()) })
     }
 }
 
-/// Asks other servers, and reads what they say.
+/// Sends requests and parses their JSON responses.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiClient(HttpClient);
 
-/// What a server said.
+/// A parsed response.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
     /// The target of a redirect, possibly relative.
     pub(crate) location: Option<String>,
-    /// `X-Etcd-Index`; 0 where there is none.
+    /// `X-Etcd-Index`, or 0 if it is absent.
     pub(crate) index: u64,
-    /// Whether the server is a quorate.
+    /// Whether the server is quorate rather than etcd.
     pub(crate) is_quorate: bool,
     /// The [`MEMBERS_VERSION`] header.
     pub(crate) members_version: Option<String>,
-    /// Null where it is no JSON.
+    /// Null if the body is not JSON.
     pub(crate) body: Value,
 }
 
 impl ApiClient {
-    /// Believes servers that the CAs at `trusted_ca` vouch for, or those that this system trusts;
-    /// that file is read only if `uses_tls`.
+    /// Creates a client that trusts the CAs in `trusted_ca`, or else the system's. They are read
+    /// only if `uses_tls`.
     ///
     /// # Errors
-    /// It cannot be read, in one line.
+    ///
+    /// The CAs cannot be read.
     pub(crate) fn new(uses_tls: bool, trusted_ca: Option<&Path>) -> Result<Self, String> {
         let verifier = if uses_tls {
             Verifier::new(&PemFile::read_ca(trusted_ca, "--trusted-ca-file")?)?
@@ -96,15 +96,16 @@ impl ApiClient {
         Ok(Self(carrier(http, verifier, None, ALL_VERSIONS)?))
     }
 
-    /// Asks by this way.
+    /// Wraps an existing HTTP client.
     pub(crate) const fn by(carrier: HttpClient) -> Self {
         Self(carrier)
     }
 
-    /// Asks, and waits for the whole answer for as long as `patience`.
+    /// Sends a request and reads the whole response, within the timeout `patience`.
     ///
     /// # Errors
-    /// There is none, in one line.
+    ///
+    /// A one-line message if the request fails or times out.
     pub(crate) async fn ask(
         &self,
         method: Method,
@@ -192,20 +193,18 @@ pub(crate) fn tls_config(
     Ok(tls)
 }
 
-/// Whether an answer with these headers is that of a quorate.
+/// Whether these response headers come from quorate.
 pub(crate) fn is_quorate(headers: &HeaderMap) -> bool {
     let server = headers.get(SERVER);
     server.is_some_and(|server| server.as_bytes().starts_with(b"quorate/"))
 }
 
-/// The URLs of members, in an answer of `/v2/members` or of a peer's `/members`.
+/// The member URLs in a response from `/v2/members` or a peer's `/members`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct MemberUrls {
-    /// Where they hear each other.
     #[serde(rename = "PeerURLs")]
     pub(crate) peers: Vec<String>,
-    /// Where they serve clients.
     #[serde(rename = "ClientURLs")]
     pub(crate) clients: Vec<String>,
 }
@@ -223,7 +222,7 @@ impl MemberUrls {
         }
     }
 
-    /// Whether every member in an answer has said where it serves clients.
+    /// Whether every member in the response has published its client URLs.
     pub(crate) fn are_whole(body: &Value) -> bool {
         members(body).all(|member| member["clientURLs"].get(0).is_some())
     }
@@ -234,7 +233,7 @@ fn members(body: &Value) -> impl Iterator<Item = &Value> {
     members.into_iter().flatten()
 }
 
-/// An error with all that it came from: the outermost one says little.
+/// Formats an error with its chain of sources, because the outermost one says little.
 pub(crate) fn causes(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -2,8 +2,8 @@
 
 use std::io::Write as _;
 
-/// Writes a string. Bytes that are no UTF-8 become U+FFFD, one each; what could end a script in a
-/// web page is escaped, as Go does.
+/// Writes a quoted string. As in Go, each invalid UTF-8 byte becomes U+FFFD, and characters that
+/// could end an HTML script element are escaped.
 pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 2);
     out.push(b'"');

@@ -14,40 +14,40 @@ use bytes::{Buf, Bytes};
 use http_body::{Body, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection, read leniently.
+/// Wraps an HTTP/1 connection to escape request lines and hold back a half-close.
 #[derive(Debug)]
 pub struct LenientStream<S> {
     stream: S,
     turn: Turn,
-    /// Whether what comes next belongs to a request line.
+    /// Whether the next input is part of a request line.
     in_line: bool,
-    /// What was read and is still to be handed on.
+    /// Escaped input that has not been returned to the reader yet.
     left: Bytes,
 }
 
-/// Whose turn it is to speak; known to who reads and to who answers.
+/// The connection's phase in the request-response cycle, shared by the stream and the handler.
 #[derive(Clone, Debug, Default)]
 pub struct Turn(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// A request is being answered.
+    /// A request is being handled.
     answering: bool,
-    /// Who answers it waits for more of its body.
+    /// The handler is waiting for more of the request body, so it must see the end of input.
     starving: bool,
-    /// It was answered, and some of that may not have left yet.
+    /// The handler has returned a response, which may not be flushed yet.
     leaving: bool,
-    /// Since the last answer something was read.
+    /// Input has been read since the last response.
     listening: bool,
-    /// Who reads, and was not told that the client has said its last.
+    /// The read task from which the end of input is being held back.
     reader: Option<Waker>,
 }
 
-/// A request that is being answered, until dropped: then the answer leaves.
+/// Marks a request as being handled. Drop it when the response is ready to be written.
 #[derive(Debug)]
 pub struct Answering(Turn);
 
-/// The body of a request; tells when there is too little of it.
+/// A request body that records when the handler is waiting for more of it.
 #[derive(Debug)]
 pub struct Heard<B> {
     body: B,
@@ -55,7 +55,7 @@ pub struct Heard<B> {
 }
 
 impl<S> LenientStream<S> {
-    /// Reads from `stream`.
+    /// Wraps `stream`.
     #[must_use]
     pub fn new(stream: S) -> Self {
         Self {
@@ -66,13 +66,13 @@ impl<S> LenientStream<S> {
         }
     }
 
-    /// For who answers.
+    /// A handle to the connection's phase, for the request handler.
     #[must_use]
     pub fn turn(&self) -> Turn {
         self.turn.clone()
     }
 
-    /// Takes in what was just read, and returns it escaped where it has to be.
+    /// Tracks request lines in newly read input. Returns an escaped copy if any byte needs it.
     fn escaped(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         self.in_line |= self.turn.begins_to_listen() && begins_request(read);
         if !self.in_line {
@@ -103,26 +103,26 @@ impl<S> LenientStream<S> {
     }
 }
 
-/// Whether a request may begin so: with a method, as far as it goes.
+/// Whether the input starts with an HTTP method, or the prefix of one.
 fn begins_request(read: &[u8]) -> bool {
     let method = read.split(|&byte| byte == b' ').next().unwrap_or_default();
     !method.is_empty() && method.iter().all(u8::is_ascii_uppercase)
 }
 
-/// Go's server takes these as they are; `http::Uri` refuses them, or ends at them.
+/// Bytes that Go's server accepts in a URI, but `http::Uri` refuses or treats as its end.
 const fn is_escaped(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 128..)
 }
 
 impl Turn {
-    /// A request is here, perhaps not yet all of it.
+    /// Marks the start of handling a request, whose body may still be arriving.
     #[must_use]
     pub fn answer(&self) -> Answering {
         self.with(|state| state.answering = true);
         Answering(self.clone())
     }
 
-    /// The body of that request.
+    /// Wraps that request's body.
     pub fn hear<B>(&self, body: B) -> Heard<B> {
         Heard {
             body,
@@ -130,13 +130,13 @@ impl Turn {
         }
     }
 
-    /// Something was read. Whether it is the first since the last answer, where a request may
-    /// begin.
+    /// Records a read. Returns whether it is the first since the last response, and so may start a
+    /// request.
     fn begins_to_listen(&self) -> bool {
         self.with(|state| !std::mem::replace(&mut state.listening, true))
     }
 
-    /// The client has said its last. Whether that can wait until it is answered.
+    /// Called at the end of input. Returns whether to hold it back until the response is flushed.
     fn puts_off_end(&self, context: &Context<'_>) -> bool {
         self.with(|state| {
             let waits = state.answering && !state.starving || state.leaving;
@@ -145,7 +145,7 @@ impl Turn {
         })
     }
 
-    /// All that was said has left.
+    /// Called once the response is flushed. Releases a held-back end of input.
     fn has_left(&self) {
         let reader = self.with(|state| {
             let was_leaving = std::mem::take(&mut state.leaving);
@@ -155,7 +155,7 @@ impl Turn {
     }
 
     fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        // Nothing panics with it, and it would be whole in any case.
+        // Poisoning is ignored: nothing under this lock panics or leaves the state half updated.
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut state)
     }
@@ -168,7 +168,7 @@ impl Turn {
 }
 
 impl Answering {
-    /// Of an answer that may go on for ever nobody waits for the end.
+    /// Stops holding back the end of input, for a streaming response that may never finish.
     pub fn let_go(self) {
         let turn = self.0.clone();
         drop(self);
@@ -279,14 +279,14 @@ mod tests {
 
     use super::*;
 
-    /// What comes out of a socket that these come into, one after the other.
+    /// Writes `pieces` one at a time, and returns what the stream yields for them.
     async fn passed(pieces: &[&[u8]]) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 10);
         let mut socket = LenientStream::new(server);
         let mut passed = Vec::new();
         for piece in pieces {
             client.write_all(piece).await.expect("there is room");
-            // Less than comes at once.
+            // A buffer that is smaller than the piece.
             let mut some = [0; 7];
             let length = socket.read(&mut some).await.expect("there is more");
             passed.extend_from_slice(&some[..length]);
@@ -341,7 +341,7 @@ mod tests {
         answering.let_go();
         assert_eq!(end.await.expect("it ends"), 0);
 
-        // All of it has to leave.
+        // The end of input is held back until the response is flushed.
         drop(socket.turn().answer());
         let mut end = Box::pin(socket.read(&mut byte));
         let is_put_off =

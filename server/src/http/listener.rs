@@ -20,14 +20,14 @@ use crate::net::socket::Acceptor;
 use crate::net::tcp;
 use crate::tls::DeferredTls;
 
-/// How long accepting rests when the process has no more file descriptors.
+/// The pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Where clients are served.
+/// The bound sockets for a set of listen URLs.
 #[derive(Debug)]
 pub struct Listeners(Vec<Listener>);
 
-/// An address that is listened on, and what may be spoken there.
+/// One bound address, and the protocols that it accepts.
 #[derive(Debug)]
 struct Listener {
     address: Address,
@@ -57,13 +57,15 @@ impl fmt::Display for Address {
 }
 
 impl Listeners {
-    /// Begins to listen, once on each address, however many URLs have it. Of a URL that stands for
-    /// several addresses, those of a family that the machine does not have are left out.
+    /// Binds each address once, even if several URLs share it. If a URL resolves to several
+    /// addresses, those of a family that the machine lacks are skipped.
     ///
     /// # Errors
-    /// An address that cannot be listened on, in one line.
+    ///
+    /// An address cannot be bound.
     ///
     /// # Panics
+    ///
     /// Outside a tokio runtime.
     pub fn bind(urls: &[Listen]) -> Result<Self, BindError> {
         Self::bind_among(urls, urls)
@@ -104,9 +106,10 @@ impl Listeners {
         Ok(Self(listeners))
     }
 
-    /// As [`Listeners::bind`], but leaves out what cannot be listened on: nobody depends on it.
+    /// Like [`Listeners::bind`], for optional listeners: logs and skips URLs that cannot be bound.
     ///
     /// # Panics
+    ///
     /// Outside a tokio runtime.
     #[must_use]
     pub fn bind_spare(urls: &[Listen]) -> Self {
@@ -155,10 +158,11 @@ impl Listeners {
         Ok(endpoints)
     }
 
-    /// The TCP addresses listened on.
+    /// The bound TCP addresses.
     ///
     /// # Errors
-    /// The system does not tell.
+    ///
+    /// A socket's address cannot be read.
     pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let mut addresses = Vec::new();
         for bound in &self.0 {
@@ -173,9 +177,8 @@ impl Listeners {
         Ok(addresses)
     }
 
-    /// Serves until `stop` turns true, then lets every connection finish what it has begun.
-    /// Returns when the last one is gone or `grace` is over. Whoever begins a handshake waits for
-    /// `tls`.
+    /// Serves until `stop` becomes true, then waits up to `grace` for connections to finish their
+    /// requests. TLS handshakes wait until `tls` is set.
     pub async fn serve(
         self,
         handler: &Arc<impl Handler>,
@@ -207,7 +210,7 @@ impl Listeners {
             )));
         }
         for task in tasks {
-            // A panic was reported where it happened.
+            // The panic hook has already reported any panic.
             let _ = task.await;
         }
         let all = u32::try_from(most).unwrap_or(u32::MAX);
@@ -217,7 +220,7 @@ impl Listeners {
     }
 }
 
-/// An address that cannot be listened on.
+/// A listen address could not be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot serve clients on {address}: {}", explain(.error))]
 pub struct BindError {
@@ -238,7 +241,7 @@ fn explain(error: &io::Error) -> String {
     }
 }
 
-/// Whether the machine has no such address at all.
+/// Whether the error means that the machine lacks the address or its family.
 fn is_absent(error: &io::Error) -> bool {
     let no_family = rustix::io::Errno::AFNOSUPPORT.raw_os_error();
     error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(no_family)
@@ -299,7 +302,7 @@ async fn accept(listener: Acceptor, mut service: Service<impl Handler>, slots: A
                 tokio::spawn(connection(stream, service.clone(), slot));
             }
             Err(error) => {
-                // A connection that was reset while it waited, or no file descriptors left.
+                // The connection was reset in the backlog, or file descriptors have run out.
                 if throttle.allow("refused") {
                     warn!(%error, "cannot accept connections");
                 }
@@ -307,7 +310,7 @@ async fn accept(listener: Acceptor, mut service: Service<impl Handler>, slots: A
             }
         }
     }
-    // Those the system has taken in already may have sent all of a request.
+    // Drain the backlog, because those clients may already have sent a whole request.
     while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
         && let Ok(slot) = Arc::clone(&slots).try_acquire_owned()
     {

@@ -7,16 +7,16 @@ use http::{Method, Response, StatusCode};
 use super::body::Body;
 use super::json as write;
 
-/// An answer.
+/// An HTTP response.
 pub type Reply = Response<Body>;
 
-/// The type of documents.
+/// The content type of JSON responses.
 pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The type of plain answers.
+/// The content type of plain-text responses.
 pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// An answer with a body.
+/// A response with a complete body of the content type `kind`.
 #[must_use]
 pub fn full(status: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Reply {
     let mut reply = Reply::new(Body::Full(body.into()));
@@ -27,13 +27,13 @@ pub fn full(status: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Re
     reply
 }
 
-/// A document.
+/// A JSON response.
 #[must_use]
 pub fn json(status: StatusCode, document: impl Into<Bytes>) -> Reply {
     full(status, JSON, document)
 }
 
-/// An answer without a body.
+/// A response without a body.
 #[must_use]
 pub fn empty(status: StatusCode) -> Reply {
     let mut reply = Reply::new(Body::Empty);
@@ -41,7 +41,7 @@ pub fn empty(status: StatusCode) -> Reply {
     reply
 }
 
-/// Says that this is a quorate, and which one.
+/// Adds the `Server` header with quorate's name and version.
 #[must_use]
 pub fn signed(mut reply: Reply) -> Reply {
     let server = HeaderValue::from_static(concat!("quorate/", env!("CARGO_PKG_VERSION")));
@@ -49,7 +49,7 @@ pub fn signed(mut reply: Reply) -> Reply {
     reply
 }
 
-/// A refusal of the endpoints beside the keys, on its way to becoming an answer.
+/// An error response of an endpoint other than the keys API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     status: StatusCode,
@@ -57,44 +57,43 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Says `text` under this status.
+    /// Creates an error with this status and message.
     #[must_use]
     pub fn new(status: StatusCode, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { status, text }
     }
 
-    /// 400.
+    /// 400 Bad Request.
     #[must_use]
     pub fn bad(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
-    /// 404.
+    /// 404 Not Found.
     #[must_use]
     pub fn missing(text: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, text)
     }
 
-    /// 503: it may be tried again soon.
+    /// 503 Service Unavailable. The client may retry soon.
     #[must_use]
     pub fn busy(text: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
-    /// 500.
+    /// 500 Internal Server Error.
     #[must_use]
     pub fn refused(text: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 
-    /// Its status and text.
     #[cfg(test)]
     pub(crate) fn into_parts(self) -> (StatusCode, String) {
         (self.status, self.text)
     }
 
-    /// The answer: `{"message": …}`.
+    /// Builds the response, whose body is `{"message": …}`.
     #[must_use]
     pub fn reply(&self) -> Reply {
         let mut document = br#"{"message":"#.to_vec();
@@ -109,13 +108,13 @@ impl Failure {
     }
 }
 
-/// The answer of a path nobody serves.
+/// The response for an unknown path.
 #[must_use]
 pub fn not_found() -> Reply {
     no_sniff(full(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"))
 }
 
-/// The answer to a method the path does not take; `allow` lists those it takes.
+/// The response for an unsupported method. `allow` lists the supported ones.
 #[must_use]
 pub fn not_allowed(allow: &'static str) -> Reply {
     let mut reply = method_not_allowed();
@@ -124,7 +123,7 @@ pub fn not_allowed(allow: &'static str) -> Reply {
     reply
 }
 
-/// [`not_allowed`] without saying what is.
+/// Like [`not_allowed`], without an `Allow` header.
 #[must_use]
 pub fn method_not_allowed() -> Reply {
     no_sniff(full(
@@ -134,7 +133,7 @@ pub fn method_not_allowed() -> Reply {
     ))
 }
 
-/// The answer to who asks for a name that this server does not have.
+/// The response for a host that is not in `--host-whitelist`.
 #[must_use]
 pub fn misdirected(host: &str) -> Reply {
     let text = format!(
@@ -144,7 +143,7 @@ pub fn misdirected(host: &str) -> Reply {
     no_sniff(full(StatusCode::MISDIRECTED_REQUEST, TEXT, text))
 }
 
-/// The answer to what is no request; nothing more is read from its sender.
+/// The response to a malformed request. It closes the connection.
 #[must_use]
 pub fn bad_request(why: &str) -> Reply {
     let mut reply = full(
@@ -157,7 +156,7 @@ pub fn bad_request(why: &str) -> Reply {
     reply
 }
 
-/// The answer to an unclean path: go to `location`.
+/// Redirects a request with a non-canonical path to `location`.
 #[must_use]
 pub fn redirect(method: &Method, location: &str) -> Reply {
     let mut reply = empty(StatusCode::MOVED_PERMANENTLY);

@@ -11,26 +11,26 @@ use hickory_resolver::proto::rr::{Name, RData};
 use hickory_resolver::{ResolverBuilder, TokioResolver};
 use tokio::time::timeout;
 
-/// How long a question may take, with all its repetitions.
+/// The timeout for a lookup, including its retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Records that say nothing of their age are asked for again as seldom as this.
+/// The minimum time before records are looked up again, even if their TTL is zero.
 const VALID_MIN: Duration = Duration::from_secs(1);
 
-/// Asks the name servers of this system.
+/// A resolver for SRV records.
 #[derive(Clone, Debug)]
 pub struct Dns(TokioResolver);
 
-/// One place where a service is.
+/// One SRV record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
-    /// Lower ones come first, and others only if none of these is there.
+    /// Lower values are tried first; higher ones only if those are unreachable.
     pub priority: u16,
-    /// Among equals in priority: how often it should be taken, in proportion.
+    /// The relative share of connections among targets with the same priority.
     pub weight: u16,
-    /// A name without its final dot.
+    /// The host name, without a trailing dot.
     pub host: String,
-    /// Its port.
+    /// The port.
     pub port: u16,
 }
 
@@ -46,28 +46,28 @@ impl Target {
     }
 }
 
-/// What a domain said.
+/// The result of an SRV lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Targets {
-    /// Sorted; never none.
+    /// The targets, sorted. Never empty.
     pub all: Vec<Target>,
-    /// When to ask again.
+    /// When the records expire.
     pub valid_until: Instant,
 }
 
-/// Why there are no targets.
+/// Why a lookup returned no targets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DnsError {
-    /// The domain has no such service. It may have one later.
+    /// The domain has no records for the service, though they may appear later.
     #[error("no SRV records found for {0}")]
     None(String),
-    /// The domain says outright that it does not offer the service.
+    /// The domain explicitly does not offer the service.
     #[error("service {0} is disabled in DNS: its SRV target is \".\"")]
     Denied(String),
-    /// Nobody could be asked, or the answer makes no sense.
+    /// No name server responded, or the response is invalid.
     #[error("SRV lookup for {name} failed: {what}")]
     Unknown {
-        /// Of what.
+        /// The name that was queried.
         name: String,
         /// What went wrong.
         what: String,
@@ -75,9 +75,10 @@ pub enum DnsError {
 }
 
 impl Dns {
-    /// Asks whom `/etc/resolv.conf` names.
+    /// Uses the name servers in `/etc/resolv.conf`.
     ///
     /// # Errors
+    ///
     /// That file cannot be read.
     pub fn of_system() -> Result<Self, String> {
         let wrong = |error: NetError| format!("/etc/resolv.conf: {error}");
@@ -85,10 +86,11 @@ impl Dns {
         Self::build(builder).map_err(wrong)
     }
 
-    /// Asks only the name server at `address`.
+    /// Uses only the name server at `address`.
     ///
     /// # Errors
-    /// The system has no sockets.
+    ///
+    /// The resolver cannot be created.
     pub fn of(address: SocketAddr) -> Result<Self, String> {
         Self::with_search(address, Vec::new())
     }
@@ -107,14 +109,15 @@ impl Dns {
     }
 
     fn build(mut builder: ResolverBuilder<TokioRuntimeProvider>) -> Result<Self, NetError> {
-        // Who asks again wants to know what is new.
+        // No cache: callers repeat a lookup in order to see changes.
         builder.options_mut().cache_size = 0;
         builder.build().map(Self)
     }
 
-    /// Where `domain` says that `service` is, by TCP.
+    /// Looks up the SRV records of `_service._tcp.domain`.
     ///
     /// # Errors
+    ///
     /// See [`DnsError`].
     pub async fn targets(&self, service: &str, domain: &str) -> Result<Targets, DnsError> {
         let domain = domain.trim_start_matches('.');
@@ -127,14 +130,14 @@ impl Dns {
         let asked = timeout(TIMEOUT, self.0.srv_lookup(name.as_str()));
         let found = match asked.await {
             Err(_) => return Err(unknown(format!("timed out after {TIMEOUT:?}"))),
-            // A server that answers for no such name refuses it.
+            // A server that is not authoritative for the name responds with REFUSED.
             Ok(Err(NetError::Dns(
                 Answered::NoRecordsFound(_) | Answered::ResponseCode(ResponseCode::Refused),
             ))) => return Err(DnsError::None(name)),
             Ok(Err(error)) => return Err(unknown(error.to_string())),
             Ok(Ok(found)) => found,
         };
-        // Names on the way to the records are among the answers, too.
+        // The answer section may also hold CNAME records.
         let records = found.answers().iter().filter_map(|record| {
             let RData::SRV(srv) = &record.data else {
                 return None;
@@ -152,7 +155,7 @@ impl Dns {
         if all.is_empty() {
             return Err(DnsError::None(name));
         }
-        // RFC 2782: a target of "." means that the service is decidedly not there.
+        // RFC 2782: a target of "." means that the service is explicitly unavailable.
         all.retain(|target| !target.host.is_empty());
         if all.is_empty() {
             return Err(DnsError::Denied(name));

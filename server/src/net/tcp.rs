@@ -10,25 +10,25 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Connections the system takes in before the server does. Beyond it a client's first packet is
-/// dropped, and it tries again a second later.
+/// The listen backlog. When it is full, a client's SYN is dropped and retried a second later.
 const BACKLOG: u32 = 4096;
 
-/// How long a connection may say nothing before the system asks whether anybody is there: a watch
-/// may be silent for days, and its client may have lost its power.
+/// The idle time before TCP keepalive probes, and their interval. A watch may be silent for days,
+/// so only probes detect a client that has lost power.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// How often the system asks in vain before the connection is broken.
+/// The number of unanswered probes after which the connection is dropped.
 pub(crate) const KEEPALIVE_RETRIES: u32 = 4;
 
-/// How much earlier than the next one an address is tried (RFC 8305 §5).
+/// The delay between connection attempts to successive addresses (RFC 8305 §5).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Connects with the first of `addresses` that accepts. One that says nothing, as a machine without
-/// power, only costs a moment.
+/// Connects to the first of `addresses` that accepts. Attempts overlap, so an unresponsive address
+/// causes only a short delay.
 ///
 /// # Errors
-/// What was wrong with the last of them, or that there is none.
+///
+/// The error of the last attempt, or `AddrNotAvailable` if there are no addresses.
 pub(crate) async fn connect(
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> io::Result<TcpStream> {
@@ -89,16 +89,17 @@ fn bind(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
     };
     // Connections of the previous process may still be in TIME_WAIT.
     socket.set_reuseaddr(true)?;
-    // Connections inherit it.
+    // Accepted connections inherit these options.
     keep_alive(&socket)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// Has the system find out when the other side is gone without a word.
+/// Enables TCP keepalive, to detect a peer that has vanished without closing the connection.
 ///
 /// # Errors
-/// What the system says.
+///
+/// A socket option cannot be set.
 pub(crate) fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE)?;
@@ -107,11 +108,11 @@ pub(crate) fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether whoever connects to `to` finds this process, which listens at `own`.
+/// Whether a connection to `to` would reach this process, which listens on `own`.
 pub(crate) fn leads_back(own: SocketAddr, to: SocketAddr) -> bool {
     let can_bind = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
-    // Only addresses of this machine can be bound, unless it is told to allow more: then even one
-    // that is nobody's (RFC 5737).
+    // An address is local if it can be bound. That test fails if non-local binds are enabled, which
+    // is detected by binding an address reserved for documentation (RFC 5737).
     let foreign = Ipv4Addr::new(192, 0, 2, 1).into();
     let is_here = |ip: IpAddr| ip.is_loopback() || can_bind(ip) && !can_bind(foreign);
     to.port() == own.port()

@@ -17,36 +17,36 @@ use crate::config::{BootstrapMethod, Cluster, Options};
 use crate::http::client::{ApiClient, MemberUrls};
 use crate::http::member_watch;
 
-/// How long a member may take to name the others.
+/// The timeout for fetching the member list from one URL.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long whoever names members besides may take: DNS, or a discovery service.
+/// The timeout for finding members through DNS or a discovery service.
 const NAMING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Between two looks while no member answers. Twice as long each time while some answer, and one
-/// has not said yet where it serves clients: it may never start.
+/// The retry interval while no member responds. While some member has no client URL yet, the
+/// interval doubles each time, because that member may never start.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How many members were found.
+/// The outcome of a refresh of the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     Nobody,
-    /// All that have said where they serve clients, and not all have.
+    /// The list was fetched, but some members have not published client URLs yet.
     Some,
     All,
 }
 
-/// Whom to ask who the members are.
+/// A source of URLs from which to fetch the member list.
 enum Witnesses {
-    /// Those whose client URLs are known.
+    /// The known client URLs.
     Clients,
-    /// Those whose peer URLs are known.
+    /// The known peer URLs.
     Peers,
-    /// Those that flags name, or whom they say to ask.
+    /// The peer URLs from the flags, DNS or the discovery service.
     Named,
 }
 
-/// What a member says.
+/// A member list, as returned by one member.
 struct Answer {
     urls: MemberUrls,
     version: Option<String>,
@@ -55,12 +55,12 @@ struct Answer {
     is_whole: bool,
 }
 
-/// What names the members to a proxy that starts, beside what it remembers.
+/// Keeps the proxy's member list current.
 #[derive(Debug)]
 pub(super) struct Finder {
     cluster: Cluster,
-    /// Whether flags name members that are asked before those that are remembered: who changes them
-    /// wants the proxy to change.
+    /// Whether the configured members are tried before the saved ones, so that an operator can
+    /// redirect the proxy by changing its flags.
     are_named: bool,
     interval: Duration,
     known: MemberUrls,
@@ -71,7 +71,7 @@ pub(super) struct Finder {
 }
 
 impl Finder {
-    /// Begins with what the last proxy in this data directory knew.
+    /// Starts from the member list saved in the data directory, if there is one.
     pub(super) fn new(options: &Options) -> Self {
         let memory = memory(&options.data_dir);
         let known = match fs::read(&memory) {
@@ -118,14 +118,14 @@ impl Finder {
                     continue;
                 }
                 () = sleep(pause) => {}
-                // Not at once: many clients may find out together.
+                // Pause first, because many requests may exhaust the endpoints at once.
                 () = proxy.failover.exhausted.notified() => sleep(PAUSE.min(pause)).await,
             }
             found = self.look(proxy).await;
         }
     }
 
-    /// Looks once.
+    /// Refreshes the member list once.
     pub(super) async fn look(&mut self, proxy: &Proxy) -> Found {
         let answer = match self.ask(proxy).await {
             Ok(answer) => answer,
@@ -162,7 +162,8 @@ impl Finder {
     }
 
     /// # Errors
-    /// Why each of them does not say.
+    ///
+    /// The failure of each URL that was tried.
     async fn ask(&self, proxy: &Proxy) -> Result<Answer, Vec<String>> {
         let (for_clients, for_peers) = proxy.callers();
         let mut witnesses = [Witnesses::Clients, Witnesses::Peers, Witnesses::Named];
@@ -184,7 +185,7 @@ impl Finder {
         Err(reasons)
     }
 
-    /// Where peers are, in the words of flags and whom they say to ask.
+    /// The peer URLs from the flags, DNS or the discovery service.
     async fn named(&self) -> Vec<String> {
         let named = timeout(NAMING_TIMEOUT, bootstrap::peer_urls(&self.cluster)).await;
         let late = |_| Err(format!("timed out after {NAMING_TIMEOUT:?}"));
@@ -197,15 +198,16 @@ impl Finder {
     }
 }
 
-/// Where a proxy keeps what it knows: where etcd's does, in its form.
+/// The path of the saved member list. Its location and format are those of etcd's proxy.
 pub(crate) fn memory(data_dir: &Path) -> PathBuf {
     data_dir.join("proxy/cluster")
 }
 
-/// Asks all of them, and takes the first answer.
+/// Queries all `urls` in parallel, and returns the first member list.
 ///
 /// # Errors
-/// Why each of them does not say.
+///
+/// The failure of each URL.
 async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<Answer, Vec<String>> {
     let mut asking = JoinSet::new();
     for url in urls {
@@ -217,24 +219,25 @@ async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<Answer, Vec<St
         match asked {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(reason)) => reasons.push(reason),
-            // A panic was reported where it happened.
+            // The panic hook has already reported the panic.
             Err(_) => {}
         }
     }
     Err(reasons)
 }
 
-/// Asks as a peer is asked, or as clients ask: one URL may serve both.
+/// Fetches the member list from `url`, which may be a peer URL or a client URL.
 ///
 /// # Errors
-/// It does not say, in one line.
+///
+/// The request failed, or no member has a client URL.
 async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
     for path in ["/members", "/v2/members", "/admin/members"] {
         let url = format!("{}{path}", url.trim_end_matches('/'));
         match caller.ask(Method::GET, &url, "", TIMEOUT).await {
             Ok(answer) => {
                 let urls = MemberUrls::read(&answer.body);
-                // A cluster that was just born may not know yet where its members serve clients.
+                // In a new cluster, the members may not have published their client URLs yet.
                 if !urls.clients.is_empty() {
                     return Ok(Answer {
                         urls,
@@ -250,7 +253,7 @@ async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
     Err(format!("{url}: no member advertises a client URL"))
 }
 
-/// Whole or not at all.
+/// Replaces the saved member list atomically.
 fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
     let directory = path.parent().expect("a file in a directory");
     fs::create_dir_all(directory)?;

@@ -13,7 +13,6 @@ use quorate_runtime::encode_metrics;
 
 use crate::telemetry::process::ProcessMetrics;
 
-/// Counters since the start of the process.
 #[derive(Debug)]
 pub(super) struct Counts {
     registry: Mutex<Registry>,
@@ -35,7 +34,6 @@ struct StatusLabel {
 }
 
 impl Counts {
-    /// All at zero.
     pub(super) fn new(data_dir: PathBuf) -> Self {
         let mut registry = Registry::default();
         let (requests, handled, dropped) =
@@ -65,33 +63,34 @@ impl Counts {
         }
     }
 
-    /// Somebody asks.
+    /// Counts a received request.
     pub(super) fn asked(&self, method: &Method) {
         let method = name(method);
         self.requests.get_or_create(&MethodLabel { method }).inc();
     }
 
-    /// It has its answer.
+    /// Counts a completed request.
     pub(super) fn answered(&self, method: &Method, status: StatusCode) {
         let (method, code) = (name(method), status.as_u16());
         let label = StatusLabel { code, method };
         self.handled.get_or_create(&label).inc();
     }
 
-    /// No member had one.
+    /// Counts a request to which no member responded.
     pub(super) fn dropped(&self, method: &Method) {
         let method = name(method);
         self.dropped.get_or_create(&MethodLabel { method }).inc();
     }
 
-    /// All of it, in the text format of Prometheus.
+    /// Encodes all metrics in the Prometheus text format.
     pub(super) fn text(&self) -> String {
         self.process.look();
         encode_metrics(&self.registry.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// Clients may ask with any word, and each would be kept.
+/// The label for a method. Unknown methods share one, so that clients cannot create unlimited
+/// series.
 fn name(method: &Method) -> &'static str {
     const KNOWN: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS"];
     let known = KNOWN.into_iter().find(|known| method == known);

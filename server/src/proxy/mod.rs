@@ -47,10 +47,10 @@ use watches::Watches;
 pub use crate::http::body::{EventBody as Subscription, StreamedBody as Relayed};
 pub(crate) use discovery::memory;
 
-/// How long clients wait at the start until the members are found.
+/// How long startup waits for the first member list before it serves clients anyway.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often certificates are looked at.
+/// How often the TLS files are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The v3 gateway paths that a read-only proxy forwards, although they use POST.
@@ -68,7 +68,7 @@ const V3_READS: [&str; 11] = [
     "auth/role/get",
 ];
 
-/// A proxy at work.
+/// A running proxy.
 #[derive(Debug)]
 pub struct Proxy {
     is_read_only: bool,
@@ -79,28 +79,29 @@ pub struct Proxy {
     pub(crate) gatekeeper: AccessPolicy,
     intake: BodyReader,
     failover: Arc<Failover>,
-    /// Requests that may be under way to members, each of which takes a connection.
+    /// Limits the requests in flight to members, each of which needs a connection.
     in_flight: Arc<Semaphore>,
     for_peers: Reloader<Connector>,
     own: Own,
-    /// How this proxy signs what it passes on, to know it again.
+    /// This proxy's `Via` header, by which it detects forwarding loops.
     via: HeaderValue,
     watches: Watches,
     counts: Counts,
     throttle: LogThrottle<String>,
 }
 
-/// A proxy cannot reach members as it should. The operator acts.
+/// The proxy's TLS configuration is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("proxy TLS: {0}")]
 pub struct ProxyError(String);
 
 impl Proxy {
-    /// Looks for the members, for a while, and follows them for as long as the tasks are kept.
-    /// `listening` is where clients are served.
+    /// Waits briefly for the member list. The returned tasks keep it and the certificates current
+    /// until they are dropped. `listening` has the proxy's own client addresses.
     ///
     /// # Errors
-    /// Files for TLS are not as they should be.
+    ///
+    /// A TLS file is unreadable or invalid.
     pub async fn start(
         options: &Options,
         listening: Vec<SocketAddr>,
@@ -155,7 +156,7 @@ impl Proxy {
         })
     }
 
-    /// Answers a request, whichever version of HTTP it came by.
+    /// Handles a client request of any HTTP version.
     pub async fn respond<B>(self: &Arc<Self>, request: Request<B>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -167,7 +168,7 @@ impl Proxy {
         self.counts.asked(&head.method);
         let mut reply = self.serve(&head, body).await;
         self.counts.answered(&head.method, reply.status());
-        // Which pages may read the answer is for this server to say, not for the member.
+        // The proxy's CORS policy applies, not the member's.
         for name in [
             header::ACCESS_CONTROL_ALLOW_ORIGIN,
             header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -251,7 +252,7 @@ impl Proxy {
         reply
     }
 
-    /// `GET /v2/config/local/proxy`: who is asked.
+    /// `GET /v2/config/local/proxy`: lists the available endpoints.
     fn configuration(&self, method: &Method) -> Reply {
         if *method != Method::GET {
             return reply::not_allowed("GET");
@@ -269,13 +270,13 @@ impl Proxy {
         reply::full(StatusCode::OK, HeaderValue::from_static(CONTENT_TYPE), text)
     }
 
-    /// For questions of the proxy itself: to client URLs, and to peer URLs.
+    /// The clients for the proxy's own requests: one for client URLs, one for peer URLs.
     fn callers(&self) -> (ApiClient, ApiClient) {
         let caller = |by: &Reloader<Connector>| ApiClient::by((*by.current()).clone());
         (caller(&self.failover.connector), caller(&self.for_peers))
     }
 
-    /// The members serve clients here now.
+    /// Replaces the endpoints with `urls`, except those that point back at this proxy.
     fn becomes(&self, urls: &[String], is_quorate: bool) {
         let (own, others): (Vec<_>, Vec<_>) =
             urls.iter().cloned().partition(|url| self.own.is_at(url));
@@ -294,7 +295,7 @@ impl Proxy {
         }
     }
 
-    /// Reads certificates again, for ever.
+    /// Reloads the TLS files periodically. Never returns.
     async fn renew(self: Arc<Self>) {
         loop {
             sleep(LOOK_INTERVAL).await;
@@ -303,7 +304,7 @@ impl Proxy {
                 proxy.failover.connector.refresh();
                 proxy.for_peers.refresh();
             });
-            // A panic was reported where it happened.
+            // The panic hook has already reported any panic.
             let _ = refreshing.await;
         }
     }

@@ -19,7 +19,7 @@ impl Own {
         Self { listening, told }
     }
 
-    /// Whether `url` leads here: the trap of members that tell everybody `http://localhost:2379`.
+    /// Whether `url` points at this proxy, as when members advertise `http://localhost:2379`.
     pub(super) fn is_at(&self, url: &str) -> bool {
         if self.told.iter().any(|own| own == url) {
             return true;
@@ -32,7 +32,7 @@ impl Own {
     }
 }
 
-/// The address in a URL, where it has one.
+/// The IP address and port of a URL whose host is an address or `localhost`.
 fn place(url: &str) -> Option<(IpAddr, u16)> {
     let url: Uri = url.parse().ok()?;
     let host = url.host()?.trim_matches(['[', ']']);

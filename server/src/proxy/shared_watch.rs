@@ -25,57 +25,58 @@ use crate::v2::event_stream;
 use crate::v2::heartbeat::Heartbeat;
 use crate::v2::watch::{EMPTY_LINE, Form};
 
-/// How long a watch outlives its last client, which may only have gone to come again. It holds a
-/// way to the members meanwhile.
+/// How long the upstream watch outlives its last subscriber, which may be about to poll again. It
+/// holds a connection to a member meanwhile.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Events kept for those who have not read them.
+/// The most events that a channel buffers.
 const EVENTS_MAX: usize = 1024;
 
-/// The same in bytes; the last event is kept, however large.
+/// The most bytes that a channel buffers. The newest event is kept whatever its size.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The same of all channels together; beyond it, one where something happens keeps nothing.
+/// The limit on bytes in all channels. Above it, a channel that publishes drops its own events.
 const KEPT_MAX: usize = 256 << 20;
 
-/// One watch of the proxy.
+/// An upstream watch and its buffer of recent events.
 #[derive(Debug)]
 pub(super) struct Channel {
     pub(super) topic: Topic,
-    /// The last client has gone, or a member took it and there is none yet.
+    /// Notified when the last subscriber leaves, or when the watch starts without any.
     left: Notify,
-    /// Whether a member took it.
+    /// Whether a member accepted the upstream watch.
     begun: SetOnce<bool>,
-    /// Bytes of events that all channels keep.
+    /// The bytes buffered in all channels.
     kept: Arc<AtomicUsize>,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// All events from this index on are among the recent ones, or still to come.
+    /// Every event from this index on is in `recent` or has yet to arrive.
     from: u64,
     recent: VecDeque<(u64, Bytes)>,
     bytes: usize,
-    /// Who listens, by the order in which they came.
+    /// The subscribers, by ID.
     clients: BTreeMap<u64, Listener>,
-    /// How many have come so far.
+    /// The last subscriber ID that was assigned.
     came: u64,
-    /// Since when nobody listens, though a member took it.
+    /// Since when the established watch has had no subscribers.
     deserted: Option<Instant>,
     is_over: bool,
 }
 
 #[derive(Debug, Default)]
 struct Listener {
-    /// How to wake it, if it has read all there is and waits.
+    /// Set while the subscriber has read everything and is waiting.
     waker: Option<Waker>,
-    /// Nothing is owed to it below this index, though it may have read nothing for long.
+    /// The subscriber has received all its events below this index, which advances even while there
+    /// are none.
     settled: u64,
 }
 
 impl Channel {
-    /// All events from the index `from` on, once a member has taken the watch.
+    /// Creates a channel for the events from index `from` on. The upstream watch is not started.
     pub(super) fn new(topic: Topic, from: u64, kept: Arc<AtomicUsize>) -> Self {
         Self {
             topic,
@@ -98,34 +99,34 @@ impl Channel {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first index of which it has all, or will.
+    /// The lowest index from which the channel can deliver every event.
     pub(super) fn from(&self) -> u64 {
         self.state().from
     }
 
-    /// Whether it has, or will have, all that happens from `since` on.
+    /// Whether the channel can deliver every event from `since` on.
     pub(super) fn covers(&self, since: u64) -> bool {
         let state = self.state();
         !state.is_over && state.from <= since
     }
 
-    /// A member took the watch.
+    /// Records that a member has accepted the upstream watch.
     pub(super) fn begin(&self) {
-        // Held, so that its first client finds it as it is then.
+        // Hold the lock, so that the first subscriber clears `deserted` after it is set here.
         let mut state = self.state();
-        // Only the first time counts.
+        // Later calls have no effect.
         if self.begun.set(true).is_ok() {
             state.deserted = Some(Instant::now());
             self.left.notify_one();
         }
     }
 
-    /// Waits until a member has taken the watch, or refused it: whether it has.
+    /// Waits until the upstream watch is accepted or fails, and returns whether it was accepted.
     pub(super) async fn is_taken(&self) -> bool {
         *self.begun.wait().await
     }
 
-    /// Nothing comes any more. Who still listens goes on alone.
+    /// Ends the channel. Remaining subscribers continue on dedicated watches.
     pub(super) fn end(&self) {
         let mut state = self.state();
         state.is_over = true;
@@ -133,7 +134,7 @@ impl Channel {
         let _ = self.begun.set(false);
     }
 
-    /// Waits until nobody has listened for a while. It is over then.
+    /// Waits until the channel has had no subscribers for `LINGER`, and then ends it.
     pub(super) async fn deserted(&self) {
         loop {
             let Some(since) = self.state().deserted else {
@@ -142,7 +143,7 @@ impl Channel {
             };
             sleep_until(since + LINGER).await;
             let mut state = self.state();
-            // Somebody may have come meanwhile, and gone again.
+            // A subscriber may have come and gone during the sleep.
             if state.deserted == Some(since) {
                 state.is_over = true;
                 self.forget_all(&mut state);
@@ -151,7 +152,7 @@ impl Channel {
         }
     }
 
-    /// Hands on the event that the store counts as `index`.
+    /// Buffers the event with the v2 index `index` and wakes the subscribers.
     pub(super) fn publish(&self, index: u64, event: Bytes) {
         let mut state = self.state();
         state.bytes += event.len();
@@ -166,8 +167,8 @@ impl Channel {
         state.wake();
     }
 
-    /// Nothing has happened for a while, and nothing will below `next`. What everybody has read is
-    /// not kept for those who may come back for it.
+    /// Handles a progress notification: no more events will arrive below `next`. If all subscribers
+    /// are caught up, the buffer is freed rather than kept for returning clients.
     pub(super) fn rest(&self, next: u64) {
         let mut state = self.state();
         let mut all_wait = true;
@@ -183,7 +184,8 @@ impl Channel {
         }
     }
 
-    /// Where `client` goes on that has read all below `next`: history may not reach back to there.
+    /// The index at which `client` resumes after reading everything below `next`. It skips idle
+    /// periods, because history may no longer reach back to `next`.
     fn resume(&self, client: u64, next: u64) -> u64 {
         let state = self.state();
         let client = state.clients.get(&client);
@@ -204,7 +206,8 @@ impl Channel {
         state.from = index + 1;
     }
 
-    /// All events from `since` on, or the first of them; `None` where some are gone.
+    /// Subscribes to the events from `since` on, or to the first one for a long poll. Returns
+    /// `None` if the channel cannot deliver them all.
     pub(super) fn subscribe(
         self: Arc<Self>,
         proxy: &Arc<Proxy>,
@@ -238,7 +241,7 @@ impl Channel {
         state.clients.remove(&client);
         if state.clients.is_empty() {
             if state.is_over {
-                // Who went on alone still holds the channel.
+                // Subscribers that moved to dedicated watches keep the channel alive.
                 self.forget_all(&mut state);
             }
             state.deserted = Some(Instant::now());
@@ -246,7 +249,7 @@ impl Channel {
         }
     }
 
-    /// The first event from `next` on; `None` where it may be gone, or will not come.
+    /// The first event from `next` on. `None` if events may have been dropped or the channel ended.
     fn poll(&self, client: u64, next: u64, context: &Context<'_>) -> Poll<Option<(u64, Bytes)>> {
         let mut state = self.state();
         if next < state.from {
@@ -283,17 +286,17 @@ impl State {
     }
 }
 
-/// The last index that is not owed to whoever goes on at `next`.
+/// The position to report to a client that resumes at `next`.
 const fn before(next: u64) -> Revision {
     Revision(next.saturating_sub(1))
 }
 
-/// The events of one client.
+/// One client's stream of events.
 #[derive(Debug)]
 pub(super) struct Subscription {
-    /// What comes before all events.
+    /// The preamble of a server-sent event stream, until it is sent.
     opening: Option<Bytes>,
-    /// The first index it has no event of.
+    /// The lowest index that has not been delivered.
     next: u64,
     wish: Wish,
     heartbeat: Option<Heartbeat>,
@@ -306,11 +309,11 @@ pub(super) struct Subscription {
 /// Where the events come from.
 #[derive(Debug)]
 enum Source {
-    /// From the channel, which knows the client by this number.
+    /// The shared channel, under this subscriber ID.
     Shared { client: u64 },
-    /// From a watch of its own, which a member is being asked for.
+    /// A dedicated watch that is being requested from a member.
     Asking(JoinSet<Reply>),
-    /// From that watch.
+    /// An established dedicated watch.
     Own(Body),
 }
 
@@ -320,7 +323,7 @@ impl Subscription {
         Poll::Ready(Some(Err(Aborted)))
     }
 
-    /// A sign of life, after a silence.
+    /// Yields a heartbeat once the stream has been idle for the heartbeat interval.
     fn poll_heartbeat(
         &mut self,
         client: u64,

@@ -24,13 +24,14 @@ use crate::v2::headers;
 use crate::v2::params::Params;
 use crate::v2::watch::Form;
 
-/// Different keys that are watched for clients. Beyond them each client watches for itself.
+/// The limit on topics with shared watches. Watches on further topics are forwarded individually.
 const TOPICS_MAX: usize = 16_384;
 
-/// Watches of one of them, which begin at different points of history. Beyond them it is the same.
+/// The limit on shared watches per topic, which start at different indexes. Further watches are
+/// forwarded individually.
 const CHANNELS_MAX: usize = 8;
 
-/// What is watched, and in whose name.
+/// What clients must have in common to share a watch: the key, recursion and credentials.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Topic {
     path: String,
@@ -38,31 +39,31 @@ pub(super) struct Topic {
     authorization: Option<HeaderValue>,
 }
 
-/// All that is watched.
+/// All shared watches.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     topics: Mutex<BTreeMap<Topic, Vec<Arc<Channel>>>>,
-    /// Bytes of events that all channels keep.
+    /// The bytes buffered in all channels.
     kept: Arc<AtomicUsize>,
 }
 
-/// What a client wants of a watch that others share.
+/// The parameters of a client's watch request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wish {
     recursive: bool,
-    /// The first index; without it, after now.
+    /// The first index to deliver. `None` means from the next event on.
     since: Option<u64>,
     pub(super) form: Form,
-    /// The longest silence.
+    /// The heartbeat interval.
     pub(super) heartbeat: Option<Duration>,
 }
 
-/// What a watch asks for, if it is one that can be shared.
+/// Parses a request that is a watch and can be shared. Returns `None` for any other.
 pub(super) fn shared(head: &Parts) -> Option<Wish> {
     let path = head.uri.path();
     let is_plain = head.method == Method::GET
         && path.starts_with("/v2/keys")
-        // Members have no longer ones, and a query must fit behind it.
+        // Members refuse longer paths, and the upstream URI needs space for a query.
         && path.len() <= Path::BYTES_MAX
         && !head.headers.contains_key(headers::EVENTS);
     if !is_plain {
@@ -87,7 +88,7 @@ pub(super) fn shared(head: &Parts) -> Option<Wish> {
 }
 
 impl Proxy {
-    /// Answers a watch, by one that others share where that is possible.
+    /// Serves a watch, from a shared upstream watch if possible.
     pub(super) async fn watch(self: &Arc<Self>, request: &Outgoing, wish: Wish) -> Reply {
         let topic = Topic::new(request, wish.recursive);
         let is_browser = wish.form == Form::Events;
@@ -100,18 +101,18 @@ impl Proxy {
         beginning.headers.insert(headers::EVENTS, none);
         let mut reply = self.forward(&beginning).await;
         let Some(index) = index(&reply) else {
-            // Browsers are told in a stream of their own what speaks against it.
+            // Repeat the original request, so that the member formats the error as an event stream.
             return if is_browser && reply.status().is_client_error() {
                 self.forward(request).await
             } else {
                 reply
             };
         };
-        // It has told all, and its way is free for another.
+        // Only the headers are needed. Dropping the body frees the upstream connection.
         reply = reply.map(|_| Body::Empty);
         let next = index + 1;
         let since = wish.since.unwrap_or(next);
-        // Who waits for what is far off waits with those who take all that comes.
+        // A watch for a future index shares the channel that starts at the current one.
         let channel = self.channel(topic, since.min(next)).await;
         let subscribe = |channel: Arc<Channel>| channel.subscribe(self, since, wish);
         match channel.and_then(subscribe) {
@@ -129,7 +130,7 @@ impl Proxy {
         }
     }
 
-    /// What is watched from `since` on, or earlier. Begins with it if nobody has.
+    /// Finds or starts a channel that covers `since`. `None` at a limit, or if it fails to start.
     async fn channel(self: &Arc<Self>, topic: Topic, since: u64) -> Option<Arc<Channel>> {
         let channel = {
             let mut topics = self.watches.lock();
@@ -162,12 +163,12 @@ impl Proxy {
     }
 }
 
-/// The store's index where a watch begins.
+/// The `X-Etcd-Index` of a successful watch response.
 pub(super) fn index(reply: &Reply) -> Option<u64> {
     etcd_index(reply.headers()).filter(|_| reply.status() == StatusCode::OK)
 }
 
-/// Watches for a channel. However it ends, the channel does too.
+/// Runs the upstream watch of a channel, and ends the channel when dropped.
 struct Keeper {
     proxy: Arc<Proxy>,
     channel: Arc<Channel>,
@@ -219,7 +220,7 @@ impl Topic {
         }
     }
 
-    /// The watch of a client, from the index `since` on.
+    /// The request for a client's dedicated watch, from the index `since` on.
     pub(super) fn request(&self, since: u64, wish: Wish) -> Outgoing {
         let mut more = format!("&stream={}", wish.form == Form::Documents);
         if let Some(heartbeat) = wish.heartbeat {

@@ -17,19 +17,19 @@ use crate::telemetry::timing::{Kind, Times};
 /// Counters since the start of the process.
 #[derive(Debug)]
 pub struct Counters {
-    /// Of one key or directory, and of all below.
+    /// Non-recursive and recursive reads.
     reads: [Reads; 2],
     watchers: Arc<AtomicU64>,
-    /// By the number of their kind.
+    /// Indexed by `Kind`.
     requests: [Requests; Kind::ALL.len()],
     failed: Family<FailureLabel, Counter>,
     healthy: Counter,
     unhealthy: Counter,
-    /// Body, member and answer, where they are wanted.
+    /// The durations of the three `Phases`, with `--metrics extensive`.
     phases: Option<[Histogram; 3]>,
 }
 
-/// Reads that found something, and those that did not.
+/// Counts of successful and failed reads.
 #[derive(Debug)]
 struct Reads {
     done: Counter,
@@ -64,12 +64,12 @@ struct PhaseLabel {
     phase: &'static str,
 }
 
-/// A watch that is open; counted as closed when dropped.
+/// Counts a watch as open until it is dropped.
 #[derive(Debug)]
 pub struct Open(Arc<AtomicU64>);
 
 impl Counters {
-    /// All at zero. `extensive` ones cost a little with each request.
+    /// Registers the counters. `extensive` adds phase histograms, at a small cost per request.
     pub fn registered(registry: &mut Registry, extensive: bool) -> Self {
         let failed = Family::default();
         registry.register(
@@ -100,7 +100,7 @@ impl Counters {
         }
     }
 
-    /// A key or directory was read, or was not there.
+    /// Counts a read. `done` is whether it succeeded.
     pub fn read(&self, recursive: bool, done: bool) {
         let reads = &self.reads[usize::from(recursive)];
         if done {
@@ -110,7 +110,7 @@ impl Counters {
         }
     }
 
-    /// A request that is no watch was answered.
+    /// Records a completed request other than a watch.
     pub fn request(&self, status: StatusCode, times: &Times) {
         let Some((kind, parts)) = &times.parts else {
             return;
@@ -131,7 +131,7 @@ impl Counters {
         }
     }
 
-    /// Somebody asked whether this member is well.
+    /// Counts a health check.
     pub fn health(&self, is_well: bool) {
         if is_well {
             self.healthy.inc();
@@ -140,14 +140,14 @@ impl Counters {
         }
     }
 
-    /// A watch began.
+    /// Counts a watch as open until the returned guard is dropped.
     #[must_use]
     pub fn watcher(&self) -> Open {
         self.watchers.fetch_add(1, Ordering::Relaxed);
         Open(Arc::clone(&self.watchers))
     }
 
-    /// Reads that found something, and those that did not.
+    /// The numbers of successful and failed reads.
     #[must_use]
     pub fn reads(&self) -> (u64, u64) {
         let [one, all] = &self.reads;
@@ -157,7 +157,7 @@ impl Counters {
         )
     }
 
-    /// Watches open now.
+    /// The number of open watches.
     #[must_use]
     pub fn watchers(&self) -> u64 {
         self.watchers.load(Ordering::Relaxed)
@@ -229,7 +229,7 @@ fn phases(registry: &mut Registry) -> [Histogram; 3] {
     phases
 }
 
-/// etcd's buckets for requests.
+/// A histogram with etcd's buckets for request durations.
 fn times() -> Histogram {
     Histogram::new(exponential_buckets(0.0005, 2.0, 13))
 }

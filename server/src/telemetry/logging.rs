@@ -14,19 +14,18 @@ use tracing_subscriber::{Layer as _, fmt as lines, registry, reload};
 
 use crate::config::LogFormat;
 
-/// Changes how much is logged while the server runs.
+/// A handle for changing the log level at run time.
 #[derive(Clone)]
 pub struct LogLevel(Arc<dyn Fn(LevelFilter) -> bool + Send + Sync>);
 
 impl LogLevel {
-    /// For a server that does not log.
+    /// A handle that changes nothing, for a server without its own log output.
     #[must_use]
     pub fn fixed() -> Self {
         Self(Arc::new(|_| true))
     }
 
-    /// Logs from now on what is at least as grave as `level`, in etcd's words. False where that is
-    /// no level.
+    /// Sets the minimum level by etcd's name for it. Returns `false` for an unknown name.
     #[must_use]
     pub fn set(&self, level: &str) -> bool {
         parse(level).is_some_and(|level| (self.0)(level))
@@ -39,18 +38,18 @@ impl fmt::Debug for LogLevel {
     }
 }
 
-/// Lines that wait for whoever reads them. Reached: those that come are lost, and nothing waits for
-/// a terminal that was stopped, or for a collector of logs that hangs.
+/// The limit on buffered log lines. Further lines are dropped, so that a suspended terminal or a
+/// hung log collector never blocks the server.
 const LINES_MAX: usize = 10_000;
 
-/// Dropped at the end of the process: what was logged is written until then, for a second at most.
+/// Flushes buffered log lines when dropped, for at most a second. Keep it until the process exits.
 #[derive(Debug)]
 #[must_use]
 pub struct FlushGuard {
     _guard: WorkerGuard,
 }
 
-/// Begins to log to standard error. To be called once.
+/// Starts logging to standard error. Must be called only once.
 pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
     let level = parse(level).unwrap_or(LevelFilter::INFO);
     let (filter, handle) = reload::Layer::new(targets(level));
@@ -70,7 +69,7 @@ pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
     };
     registry().with(layer.with_filter(filter)).init();
     if !human {
-        // The usual words about a panic are several lines, and none of them is JSON.
+        // The default panic message is several lines of text, which would break the JSON log.
         panic::set_hook(Box::new(|panic| {
             let backtrace = Backtrace::capture();
             let known = backtrace.status() == BacktraceStatus::Captured;
@@ -83,7 +82,7 @@ pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
     (level, FlushGuard { _guard: guard })
 }
 
-/// What others that are built in say in detail would drown what quorate says.
+/// Caps dependencies at the info level, because their debug output would drown quorate's.
 fn targets(level: LevelFilter) -> Targets {
     let others = level.min(LevelFilter::INFO);
     Targets::new()
@@ -93,7 +92,7 @@ fn targets(level: LevelFilter) -> Targets {
         .with_target("quorate", level)
 }
 
-/// A level in etcd's words, of its flag and of its log; its case does not matter.
+/// Parses any of the level names in etcd's flags and logs, ignoring case.
 fn parse(level: &str) -> Option<LevelFilter> {
     Some(match level.to_ascii_lowercase().as_str() {
         "trace" | "t" | "5" => LevelFilter::TRACE,

@@ -20,7 +20,7 @@ use quorate_runtime::Node;
 use counters::Counters;
 use process::ProcessMetrics;
 
-/// Registers what is counted here with the metrics of the member.
+/// Adds the server's metrics to the member's registry.
 #[must_use]
 pub fn register(
     node: &Node,

@@ -12,7 +12,7 @@ use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// Read when somebody asks. What the system does not tell stays as it was.
+/// Process metrics, read at each scrape. One that cannot be read keeps its last value.
 #[derive(Debug)]
 pub struct ProcessMetrics {
     data_dir: PathBuf,
@@ -25,7 +25,7 @@ pub struct ProcessMetrics {
 }
 
 impl ProcessMetrics {
-    /// Of this process, whose data is in `data_dir`.
+    /// Registers the metrics. Free disk space is reported for `data_dir`.
     pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
         let all = Self {
             data_dir,
@@ -79,7 +79,7 @@ impl ProcessMetrics {
         all
     }
 
-    /// Reads how it is now. Takes longer with thousands of open files.
+    /// Refreshes the metrics. Blocks, for longer with thousands of open files.
     pub fn look(&self) {
         let cpu = elapsed(clock_gettime(ClockId::ProcessCPUTime)).as_secs_f64();
         let bits = self.cpu_seconds.inner();
@@ -95,7 +95,7 @@ impl ProcessMetrics {
             }
         }
         if let Ok(files) = fs::read_dir("/proc/self/fd") {
-            // One of them is the directory that is being read.
+            // Exclude the descriptor that is used to read this directory.
             set(&self.open_files, files.count().saturating_sub(1) as u64);
         }
         set(
@@ -134,7 +134,7 @@ fn started_at() -> Option<Duration> {
     use rustix::param::clock_ticks_per_second;
 
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The name of the program may contain anything, so what follows it is found from the end.
+    // The program's name may contain any character, so search for its end from the right.
     let (_, fields) = stat.rsplit_once(") ")?;
     let ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
     let began = Duration::from_millis(ticks * 1000 / clock_ticks_per_second().max(1));
@@ -166,7 +166,7 @@ mod tests {
         assert!(process.disk_free.get() > 0);
         let began = SystemTime::UNIX_EPOCH + started_at().expect("the system tells");
         let age = SystemTime::now().duration_since(began).expect("it is over");
-        // Of the whole test run, at most.
+        // The process is as old as the whole test run.
         assert!(age < Duration::from_secs(24 * 3600), "{age:?}");
     }
 }

@@ -7,7 +7,7 @@ use http::{Method, StatusCode};
 use quorate_runtime::LogThrottle;
 use tracing::warn;
 
-/// What a request for keys is, as etcd's metrics tell them apart.
+/// The method label of a keys request in etcd's metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A read.
@@ -25,7 +25,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All of them, each at the place of its number.
+    /// All kinds, indexed by discriminant.
     pub const ALL: [Self; 6] = [
         Self::Get,
         Self::QuorumGet,
@@ -35,7 +35,7 @@ impl Kind {
         Self::Delete,
     ];
 
-    /// The kind of a request whose method is one that keys take.
+    /// Classifies a request whose method the keys API supports.
     #[must_use]
     pub fn of(method: &Method, quorum: bool) -> Self {
         match *method {
@@ -48,7 +48,7 @@ impl Kind {
         }
     }
 
-    /// How metrics call it.
+    /// The value of the metric label.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -62,7 +62,7 @@ impl Kind {
     }
 }
 
-/// A request on its way.
+/// Times the phases of one request.
 #[derive(Debug)]
 pub struct RequestTimer {
     begun: Instant,
@@ -70,29 +70,29 @@ pub struct RequestTimer {
     answered: Option<Instant>,
 }
 
-/// How long a request took, from its head to the whole answer. What a client takes to read that is
-/// its own affair.
+/// The time from a request's headers until its response is ready. It excludes sending the response,
+/// which depends on the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
-    /// All of it.
+    /// The total duration.
     pub whole: Duration,
-    /// Of a request for keys that was understood: what it is, and its parts.
+    /// The kind and phases of a valid keys request.
     pub parts: Option<(Kind, Phases)>,
 }
 
-/// The parts of that time.
+/// The durations of a request's phases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Phases {
-    /// Until all of its body was there.
+    /// Reading and parsing the body.
     pub body: Duration,
-    /// Until the member answered: it waited for the log, a leader or its turn.
+    /// Waiting for the member, including its queue, the leader and the log.
     pub member: Duration,
-    /// Until the answer was written out.
+    /// Encoding the response.
     pub answer: Duration,
 }
 
 impl RequestTimer {
-    /// The head of a request is here.
+    /// Starts the timer when the request's headers have arrived.
     #[must_use]
     pub fn begin() -> Self {
         Self {
@@ -102,17 +102,17 @@ impl RequestTimer {
         }
     }
 
-    /// All of it is here and makes sense; the member is asked next.
+    /// Marks the request as fully read and validated.
     pub fn understood(&mut self, kind: Kind) {
         self.understood = Some((kind, Instant::now()));
     }
 
-    /// The member has answered.
+    /// Marks the arrival of the member's reply.
     pub fn answered(&mut self) {
         self.answered = Some(Instant::now());
     }
 
-    /// The answer is ready to be sent.
+    /// Stops the timer when the response is ready to be sent.
     #[must_use]
     pub fn end(self) -> Times {
         let now = Instant::now();
@@ -132,16 +132,16 @@ impl RequestTimer {
     }
 }
 
-/// Tells of requests that took long.
+/// Logs slow requests.
 #[derive(Debug)]
 pub struct SlowRequests {
-    /// From when on they did; never where there is none.
+    /// `None` disables logging.
     threshold: Option<Duration>,
     throttle: LogThrottle,
 }
 
 impl SlowRequests {
-    /// Tells of what takes at least `threshold`; of nothing where that is 0.
+    /// Logs requests that take at least `threshold`, or none if it is zero.
     #[must_use]
     pub fn new(threshold: Duration) -> Self {
         Self {
@@ -150,8 +150,8 @@ impl SlowRequests {
         }
     }
 
-    /// Looks at a request that is over. What follows the path may be a value or a secret, and stays
-    /// out of the log.
+    /// Logs a completed request if it was slow. Omits the query, which may hold a value or a
+    /// secret.
     pub fn look(&self, head: &Parts, status: StatusCode, times: &Times) {
         if self.threshold.is_none_or(|least| times.whole < least) {
             return;
@@ -174,7 +174,7 @@ impl SlowRequests {
     }
 }
 
-/// As much of a path as fits into a line.
+/// Truncates a path for the log.
 fn shortened(path: &str) -> &str {
     const MOST: usize = 256;
     let end = path.char_indices().nth(MOST);

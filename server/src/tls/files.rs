@@ -36,7 +36,7 @@ impl Audience {
     }
 }
 
-/// Where the certificates come from, and what is done with them.
+/// The paths of the TLS files, and the settings that apply to them.
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) tls: ClientTls,
@@ -46,7 +46,7 @@ pub(super) struct Files {
     pub(super) key: PathBuf,
 }
 
-/// The files as they were read.
+/// The contents of the TLS files.
 #[derive(PartialEq, Eq)]
 pub(super) struct Read {
     cert: PemFile,
@@ -55,7 +55,7 @@ pub(super) struct Read {
     revoked: Option<PemFile>,
 }
 
-/// What a handshake needs.
+/// The configuration for new handshakes.
 pub(super) struct Serving {
     pub(super) config: Arc<ServerConfig>,
     /// The certificate that clients see.

@@ -34,44 +34,43 @@ pub(crate) use files::Audience;
 use files::Files;
 use refusal::Refusal;
 
-/// How long a client may take from its first byte to the end of the handshake.
+/// The time allowed from a client's first byte to the end of its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Places in the scheduler's queue for handshakes that are about to sign. A signature takes
 /// milliseconds, so a burst of clients would otherwise delay Raft heartbeats by seconds.
 static SIGNING_TURNS: Semaphore = Semaphore::const_new(16);
 
-/// How long one that was refused may take to hear so.
+/// How long to keep a refused connection open, so that the client can read the alert.
 const PARTING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the files are looked at.
+/// How often the TLS files are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// HTTP/2, as clients ask for it in the handshake.
+/// The ALPN name of HTTP/2.
 const H2: &[u8] = b"h2";
 
-/// The subject common name of the certificate that a client has shown: an extension of each of its
-/// requests, where `--client-cert-auth` makes it the client's user. It is empty if the
-/// certificate has none.
+/// The common name in the client's certificate, or empty if it has none. With `--client-cert-auth`
+/// it is added to each request as an extension, and is the client's user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommonName(pub Arc<str>);
 
-/// TLS towards clients.
+/// The TLS state of a listener.
 #[derive(Debug)]
 pub struct Tls {
     files: Reloader<Files>,
-    /// Who was told in the log to have failed, and why.
+    /// Throttles the logging of failed handshakes, by client address and reason.
     throttle: LogThrottle<(IpAddr, String)>,
 }
 
-/// What is there once the files were read: those of `--auto-tls` are made when the data directory
-/// is this member's.
+/// The TLS state, once it is loaded. It comes late because the `--auto-tls` files can be generated
+/// only after this member has opened its data directory.
 pub type DeferredTls = Arc<SetOnce<Arc<Tls>>>;
 
 #[doc(hidden)]
 pub use DeferredTls as LaterTls;
 
-/// A client after the handshake.
+/// A client connection after a successful handshake.
 #[derive(Debug)]
 pub(crate) struct Secured {
     pub(crate) stream: TlsStream<Stream>,
@@ -85,11 +84,12 @@ pub(crate) struct Secured {
 pub struct TlsError(String);
 
 impl Tls {
-    /// Reads the files, which blocks. A certificate of `--auto-tls` is in `data_dir`, and is made
-    /// there if it is not.
+    /// Reads the TLS files. The `--auto-tls` certificate is kept in `data_dir`, and generated if it
+    /// is missing. Blocks.
     ///
     /// # Errors
-    /// Which file is wrong, and how.
+    ///
+    /// A message that names the file and the problem.
     pub fn load(tls: &ClientTls, data_dir: &Path) -> Result<Self, TlsError> {
         Self::load_for(Audience::Clients, tls, ALL_VERSIONS, data_dir)
     }
@@ -125,7 +125,7 @@ impl Tls {
         self.files.source().tls.asks()
     }
 
-    /// Looks at the files again and again, and at once on SIGHUP.
+    /// Reloads the files periodically, and at once on SIGHUP.
     pub(crate) async fn refresh_for_ever(self: Arc<Self>) {
         let mut ticks = interval(LOOK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -142,13 +142,13 @@ impl Tls {
                 _ = asked => {}
             }
             let tls = Arc::clone(&self);
-            // A panic was reported where it happened.
+            // The panic hook has already reported any panic.
             let _ = spawn_blocking(move || tls.files.refresh()).await;
         }
     }
 
-    /// The handshake with a client that has sent the first byte of one. Who fails is told why, and
-    /// so is the log.
+    /// Performs the handshake with a client that has sent its first byte. A failure is reported to
+    /// the client and logged.
     pub(crate) async fn accept(&self, stream: Stream) -> Option<Secured> {
         // This fails if the client has already disconnected.
         let [here, client] = stream.ips().ok()?;
@@ -165,7 +165,7 @@ impl Tls {
         let broken = |error: io::Error| Refusal::new(&error, audience, None);
         let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
         let begun = begun.map_err(broken)?;
-        // An address is never named, so it is the one that was connected to.
+        // SNI never carries an IP address, so without it the client expects the local address.
         let asked = begun.client_hello().server_name().map(str::to_owned);
         let asked = asked.unwrap_or_else(|| here.to_string());
         let turn = SIGNING_TURNS.acquire().await;
@@ -213,8 +213,8 @@ impl Tls {
     }
 }
 
-/// Closes a connection so that its client hears why. It may have sent a request already, and a
-/// connection that is closed before all is read is reset.
+/// Closes a connection so that the client receives the alert. It drains any request already sent,
+/// because closing with unread data would reset the connection.
 async fn part(mut stream: Stream) {
     let reading = async {
         let _ = stream.shutdown().await;
@@ -235,12 +235,12 @@ mod tests {
 
     use super::*;
 
-    /// The name by which a client is known that shows the certificate of alice.
+    /// The common name that the server derives from alice's client certificate.
     async fn name_of_alice(client_cert_auth: bool) -> Option<CommonName> {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
         params.distinguished_name.push(DnType::CommonName, "alice");
         let key = KeyPair::generate().expect("a key");
-        // Signed by itself, it is good for both sides and for the CA.
+        // One self-signed certificate serves as the server's, the client's and the CA's.
         let cert = params.self_signed(&key).expect("signed").pem();
         let key = key.serialize_pem();
         let name = format!("quorate-tls-{}-{client_cert_auth}", std::process::id());

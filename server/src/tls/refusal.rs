@@ -9,16 +9,16 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 use super::files::Audience;
 
-/// Why there is no TLS with a client.
+/// Why a TLS handshake failed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// In a word. Without one the connection just ended, which is no news.
+    /// A short label. `None` if the connection simply ended, which is routine.
     pub(super) reason: Option<&'static str>,
     pub(super) words: String,
 }
 
 impl Refusal {
-    /// `served` is the host that the client asked for, and the certificate it got.
+    /// `served` is the host that the client requested, and the certificate that it was sent.
     pub(super) fn new(
         error: &io::Error,
         audience: Audience,
@@ -74,7 +74,7 @@ impl Refusal {
     }
 }
 
-/// What a client says against this server, and whether the name is the reason.
+/// Describes a client's alert, adding the host name mismatch if there is one.
 fn told(alert: AlertDescription, served: Option<(&str, &CertificateDer<'_>)>) -> String {
     let mismatch = served.and_then(|(host, cert)| verify_host(cert, host).err());
     match mismatch {

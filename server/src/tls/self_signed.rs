@@ -9,8 +9,8 @@ use rcgen::{CertificateParams, DnType, KeyPair};
 use rustls::pki_types::ServerName;
 use tracing::info;
 
-/// Where the certificate and its key are. Makes both, for these hosts and this machine, if they are
-/// not there yet.
+/// Returns the paths of the certificate and its key. If either is missing, generates both, for
+/// `hosts` and this machine.
 pub(super) fn pair(
     data_dir: &Path,
     hosts: &[ServerName<'_>],
@@ -31,7 +31,7 @@ pub(super) fn pair(
         .mode(0o700)
         .create(&directory);
     made.map_err(at(&directory))?;
-    // The certificate last: where it is there, its key is.
+    // Write the certificate last, so that its presence implies that the key exists.
     write(&key, &new_key).map_err(at(&key))?;
     write(&cert, &new_cert).map_err(at(&cert))?;
     info!(certificate = %cert.display(), "generated a self-signed certificate for --auto-tls");
@@ -54,7 +54,7 @@ fn make(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> {
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
 
-/// Whole or not at all, and for nobody else to read.
+/// Writes a file atomically, readable only by its owner.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut options = File::options();

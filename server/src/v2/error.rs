@@ -9,58 +9,57 @@ use crate::auth::authorize::{DENIED, Denied};
 use crate::auth::passwords::PasswordError;
 use crate::http::body_reader::BodyError;
 
-/// An etcd error code. The number is the contract with clients; the message and the status hang on
-/// it.
+/// An etcd v2 error code. Clients rely on the number, which determines the message and the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
-    /// 100.
+    /// 100: the key does not exist.
     KeyNotFound,
-    /// 101.
+    /// 101: `prevValue` or `prevIndex` does not match.
     CompareFailed,
-    /// 102.
+    /// 102: the operation needs a key, but the path is a directory.
     NotAFile,
-    /// 104.
+    /// 104: the operation needs a directory, but the path is a key.
     NotADirectory,
-    /// 105.
+    /// 105: the key already exists.
     KeyExists,
-    /// 107.
+    /// 107: the root directory cannot be changed.
     RootIsReadOnly,
-    /// 108.
+    /// 108: the directory is not empty.
     NotEmpty,
-    /// 110.
+    /// 110: the credentials are missing or insufficient.
     Unauthorized,
-    /// 201.
+    /// 201: `prevValue` is empty.
     PrevValueRequired,
-    /// 202.
+    /// 202: `ttl` is not a number.
     TtlIsNoNumber,
-    /// 203.
+    /// 203: an index is not a number.
     IndexIsNoNumber,
-    /// 209.
+    /// 209: a parameter is invalid.
     InvalidField,
-    /// 210.
+    /// 210: the form or query is malformed.
     InvalidForm,
-    /// 211.
+    /// 211: a refresh has a value.
     RefreshValue,
-    /// 212.
+    /// 212: a refresh has no TTL.
     RefreshTtlRequired,
-    /// 300.
+    /// 300: the cluster could not process the request.
     RaftInternal,
-    /// 300, with a status of its own: the client may try again.
+    /// 300, with a distinct HTTP status that tells the client to retry.
     Busy,
-    /// 400.
+    /// 400: the server has ended the watch.
     WatcherCleared,
-    /// 401.
+    /// 401: the requested events are no longer in history.
     EventIndexCleared,
 }
 
 impl Code {
-    /// The number.
+    /// The `errorCode` field.
     #[must_use]
     pub const fn number(self) -> u64 {
         self.entry().0
     }
 
-    /// The message.
+    /// The `message` field.
     #[must_use]
     pub const fn message(self) -> &'static str {
         self.entry().2
@@ -113,11 +112,11 @@ impl Code {
 /// An error of the keys API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// What kind.
+    /// The error code.
     pub code: Code,
-    /// The details, as bytes since values go in raw; left out of the document when empty.
+    /// The details, omitted from the document if empty. Bytes, because they may quote raw values.
     pub cause: Vec<u8>,
-    /// The store's index; zero where the store was not asked.
+    /// The store's index, or zero if the request did not reach the store.
     pub index: Revision,
 }
 
@@ -131,7 +130,7 @@ fn path_too_long() -> String {
 }
 
 impl Error {
-    /// An error found before the store was asked.
+    /// An error for a request that did not reach the store.
     #[must_use]
     pub fn new(code: Code, cause: impl Into<Vec<u8>>) -> Self {
         Self {
@@ -141,13 +140,13 @@ impl Error {
         }
     }
 
-    /// A path deeper or longer than any key.
+    /// The error for a path that exceeds the limits on depth or length.
     #[must_use]
     pub fn path_too_long() -> Self {
         Self::new(Code::InvalidField, path_too_long())
     }
 
-    /// What the store answered.
+    /// Converts an error from the store.
     #[must_use]
     pub fn refused(error: &StoreError) -> Self {
         let (code, cause) = match &error.reason {
@@ -181,7 +180,7 @@ impl Error {
         }
     }
 
-    /// A watch that asks for events no longer kept.
+    /// The error for a watch that starts before the oldest retained event.
     #[must_use]
     pub fn cleared(oldest: Revision, asked: Revision, index: Revision) -> Self {
         Self {
@@ -191,7 +190,7 @@ impl Error {
         }
     }
 
-    /// The document, ended by a line feed.
+    /// Encodes the error as JSON, with a trailing newline.
     #[must_use]
     pub fn document(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128 + self.cause.len());

@@ -1,25 +1,25 @@
-//! Server-sent events: a watch as browsers read it.
+//! Server-sent events: the form of a watch that browsers read with `EventSource`.
 //!
 //! ```text
-//! retry: 1000                     how long to wait before coming back, in milliseconds
-//! id: 6                           where the stream begins: nothing up to here is owed
+//! retry: 1000                     the reconnection delay, in milliseconds
+//! id: 6                           the starting position: events follow this index
 //!
 //! id: 7                           an event: its modifiedIndex, and its document
 //! data: {"action":"set",…}
 //!
-//! :                               a heartbeat: a comment, and how far the stream is
+//! :                               a heartbeat: a comment, and the current position
 //! id: 41
 //!
 //! ```
 //!
-//! Events have no name, so all of them reach `onmessage`, in order; what happened is the `action`
-//! of the document. Only `cleared` has one: history no longer holds what the client needs next.
-//! Its id is where the stream goes on, so what is read after it, together with the events that
-//! follow, is complete.
+//! Events are unnamed, so all of them reach `onmessage` in order, and the document's `action` gives
+//! their type. The exception is `cleared`, which means that history no longer holds the events that
+//! the client needs next. Its ID is the index at which the stream continues, so a fresh read plus
+//! the following events gives the complete state.
 //!
-//! A browser comes back with the last id it was told, also one that came without an event. By the
-//! standard a blank line settles which that is: the last one in this stream, or none. So no blank
-//! line is sent before the first id.
+//! A browser reconnects with the last ID that it received, even one without an event. By the
+//! standard, each blank line sets that ID to the last one in the current stream, or clears it if
+//! there was none. No blank line is therefore sent before the first ID.
 
 use std::io::Write as _;
 
@@ -30,20 +30,19 @@ use quorate_core::Revision;
 use super::error::{Code, Error};
 use super::params;
 
-/// The type of such a stream.
+/// The content type of an event stream.
 pub const TYPE: HeaderValue = HeaderValue::from_static("text/event-stream");
 
-/// The id of the last event that a client saw before it came back.
+/// The header in which a reconnecting client sends the last ID that it saw.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// What the line of a document begins with.
+/// The prefix of the line that holds an event's document.
 const DATA: &[u8] = b"data: ";
 
-/// How long a browser waits before it comes back, in milliseconds: a member restarts in about that
-/// time.
+/// The browser's reconnection delay, in milliseconds. A member restarts in about that time.
 const RETRY_MS: u32 = 1000;
 
-/// Whether a client asks for server-sent events: it names them, and likes JSON no better.
+/// Whether `Accept` names server-sent events, and does not prefer JSON to them.
 #[must_use]
 pub fn is_wanted(headers: &HeaderMap) -> bool {
     let (mut events, mut document) = (0.0, (0, 0.0));
@@ -52,7 +51,7 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
         let mut parts = range.split(|&b| b == b';').map(<[u8]>::trim_ascii);
         let kind = parts.next().unwrap_or_default().to_ascii_lowercase();
         let quality = parts.find_map(quality).unwrap_or(1.0);
-        // The range that says most about a type counts for it (RFC 9110 §12.5.1).
+        // The most specific range that matches a type sets its quality (RFC 9110 §12.5.1).
         let says = match &*kind {
             b"text/event-stream" => {
                 events = quality;
@@ -70,7 +69,7 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
     events > 0.0 && events >= document.1
 }
 
-/// The weight that a parameter of a media range gives it, if it is the one that does.
+/// The value of a media range's parameter, if it is `q`.
 fn quality(parameter: &[u8]) -> Option<f32> {
     let text = parameter
         .strip_prefix(b"q=")
@@ -78,10 +77,11 @@ fn quality(parameter: &[u8]) -> Option<f32> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The index at which a client that comes back goes on: after the last event it saw.
+/// The index at which a reconnecting client resumes: the one after its `Last-Event-ID`.
 ///
 /// # Errors
-/// A `Last-Event-ID` that never was one of an event.
+///
+/// The header is not a valid index.
 pub fn resumed(headers: &HeaderMap) -> Result<Option<Revision>, Error> {
     let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else {
         return Ok(None);
@@ -91,7 +91,7 @@ pub fn resumed(headers: &HeaderMap) -> Result<Option<Revision>, Error> {
     next.map(|next| Some(Revision(next))).ok_or_else(bad)
 }
 
-/// The beginning of a stream, with its first block.
+/// The start of a stream: the reconnection delay, followed by the block `first`.
 #[must_use]
 pub fn opening(first: &[u8]) -> Bytes {
     let mut out = format!("retry: {RETRY_MS}\n").into_bytes();
@@ -99,20 +99,20 @@ pub fn opening(first: &[u8]) -> Bytes {
     Bytes::from(out)
 }
 
-/// Tells a client how far it is, without an event.
+/// A block that sets the client's last ID without delivering an event.
 #[must_use]
 pub fn position(last: Revision) -> Bytes {
     Bytes::from(format!("id: {last}\n\n"))
 }
 
-/// A sign of life. Whoever comes back after a long silence goes on from here, and needs no history
-/// of what did not concern it.
+/// A keepalive that also advances the client's last ID. After a long idle period, the client can
+/// then resume without needing the history of unrelated keys.
 #[must_use]
 pub fn heartbeat(last: Revision) -> Bytes {
     Bytes::from(format!(":\nid: {last}\n\n"))
 }
 
-/// Tells a client that it missed something for good, and is now at the error's index.
+/// A `cleared` event: the client has missed events, and the stream continues at `gap.index`.
 #[must_use]
 pub fn cleared(gap: &Error) -> Bytes {
     let mut out = format!("event: cleared\nid: {}\ndata: ", gap.index).into_bytes();
@@ -121,7 +121,7 @@ pub fn cleared(gap: &Error) -> Bytes {
     Bytes::from(out)
 }
 
-/// Says something to whoever reads the stream by eye. Changes no id.
+/// An error as a comment line, for people who read the raw stream. It does not change the ID.
 #[must_use]
 pub fn comment(error: &Error) -> Bytes {
     let mut out = b": ".to_vec();
@@ -129,7 +129,7 @@ pub fn comment(error: &Error) -> Bytes {
     Bytes::from(out)
 }
 
-/// An event around its document, which `write` writes as one line.
+/// Frames an event. `write` must write its document as a single line.
 #[must_use]
 pub fn event(index: Revision, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut out = Vec::with_capacity(256);
@@ -146,22 +146,22 @@ pub fn document(event: &Bytes) -> Bytes {
     event.slice(begin.unwrap_or_default()..event.len() - 1)
 }
 
-/// What such a stream tells.
+/// A parsed block of an event stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// What happened at this index: the [`event`] as it was written.
+    /// An event's index, and its block as encoded by [`event`].
     Event(u64, Bytes),
-    /// Nothing up to this index is owed any more.
+    /// All matching events up to this index have been delivered.
     Position(u64),
-    /// History does not reach back to where the stream should have gone on.
+    /// History no longer holds the events that the stream needed next.
     Cleared,
 }
 
-/// Reads the streams that are written here.
+/// An incremental parser for the event streams that this module writes.
 #[derive(Debug, Default)]
 pub struct Reader {
     unread: BytesMut,
-    /// So much of it holds no end of a line.
+    /// The length of the prefix of `unread` that is known to contain no newline.
     seen: usize,
     id: Option<u64>,
     document: Option<BytesMut>,
@@ -169,12 +169,12 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Takes in the next piece of the stream.
+    /// Appends received bytes.
     pub fn push(&mut self, piece: &[u8]) {
         self.unread.extend_from_slice(piece);
     }
 
-    /// What the next whole block tells, if it is here.
+    /// Parses the next block, if it is complete.
     pub fn tell(&mut self) -> Option<Told> {
         while let Some(end) = self.unread[self.seen..].iter().position(|&b| b == b'\n') {
             let mut line = self.unread.split_to(self.seen + end + 1);
@@ -192,7 +192,7 @@ impl Reader {
                 }
                 match block {
                     (Some(index), Some(document)) => {
-                        // A copy: who keeps it is to keep nothing else.
+                        // Copy, so that a retained event does not pin the whole read buffer.
                         let event = event(Revision(index), |out| out.extend_from_slice(&document));
                         return Some(Told::Event(index, event));
                     }

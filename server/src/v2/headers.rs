@@ -5,29 +5,29 @@ use http::header::{HeaderName, HeaderValue};
 use quorate_core::Revision;
 use quorate_core::store::Header;
 
-/// The cluster's id, in lower-case hexadecimal.
+/// The cluster ID, in lower-case hexadecimal.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// The store's index.
+/// The store's v2 index.
 pub const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
-/// The last entry of the log applied.
+/// The index of the last applied log entry.
 pub const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
-/// Its term.
+/// The Raft term.
 pub const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
-/// The client's own name for a write, with which a retry finds the first answer.
+/// A client's ID for a write. A retry with the same ID gets the first attempt's response.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// The same from a proxy, which sends many: `SESSION:SEQUENCE:ACKED`, three decimal numbers. The
-/// session is drawn at random, the sequence rises by one, and answers up to `ACKED` are not needed
-/// any more.
+/// A request ID for senders of many writes, such as a proxy: `SESSION:SEQUENCE:ACKED`, in decimal.
+/// The session is random, the sequence increases by one, and the cached responses up to `ACKED` may
+/// be dropped.
 pub const REQUEST: HeaderName = HeaderName::from_static("x-quorate-request");
-/// With `none`, a watch is answered with how it begins, and ends there.
+/// With the value `none`, a watch ends after its initial response, without delivering events.
 pub const EVENTS: HeaderName = HeaderName::from_static("x-quorate-events");
-/// How old a local answer may be, in milliseconds: so long ago this member last heard from its
+/// How stale a local read may be, in milliseconds: the time since this member last heard from its
 /// leader or, as the leader, from a quorum.
 pub const AGE_MS: HeaderName = HeaderName::from_static("x-quorate-age-ms");
-/// Why a change was refused, where etcd's own words do not say it.
+/// Why a change was refused, if etcd's error message does not explain it.
 pub const REASON: HeaderName = HeaderName::from_static("x-quorate-reason");
 
-/// Says to which point of store and log a successful answer belongs.
+/// Adds the store's index and the Raft index and term to a successful response.
 pub fn position(headers: &mut HeaderMap, index: Revision, header: &Header) {
     headers.insert(ETCD_INDEX, HeaderValue::from(index.0));
     headers.insert(RAFT_INDEX, HeaderValue::from(header.index().0));

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
 
-/// Notices that nothing was sent for a while.
+/// A timer that fires when nothing has been sent for an interval.
 ///
-/// What is sent costs a look at the clock; the timer is set again only when it has gone off.
+/// A send only reads the clock. The timer is reset when it fires, not on every send.
 #[derive(Debug)]
 pub struct Heartbeat {
     every: Duration,
@@ -17,9 +17,10 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// One that beats after each silence of this length, beginning now.
+    /// Starts a timer with the idle interval `every`.
     ///
     /// # Panics
+    ///
     /// Outside a tokio runtime.
     #[must_use]
     pub fn new(every: Duration) -> Self {
@@ -30,12 +31,12 @@ impl Heartbeat {
         }
     }
 
-    /// Something else was sent.
+    /// Records a send, which postpones the next heartbeat.
     pub fn sent(&mut self) {
         self.sent = Instant::now();
     }
 
-    /// Ready when it is time for a sign of life, which then counts as sent.
+    /// Ready when a heartbeat is due, which then counts as sent.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(context));
@@ -59,7 +60,7 @@ mod tests {
 
     const EVERY: Duration = Duration::from_secs(15);
 
-    /// How long it takes to the next beat, on a clock that jumps to it.
+    /// The time until the next heartbeat, on tokio's paused clock.
     async fn beat(heartbeat: &mut Heartbeat) -> Duration {
         let began = Instant::now();
         poll_fn(|context| heartbeat.poll(context)).await;

@@ -24,17 +24,16 @@ pub(super) fn buffer<'a>(path: &[u8], nodes: impl IntoIterator<Item = &'a NodeSt
     Vec::with_capacity(bytes.sum())
 }
 
-/// Writes the document of an event: the answer to a write, and what watchers see.
+/// Writes an event's document, which is both the response to a write and what watchers receive.
 ///
-/// Its `ttl`s count from the event's own moment, so that the document is the same for everyone who
-/// ever asks for it.
+/// Its `ttl` fields are as of the event's time, so the document is the same whenever it is read.
 pub fn event(out: &mut Vec<u8>, event: &Event, calendar: &Calendar) {
     out.extend_from_slice(b"{\"action\":\"");
     out.extend_from_slice(action(event.action).as_bytes());
     out.extend_from_slice(b"\",\"node\":{");
     key(out, &event.path);
     if event.action.removes() {
-        // What is gone keeps its key and its indexes; a directory still says what it was.
+        // A removed node shows only its key, its indexes and whether it was a directory.
         if event.node.is_directory() {
             out.extend_from_slice(b",\"dir\":true");
         }
@@ -51,12 +50,12 @@ pub fn event(out: &mut Vec<u8>, event: &Event, calendar: &Calendar) {
     out.extend_from_slice(b"}}\n");
 }
 
-/// Writes an event's document without its nodes: the answer under `noValueOnSuccess`.
+/// Writes the response for `noValueOnSuccess`: the action without any nodes.
 pub fn bare(out: &mut Vec<u8>, action_name: &str) {
     let _ = writeln!(out, r#"{{"action":"{action_name}"}}"#);
 }
 
-/// Writes what a GET found, with what remained of TTLs at `now`.
+/// Writes the response to a GET, with the TTLs remaining at `now`.
 pub fn found(out: &mut Vec<u8>, found: &Tree, now: ClusterTime, calendar: &Calendar) {
     out.extend_from_slice(b"{\"action\":\"get\",\"node\":");
     tree(out, found, now, calendar);
@@ -114,7 +113,7 @@ pub(super) fn key(out: &mut Vec<u8>, path: &[u8]) {
     string(out, path);
 }
 
-/// Writes what a node holds and how long it shall live, as of `now`.
+/// Writes a node's value or `dir` flag, and its TTL as of `now`.
 pub(super) fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calendar: &Calendar) {
     match &node.value {
         Some(value) => {
@@ -175,7 +174,7 @@ pub(super) fn indexes(out: &mut Vec<u8>, node: &NodeState) {
     }
 }
 
-/// Begins a field, after a comma unless it is the first of its object.
+/// Writes a field's name, preceded by a comma unless it is the object's first.
 fn name(out: &mut Vec<u8>, name: &str) {
     if out.last() != Some(&b'{') {
         out.push(b',');

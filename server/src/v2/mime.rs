@@ -1,9 +1,10 @@
 //! Parses `Content-Type` headers as Go does.
 
-/// The type of a `Content-Type`, without its parameters, which are only checked.
+/// Returns the media type of a `Content-Type`. Its parameters are validated and discarded.
 ///
 /// # Errors
-/// What is wrong with it, in Go's words.
+///
+/// Go's error message for the malformed header.
 pub fn parse(text: &[u8]) -> Result<&[u8], &'static str> {
     let end = text.iter().position(|&b| b == b';').unwrap_or(text.len());
     let media = text[..end].trim_ascii();
@@ -45,7 +46,7 @@ fn check_media(media: &[u8]) -> Result<(), &'static str> {
     }
 }
 
-/// Splits off `; name=value`: the name and what follows.
+/// Parses a leading `; name=value`, and returns the name and the remaining input.
 fn parameter(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let (name, rest) = token(text.strip_prefix(b";")?.trim_ascii_start());
     if name.is_empty() {
@@ -65,7 +66,7 @@ fn parameter(text: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((name, rest))
 }
 
-/// What follows the closing quote.
+/// The input after the closing quote of a quoted string.
 fn after_quote(quoted: &[u8]) -> Option<&[u8]> {
     let mut rest = quoted;
     loop {
@@ -84,7 +85,7 @@ fn token(text: &[u8]) -> (&[u8], &[u8]) {
     text.split_at(end)
 }
 
-/// RFC 1521 and 2045: what ends a token.
+/// The `tspecials` of RFC 1521 and RFC 2045, which end a token.
 const fn is_special(byte: u8) -> bool {
     matches!(
         byte,

@@ -10,12 +10,12 @@ use quorate_core::time::Duration;
 use super::error::{Code, Error};
 use super::{mime, path};
 
-/// What a request asks for, beside its method and path.
+/// The validated parameters of a keys request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Params {
-    /// `prevIndex`; `None` is no condition.
+    /// `prevIndex`; `None` means no condition.
     pub prev_index: Option<Revision>,
-    /// `waitIndex`; `None` is after now.
+    /// `waitIndex`; `None` means from the next event on.
     pub wait_index: Option<Revision>,
     /// `recursive`.
     pub recursive: bool,
@@ -23,7 +23,7 @@ pub struct Params {
     pub wait: bool,
     /// `dir`.
     pub dir: bool,
-    /// `quorum`, where it was given.
+    /// `quorum`, if given.
     pub quorum: Option<bool>,
     /// `stream`.
     pub stream: bool,
@@ -31,29 +31,29 @@ pub struct Params {
     pub prev_value: Option<Value>,
     /// `noValueOnSuccess`.
     pub no_value_on_success: bool,
-    /// `ttl`; `None` is for ever.
+    /// `ttl`; `None` means no expiry.
     pub ttl: Option<Duration>,
-    /// `prevExist`, where it was given.
+    /// `prevExist`, if given.
     pub prev_exist: Option<bool>,
     /// `refresh`.
     pub refresh: bool,
     /// `value`.
     pub value: Value,
-    /// `minIndex`, quorate's own: what a local read waits for.
+    /// `minIndex`, a quorate extension: the index that a local read waits for.
     pub min_index: Revision,
-    /// `heartbeat`, quorate's own: after how long a silence a watch gives a sign of life; zero is
-    /// never.
+    /// `heartbeat`, a quorate extension: the idle time after which a watch sends a keepalive. Zero
+    /// disables keepalives.
     pub heartbeat: Option<Duration>,
 }
 
 impl Params {
-    /// Reads and checks everything, in etcd's order: the first failure is reported.
+    /// Parses and validates the parameters in etcd's order, so that the same error is reported.
     ///
-    /// `form` is the body of a method that has one, if [`is_form`] said so. `value_bytes_max`
-    /// bounds the value.
+    /// `form` is the request body, if [`is_form`] accepted it. `value_bytes_max` limits the value.
     ///
     /// # Errors
-    /// The error to answer; its index is 0, since the store is not asked.
+    ///
+    /// The first invalid parameter. The error's index is 0, since the store is not consulted.
     pub fn read(
         method: &Method,
         query: &[u8],
@@ -67,7 +67,7 @@ impl Params {
             recursive: fields.flag(Name::Recursive)?,
             ..Self::default()
         };
-        // Every listing is sorted, so this one is only checked.
+        // Listings are always sorted, so this parameter is only validated.
         fields.flag(Name::Sorted)?;
         params.wait = fields.flag(Name::Wait)?;
         params.dir = fields.flag(Name::Dir)?;
@@ -100,10 +100,11 @@ impl Params {
     }
 }
 
-/// Whether the body of a request with this `Content-Type` is a form that counts.
+/// Whether the body of a request with this method and `Content-Type` is parsed as a form.
 ///
 /// # Errors
-/// A type that is no media type at all; its words are Go's.
+///
+/// The `Content-Type` is malformed. The message is Go's.
 pub fn is_form(method: &Method, content_type: Option<&[u8]>) -> Result<bool, Error> {
     let has_body = *method == Method::PUT || *method == Method::POST || *method == Method::PATCH;
     match content_type {
@@ -115,7 +116,7 @@ pub fn is_form(method: &Method, content_type: Option<&[u8]>) -> Result<bool, Err
     }
 }
 
-/// The parameters that mean something. Others are ignored.
+/// The known parameters. Others are ignored.
 #[derive(Clone, Copy, Debug)]
 enum Name {
     PrevIndex,
@@ -155,8 +156,8 @@ const NAMES: [(Name, &str); 16] = [
     (Name::Heartbeat, "heartbeat"),
 ];
 
-/// The first value of each known parameter, the form before the query. Borrowed where nothing had
-/// to be decoded.
+/// The first value of each known parameter, with the form taking precedence over the query. Values
+/// that need no decoding are borrowed.
 #[derive(Debug, Default)]
 struct Fields<'a>([Option<Cow<'a, [u8]>>; NAMES.len()]);
 
@@ -207,7 +208,7 @@ impl<'a> Fields<'a> {
         self.0[name as usize].as_deref()
     }
 
-    /// An index; zero is none.
+    /// Parses an index. Zero counts as absent.
     fn index(&self, name: Name) -> Result<Option<Revision>, Error> {
         let Some(text) = self.get(name) else {
             return Ok(None);
@@ -239,7 +240,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The time to live; given but empty is none.
+    /// Parses `ttl`. An empty value counts as absent.
     fn ttl(&self) -> Result<Option<Duration>, Error> {
         let text = self.get(Name::Ttl).unwrap_or_default();
         if text.is_empty() {
@@ -249,7 +250,7 @@ impl<'a> Fields<'a> {
         Ok(Some(Duration::from_secs(seconds)))
     }
 
-    /// Whole seconds, as many as timers can count.
+    /// Parses `heartbeat` as whole seconds, limited to 32 bits so that timers cannot overflow.
     fn heartbeat(&self) -> Result<Option<Duration>, Error> {
         let Some(text) = self.get(Name::Heartbeat) else {
             return Ok(None);
@@ -394,7 +395,7 @@ mod tests {
 
     #[test]
     fn checks_come_in_etcds_order() {
-        // Each query fails at two checks; the first of the table is reported.
+        // Each query fails two checks, and the one that is earlier in this table must be reported.
         let order = [
             ("prevIndex=x", 203, "invalid value for \"prevIndex\""),
             ("waitIndex=x", 203, "invalid value for \"waitIndex\""),

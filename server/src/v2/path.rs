@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-/// A path with a broken percent-encoding: the offending piece, as Go shows it.
+/// An invalid percent-escape. Holds the offending bytes as Go reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadEscape(pub String);
 
@@ -12,18 +12,20 @@ impl std::fmt::Display for BadEscape {
     }
 }
 
-/// Percent-decodes a whole path. `%2F` becomes a real separator and `+` stays what it is.
+/// Percent-decodes a path. `%2F` becomes a separator, and `+` is left unchanged.
 ///
 /// # Errors
-/// A `%` that two hexadecimal digits do not follow.
+///
+/// A `%` is not followed by two hexadecimal digits.
 pub fn decode(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
     unescape(raw, false)
 }
 
-/// Percent-decodes a piece of a query or form, where `+` is a space.
+/// Percent-decodes a name or value of a query or form, in which `+` is a space.
 ///
 /// # Errors
-/// A `%` that two hexadecimal digits do not follow.
+///
+/// A `%` is not followed by two hexadecimal digits.
 pub fn decode_form(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
     unescape(raw, true)
 }
@@ -72,9 +74,10 @@ const fn hex(digit: u8) -> Option<u8> {
     }
 }
 
-/// Where a decoded path that is not clean should have gone; `None` for a clean one.
+/// The canonical form of a decoded path, to redirect to, or `None` if it is already canonical.
 ///
-/// Clean is: begins with a slash, no empty, `.` or `..` name. One slash at the end is kept.
+/// A canonical path begins with a slash and has no empty, `.` or `..` component. It may have one
+/// trailing slash.
 #[must_use]
 pub fn cleaned(path: &[u8]) -> Option<Vec<u8>> {
     if is_clean(path) {
@@ -93,7 +96,7 @@ pub fn cleaned(path: &[u8]) -> Option<Vec<u8>> {
             }
         }
     }
-    // Go's mux looks at the last byte as sent, not at what a dot name at the end means.
+    // Like Go's mux, keep a trailing slash only if one was sent; a final `.` or `..` adds none.
     if clean.is_empty() || path.ends_with(b"/") {
         clean.push(b'/');
     }
@@ -109,7 +112,7 @@ fn is_clean(path: &[u8]) -> bool {
     path == b"/" || names.split(|&b| b == b'/').all(good)
 }
 
-/// Writes a decoded path back as Go does in a `Location`.
+/// Percent-encodes a path as Go does for a `Location` header.
 pub fn encode(path: &[u8], out: &mut Vec<u8>) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     for &byte in path {

@@ -13,7 +13,7 @@ use super::date;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
-/// This member, as its document shows it.
+/// The document of `/v2/stats/self`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct This<'a> {
@@ -40,7 +40,7 @@ fn is_zero(rate: &f64) -> bool {
     *rate == 0.0
 }
 
-/// Whom it follows, and since when.
+/// The current leader, and how long this member has known it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Leader<'a> {
@@ -49,14 +49,14 @@ struct Leader<'a> {
     start_time: &'a str,
 }
 
-/// A leader and its followers, by id.
+/// The document of `/v2/stats/leader`.
 #[derive(Debug, Serialize)]
 struct Leading {
     leader: String,
     followers: BTreeMap<String, Sent>,
 }
 
-/// What became of the appends sent to a follower.
+/// Statistics of the appends sent to one follower.
 #[derive(Debug, Serialize)]
 struct Sent {
     latency: Latency,
@@ -233,7 +233,7 @@ fn go_duration(duration: Duration) -> String {
     }
 }
 
-/// A number divided by a power of ten, without zeros at its end.
+/// Formats `number` divided by 10 to the power of `digits`, without trailing zeros.
 fn decimal(number: u128, digits: u32) -> String {
     let unit = 10_u128.pow(digits);
     let width = digits as usize;

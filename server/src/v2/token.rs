@@ -12,13 +12,13 @@ use crate::random;
 use crate::state::App;
 use crate::telemetry::timing::RequestTimer;
 
-/// Where tokens are: hidden from a listing of everything.
+/// The directory of tokens. The underscore hides it from listings.
 const TOKENS: &str = "/_discovery";
 
-/// How many members a cluster has where nobody says.
+/// The default cluster size.
 const SIZE: u64 = 3;
 
-/// Makes a token, and answers with its URL. Whoever asks needs to be let in to write it.
+/// Creates a token and responds with its URL. The caller needs permission to write the token's key.
 pub async fn serve(app: &App, head: &Parts, progress: &mut RequestTimer) -> Reply {
     if !matches!(head.method, Method::GET | Method::PUT | Method::POST) {
         return reply::not_allowed("GET,PUT,POST");
@@ -50,7 +50,7 @@ pub async fn serve(app: &App, head: &Parts, progress: &mut RequestTimer) -> Repl
     reply::full(StatusCode::OK, reply::TEXT, url)
 }
 
-/// Writes `size` to `key` for whoever sent `head`.
+/// Writes `size` to `key` with the credentials of the request `head`.
 async fn write(
     app: &App,
     head: &Parts,

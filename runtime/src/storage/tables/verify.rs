@@ -7,10 +7,10 @@
 //! ```text
 //! version                  "FJL" 3
 //! lock                     empty
-//! 0.jnl                    zeros or nothing: no change ever goes through the journal
-//! keyspaces/0, keyspaces/1 its own catalogue, and our one keyspace, each with
+//! 0.jnl                    zeros or empty: the journal is never written
+//! keyspaces/0, keyspaces/1 fjall's catalog and the only keyspace, each with
 //!   current                manifest number (8 bytes), its xxh3-128 (16), 0: all little-endian
-//!   v<number>              the manifest: which tables, and the xxh3-128 of each
+//!   v<number>              the manifest: the ID and xxh3-128 of each table
 //!   tables/<id>            the tables
 //! ```
 

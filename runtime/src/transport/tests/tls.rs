@@ -14,7 +14,7 @@ use crate::testing::Scratch;
 use crate::transport::dial::dial;
 use crate::transport::refusal::Failure;
 
-/// Signs certificates.
+/// A test certificate authority.
 struct Ca(CertifiedIssuer<'static, KeyPair>);
 
 impl Ca {
@@ -26,7 +26,7 @@ impl Ca {
         Self(CertifiedIssuer::self_signed(params, key).expect("signed"))
     }
 
-    /// A certificate and its key, in PEM.
+    /// Issues a certificate, and returns it with its key, in PEM.
     fn sign(&self, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "member");
@@ -39,7 +39,7 @@ impl Ca {
     }
 }
 
-/// The files of one member.
+/// One member's TLS files and settings.
 struct Files {
     scratch: Scratch,
     client_cert_auth: bool,
@@ -107,7 +107,7 @@ async fn refused_by(member: &Member, reason: &'static str, by: &'static str) {
     }
 }
 
-/// A refuses the certificate that B shows for `reason`, and both know.
+/// Checks that A refuses B's client certificate for `reason`, and that both count the refusal.
 async fn check_client(of_a: &Files, of_b: PeerTls, reason: &'static str) {
     let [a, b] = pair(of_a.tls(), of_b);
     refused_by(&a, reason, "this").await;
@@ -115,7 +115,7 @@ async fn check_client(of_a: &Files, of_b: PeerTls, reason: &'static str) {
     assert!(!a.is_connected("b"));
 }
 
-/// B refuses the certificate that A shows for `reason`, and both know.
+/// Checks that B refuses A's server certificate for `reason`, and that both count the refusal.
 async fn check_server(of_a: PeerTls, of_b: &Files, reason: &'static str) {
     let [a, b] = pair(of_a, of_b.tls());
     refused_by(&b, reason, "this").await;
@@ -217,7 +217,7 @@ async fn refusals_say_what_was_seen_and_what_was_wanted() {
     let expired = Files::new(&ca, &expired);
     let strange = Files::new(&Ca::new("other"), &Ca::new("other").sign(|_| {}));
 
-    // Each as the dialer hears it, whoever refuses.
+    // Check the message that the dialer gets, whichever side refuses.
     let cn = ["common name", "\"member\"", "\"king\""];
     check_words(&named("king").tls(), &good().tls(), false, &cn).await;
     check_words(&good().tls(), &named("king").tls(), true, &cn).await;
@@ -232,7 +232,8 @@ async fn refusals_say_what_was_seen_and_what_was_wanted() {
     check_words(&strange.tls(), &good().tls(), true, &authority).await;
 }
 
-/// A dial of B's at A is refused, by B itself or by A, in words with all `parts`.
+/// Checks that B's dial to A is refused, by B if `by_dialer` and otherwise by A, with a message
+/// that contains all `parts`.
 async fn check_words(of_a: &PeerTls, of_b: &PeerTls, by_dialer: bool, parts: &[&str]) {
     let [a, b] = pair(of_a.clone(), of_b.clone());
     let network = &b.transport().network;
@@ -263,9 +264,9 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
     let link = b.transport().network.all_peers()[0].member();
     let link = link.expect("connected");
 
-    // A broken replacement changes nothing.
+    // An invalid replacement is ignored.
     of_a.write("cert", "nothing of use");
-    // Both members move to another CA while they talk.
+    // Both members switch to another CA while they exchange messages.
     let new_ca = Ca::new("new");
     for (number, files) in (1..).zip([&of_a, &of_b]) {
         for count in 0..200 {
@@ -281,7 +282,7 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
     }
     assert_eq!(link.connection.close_reason(), None, "it is the same still");
 
-    // A newcomer of the old CA is refused, once the files were read; one of the new CA is let in.
+    // After the reload, new connections fail with the old CA and succeed with the new one.
     let old = Files::new(&ca, &ca.sign(|_| {}));
     let mut late = Member::new("b");
     late.expects(&a.me());
@@ -292,7 +293,7 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
     let refused = async {
         loop {
             match dial(network, peer, "127.0.0.1", a.address()).await {
-                // Let in still, since the files are being read; it is let go.
+                // The files have not been reloaded yet. Disconnect and try again.
                 Ok(let_in) => {
                     let_in.connection.close(0_u32.into(), b"");
                     *peer.slots() = Default::default();
@@ -335,7 +336,7 @@ fn a_broken_replacement_keeps_what_was_there() {
     let credentials =
         super::super::tls::Credentials::load(files.tls(), Default::default()).expect("good");
     assert!(credentials.refresh().is_none(), "nothing changed");
-    // The certificate first: for a while its key is another's.
+    // Replace the certificate first, so that for a while it does not match the key.
     let next = ca.sign(|_| {});
     files.write("cert", &next.0);
     assert!(credentials.refresh().is_none(), "half of a pair");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// A file that is removed when it is not used any more.
+/// A temporary file that is removed on drop.
 pub(super) struct File(PathBuf);
 
 impl File {
@@ -27,7 +27,7 @@ impl Drop for File {
     }
 }
 
-/// What etcd's own sample says.
+/// etcd's sample configuration.
 const SAMPLE: &str = include_str!("../../../testdata/etcd.yml");
 
 #[test]

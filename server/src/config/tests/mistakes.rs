@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What is said of these flags: a refusal, one of founding a cluster, or else the warnings.
+/// The message for these flags: a parse error, a bootstrap error, or else the warnings.
 fn said(args: &[&str], environment: &[(&str, &str)]) -> String {
     match asked(args, environment) {
         Ok(Invocation::Serve(options)) => match options.cluster.check_founders() {

@@ -19,7 +19,7 @@ fn clients_speak_tls_where_their_urls_say_so() {
     assert_eq!(warnings, "");
     let (made, _) = given(&[https, "--auto-tls"]);
     assert_eq!(made.map(|tls| tls.pair), Some(None));
-    // A trusted CA asks for certificates, but their names are users only where that is said.
+    // A trusted CA requires client certificates, but only some flags make their names users.
     let ca = "--trusted-ca-file=ca.pem";
     for (args, is_user) in [
         (&[ca][..], false),
@@ -32,7 +32,7 @@ fn clients_speak_tls_where_their_urls_say_so() {
         assert_eq!((tls.asks(), tls.client_cert_auth), (true, is_user));
         assert_eq!(warnings, "");
     }
-    // What one may think is protected, and is not.
+    // Configurations that protect less than they appear to cause warnings.
     let (tls, warnings) = given(&[both, cert, key, "--client-cert-auth"]);
     assert!(tls.is_some_and(|tls| tls.asks()));
     assert!(warnings.contains("http://0.0.0.0:1"), "{warnings}");
@@ -85,7 +85,7 @@ fn cipher_suites_are_those_named_and_what_tls_1_3_has() {
         "TLS13_AES_128_GCM_SHA256",
         "TLS13_CHACHA20_POLY1305_SHA256",
     ];
-    // By a name that Go gave it once, and one that nobody should use any more.
+    // A legacy Go name for a suite, and an obsolete suite.
     let old = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305, TLS_RSA_WITH_AES_128_CBC_SHA";
     let (names, warnings) = suites(old);
     assert_eq!(names[0], "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256");

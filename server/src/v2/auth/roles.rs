@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::{Change, check_list, check_name, json, names};
 use crate::http::reply::Failure;
 
-/// What a `PUT` of a role says. Other fields are ignored.
+/// The body of a `PUT` for a role. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Wanted {
@@ -17,7 +17,7 @@ pub(super) struct Wanted {
     revoke: Permissions,
 }
 
-/// Patterns of keys, under the one name that v2 knows.
+/// Key patterns. `kv` is the only kind of permission in v2.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Permissions {
@@ -39,7 +39,7 @@ impl Permissions {
 }
 
 impl Wanted {
-    /// Refuses what no role could be, before anything is looked up.
+    /// The validation that needs no stored state.
     pub(super) fn check(&self, name: &str) -> Result<(), Failure> {
         if self.role != name {
             let text = "Role JSON name does not match the name in the URL";
@@ -62,7 +62,7 @@ impl Wanted {
     }
 }
 
-/// All roles in order, that of root among them. Names that begin with `_` are not listed.
+/// Encodes all roles in order, including `root`. Names that begin with `_` are hidden.
 pub(super) fn all(auth: &Auth) -> Vec<u8> {
     let mut shown: Vec<&str> = auth.roles().keys().map(String::as_str).collect();
     shown.retain(|name| !name.starts_with('_'));
@@ -80,7 +80,7 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
     out
 }
 
-/// One role.
+/// Encodes one role.
 pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     if !exists(auth, name) {
         return Err(missing(name));
@@ -91,7 +91,7 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     Ok(out)
 }
 
-/// Makes a role, or changes one.
+/// Creates or updates a role.
 pub(super) fn put(auth: &Auth, wanted: &Wanted) -> Result<Change, Failure> {
     let name = &wanted.role;
     if name == Auth::ROOT {
@@ -136,7 +136,7 @@ pub(super) fn put(auth: &Auth, wanted: &Wanted) -> Result<Change, Failure> {
     })
 }
 
-/// Takes a role away. Users may still name it.
+/// Deletes a role. Users that have it keep the dangling name.
 pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     if name == Auth::ROOT {
         return Err(fixed());
@@ -148,17 +148,17 @@ pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     Ok(Change::silent(vec![AuthEdit::Role(name.to_owned(), None)]))
 }
 
-/// Whether there is such a role: that of root always is.
+/// Whether the role exists. `root` always does.
 pub(super) fn exists(auth: &Auth, name: &str) -> bool {
     name == Auth::ROOT || auth.roles().contains_key(name)
 }
 
-/// That there is none.
+/// The error for an unknown role.
 pub(super) fn missing(name: &str) -> Failure {
     Failure::missing(format!("auth: Role {name} does not exist."))
 }
 
-/// Writes a role that exists.
+/// Encodes a role, which must exist.
 pub(super) fn write(out: &mut Vec<u8>, auth: &Auth, name: &str) {
     let everything = || Some(vec!["/*".to_owned()]);
     match auth.roles().get(name).filter(|_| name != Auth::ROOT) {
@@ -183,7 +183,7 @@ fn write_role(out: &mut Vec<u8>, name: &str, role: &Role) {
     out.extend_from_slice(b"}}}");
 }
 
-/// Patterns after a change, in order. What is revoked need not be there.
+/// The sorted patterns after applying `grant` and `revoke`. Revoking an absent one is no error.
 fn merge(
     kind: &str,
     before: &Option<Vec<String>>,
@@ -222,7 +222,7 @@ mod tests {
         format!(r#"{{"role":"{name}","permissions":{{"kv":{{"read":{read},"write":{write}}}}}}}"#)
     }
 
-    /// What etcd 3.4 answered to each of these, in this order.
+    /// The expected responses are those of etcd 3.4 to the same sequence of requests.
     #[test]
     fn roles_are_changed_as_in_etcd() {
         let not_updated = "auth: Role not updated. Use grant/revoke to update the role.";

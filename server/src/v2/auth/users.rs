@@ -7,12 +7,12 @@ use serde::Deserialize;
 use super::{Change, check_list, check_name, json, names, roles};
 use crate::http::reply::Failure;
 
-/// What a `PUT` of a user says. Other fields are ignored.
+/// The body of a `PUT` for a user. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Wanted {
     pub(super) user: String,
-    /// Its hash, once it was read.
+    /// Replaced by its hash after parsing.
     pub(super) password: String,
     roles: Option<Vec<String>>,
     grant: Vec<String>,
@@ -20,7 +20,7 @@ pub(super) struct Wanted {
 }
 
 impl Wanted {
-    /// Refuses what no user could be, before anything is looked up.
+    /// The validation that needs no stored state.
     pub(super) fn check(&self, name: &str) -> Result<(), Failure> {
         if self.user != name {
             let text = "User JSON name does not match the name in the URL";
@@ -45,7 +45,7 @@ impl Wanted {
     }
 }
 
-/// Who there is. Names that begin with `_` are not listed, and roles that do not exist left out.
+/// Encodes all users. Omits names that begin with `_`, and roles that do not exist.
 pub(super) fn all(auth: &Auth) -> Vec<u8> {
     let shown = auth
         .users()
@@ -66,7 +66,7 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
     out
 }
 
-/// One user, with all that its roles say.
+/// Encodes one user, with the permissions of its roles.
 pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     let user = auth.users().get(name).ok_or_else(|| missing(name, "."))?;
     let roles = roles_of(name, user).unwrap_or_default();
@@ -79,7 +79,7 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     Ok(out)
 }
 
-/// Makes a user, or changes one: which, depends on what is said and on whether there is one.
+/// Creates or updates a user, depending on the request's fields and on whether the user exists.
 pub(super) fn put(auth: &Auth, wanted: &Wanted) -> Result<Change, Failure> {
     let name = &wanted.user;
     match auth.users().get(name) {
@@ -99,7 +99,7 @@ pub(super) fn put(auth: &Auth, wanted: &Wanted) -> Result<Change, Failure> {
                 roles: wanted.roles.clone(),
             };
             let roles = roles_of(name, &user);
-            // In etcd only this one way of making a user says that something was made.
+            // etcd responds with 201 only when the new user has no roles.
             let status = if wanted.names_roles() {
                 StatusCode::OK
             } else {
@@ -110,7 +110,7 @@ pub(super) fn put(auth: &Auth, wanted: &Wanted) -> Result<Change, Failure> {
     }
 }
 
-/// Takes a user away.
+/// Deletes a user.
 pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     if name == Auth::ROOT && auth.is_enabled() {
         let text = "auth: Cannot delete root user while auth is enabled.";
@@ -166,7 +166,7 @@ fn change(name: &str, user: &User, wanted: &Wanted) -> Result<Change, Failure> {
     Ok(changed(StatusCode::OK, name, user, roles))
 }
 
-/// The roles of a user: root always has its own.
+/// A user's roles. The user `root` always has the role `root`.
 fn roles_of(name: &str, user: &User) -> Option<Vec<String>> {
     let mut roles = user.roles.clone();
     if name == Auth::ROOT {
@@ -191,7 +191,7 @@ fn changed(status: StatusCode, name: &str, user: User, roles: Option<Vec<String>
     }
 }
 
-/// Writes a user with its roles in full, which must exist.
+/// Encodes a user with its roles expanded. They must exist.
 fn with_roles(out: &mut Vec<u8>, auth: &Auth, name: &str, roles: &[String]) {
     out.extend_from_slice(b"{\"user\":");
     json::string(out, name.as_bytes());
@@ -204,7 +204,7 @@ fn with_roles(out: &mut Vec<u8>, auth: &Auth, name: &str, roles: &[String]) {
     out.extend_from_slice(if roles.is_empty() { b"}" } else { b"]}" });
 }
 
-/// etcd ends this sentence in all but one place.
+/// The error for an unknown user. etcd ends it with a period everywhere except on deletion.
 fn missing(name: &str, end: &str) -> Failure {
     Failure::missing(format!("auth: User {name} does not exist{end}"))
 }
@@ -215,7 +215,7 @@ mod tests {
     use super::super::testing::Table;
     use super::*;
 
-    /// What etcd 3.4 answered to each of these, in this order.
+    /// The expected responses are those of etcd 3.4 to the same sequence of requests.
     #[test]
     fn users_are_changed_as_in_etcd() {
         let duplicate = "auth: Granting duplicate role r1 for user b";
