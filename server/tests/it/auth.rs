@@ -1,4 +1,4 @@
-//! Users and roles: that nobody gets round them, whichever member is asked.
+//! Tests that v2 permissions cannot be bypassed on any member.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,10 +8,10 @@ use crate::client::{Answer, Client};
 use crate::cluster::Cluster;
 use crate::harness::Served;
 
-/// The password is «rp».
+/// The password is "rp".
 const ROOT: (&str, &str) = ("Authorization", "Basic cm9vdDpycA==");
 
-/// The password is «a».
+/// The password is "a".
 const ALICE: (&str, &str) = ("Authorization", "Basic YWxpY2U6YQ==");
 
 pub(crate) async fn as_root(
@@ -24,7 +24,7 @@ pub(crate) async fn as_root(
     client.ask_with(method, target, &headers, document).await
 }
 
-/// Makes root, lets guests do what is under `/open`, and alice besides write to `/hers`.
+/// Creates root, gives guests access to `/open`, and lets alice also write `/hers`.
 pub(crate) async fn people(client: &mut Client) {
     let guest = r#"{"role":"guest","permissions":{"kv":{"read":["/open/*"],"write":["/open/*"]}}}"#;
     let writer = r#"{"role":"writer","permissions":{"kv":{"read":[],"write":["/hers"]}}}"#;
@@ -159,7 +159,7 @@ async fn the_name_of_a_request_shows_nobody_the_answers_of_others() {
         .await;
     assert_eq!(again.index(), first.index(), "answered, not done again");
     assert_eq!(again.body, first.body);
-    // Proxies name requests in another way, and pass on those of many users.
+    // Proxies use another form of request ID, and forward the requests of many users.
     let name = ("X-Quorate-Request", "7:1:0");
     let mut answers = Vec::new();
     for who in [ROOT, ROOT, ALICE] {
@@ -202,7 +202,8 @@ async fn a_write_that_comes_again_is_known_though_users_count_by_then() {
     server.stop().await;
 }
 
-/// A follower that sleeps while users begin to count takes requests in as it knew them before.
+/// A follower that was paused while authentication was enabled receives requests with stale
+/// settings.
 #[tokio::test]
 async fn a_member_that_lags_lets_nobody_in() {
     let cluster = Cluster::start(3, &[]).await;
@@ -230,7 +231,7 @@ async fn a_member_that_lags_lets_nobody_in() {
     assert!(after.body.contains("\"value\":\"1\""), "{after:?}");
 }
 
-/// What one client was told, and when it asked and heard.
+/// One client's writes: the times of each request and response, and the status.
 type Told = Vec<(Instant, Instant, u16)>;
 
 async fn hammer(mut client: Client, stop: Arc<AtomicBool>) -> Told {
@@ -254,13 +255,13 @@ async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
         let client = cluster.client(place).await;
         clients.push(tokio::spawn(hammer(client, Arc::clone(&stop))));
     }
-    // From the answer that users count until they are asked not to, nobody gets in.
+    // Between the response to enabling and the request to disable, no guest write may succeed.
     let mut closed = Vec::new();
     let mut open = Vec::new();
     for _ in 0..5 {
         turn(&mut root, "PUT").await;
         let since = Instant::now();
-        // As long as it takes a few writes to go through.
+        // Leave time for some of the guests' writes.
         for _ in 0..20 {
             let answer = root
                 .ask_with("PUT", "/v2/keys/other", &[ROOT], "value=y")

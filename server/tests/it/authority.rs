@@ -1,4 +1,4 @@
-//! Certificates for tests, and files that hold them.
+//! Test certificates and their files.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 /// A certificate and its key, both in PEM.
 pub(crate) type Pair = (String, String);
 
-/// Who signs certificates.
+/// A test certificate authority.
 pub(crate) struct Authority(pub(crate) CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -24,7 +24,7 @@ impl Authority {
         self.0.pem()
     }
 
-    /// A certificate for loopback.
+    /// Issues a certificate for the loopback address and `localhost`.
     pub(crate) fn sign(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Pair {
         let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         let mut params = CertificateParams::new(names).expect("names");
@@ -36,7 +36,7 @@ impl Authority {
     }
 }
 
-/// As whoever rolls certificates should: whole or not at all.
+/// Replaces a file atomically, as a certificate rotation should.
 pub(crate) fn replace(path: &Path, text: &str) {
     let new = path.with_extension("new");
     fs::write(&new, text).expect("written");

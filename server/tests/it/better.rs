@@ -1,4 +1,4 @@
-//! What quorate does better than etcd on purpose, each as a test.
+//! Tests of deliberate improvements on etcd's v2 behavior.
 
 use crate::client::Client;
 use crate::harness::Served;
@@ -128,7 +128,7 @@ async fn a_watcher_that_falls_behind_is_told_where_to_go_on() {
     let mut slow = Client::connect_narrow(server.address).await;
     slow.open("/v2/keys/?wait=true&stream=true&recursive=true")
         .await;
-    // More than its connection holds, so most of it can only be read from history, which is short.
+    // Exceed the connection's buffers, so that most events must come from the short history.
     write_many(&server, 2000, 8000).await;
     let mut last = 2;
     let told = loop {
@@ -149,7 +149,7 @@ async fn a_watcher_that_falls_behind_is_told_where_to_go_on() {
     assert_eq!(slow.piece().await, None, "nothing follows");
 }
 
-/// Writes keys `/n` with values of so many bytes, over a few connections, in any order.
+/// Writes `count` values of `bytes` bytes each, concurrently over several connections.
 async fn write_many(server: &Served, count: usize, bytes: usize) {
     const CONNECTIONS: usize = 20;
     let address = server.address;

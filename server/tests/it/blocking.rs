@@ -1,23 +1,23 @@
-//! A client for threads: each request on a connection of its own, and an honest word on each that
-//! got no answer.
+//! A blocking HTTP client with one connection per request. It reports whether a request without a
+//! response may have been sent.
 
 use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// How long a request may take: longer than a member takes to give up on it.
+/// The request timeout, which is longer than a member's own.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Why there is no answer.
+/// Why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lost {
-    /// Nobody listens: the request has not left.
+    /// The connection failed, so the request was never sent.
     NotSent,
-    /// The connection ended before the answer did.
+    /// The connection closed before the response was complete.
     Cut,
 }
 
-/// A whole answer.
+/// A complete response.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -33,14 +33,14 @@ impl Answer {
         self.index.expect("an answer of the keys API has an index")
     }
 
-    /// A text field of the document's node.
+    /// A string field of the document's node.
     pub(crate) fn field(&self, name: &str) -> String {
         let document = self.document();
         let field = document["node"][name].as_str();
         field.unwrap_or_default().to_owned()
     }
 
-    /// A number of the document's node.
+    /// A numeric field of the document's node.
     pub(crate) fn number(&self, name: &str) -> u64 {
         self.document()["node"][name].as_u64().unwrap_or_default()
     }
@@ -53,13 +53,13 @@ impl Answer {
         self.status < 300
     }
 
-    /// Whether it says that nothing was done, and nothing will be.
+    /// Whether the response guarantees that the request had no effect, and never will.
     pub(crate) fn is_refusal(&self) -> bool {
         self.status < 500 || self.body.contains("too busy") || self.body.contains("server stopped")
     }
 }
 
-/// One request, and the whole answer to it.
+/// Sends one request and reads its response.
 pub(crate) fn ask(
     address: SocketAddr,
     method: &str,
@@ -116,11 +116,11 @@ fn exchange(
     })
 }
 
-/// Watches everything below the root from the first event on, through the one with this value: the
-/// documents.
+/// Streams all events from index 1 through the one with the value `last`, and returns them.
 ///
 /// # Panics
-/// Where they do not come in time.
+///
+/// They do not arrive in time.
 pub(crate) fn history(address: SocketAddr, last: &str) -> Vec<serde_json::Value> {
     let end = Instant::now() + 4 * PATIENCE;
     let mut stream = TcpStream::connect(address).expect("a member");
@@ -147,7 +147,7 @@ pub(crate) fn history(address: SocketAddr, last: &str) -> Vec<serde_json::Value>
     }
 }
 
-/// What is needed of the head of an answer.
+/// The parts of a response head that the tests use.
 struct Head {
     status: u16,
     index: Option<u64>,
@@ -182,7 +182,7 @@ impl Head {
     }
 }
 
-/// The next chunk; `None` inside at the end, outside where the connection ended first.
+/// The next chunk. `Some(None)` at the end of the body, and `None` if the connection closed first.
 fn piece(reader: &mut impl BufRead) -> Option<Option<Vec<u8>>> {
     let mut line = String::new();
     reader.read_line(&mut line).ok()?;

@@ -1,14 +1,14 @@
-//! New clusters whose members are listed nowhere but in a discovery service.
+//! Tests of bootstrap through a discovery service.
 
 use crate::client::Client;
 use crate::cluster::{Cluster, has, write};
 use crate::harness::{Scratch, Served};
 use crate::process::{Process, check_refused, command};
 
-/// A token of `service` for so many members.
+/// Creates a token on `service` for `size` members.
 async fn token(service: &Served, size: usize) -> String {
     let token = service.ask("GET", &format!("/new?size={size}"), "").await;
-    // It is a URL of the host that was asked for, which this client calls so.
+    // The URL has the host from the request, and this client sends `test`.
     let path = token.body.strip_prefix("http://test").expect("a URL");
     format!("http://{}{path}", service.address)
 }
@@ -19,7 +19,7 @@ async fn members_find_each_other_by_a_discovery_service() {
     let token = token(&service, 3).await;
     let flag = format!("--discovery={token}");
     let mut cluster = Cluster::new(3, &[]).found_by(flag.clone());
-    // One comes, is killed while it waits, and comes again.
+    // Kill one member while it waits for the others, then restart it.
     cluster.run(0);
     cluster
         .says(0, "waiting for other members to register")
@@ -42,7 +42,7 @@ async fn members_find_each_other_by_a_discovery_service() {
         "who comes too late needs no directory"
     );
 
-    // Others who come too late serve what the members answer.
+    // With the default fallback, a member that finds the cluster full becomes a proxy.
     let data = scratch.join("proxy");
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
     let mut client = Client::connect(proxy.address).await;
@@ -50,7 +50,7 @@ async fn members_find_each_other_by_a_discovery_service() {
     assert!(read.body.contains("\"together\""), "{}", read.body);
     drop(proxy);
 
-    // Whoever is born needs the service no more, and who is a proxy neither.
+    // Neither an initialized member nor a proxy needs the service to restart.
     service.stop().await;
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
     let mut client = Client::connect(proxy.address).await;

@@ -1,4 +1,4 @@
-//! Clients that speak TLS, and HTTP in the version that was agreed on.
+//! TLS test clients that use the HTTP version negotiated by ALPN.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,10 +21,10 @@ use tokio_rustls::client::TlsStream;
 
 use crate::authority::Pair;
 
-/// How somebody speaks TLS.
+/// A client's TLS settings.
 pub(crate) struct Caller {
     trusted: RootCertStore,
-    /// Whom it looks for.
+    /// The server name that it expects.
     pub(crate) host: &'static str,
     pub(crate) pair: Option<Pair>,
     pub(crate) version: &'static rustls::SupportedProtocolVersion,
@@ -32,7 +32,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// One who trusts these CAs.
+    /// A client that trusts these CAs.
     pub(crate) fn new(trusted: &str) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(trusted));
@@ -71,12 +71,12 @@ impl Caller {
             .await
     }
 
-    /// Why the server does not want this one.
+    /// Connects, and returns the alert with which the server refuses this client.
     pub(crate) async fn refused(&self, address: SocketAddr) -> AlertDescription {
         let refused = async {
             let mut stream = self.connect(address).await?;
-            // By TLS 1.3 the server answers after the handshake has ended here, so a client has
-            // asked already.
+            // In TLS 1.3 the client's handshake ends before the server verifies it, so a real
+            // client has already sent its request.
             stream.write_all(&[b'x'; 9000]).await?;
             stream.read_u8().await
         };
@@ -94,7 +94,7 @@ pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
     certs.collect::<Result<_, _>>().expect("certificates")
 }
 
-/// The certificate that the server has shown.
+/// The certificate that the server presented.
 pub(crate) fn shown(stream: &TlsStream<TcpStream>) -> Vec<u8> {
     let certs = stream
         .get_ref()
@@ -104,7 +104,7 @@ pub(crate) fn shown(stream: &TlsStream<TcpStream>) -> Vec<u8> {
     certs[0].to_vec()
 }
 
-/// Requests on one connection, in the version of HTTP that its handshake has chosen.
+/// An HTTP connection in the version that its handshake negotiated.
 pub(crate) enum Requests {
     One(http1::SendRequest<Full<Bytes>>),
     Two(http2::SendRequest<Full<Bytes>>),
@@ -133,7 +133,7 @@ impl Requests {
         self.ask_with(("Accept", "*/*"), method, form).await
     }
 
-    /// Asks with one more header.
+    /// Sends a request with one extra header.
     pub(crate) async fn ask_with(
         &mut self,
         (name, value): (&str, &str),

@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 client that sends exactly what it is told and shows exactly what it got.
+//! A small HTTP/1.1 client that sends requests verbatim and exposes raw responses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
-/// How long anything may take before a test fails.
+/// The timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A connection.
@@ -16,7 +16,7 @@ pub(crate) struct Client {
     read: Vec<u8>,
 }
 
-/// An answer; of one in chunks, the head and what was read of it.
+/// A response. For a chunked one, the body is only what has been read so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -44,7 +44,7 @@ impl Client {
         Self::try_connect(address).await.expect("a server")
     }
 
-    /// A connection, if somebody listens.
+    /// Connects, or returns `None` if that fails.
     pub(crate) async fn try_connect(address: SocketAddr) -> Option<Self> {
         let stream = TcpStream::connect(address).await.ok()?;
         Some(Self {
@@ -53,7 +53,7 @@ impl Client {
         })
     }
 
-    /// A client whose side of the connection holds next to nothing.
+    /// Connects with a tiny receive buffer.
     pub(crate) async fn connect_narrow(address: SocketAddr) -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.set_recv_buffer_size(4096).expect("a small buffer");
@@ -68,19 +68,19 @@ impl Client {
         self.ask_with(method, target, &[], form).await
     }
 
-    /// Asks and reads the whole answer, if one comes.
+    /// Sends a request and reads its response, or returns `None` if the connection closes.
     pub(crate) async fn try_ask(&mut self, method: &str, target: &str) -> Option<Answer> {
         let request = format!("{method} {target} HTTP/1.1\r\nHost: test\r\n\r\n");
         self.try_send(request.as_bytes()).await.ok()?;
         self.stream.readable().await.ok()?;
-        // A peer that closes is readable as well.
+        // A closed connection is readable too.
         if !self.fill().await {
             return None;
         }
         Some(self.answer(method != "HEAD").await)
     }
 
-    /// Asks with headers and reads the whole answer. A form that is not empty gets its type.
+    /// Sends a request with headers and reads its response. A non-empty form gets a `Content-Type`.
     pub(crate) async fn ask_with(
         &mut self,
         method: &str,
@@ -92,7 +92,7 @@ impl Client {
         self.answer(method != "HEAD").await
     }
 
-    /// The whole answer to what was sent, with its body if it has one.
+    /// Reads the next response, including its body if `has_body`.
     pub(crate) async fn answer(&mut self, has_body: bool) -> Answer {
         let mut answer = self.head().await;
         if has_body {
@@ -101,7 +101,7 @@ impl Client {
         answer
     }
 
-    /// Asks, and reads no more than the head of the answer.
+    /// Sends a GET and reads only the response's head.
     pub(crate) async fn open(&mut self, target: &str) -> Answer {
         self.open_with(target, &[]).await
     }
@@ -174,10 +174,11 @@ impl Client {
         }
     }
 
-    /// The next chunk of an answer; `None` at its end.
+    /// The next chunk of a response; `None` at its end.
     ///
     /// # Panics
-    /// Where the answer is cut off, or nothing comes in time.
+    ///
+    /// The response is truncated, or the read times out.
     pub(crate) async fn piece(&mut self) -> Option<String> {
         let size = self.until(b"\r\n").await.expect("a chunk");
         let size = usize::from_str_radix(&size, 16).expect("the size of a chunk");
@@ -188,23 +189,23 @@ impl Client {
         (size > 0).then(|| String::from_utf8(piece).expect("UTF-8"))
     }
 
-    /// Whether the server says nothing for a while and keeps the connection open.
+    /// Whether the connection stays open and silent for a short time.
     pub(crate) async fn is_quiet(&self) -> bool {
         let wait = tokio::time::timeout(Duration::from_millis(150), self.stream.readable());
         self.read.is_empty() && wait.await.is_err()
     }
 
-    /// Whether all that has come was read.
+    /// Whether all received bytes have been consumed.
     pub(crate) fn is_idle(&self) -> bool {
         self.read.is_empty()
     }
 
-    /// Whether the server closed the connection and sent nothing more before.
+    /// Whether the server closed the connection without sending anything more.
     pub(crate) async fn is_closed(&mut self) -> bool {
         self.read.is_empty() && !self.fill().await
     }
 
-    /// What came before `end`, without it; `None` where the connection ended first.
+    /// Reads through `end` and returns what preceded it, or `None` if the connection closed first.
     async fn until(&mut self, end: &[u8]) -> Option<String> {
         loop {
             let found = self
@@ -221,7 +222,7 @@ impl Client {
         }
     }
 
-    /// Reads what there is; false at the end.
+    /// Reads more bytes into the buffer. Returns `false` at the end of the stream.
     async fn fill(&mut self) -> bool {
         let mut piece = [0; 16 << 10];
         let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut piece)).await;

@@ -1,4 +1,4 @@
-//! Clients that speak TLS: who is served, how, and while certificates are replaced.
+//! Tests of client TLS: verification, protocol negotiation and certificate rotation.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use crate::process::{Process, check_refused};
 const HTTPS: &str = "--listen-client-urls=https://127.0.0.1:0";
 const BOTH: &str = "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0";
 
-/// The files of a server, all signed by one authority.
+/// A server's TLS files, issued by one CA.
 struct Files {
     authority: Authority,
     scratch: Scratch,
@@ -59,7 +59,7 @@ impl Files {
         format!("--{flag}={}", self.path(name).display())
     }
 
-    /// The flags for the certificate, before others.
+    /// The certificate flags, followed by `more`.
     fn flags(&self, more: &[&str]) -> Vec<String> {
         let pair = [self.flag("cert-file", "cert"), self.flag("key-file", "key")];
         let more = more.iter().map(|&flag| flag.to_owned());
@@ -129,7 +129,7 @@ async fn each_version_of_tls_carries_each_version_of_http() {
             let mut requests = Requests::over(stream).await.expect("HTTP");
             let is_two = matches!(requests, Requests::Two(_));
             assert_eq!(is_two, protocols.contains(&"h2"), "{protocols:?}");
-            // Larger than a record, and than what one side may have on its way.
+            // Larger than a TLS record and than the flow-control window.
             let form = format!("value={}", "x".repeat(1 << 20));
             let (status, written) = requests.ask("PUT", &form).await.expect("an answer");
             assert!(status.is_success(), "{written}");
@@ -223,7 +223,7 @@ async fn the_name_in_a_certificate_is_the_user_of_who_gives_no_other() {
         let mut requests = Requests::over(stream).await.expect("HTTP");
         let (status, body) = requests.ask("PUT", "value=x").await.expect("an answer");
         assert_eq!(status, expected, "{name}: {body}");
-        // It is that of a proxy, and says nothing of who asks it.
+        // With `Via`, the certificate is a proxy's and does not identify the user.
         let via = ("Via", "1.1 somebody");
         let (status, body) = requests
             .ask_with(via, "PUT", "value=x")
@@ -235,7 +235,7 @@ async fn the_name_in_a_certificate_is_the_user_of_who_gives_no_other() {
     assert_eq!(plain.status, 401, "without a certificate");
 }
 
-/// Counts answers, and requests that got none.
+/// Counts successful and failed requests.
 #[derive(Default)]
 struct Load {
     answers: AtomicU64,
@@ -243,7 +243,7 @@ struct Load {
 }
 
 impl Load {
-    /// Asks until told to end: on one connection, or on a new one each time.
+    /// Writes until `end` is set, on one connection or, if `anew`, on a new one each time.
     async fn ask_on(&self, caller: Caller, to: SocketAddr, anew: bool, end: watch::Receiver<bool>) {
         let mut kept = None;
         while !*end.borrow() {
@@ -266,7 +266,7 @@ impl Load {
         }
     }
 
-    /// Waits until there are this many more answers.
+    /// Waits for `count` more successful requests.
     async fn further(&self, count: u64) {
         let until = self.answers.load(Ordering::Relaxed) + count;
         while self.answers.load(Ordering::Relaxed) < until {
@@ -301,7 +301,7 @@ async fn certificates_are_replaced_without_a_failed_request() {
         let pair = files.authority.sign("server", |_| {});
         files.give(&pair);
         let new = certificates(&pair.0)[0].to_vec();
-        // Each look at it is an event of its own.
+        // Each poll awaits a handshake, so this loop does not spin.
         while shown(&files.caller().connect(address).await.expect("TLS")) != new {}
         load.further(100).await;
     }
@@ -330,7 +330,7 @@ async fn localhost_is_every_loopback_address_with_tls_too() {
     }
 }
 
-/// Time passes at once where nobody has anything to do, so a minute costs nothing here.
+/// Tokio's paused clock skips idle time, so the timeouts cost no real time.
 #[tokio::test(start_paused = true)]
 async fn a_handshake_that_never_ends_is_cut_off() {
     let files = Files::new();
@@ -343,10 +343,10 @@ async fn a_handshake_that_never_ends_is_cut_off() {
         let mut stream = TcpStream::connect(server.address).await.expect("a server");
         stream.write_all(sent).await.expect("room");
         let mut answer = Vec::new();
-        // It may end in a reset, since what was sent was not read.
+        // The connection may be reset, because the server closes it with unread data.
         let _ = stream.read_to_end(&mut answer).await;
     }
-    // Nor does it help to end the handshake and say nothing, whatever was agreed on.
+    // A client that completes the handshake and then stays silent is also disconnected.
     for protocol in ["http/1.1", "h2"] {
         let mut caller = files.caller();
         caller.protocols = vec![protocol.as_bytes().to_vec()];
@@ -378,7 +378,7 @@ async fn broken_files_change_nothing_and_are_named_once() {
         "{said}"
     );
     assert_eq!(shows().await, old);
-    // The certificate is whole, but its key is not there yet.
+    // The new certificate is complete, but its key is not in place yet.
     files.replace("cert", &pair.0);
     server.signal("-HUP");
     let said = server.says("are not usable");
@@ -404,7 +404,7 @@ async fn who_is_refused_is_in_the_log_once_with_the_reason() {
         files.caller().refused(server.address).await;
     }
     server.says("sent no certificate");
-    // The certificate is for localhost, which is not what this one looks for.
+    // The certificate is for localhost, but this client expects another name.
     let mut caller = files.caller();
     caller.host = "etcd.example";
     assert!(caller.connect(server.address).await.is_err());
@@ -463,7 +463,7 @@ async fn files_that_cannot_be_served_are_named_at_the_start() {
     );
     assert!(!data.exists(), "nothing was made");
 
-    // Some clients do not mind, so these are served, with a word.
+    // Some clients accept these certificates, so they are served with a warning.
     let past = |params: &mut CertificateParams| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);

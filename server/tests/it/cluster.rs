@@ -1,4 +1,4 @@
-//! Clusters of real processes on loopback, each member with ports and a directory of its own.
+//! Clusters of real processes on loopback. Each member has its own ports and directory.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,35 +13,35 @@ use crate::client::{Answer, Client};
 use crate::harness::Scratch;
 use crate::process::command;
 
-/// How long anything may take before a test fails.
+/// The timeout for every wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Processes that form a cluster. They are killed when it is dropped.
 pub(crate) struct Cluster {
     members: Vec<Member>,
     flags: Vec<String>,
-    /// Of the peer URLs.
+    /// The scheme of the peer URLs.
     scheme: &'static str,
-    /// What says who founds it; nothing where that is `--initial-cluster`.
+    /// The discovery flag, or `None` to use `--initial-cluster`.
     way: Option<String>,
     scratch: Scratch,
 }
 
-/// A member, whether it runs or not.
+/// A member, running or stopped.
 struct Member {
     name: String,
     clients: SocketAddr,
     peers: SocketAddr,
     data_dir: PathBuf,
     log: PathBuf,
-    /// Beside those of the cluster.
+    /// Flags in addition to the cluster's.
     flags: Vec<String>,
     program: Option<PathBuf>,
     process: Option<Child>,
 }
 
 impl Cluster {
-    /// A cluster of `size` members of which none runs, each to be started with `flags` as well.
+    /// Prepares `size` members with the additional `flags`, without starting them.
     pub(crate) fn new(size: usize, flags: &[&str]) -> Self {
         let mut cluster = Self {
             members: Vec::new(),
@@ -95,39 +95,38 @@ impl Cluster {
         format!("{}://{}", self.scheme, self.peers(place))
     }
 
-    /// Has the members speak TLS to each other, with what their flags say.
+    /// Uses `https` peer URLs. The members' flags must supply the TLS settings.
     pub(crate) fn secured(mut self) -> Self {
         self.scheme = "https";
         self
     }
 
-    /// Has the members find each other by `flag` instead of a list.
+    /// Bootstraps with the discovery flag `flag` instead of `--initial-cluster`.
     pub(crate) fn found_by(mut self, flag: String) -> Self {
         self.way = Some(flag);
         self
     }
 
-    /// Gives one member flags of its own, which count from its next start on.
+    /// Sets one member's own flags, for its next start.
     pub(crate) fn set_flags(&mut self, place: usize, flags: Vec<String>) {
         self.members[place].flags = flags;
     }
 
-    /// A path of this test's own.
+    /// A path in this cluster's scratch directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.scratch.join(name)
     }
 
-    /// Where a member keeps its data.
     pub(crate) fn data_dir(&self, place: usize) -> &Path {
         &self.members[place].data_dir
     }
 
-    /// Where a member hears its peers.
+    /// A member's peer address.
     pub(crate) fn peers(&self, place: usize) -> SocketAddr {
         self.members[place].peers
     }
 
-    /// As [`Cluster::new`], started, and with a leader.
+    /// Like [`Cluster::new`], but starts the members and waits for a leader.
     pub(crate) async fn start(size: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::new(size, flags);
         for place in 0..size {
@@ -137,7 +136,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a member that does not run. It serves once it is born.
+    /// Starts a stopped member, without waiting for it to serve.
     pub(crate) fn run(&mut self, place: usize) {
         let all = self.members.iter();
         let scheme = self.scheme;
@@ -177,7 +176,7 @@ impl Cluster {
         process.wait().expect("dead");
     }
 
-    /// Asks a member to end and waits until it has: its exit status.
+    /// Sends SIGTERM to a member, waits for it to exit and returns its status.
     pub(crate) async fn stop(&mut self, place: usize) -> Option<i32> {
         let process = self.members[place].process.as_ref().expect("it runs");
         let id = process.id().to_string();
@@ -186,7 +185,7 @@ impl Cluster {
         self.ended(place).await
     }
 
-    /// Waits until a member has ended by itself: its exit status.
+    /// Waits for a member to exit and returns its status.
     pub(crate) async fn ended(&mut self, place: usize) -> Option<i32> {
         // The process stays registered until it exits, so that a failing test still kills it.
         let deadline = Instant::now() + PATIENCE;
@@ -201,15 +200,15 @@ impl Cluster {
         }
     }
 
-    /// Stops a member in its tracks, until it is woken.
+    /// Pauses a member with SIGSTOP.
     pub(crate) async fn put_to_sleep(&self, place: usize) {
         let id = self.signal(place, "-STOP");
-        // The others run on until one of its threads has heard of the signal.
+        // The signal is asynchronous, so wait until all threads have stopped.
         let sleeps = || async { is_stopped(id).then_some(()) };
         self.until("a member sleeps", sleeps).await;
     }
 
-    /// Lets a member go on that was put to sleep.
+    /// Resumes a paused member.
     pub(crate) fn wake(&self, place: usize) {
         self.signal(place, "-CONT");
     }
@@ -224,12 +223,12 @@ impl Cluster {
         id
     }
 
-    /// Where each member serves clients.
+    /// The members' client addresses.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.members.iter().map(|member| member.clients).collect()
     }
 
-    /// Waits until a member answers from its own state.
+    /// Waits until a member serves a local read.
     pub(crate) async fn serves(&self, place: usize) {
         let address = self.members[place].clients;
         let question = || async move {
@@ -239,7 +238,7 @@ impl Cluster {
         self.until("a member serves", question).await;
     }
 
-    /// Waits until all members have applied the same entry and hold the same: both numbers.
+    /// Waits until all members have the same applied index and state hash, and returns both.
     pub(crate) async fn agreement(&self) -> (u64, u64) {
         let question = || async {
             let mut states = BTreeSet::new();
@@ -265,7 +264,7 @@ impl Cluster {
         fs::read_to_string(&self.members[place].log).expect("a log")
     }
 
-    /// Waits until a member has logged these words.
+    /// Waits until a member's log contains `words`.
     pub(crate) async fn says(&self, place: usize, words: &str) {
         let said = || {
             let log = self.log(place);
@@ -274,33 +273,33 @@ impl Cluster {
         self.until(words, said).await;
     }
 
-    /// A connection to a member, as soon as it listens.
+    /// Connects to a member, retrying until it listens.
     pub(crate) async fn client(&self, place: usize) -> Client {
         let address = self.members[place].clients;
         self.until("a connection", || Client::try_connect(address))
             .await
     }
 
-    /// One request to a member, on a connection of its own.
+    /// Sends one request to a member on a new connection.
     pub(crate) async fn ask(&self, place: usize, method: &str, target: &str, form: &str) -> Answer {
         self.client(place).await.ask(method, target, form).await
     }
 
-    /// What a member shows of its replica: a number or a word.
+    /// A field of the Raft state in a member's `/debug/vars`.
     pub(crate) async fn raft(&self, place: usize, name: &str) -> serde_json::Value {
         let answer = self.ask(place, "GET", "/debug/vars", "").await;
         let vars: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
         vars["quorate"]["raft"][name].clone()
     }
 
-    /// Whether a member counts something in its metrics under exactly this name and these labels.
+    /// Whether a member's series `name`, including its exact labels, is non-zero.
     pub(crate) async fn counts(&self, place: usize, name: &str) -> bool {
         let answer = self.ask(place, "GET", "/metrics", "").await;
         let value = answer.body.lines().find_map(|line| line.strip_prefix(name));
         value.is_some_and(|value| value.trim() != "0")
     }
 
-    /// Waits until a member has logged these words, at the latest after what `since` had.
+    /// Waits until a member's log contains `words` after the byte offset `since`.
     pub(crate) async fn logs(&self, place: usize, since: usize, words: &str) {
         let says = || {
             let log = self.log(place);
@@ -309,15 +308,16 @@ impl Cluster {
         self.until(words, says).await;
     }
 
-    /// Waits until all members that run know the same leader, which runs: its place.
+    /// Waits until all running members agree on a running leader, and returns its number.
     pub(crate) async fn leader(&self) -> usize {
         self.until("a leader", || self.known_leader()).await
     }
 
-    /// Asks `question` again and again until it has an answer.
+    /// Polls `question` until it returns a value.
     ///
     /// # Panics
-    /// After [`PATIENCE`], with what the members have logged.
+    ///
+    /// After [`PATIENCE`], with the members' logs in the message.
     pub(crate) async fn until<T, F>(&self, what: &str, mut question: impl FnMut() -> F) -> T
     where
         F: Future<Output = Option<T>>,
@@ -362,7 +362,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A port of 127.0.0.1 that nobody has, for TCP and UDP, and that no other test was given.
+/// A port on 127.0.0.1 that is free for TCP and UDP, and that no other test has received.
 fn free_port() -> SocketAddr {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
@@ -376,7 +376,7 @@ fn free_port() -> SocketAddr {
     }
 }
 
-/// Waits until a member answers from its own state with this value, and says how old that may be.
+/// Waits until a local read on a member returns `value`, and returns that read's age.
 pub(crate) async fn has(cluster: &Cluster, place: usize, value: &str) -> u64 {
     let expected = format!("\"value\":\"{value}\"");
     let question = || async {
@@ -393,7 +393,7 @@ fn is_stopped(process: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{process}/task")).expect("it runs");
     threads.into_iter().all(|thread| {
         let status = thread.expect("a thread").path().join("status");
-        // One that has just ended does nothing more.
+        // A thread that has just exited has no status; the caller polls again.
         fs::read_to_string(status).is_ok_and(|status| status.contains("State:\tT"))
     })
 }
@@ -445,7 +445,7 @@ async fn three_processes_are_one_cluster() {
         cluster.until(rate, says).await;
     }
 
-    // A follower is killed and comes back; then the leader.
+    // Kill and restart a follower, then the leader.
     let follower = (leader + 1) % 3;
     cluster.kill(follower);
     write(&cluster, "two").await;

@@ -1,4 +1,4 @@
-//! What was acknowledged survives `kill -9`.
+//! Tests that acknowledged writes survive `kill -9`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,15 +13,15 @@ use crate::process::Process;
 /// What a writer knows of one of its keys.
 #[derive(Clone, Debug, Default)]
 struct Known {
-    /// The value and index of the last write that was answered.
+    /// The value and index of the last acknowledged write.
     acknowledged: Option<(String, u64)>,
-    /// Values written since, whose answers never came.
+    /// Later writes whose outcome is unknown.
     unknown: Vec<String>,
 }
 
-/// Eight writers, the server killed again and again: afterwards every acknowledged write is there
-/// with its value and index, unless a later one of the same writer took its place; indexes never go
-/// back. `QUORATE_CRASH_SECONDS` makes it longer.
+/// Kills the server repeatedly under eight writers. Every acknowledged write must survive with its
+/// value and index, unless the same writer overwrote it, and indexes must never decrease.
+/// `QUORATE_CRASH_SECONDS` sets the duration.
 #[test]
 fn acknowledged_writes_survive_sigkill() {
     let seconds = std::env::var("QUORATE_CRASH_SECONDS")
@@ -138,19 +138,19 @@ fn check(found: &Answer, known: &Known) {
     }
 }
 
-/// Makes each request on a connection of its own, to wherever the server is now.
+/// Sends each request on a new connection to the server's current address.
 #[derive(Clone, Debug)]
 struct Client {
     address: Arc<Mutex<SocketAddr>>,
 }
 
 impl Client {
-    /// A request that must get an answer.
+    /// Sends a request that must get a response.
     fn request(&self, method: &str, target: &str, form: &str) -> Answer {
         self.try_request(method, target, form).expect("an answer")
     }
 
-    /// A request that may get none, or half of one.
+    /// Sends a request. Returns `None` without a complete response.
     fn try_request(&self, method: &str, target: &str, form: &str) -> Option<Answer> {
         let address = *self.address.lock().expect("nobody panics with it");
         ask(address, method, target, form).ok()

@@ -1,4 +1,4 @@
-//! What is given to operators speaks of metrics that there are.
+//! Tests that the files in `dist/` refer only to metrics and labels that exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,10 +9,10 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::exposition::Exposition;
 
-/// Labels that Prometheus gives to everything it scrapes.
+/// Labels that Prometheus adds to every series.
 const GIVEN: [&str; 2] = ["instance", "job"];
 
-/// Words of its language that may stand where a metric may.
+/// `PromQL` keywords that could be mistaken for metric names.
 const WORDS: [&str; 6] = ["and", "count", "max", "min", "sum", "unless"];
 
 fn read(name: &str) -> String {
@@ -22,7 +22,7 @@ fn read(name: &str) -> String {
     fs::read_to_string(path).expect("a file for operators")
 }
 
-/// Every string under this name, however deep.
+/// Collects the string fields called `name`, at any depth.
 fn strings<'a>(value: &'a Value, name: &str, found: &mut Vec<&'a str>) {
     match value {
         Value::Object(fields) => {
@@ -36,7 +36,7 @@ fn strings<'a>(value: &'a Value, name: &str, found: &mut Vec<&'a str>) {
     }
 }
 
-/// The metrics of an expression, each with the labels it is chosen by.
+/// The metrics in an expression, each with the labels in its selector.
 fn metrics(expression: &str) -> Vec<(String, BTreeSet<String>)> {
     let mut found = Vec::new();
     let mut rest = expression;
@@ -49,7 +49,7 @@ fn metrics(expression: &str) -> Vec<(String, BTreeSet<String>)> {
             rest = after.split_once(')').expect("a list of labels").1;
             continue;
         }
-        // A function is followed by what it is given.
+        // A name followed by a parenthesis is a function.
         if WORDS.contains(&word) || after.starts_with('(') {
             continue;
         }
@@ -62,7 +62,7 @@ fn metrics(expression: &str) -> Vec<(String, BTreeSet<String>)> {
             labels.extend(names.map(|name| name.trim().to_owned()));
             rest = after;
         }
-        // A length of time.
+        // Skip a range selector.
         if let Some(range) = rest.strip_prefix('[') {
             rest = range.split_once(']').expect("a closing bracket").1;
         }
@@ -90,7 +90,7 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
     let mut members = Vec::new();
     for place in 0..3 {
         cluster.ask(place, "GET", "/v2/keys/missing", "").await;
-        // The way to another member is measured once a second.
+        // The round-trip time is sampled only once a second.
         let scrape = || async {
             let answer = cluster.ask(place, "GET", "/metrics", "").await;
             let metrics = Exposition::parse(&answer.body);
@@ -112,7 +112,7 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
         let metrics = metrics(expression);
         assert!(!metrics.is_empty(), "{expression}");
         for (name, chosen) in metrics {
-            // Some only a leader has, others only a follower.
+            // Some metrics exist only on the leader, others only on followers.
             let known = members.iter().find_map(|member| member.labels(&name));
             let known = known.unwrap_or_else(|| panic!("no member has {name}: {expression}"));
             for label in chosen {

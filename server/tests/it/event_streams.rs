@@ -1,4 +1,4 @@
-//! Watches as server-sent events, and signs of life on watches of every form.
+//! Tests of server-sent events, and of keepalives on every form of watch.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use crate::process::Process;
 const EVENTS: (&str, &str) = ("Accept", "text/event-stream");
 const ALL: &str = "/v2/keys/?wait=true&recursive=true";
 
-/// What an `EventSource` does: remembers the last id it was told, and comes back with it.
+/// Behaves like an `EventSource`: remembers the last ID and reconnects with it.
 struct Browser {
     client: Client,
     last: String,
 }
 
 impl Browser {
-    /// Asks with the last id, if there is one. Reads the beginning of the stream.
+    /// Connects with the ID `last`, unless it is empty, and reads the opening block.
     async fn connect(address: SocketAddr, last: &str) -> Self {
         let mut client = Client::connect(address).await;
         let mut headers = vec![EVENTS];
@@ -31,7 +31,7 @@ impl Browser {
         browser
     }
 
-    /// Reads a block, which must be there: its data, if it has any.
+    /// Reads the next block and returns its data, if any.
     async fn event(&mut self) -> Option<String> {
         let block = self.client.piece().await.expect("a block");
         assert!(block.ends_with("\n\n"), "{block:?}");
@@ -92,7 +92,7 @@ async fn nothing_is_lost_or_repeated_while_a_member_restarts() {
         let browser = Browser::connect(server.address, "").await;
         server.end(signal);
 
-        // It had seen no event when the member went, and comes back after some.
+        // It had seen no event before the member stopped, and reconnects after further writes.
         let server = Process::start(&data, &[]);
         put(server.address, "b").await;
         put(server.address, "c").await;
@@ -175,7 +175,7 @@ async fn silent_watches_give_signs_of_life() {
         }
         watches.push((client, sign));
     }
-    // The member's own time goes on; only that of the connections is moved.
+    // Advance only tokio's clock, which drives the keepalives. The member's clock is unaffected.
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(15)).await;
     tokio::time::resume();

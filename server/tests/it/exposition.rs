@@ -1,8 +1,8 @@
-//! Text format 0.0.4 of Prometheus, read more strictly than Prometheus does.
+//! A parser for Prometheus text format 0.0.4 that is stricter than Prometheus.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What `/metrics` says, by the names that are described.
+/// The output of `/metrics`, by metric family.
 #[derive(Debug, Default)]
 pub(crate) struct Exposition(BTreeMap<String, Family>);
 
@@ -21,7 +21,8 @@ struct Sample {
 
 impl Exposition {
     /// # Panics
-    /// Where a line is not as it should be, which is then shown.
+    ///
+    /// A line is malformed. The message includes it.
     pub(crate) fn parse(text: &str) -> Self {
         assert!(text.ends_with('\n'), "the last line has an end");
         let mut all = Self::default();
@@ -64,12 +65,12 @@ impl Exposition {
         all
     }
 
-    /// The kind of a metric.
+    /// The type of a metric.
     pub(crate) fn kind(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(|family| family.kind.as_str())
     }
 
-    /// The values of what is sampled under this name, with these labels among others.
+    /// The values of the samples called `name` that have at least these labels.
     pub(crate) fn values(&self, name: &str, labels: &[(&str, &str)]) -> Vec<f64> {
         let has = |sample: &&Sample| {
             let mut labels = labels.iter();
@@ -79,7 +80,7 @@ impl Exposition {
         samples.map(|sample| sample.value).collect()
     }
 
-    /// The names of the labels that are sampled under this name; `None` where nothing is.
+    /// The label names of the samples called `name`, or `None` if there is no such sample.
     pub(crate) fn labels(&self, name: &str) -> Option<BTreeSet<&str>> {
         let mut samples = self.samples(name).peekable();
         samples.peek()?;
@@ -103,7 +104,7 @@ impl Family {
         }
     }
 
-    /// Buckets rise, and the last one has all.
+    /// Checks that buckets are cumulative and that the last one equals the count.
     fn check_buckets(&self, name: &str) {
         let mut series = BTreeMap::<_, Vec<(f64, f64)>>::new();
         for sample in &self.samples {
@@ -159,7 +160,7 @@ fn is_name(text: &str) -> bool {
     text.chars().all(is_part) && text.starts_with(|c: char| !c.is_ascii_digit())
 }
 
-/// What comes before the closing quote, and after it.
+/// Unescapes a label value up to its closing quote, and returns it with the remaining text.
 fn quoted(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut characters = text.char_indices();

@@ -1,4 +1,4 @@
-//! The gateway between clients and endpoints: members, and some that only say who they are.
+//! Tests of the gateway in front of real members and of echo servers.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -45,7 +45,7 @@ pub(crate) async fn run(endpoints: &[SocketAddr], more: &[&str]) -> Running {
     start(&flags).await.expect("a free port")
 }
 
-/// Tells everybody its number, then whatever it is told.
+/// A server that sends its number to each client and then echoes.
 struct Echo {
     address: SocketAddr,
     task: JoinHandle<()>,
@@ -68,7 +68,7 @@ impl Echo {
         Self { address, task }
     }
 
-    /// Ends it with all its connections; its port is free then.
+    /// Closes all its connections and frees its port.
     async fn stop(self) -> SocketAddr {
         self.task.abort();
         let _ = self.task.await;
@@ -76,7 +76,7 @@ impl Echo {
     }
 }
 
-/// Who answers behind the gateway; nobody where it closes without a word.
+/// The number of the echo server behind the gateway, or `None` if the connection is closed.
 async fn who(gateway: &Running) -> Option<u8> {
     let mut stream = TcpStream::connect(gateway.address)
         .await
@@ -169,7 +169,7 @@ async fn an_endpoint_that_takes_connections_and_says_nothing_is_left() {
         }
     });
     let echo = Echo::start(1, "127.0.0.1:0").await;
-    // The first one is picked by chance.
+    // The first endpoint is random, so retry until it is the silent one.
     let gateway = loop {
         let gateway = run(&[address, echo.address], &[]).await;
         if timeout(Duration::from_millis(100), who(&gateway))
@@ -213,7 +213,7 @@ async fn a_gateway_does_not_serve_itself() {
     }
 }
 
-/// Names `client` as where its only member serves, whatever it is asked.
+/// A mock member that responds to every request with a member list that has only `client`.
 async fn name(client: SocketAddr, listener: TcpListener) {
     let members = format!(r#"{{"members":[{{"clientURLs":["http://{client}"]}}]}}"#);
     let length = members.len();
@@ -234,7 +234,7 @@ async fn it_follows_the_members_where_it_is_told_to() {
     let _member = tokio::spawn(name(echo.address, member));
     let gateway = run(&[address], &["--follow-members"]).await;
     let followed = async {
-        // Until it has asked, connections go to who names the other one, and says nothing else.
+        // Until the gateway has fetched the list, connections go to the mock, which stays silent.
         while timeout(Duration::from_millis(50), who(&gateway)).await != Ok(Some(3)) {}
     };
     let followed = timeout(Duration::from_secs(20), followed).await;

@@ -1,4 +1,4 @@
-//! A server in this process, on a port and a directory of its own.
+//! An in-process server with its own port and directory.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::client::{Answer, Client};
 
-/// A directory that is removed with the last one who knows it.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 pub(crate) struct Scratch(PathBuf);
 
@@ -39,7 +39,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Flags that make a member start fast and small.
+/// Flags for a fast start and little disk usage.
 pub(crate) const SMALL: &[&str] = &[
     "--listen-client-urls=http://127.0.0.1:0",
     "--heartbeat-interval=10",
@@ -48,13 +48,13 @@ pub(crate) const SMALL: &[&str] = &[
     "--disk-reserve-bytes=0",
 ];
 
-/// A server that serves.
+/// A running in-process server.
 #[derive(Debug)]
 pub(crate) struct Served {
     pub(crate) address: SocketAddr,
-    /// Of `--listen-metrics-urls`, where it is given.
+    /// The address of `--listen-metrics-urls`, if set.
     pub(crate) metrics: Option<SocketAddr>,
-    /// All of them, that one included.
+    /// All client addresses, including `address`.
     pub(crate) addresses: Vec<SocketAddr>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), ServeError>>,
@@ -87,12 +87,12 @@ impl Served {
         Client::connect(self.address).await
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     pub(crate) async fn ask(&self, method: &str, target: &str, form: &str) -> Answer {
         self.client().await.ask(method, target, form).await
     }
 
-    /// Asks it to stop and waits until it has.
+    /// Shuts the server down gracefully and waits for it.
     pub(crate) async fn stop(self) {
         let _ = self.stop.send(());
         let ended = self.task.await.expect("the server does not panic");

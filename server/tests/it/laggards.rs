@@ -1,10 +1,10 @@
-//! Members that were away for longer than the log reaches back, and members whose disk was wiped.
+//! Tests of members that lag behind the retained log, or whose disk was wiped.
 
 use std::fs;
 
 use crate::cluster::{Cluster, has, write, write_through};
 
-/// So little log that a few writes are too much for it.
+/// Retains so little log that a few writes force a snapshot.
 const SHORT_LOG: &[&str] = &[
     "--log-format=json",
     "--checkpoint-bytes=32KiB",
@@ -17,7 +17,8 @@ async fn with_laggard() -> (Cluster, usize) {
     behind(SHORT_LOG, "old", &"x".repeat(16 << 10)).await
 }
 
-/// The same; members have `flags`, one value is `old`, and `filler` makes the log long.
+/// Like `with_laggard`, with these `flags`. The follower has the value `old`, and `filler` is
+/// written to grow the log.
 async fn behind(flags: &[&str], old: &str, filler: &str) -> (Cluster, usize) {
     let mut cluster = Cluster::start(3, flags).await;
     write(&cluster, old).await;
@@ -29,7 +30,7 @@ async fn behind(flags: &[&str], old: &str, filler: &str) -> (Cluster, usize) {
     (cluster, laggard)
 }
 
-/// Writes, through both others, until the leader's log begins after `reached`.
+/// Writes through the other two members until the leader has trimmed its log past `reached`.
 async fn outrun(cluster: &Cluster, laggard: usize, reached: u64, filler: &str) {
     let write = || async {
         for other in [(laggard + 1) % 3, (laggard + 2) % 3] {
@@ -53,7 +54,7 @@ fn all_logs(cluster: &Cluster) -> String {
     (0..3).map(|place| cluster.log(place)).collect()
 }
 
-/// Waits until all members have applied the same, and are byte for byte in one state.
+/// Waits until all members have the same applied index and state hash.
 async fn agree(cluster: &Cluster) {
     let state = |place| async move {
         let applied = cluster.raft(place, "applied").await;
@@ -83,7 +84,7 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
     assert!(cluster.log(laggard).contains("receiving snapshot"));
     assert!(number(&cluster, laggard, "checkpointed").await > 0);
 
-    // What it was told in the snapshot, and not by its own log.
+    // This event came from the snapshot's history, not from the member's own log.
     let past = "/v2/keys/k?wait=true&waitIndex=1";
     let event = cluster.ask(laggard, "GET", past, "").await;
     assert!(event.body.contains("\"value\":\"old\""), "{}", event.body);
@@ -109,13 +110,13 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
     assert!(!all_logs(&cluster).contains("panicked"));
 }
 
-/// An event has the value before it, too; a snapshot has events, and what was answered to requests.
+/// Snapshots hold events and cached responses, and an event also holds the previous value.
 #[tokio::test]
 async fn the_largest_values_there_may_be_reach_a_laggard() {
     let largest = (10 << 20) - "value=".len();
     let mut flags = SHORT_LOG.to_vec();
     flags.push("--max-request-bytes=10MiB");
-    // One such entry takes a busy machine longer than the others may hear nothing.
+    // On a busy machine, one such entry can take longer than the usual election timeout.
     flags.push("--election-timeout=5000");
     let (mut cluster, laggard) = behind(&flags, &"o".repeat(largest), &"x".repeat(largest)).await;
     cluster.run(laggard);

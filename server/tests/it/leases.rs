@@ -1,4 +1,4 @@
-//! Times to live, while the leader is killed again and again.
+//! Tests of v2 TTLs while the leader is killed repeatedly.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,21 +9,20 @@ use std::time::{Duration, Instant};
 use crate::blocking::ask;
 use crate::cluster::Cluster;
 
-/// A key that has been given a time to live.
+/// A key with a TTL.
 #[derive(Clone, Debug)]
 struct Lease {
     target: String,
     index: u64,
     asked: Instant,
     answered: Instant,
-    /// The last time it was seen, and when it was first asked for and gone.
+    /// When it was last seen. `gone` has the start and end of the first read that missed it.
     seen: Option<Instant>,
     gone: Option<(Instant, Instant)>,
 }
 
-/// Nobody sees a key end before its time, counted from the answer to the write, nor long after it.
-/// `QUORATE_LEASES_SECONDS` is how long the leader is killed for once a second; keys live two
-/// thirds of that.
+/// No key expires early, counted from the response to its write, or much too late. The leader is
+/// killed once a second for `QUORATE_LEASES_SECONDS`, and the TTL is two thirds of that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_live_as_long_as_they_were_given_through_changes_of_the_leader() {
     let seconds = std::env::var("QUORATE_LEASES_SECONDS").ok();
@@ -66,7 +65,7 @@ async fn keys_live_as_long_as_they_were_given_through_changes_of_the_leader() {
     );
 }
 
-/// Gives keys a time to live until told to stop, and looks after each until it is gone.
+/// Writes keys with a TTL until `stop` is set, and polls each one until it expires.
 fn grant(
     writer: usize,
     addresses: &[SocketAddr],
@@ -97,7 +96,7 @@ fn grant(
             return;
         }
         for lease in &mut open {
-            // Those that are due are looked at all the time, others now and then.
+            // Poll keys that are about to expire on every pass, and the others occasionally.
             let age = lease.answered.elapsed();
             if age + Duration::from_millis(300) > ttl || number % 16 == 0 {
                 look(address, lease);
@@ -109,7 +108,7 @@ fn grant(
     }
 }
 
-/// Whether it is still there, linearizably.
+/// Records whether the key still exists, by a linearizable read.
 fn look(address: SocketAddr, lease: &mut Lease) {
     let asked = Instant::now();
     let Ok(answer) = ask(address, "GET", &lease.target, "") else {
@@ -123,15 +122,14 @@ fn look(address: SocketAddr, lease: &mut Lease) {
 }
 
 fn judge(leases: &[Lease], ttl: Duration) {
-    /// How much longer than it was given a key may live: changes of the leader, the sweep, and a
-    /// machine that has more to do.
+    /// How late a key may expire, allowing for elections, the expiry sweep and a busy machine.
     const LATE_MAX: Duration = Duration::from_secs(5);
 
     let mut latest = Duration::ZERO;
     let mut early = Vec::new();
     for lease in leases {
         let (asked, answered) = lease.gone.expect("all are gone");
-        // It went before this answer, and not before it was last seen.
+        // The key expired after it was last seen, and before the response that reported it gone.
         let most = answered.duration_since(lease.answered);
         let least = lease
             .seen

@@ -1,4 +1,4 @@
-//! Bad input gets a clear error and loses nothing.
+//! Tests that bad input gets a clear error and loses no data.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
@@ -70,7 +70,7 @@ async fn heads_that_are_no_requests_are_refused() {
         (&long, 414),
     ] {
         let mut client = server.client().await;
-        // The server may have had enough before all is sent.
+        // The server may close the connection before all is sent.
         let _ = client.try_send(request.as_bytes()).await;
         let shown = &request[..request.len().min(40)];
         assert_eq!(client.head().await.status, status, "{shown}");
@@ -102,7 +102,7 @@ async fn slow_and_idle_clients_hold_nobody() {
         server.ask("PUT", "/v2/keys/b", "value=1"),
     );
     assert_eq!(answer.await.expect("in time").status, 201);
-    // They are still served once they get on.
+    // They are still served when they complete their requests.
     idle[1].send(b"TP/1.1\r\nHost: x\r\n\r\n").await;
     assert_eq!(idle[1].head().await.status, 404);
     idle[2].send(b"ue=123").await;
@@ -111,7 +111,7 @@ async fn slow_and_idle_clients_hold_nobody() {
     assert_eq!(idle[0].ask("GET", "/v2/keys/b", "").await.status, 200);
 }
 
-/// Time passes at once where nobody has anything to do, so a minute costs nothing here.
+/// Tokio's paused clock skips idle time, so the timeouts cost no real time.
 #[tokio::test(start_paused = true)]
 async fn who_never_gets_on_is_cut_off() {
     const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -133,10 +133,10 @@ async fn who_never_gets_on_is_cut_off() {
         let mut stream = TcpStream::connect(server.address).await.expect("a server");
         stream.write_all(sent.as_bytes()).await.expect("room");
         let mut answer = Vec::new();
-        // It may end in a reset, since what was sent was not read.
+        // The connection may be reset, because the server closes it with unread data.
         let _ = stream.read_to_end(&mut answer).await;
     }
-    // A byte a second is no way to get on either.
+    // Sending one byte per second does not avoid the timeout.
     for head in ["GET /v2/keys/a HTTP/1.1\r\nX: ", body] {
         let stream = TcpStream::connect(server.address).await.expect("a server");
         let (mut reader, mut writer) = stream.into_split();
@@ -159,7 +159,7 @@ async fn who_never_gets_on_is_cut_off() {
 #[tokio::test]
 async fn what_was_asked_before_the_server_stops_is_answered() {
     let server = Served::start(&[]).await;
-    // Nothing here lets the server run before it is told to stop.
+    // These calls block, so the server cannot run before it is asked to stop.
     let clients: Vec<_> = (0..32)
         .map(|_| {
             let mut client = std::net::TcpStream::connect(server.address).expect("a server");
@@ -189,7 +189,7 @@ async fn connections_beyond_the_limit_wait() {
     assert_eq!(third.head().await.status, 200);
 }
 
-/// `nc` closes its half of the connection once it has asked.
+/// `nc` half-closes the connection after sending its request.
 #[tokio::test]
 async fn who_has_said_its_last_is_answered() {
     let server = Served::start(&[]).await;
@@ -205,7 +205,7 @@ async fn who_has_said_its_last_is_answered() {
                       Content-Type: application/x-www-form-urlencoded\r\n\r\nvalue=";
     last_words(&server, unfinished).await;
     assert_eq!(server.ask("GET", "/v2/keys/b", "").await.status, 404);
-    // A watch would wait for somebody who may be gone, and ends as in etcd.
+    // A watch ends on a half-close, as in etcd, because its client may be gone.
     last_words(
         &server,
         "GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -213,7 +213,7 @@ async fn who_has_said_its_last_is_answered() {
     .await;
 }
 
-/// More than the system takes at once.
+/// The response is larger than the socket's buffers.
 #[tokio::test]
 async fn who_has_said_its_last_gets_all_of_a_long_answer() {
     let server = Served::start(&[]).await;
@@ -228,7 +228,7 @@ async fn who_has_said_its_last_gets_all_of_a_long_answer() {
     assert!(answer.ends_with("}}\n"));
 }
 
-/// All that comes back when nothing follows after `sent`.
+/// Sends `sent`, half-closes the connection and returns everything received.
 async fn last_words(server: &Served, sent: &str) -> String {
     let mut stream = TcpStream::connect(server.address).await.expect("a server");
     stream.write_all(sent.as_bytes()).await.expect("room");

@@ -1,4 +1,4 @@
-//! What the process says of itself: to its log, and to systemd.
+//! Tests of log output and systemd notifications.
 
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
@@ -12,7 +12,7 @@ use crate::process::{Process, command};
 
 type Line = Map<String, Value>;
 
-/// Ends a server, and gives what it logged since it began to serve: an object a line.
+/// Stops a server and returns the JSON lines that it logged since it began to serve.
 fn log_of(server: Process) -> Vec<Line> {
     let (status, log) = server.end("-TERM");
     assert_eq!(status, Some(0), "{log}");

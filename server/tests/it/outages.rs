@@ -1,4 +1,4 @@
-//! What clients are told while a part of the cluster is away.
+//! Tests of the responses that clients get while members are down.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use crate::cluster::Cluster;
 /// As long as a member waits for a quorum.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(5600);
 
-/// How much later than it should anything may be on a busy machine.
+/// The allowance for delays on a busy machine.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// Runs what blocks, elsewhere.
+/// Runs `work` on a blocking thread.
 async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("no panic")
 }
 
-/// Asked for what needs a quorum, a member without one says so in time, as etcd does.
+/// Checks that a member without a quorum fails the request in time, with etcd's error.
 fn assert_refuses(address: SocketAddr, method: &str, form: &str) {
     let asked = Instant::now();
     let answer = ask(address, method, "/v2/keys/other", form).expect("an answer");
@@ -40,7 +40,7 @@ async fn a_minority_refuses_what_needs_a_quorum_and_tells_how_old_the_rest_is() 
     let answer = cluster.ask(leader, "PUT", "/v2/keys/k", "value=1").await;
     assert_eq!(answer.status, 201, "{answer:?}");
     cluster.agreement().await;
-    // The leader is left alone once, a follower the other time.
+    // Isolate the leader first, then a follower.
     for rest in [leader, (leader + 1) % 3] {
         let (one, other) = ((rest + 1) % 3, (rest + 2) % 3);
         cluster.put_to_sleep(one).await;
@@ -90,7 +90,7 @@ async fn a_leader_that_slept_tells_nobody_of_the_past() {
     let answer = cluster.ask(old, "PUT", "/v2/keys/k", "value=1").await;
     assert_eq!(answer.status, 201, "{answer:?}");
     cluster.put_to_sleep(old).await;
-    // These wait in the sockets of the sleeping leader.
+    // These requests wait in the paused leader's sockets.
     let address = addresses[old];
     let reads: Vec<_> = (0..4)
         .map(|_| tokio::spawn(aside(move || ask(address, "GET", "/v2/keys/k", ""))))
@@ -114,7 +114,7 @@ async fn a_leader_that_slept_tells_nobody_of_the_past() {
     let index = written.await;
     tokio::time::sleep(Duration::from_secs(3).saturating_sub(slept.elapsed())).await;
     cluster.wake(old);
-    // A fresh one, the moment it wakes up.
+    // A new read, sent just as it resumes.
     let fresh = aside(move || ask(address, "GET", "/v2/keys/k", ""));
     for read in reads.into_iter().chain([tokio::spawn(fresh)]) {
         let answer = read.await.expect("no panic").expect("an answer");
@@ -153,7 +153,7 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
         })
         .collect();
     let mut stopped = Vec::new();
-    // The leader twice, wherever it is by then.
+    // Stop the current leader, then a follower, then the leader again.
     for round in 0..3 {
         tokio::time::sleep(Duration::from_millis(700)).await; // the length of the load
         let place = match round {
@@ -178,7 +178,8 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
             });
             match &write.failed {
                 None => times.push(write.ended),
-                // Its own member is away. What was in flight there was answered.
+                // Its own member was stopped. A graceful stop finishes accepted requests, so this
+                // write must not have been applied.
                 Some(_) if own => {
                     let (address, target) = (addresses[through % 3], write.target.clone());
                     let found = aside(move || ask(address, "GET", &target, "")).await;
@@ -199,7 +200,7 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
     cluster.agreement().await;
 }
 
-/// What came of one write.
+/// The outcome of one write.
 #[derive(Debug)]
 struct Write {
     target: String,

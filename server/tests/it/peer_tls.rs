@@ -1,4 +1,4 @@
-//! Peers that prove themselves by certificates, in processes of their own.
+//! Tests of peer certificates, with members in separate processes.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::authority::{self, Authority, Pair};
 use crate::client::Client;
 use crate::cluster::{Cluster, has, write};
 
-/// Puts a certificate with its key where member `place` has it.
+/// Installs a certificate and its key for member `place`.
 fn give(cluster: &Cluster, place: usize, (cert, key): Pair) {
     replace(cluster, &format!("m{place}.key"), &key);
     replace(cluster, &format!("m{place}.crt"), &cert);
@@ -30,7 +30,7 @@ fn flags(cluster: &Cluster, place: usize) -> Vec<String> {
     ]
 }
 
-/// Three members with certificates of one CA.
+/// Starts three members with certificates from one CA.
 async fn secured() -> (Cluster, Authority) {
     let mut cluster = Cluster::new(3, &["--log-format=json"]).secured();
     let authority = Authority::new("one");
@@ -51,7 +51,7 @@ async fn restart(cluster: &mut Cluster, place: usize, value: &str) {
     has(cluster, place, value).await;
 }
 
-/// Writes to one address until told to end: how many writes there were, and how many failed.
+/// Writes until `end` is set. Returns the numbers of writes and of failures.
 async fn write_on(mut client: Client, mut end: watch::Receiver<bool>) -> (u32, u32) {
     let (mut all, mut failed) = (0, 0);
     while !*end.borrow_and_update() {
@@ -72,7 +72,7 @@ async fn certificates_and_authorities_are_rolled_without_a_failed_write() {
     let new = Authority::new("two");
     let both = format!("{}{}", old.pem(), new.pem());
     let follower = (leader + 1) % 3;
-    // New connections are what counts, so a follower makes some after each step.
+    // The files apply only to new connections, so a follower reconnects after each step.
     for (bundle, signer) in [(both.as_str(), &old), (&both, &new), (&new.pem(), &new)] {
         let since: Vec<_> = (0..3).map(|place| cluster.log(place).len()).collect();
         replace(&cluster, "ca.crt", bundle);
@@ -127,7 +127,8 @@ async fn who_cannot_prove_itself_is_kept_out_and_the_log_says_why() {
         cluster.set_flags(stray, flags);
         let since = cluster.log(stray).len();
         cluster.run(stray);
-        // Both sides say so: one may act on the certificate, the other sees that somebody tries.
+        // Both sides log the reason: one operator can fix the certificate, the other sees the
+        // attempt.
         let words = format!("\"reason\":\"{reason}\"");
         cluster.logs(other, 0, &words).await;
         cluster.logs(stray, since, &words).await;
@@ -137,14 +138,14 @@ async fn who_cannot_prove_itself_is_kept_out_and_the_log_says_why() {
         cluster.kill(stray);
         write(&cluster, "k").await;
     }
-    // Mended, it is let in.
+    // With a valid certificate it is accepted again.
     give(&cluster, stray, good.sign("quorate", |_| {}));
     cluster.set_flags(stray, files);
     cluster.run(stray);
     write(&cluster, "mended").await;
     has(&cluster, stray, "mended").await;
 
-    // A good certificate does not make another disk a member.
+    // A valid certificate does not make a wiped directory a member.
     cluster.kill(stray);
     fs::remove_dir_all(cluster.data_dir(stray)).expect("removed");
     cluster.run(stray);

@@ -1,11 +1,11 @@
-//! How the server is looked at.
+//! Tests of metrics and health probes.
 
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::exposition::Exposition;
 use crate::harness::Served;
 
-/// Names that etcd 3.4 has as well, with their kinds and labels there.
+/// The metrics shared with etcd 3.4, with etcd's types and labels.
 const ETCDS: &[(&str, &str, &[&str])] = &[
     ("etcd_debugging_mvcc_current_revision", "gauge", &[]),
     ("etcd_debugging_mvcc_keys_total", "gauge", &[]),
@@ -65,7 +65,7 @@ async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
         let found = metrics.labels(&sampled).expect(name);
         assert!(found.iter().eq(*labels), "{name}: {found:?}");
     }
-    // Sums over members of both kinds need the same buckets, letter by letter.
+    // Aggregating over etcd and quorate members needs textually identical bucket bounds.
     for (name, ends) in [
         (
             "etcd_disk_wal_fsync_duration_seconds_bucket",
@@ -126,7 +126,7 @@ async fn metrics_count() {
             1.0,
         ),
         ("etcd_debugging_store_watch_requests_total", &[], 1.0),
-        // As in etcd: neither what made no sense nor the watch.
+        // As in etcd, neither the invalid request nor the watch is counted.
         ("etcd_http_received_total", &[("method", "PUT")], 1.0),
         ("etcd_http_received_total", &[("method", "GET")], 2.0),
         ("etcd_http_received_total", &[("method", "QGET")], 1.0),

@@ -1,4 +1,4 @@
-//! The process itself: flags, exit status, signals, and what it says when it cannot start.
+//! Tests of the executable: flags, exit status, signals and startup errors.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -9,7 +9,7 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 use crate::client::Client;
 use crate::harness::{SMALL, Scratch};
 
-/// A server in a process of its own; killed when dropped.
+/// A server process, which is killed on drop.
 pub(crate) struct Process {
     child: Child,
     log: BufReader<ChildStderr>,
@@ -17,12 +17,12 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts it and waits until it serves.
+    /// Starts the server and waits until it serves.
     pub(crate) fn start(data_dir: &Path, flags: &[&str]) -> Self {
         Self::start_with_words(data_dir, flags).0
     }
 
-    /// The same, with what it logs until then.
+    /// Like `start`, and also returns the startup log.
     pub(crate) fn start_with_words(data_dir: &Path, flags: &[&str]) -> (Self, String) {
         let mut child = command(data_dir, flags)
             .arg("--log-format=json")
@@ -55,7 +55,7 @@ impl Process {
         assert!(sent.expect("kill").success());
     }
 
-    /// Waits until it logs a line with these words, and returns it.
+    /// Waits for a log line that contains `words`, and returns it.
     pub(crate) fn says(&mut self, words: &str) -> String {
         loop {
             let mut line = String::new();
@@ -67,7 +67,7 @@ impl Process {
         }
     }
 
-    /// Sends a signal and waits for the end: its status, and the rest of its log.
+    /// Sends a signal and waits for the exit. Returns the status and the rest of the log.
     pub(crate) fn end(mut self, signal: &str) -> (Option<i32>, String) {
         self.signal(signal);
         let mut rest = String::new();
@@ -95,7 +95,7 @@ pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {
     command
 }
 
-/// A start that must fail with status 1: the last line of what it says.
+/// Checks that startup fails with status 1, and returns the last line of its output.
 fn refused(data_dir: &Path, flags: &[&str]) -> String {
     let output = command(data_dir, flags).output().expect("the program runs");
     let said = String::from_utf8(output.stderr).expect("UTF-8");
@@ -150,7 +150,7 @@ fn an_interrupt_ends_it_well_too() {
     assert_eq!(server.end("-INT").0, Some(0));
 }
 
-/// A terminal that was stopped, or a collector of logs that hangs.
+/// Simulates a suspended terminal or a hung log collector.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_stalled_log_reader_blocks_nothing() {
@@ -204,7 +204,7 @@ fn a_port_in_use_is_named() {
 #[test]
 fn an_address_of_another_machine_is_named() {
     let scratch = Scratch::new();
-    // TEST-NET-1: no machine has it.
+    // TEST-NET-1 is reserved, so no machine has this address.
     check_refused(
         &scratch.join("data"),
         &["--listen-client-urls=http://192.0.2.1:2379"],
@@ -249,7 +249,7 @@ fn only_a_new_cluster_formats_a_directory() {
     fs::create_dir_all(&data).expect("an empty directory is fine");
     let server = Process::start(&data, &[]);
     assert_eq!(server.end("-TERM").0, Some(0));
-    // Nothing of what a new cluster would need counts any more.
+    // The bootstrap flags are ignored once the member is initialized.
     let flags = [
         "--initial-cluster-state=existing",
         "--initial-cluster=x=http://h:1",

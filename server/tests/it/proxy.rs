@@ -1,4 +1,4 @@
-//! The proxy between clients and members: of a cluster of processes, and of some that only pretend.
+//! Tests of the proxy in front of real clusters and of mock members.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, write};
 use crate::harness::{Scratch, Served};
 use crate::process::Process;
 
-/// Flags that name the members by their peer URLs.
+/// The `--initial-cluster` flag with the members' peer URLs.
 fn named(cluster: &Cluster, size: usize) -> String {
     let members = (0..size).map(|place| format!("m{place}=http://{}", cluster.peers(place)));
     let members: Vec<_> = members.collect();
@@ -32,7 +32,7 @@ pub(crate) async fn start(cluster: &Cluster, size: usize, more: &[&str]) -> Serv
     Served::start(&flags).await
 }
 
-/// Who the proxy asks.
+/// The proxy's available endpoints.
 async fn endpoints(proxy: &Served) -> BTreeSet<String> {
     let answer = proxy.ask("GET", "/v2/config/local/proxy", "").await;
     assert_eq!(answer.status, 200);
@@ -93,7 +93,7 @@ async fn one_for_reading_takes_nothing_but_get() {
         let refused = proxy.ask(method, "/v2/keys/k", "").await;
         assert_eq!((refused.status, &*refused.body), (501, ""), "{method}");
     }
-    // It makes a token for discovery.
+    // This GET is a write: it creates a discovery token.
     for target in ["/new?size=3", "/%6eew"] {
         assert_eq!(proxy.ask("GET", target, "").await.status, 501, "{target}");
     }
@@ -106,7 +106,7 @@ async fn members_may_fail_and_come_back() {
     let reader = start(&cluster, 3, &["--proxy=readonly"]).await;
     let leader = cluster.leader().await;
     cluster.kill(leader);
-    // Nothing is repeated by the client: who dies is replaced in the middle of its request.
+    // The client never retries. The proxy fails over in the middle of a request.
     for round in 0..20 {
         let written = proxy
             .ask("POST", "/v2/keys/q", &format!("value={round}"))
@@ -129,7 +129,7 @@ async fn members_may_fail_and_come_back() {
             refused.body
         );
     }
-    // A browser would never come again after any other answer.
+    // A browser would stop reconnecting after any status but 200.
     let mut browser = proxy.client().await;
     let events = [("Accept", "text/event-stream")];
     let put_off = browser.open_with("/v2/keys/q?wait=true", &events).await;
@@ -146,8 +146,8 @@ async fn members_may_fail_and_come_back() {
     }
 }
 
-/// Does what it is asked by the member at `real`, and dies before it says so. Whoever asks it who
-/// the members are is told that it is most of them.
+/// A mock member that forwards each request to `real`, then disconnects without responding. Its
+/// member list consists mostly of its own addresses, so that the proxy usually picks it first.
 async fn serve_and_die(listener: TcpListener, real: SocketAddr) {
     let port = listener.local_addr().expect("an address").port();
     let mut urls: Vec<_> = (2..10)
@@ -219,7 +219,7 @@ async fn what_it_remembers_outlives_flags_that_name_nobody() {
     assert!(read.body.contains("\"one\""), "{}", read.body);
 }
 
-/// How many watches the only member has.
+/// The number of watches on the only member.
 async fn watchers(cluster: &Cluster) -> u64 {
     let stats = cluster.ask(0, "GET", "/v2/stats/store", "").await;
     let stats: Value = serde_json::from_str(&stats.body).expect("JSON");
@@ -303,7 +303,7 @@ async fn browsers_share_watches_too() {
     }
     let document = plain.piece().await.expect("an event");
     assert!(event.contains(&document), "{document}");
-    // One comes back, and one too late.
+    // One client resumes within history, and one from a cleared index.
     for value in 2..10 {
         write(&cluster, &value.to_string()).await;
     }
@@ -379,7 +379,7 @@ async fn each_watch_begins_where_its_client_wants() {
     }
     let event = far.piece().await.expect("an event");
     assert!(event.contains("\"value\":\"three\""), "{event}");
-    // What is past costs a watch more, until it is told.
+    // A watch from a past index needs an extra upstream watch until it has caught up.
     let mut past = proxy.client().await;
     past.open("/v2/keys/k?wait=true&stream=true&waitIndex=4")
         .await;
@@ -397,7 +397,7 @@ async fn who_reads_slowly_misses_nothing_and_holds_nobody_up() {
     for client in [&mut slow, &mut quick] {
         client.open("/v2/keys/k?wait=true&stream=true").await;
     }
-    // Twenty megabytes: more than the system takes for one who does not read.
+    // 20 MB exceeds the socket buffers of the client that does not read.
     let value = |event: usize| format!("{event:0>50000}");
     for event in 0..EVENTS {
         write(&cluster, &value(event)).await;
@@ -463,7 +463,7 @@ async fn a_watch_of_a_quiet_key_survives_its_member_and_history() {
     for round in 0..20 {
         write(&cluster, &format!("{round}")).await;
     }
-    // When one that began later has had a sign of life, the proxy has had one, too.
+    // Once a later watch has had a keepalive, the proxy's upstream watch has had one too.
     let mut other = cluster.client(0).await;
     let events = [("Accept", "text/event-stream")];
     let target = "/v2/keys/quiet?wait=true&heartbeat=6";
@@ -532,7 +532,7 @@ async fn a_watch_takes_one_way_to_the_members() {
 #[tokio::test(flavor = "multi_thread")]
 async fn it_never_asks_itself() {
     let scratch = Scratch::new();
-    // A member that tells clients where the proxy is, as one does that tells them of localhost.
+    // The member advertises the proxy's address, as happens when it advertises localhost.
     let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = port.local_addr().expect("an address");
     drop(port);

@@ -1,5 +1,5 @@
-//! Members of a cluster are killed again and again while it is written to: nothing acknowledged is
-//! lost, nothing is done twice, and it goes on as soon as it can.
+//! Kills members repeatedly under load. No acknowledged write may be lost, none may be applied
+//! twice, and the cluster must resume promptly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -16,35 +16,35 @@ use crate::cluster::{Cluster, PATIENCE};
 
 const WRITERS: usize = 8;
 
-/// The cluster's flag, of which the longest pause is made.
+/// The cluster's `--election-timeout`, from which the longest allowed pause is derived.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How often somebody is killed.
+/// The time between kills.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// What a writer knows of what it wrote, by value.
+/// The outcomes of a writer's requests, by value.
 #[derive(Debug, Default)]
 struct Known {
-    /// Key and index, as answered.
+    /// Acknowledged writes, with their key and index.
     done: BTreeMap<String, (String, u64)>,
-    /// Certainly not done.
+    /// Writes that were definitely not applied.
     refused: BTreeSet<String>,
-    /// When something was done.
+    /// The times of the acknowledgements.
     times: Vec<Instant>,
 }
 
-/// What one writer does, again and again.
+/// The operation that a writer repeats.
 #[derive(Clone, Copy, Debug)]
 enum Habit {
-    /// Puts each value under a key of its own.
+    /// Puts each value under a new key.
     Put,
-    /// Appends to a queue that all share.
+    /// Appends to a shared queue.
     Append,
-    /// As `Append`, with a name, repeated until it is done.
+    /// Like `Append`, with an idempotency key, retried until it succeeds.
     AppendNamed,
-    /// As `Put`, with a name, repeated until it is done.
+    /// Like `Put`, with an idempotency key, retried until it succeeds.
     PutNamed,
-    /// Counts up what others count up too.
+    /// Increments a shared counter by compare-and-swap.
     Count,
 }
 
@@ -59,15 +59,15 @@ const HABITS: [Habit; WRITERS] = [
     Habit::Count,
 ];
 
-/// What was done to the members, and when.
+/// A change in one member's availability.
 #[derive(Clone, Copy, Debug)]
 enum Deed {
     Killed,
     Serves,
 }
 
-/// Eight writers through all members, of which one is killed every two seconds, every third time
-/// all. `QUORATE_STORM_SECONDS` makes it longer.
+/// Eight writers use all members. Every two seconds one member is killed, and every third time all
+/// of them. `QUORATE_STORM_SECONDS` sets the duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_storm_of_kills_loses_nothing_and_doubles_nothing() {
     let seconds = std::env::var("QUORATE_STORM_SECONDS").ok();
@@ -108,13 +108,13 @@ async fn a_storm_of_kills_loses_nothing_and_doubles_nothing() {
     checked.await.expect("no panic");
 }
 
-/// Kills and restarts members for so long: when what was done, in order.
+/// Kills and restarts members for `length`, and returns the timeline.
 async fn rage(cluster: &mut Cluster, length: Duration) -> Vec<(Instant, Deed)> {
     let end = Instant::now() + length;
     let mut deeds = vec![(Instant::now(), Deed::Serves); 3];
     let mut dice = Dice::new();
     for round in 1.. {
-        // The load runs on: this is its length, not a wait.
+        // This sleep sets how long the load runs; it does not wait for a condition.
         tokio::time::sleep(PAUSE).await;
         if Instant::now() >= end {
             break;
@@ -142,7 +142,7 @@ async fn rage(cluster: &mut Cluster, length: Duration) -> Vec<(Instant, Deed)> {
     deeds
 }
 
-/// Waits for all of them at once.
+/// Awaits all the futures concurrently.
 async fn futures<F: Future>(all: Vec<F>) -> Vec<F::Output> {
     let mut all: Vec<_> = all.into_iter().map(Box::pin).collect();
     let mut ended: Vec<Option<F::Output>> = all.iter().map(|_| None).collect();
@@ -163,8 +163,8 @@ async fn futures<F: Future>(all: Vec<F>) -> Vec<F::Output> {
     ended.into_iter().flatten().collect()
 }
 
-/// The longest time in which nothing was written though two of three served. Each kill begins a new
-/// one: the cluster may need its time after each.
+/// The longest time without a successful write while a quorum was serving. Each kill restarts the
+/// measurement, because the cluster may need an election after each.
 fn longest_pause(known: &[Known], deeds: &[(Instant, Deed)]) -> Duration {
     let mut times: Vec<_> = known
         .iter()
@@ -195,7 +195,7 @@ fn longest_pause(known: &[Known], deeds: &[(Instant, Deed)]) -> Duration {
     longest
 }
 
-/// What every member has done, against what the writers know.
+/// Checks every member's state and history against the writers' records.
 fn check(addresses: &[SocketAddr], known: &[Known]) {
     let all = "/v2/keys/?recursive=true&sorted=true&quorum=false";
     let states = addresses
@@ -243,7 +243,7 @@ fn check(addresses: &[SocketAddr], known: &[Known]) {
     }
 }
 
-/// Each count follows from the one before.
+/// Checks that a counter event increments the previous one.
 fn check_count(before: Option<&Value>, event: &Value) {
     let Some(before) = before else { return };
     let value = |event: &Value| event["node"]["value"].as_str().map(str::to_owned);
@@ -255,7 +255,7 @@ fn check_count(before: Option<&Value>, event: &Value) {
     assert_eq!(count(&after), count(&before) + 1, "{event}");
 }
 
-/// The number a value of the counter begins with.
+/// The number at the start of a counter value.
 fn count(value: &str) -> u64 {
     let number = value.split('-').next().and_then(|text| text.parse().ok());
     number.unwrap_or(0)
@@ -293,19 +293,19 @@ impl Writer {
                 Habit::PutNamed => self.named("PUT", &key, &value),
                 Habit::Count => self.count(&value),
             }
-            // Others want to use the machine as well.
+            // Leave some CPU for other tests.
             thread::park_timeout(Duration::from_millis(5));
         }
         self.known
     }
 
-    /// One attempt, whatever comes of it.
+    /// Sends a write once and records its outcome.
     fn once(&mut self, method: &str, target: &str, form: &str, value: &str) {
         let result = ask(self.somebody(), method, target, form);
         self.learn(value, result);
     }
 
-    /// As many attempts as it takes, all under one name.
+    /// Retries a write under one idempotency key until it succeeds.
     fn named(&mut self, method: &str, target: &str, value: &str) {
         let name = format!("name-{value}");
         let form = format!("value={value}");
@@ -320,7 +320,7 @@ impl Writer {
         panic!("{value} is not written in time");
     }
 
-    /// One more than there is, if nobody else was faster.
+    /// Tries once to increment the counter.
     fn count(&mut self, value: &str) {
         const COUNTER: &str = "/v2/keys/counter";
         let Ok(found) = ask(self.somebody(), "GET", COUNTER, "") else {
@@ -366,7 +366,7 @@ impl Writer {
     }
 }
 
-/// Numbers nobody foresees.
+/// A randomly seeded xorshift generator.
 struct Dice(u64);
 
 impl Dice {

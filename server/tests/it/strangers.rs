@@ -1,4 +1,4 @@
-//! Who reaches the peer port and is no member.
+//! Tests of non-members that reach the peer port.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ async fn members_of_another_token_are_refused_and_counted() {
     write(&cluster, "k").await;
 }
 
-/// Trusts every server, as members without peer TLS do before the hello.
+/// Accepts any server certificate, as members without peer TLS do.
 #[derive(Debug)]
 struct Credulous(rustls::crypto::CryptoProvider);
 
@@ -79,7 +79,7 @@ impl ServerCertVerifier for Credulous {
     }
 }
 
-/// Dials a peer port with this protocol, and says `hello` where it is let in.
+/// Dials a peer port with `alpn`, sends `hello` if accepted, and returns why the connection ended.
 async fn dial(at: SocketAddr, alpn: &[u8], hello: &[u8]) -> quinn::ConnectionError {
     let provider = rustls::crypto::ring::default_provider();
     let verifier = Arc::new(Credulous(provider.clone()));
@@ -104,7 +104,7 @@ async fn dial(at: SocketAddr, alpn: &[u8], hello: &[u8]) -> quinn::ConnectionErr
         Ok(connection) => connection,
         Err(error) => return error,
     };
-    // It may be closed already: that is what is waited for.
+    // The connection may already be closed, which is the expected result.
     if let Ok((mut stream, _reply)) = connection.open_bi().await {
         let _ = stream.write_all(hello).await;
         let _ = stream.finish();
@@ -130,7 +130,7 @@ async fn raw_quic_clients_are_refused_and_counted() {
     write(&cluster, "k").await;
 }
 
-/// Datagrams that mean nothing, of which some look like the first of a connection.
+/// Sends garbage datagrams, some of which look like QUIC Initial packets, until `end` is set.
 fn throw(at: SocketAddr, end: &AtomicBool) -> u64 {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let (mut datagram, mut thrown) = ([0_u8; 1200], 0_u64);

@@ -1,17 +1,17 @@
-//! Conversations under `testdata/v2`, played against a fresh server each.
+//! Replays each transcript in `testdata/v2` against a fresh server.
 //!
 //! ```text
 //! > PUT /v2/keys/a?prevExist=false value=1     a request: method, target, form
 //! + Idempotency-Key: x                         a header of the request above
-//! < 201 X-Etcd-Index: 1                        its answer: status, headers worth a look
+//! < 201 X-Etcd-Index: 1                        its response: status and selected headers
 //! < {"action":"create",…}                      the body
 //! >w GET /v2/keys/a?wait=true                  a request on a connection called w, left open
-//! .w                                           reads the next piece from it
+//! .w                                           reads the next chunk from it
 //! < {"action":"set",…}
 //! flags: --history-events=10                   for the server; anywhere in the file
 //! ```
 //!
-//! Everything else is a comment. `UPDATE_EXPECT=1 cargo test` writes the answers anew.
+//! Everything else is a comment. `UPDATE_EXPECT=1 cargo test` rewrites the responses.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ use std::path::Path;
 use crate::client::{Answer, Client};
 use crate::harness::Served;
 
-/// The headers a transcript shows, where an answer has them.
+/// The response headers that a transcript records.
 const SHOWN: &[&str] = &[
     "X-Etcd-Index",
     "Allow",
@@ -57,7 +57,7 @@ async fn transcripts_are_as_written() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Plays a transcript and writes it with the answers that came.
+/// Replays a transcript and returns it with the actual responses.
 async fn play(transcript: &str) -> String {
     let flags: Vec<_> = transcript
         .lines()
@@ -134,7 +134,7 @@ fn show_body(played: &mut String, body: &str) {
     }
 }
 
-/// What differs from run to run is masked: dates, lengths of time, ids.
+/// Masks the values that differ between runs: dates, durations and IDs.
 fn masked(body: &str) -> String {
     let mut out = body.to_owned();
     for (field, mask) in [

@@ -1,4 +1,4 @@
-//! Watches as their clients see them.
+//! Tests of v2 watches from the client's side.
 
 use std::time::{Duration, Instant};
 
@@ -64,7 +64,7 @@ async fn a_client_that_does_not_read_delays_nobody() {
         assert!(server.ask("PUT", "/v2/keys/a", &form).await.status < 300);
         reader.piece().await.expect("the event at once");
     }
-    // What it missed is still there for it.
+    // The stalled watcher can still read everything that it missed.
     for index in (3..).take(500) {
         let event = stalled.piece().await.expect("an event");
         assert!(

@@ -1,8 +1,8 @@
-//! Load spread over members, and over nodes that they know.
+//! Load-balancing scenarios.
 
 use super::store::{Store, Table};
 
-/// What is read much and written little is the same wherever it is read, at once.
+/// A read-mostly table shows each update at once on every member.
 pub(super) async fn a_table_is_read_anywhere(store: Store) {
     for version in 1..=5 {
         let form = format!("value={version}");
@@ -14,7 +14,7 @@ pub(super) async fn a_table_is_read_anywhere(store: Store) {
     }
 }
 
-/// A balancer sends requests to the nodes of a table in turn, and to none that has left it.
+/// A balancer rotates over the registered nodes, and drops those that expire or are deleted.
 pub(super) async fn requests_go_to_healthy_nodes(store: Store) {
     for node in ["n1", "n2", "n3"] {
         let ttl = if node == "n2" { 1 } else { 60 };

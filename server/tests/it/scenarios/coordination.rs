@@ -1,12 +1,12 @@
-//! Systems that work together and know nothing of each other but keys.
+//! Scenarios in which systems coordinate only through keys.
 
 use super::store::{Store, Table};
 
-/// Who checks a system and who is checked share a directory, and no connection.
+/// A monitor and a worker share a directory, without any direct connection.
 pub(super) async fn heartbeats_couple_nobody(store: Store) {
     let first = store.put("/heartbeats/worker", "value=0&ttl=60").await;
     let worker = async {
-        // The last is soon over, so that little has to be waited.
+        // The last TTL is short, to keep the test fast.
         for form in ["value=1&ttl=60", "value=2&ttl=60", "value=3&ttl=1"] {
             store.put("/heartbeats/worker", form).await;
         }
@@ -27,7 +27,7 @@ pub(super) async fn heartbeats_couple_nobody(store: Store) {
     assert_eq!(beats, ["1", "2", "3"], "then it was silent for its ttl");
 }
 
-/// A console writes what is to be done; the service that does it says so when it has.
+/// A console writes a command, and the service that runs it writes the result.
 pub(super) async fn a_console_schedules_work(store: Store) {
     let idle = store.put("/schedule/push", "value=idle").await;
     let service = async {
@@ -47,7 +47,7 @@ pub(super) async fn a_console_schedules_work(store: Store) {
     tokio::join!(service, console);
 }
 
-/// Tasks tell how far they are in a directory that goes when they have been silent.
+/// Tasks report their progress in a directory that expires unless it is refreshed.
 pub(super) async fn tasks_report_progress(store: Store) {
     store.put("/progress/nightly", "dir=true&ttl=60").await;
     let mut seen = Table::read(&store, "/progress/nightly").await;

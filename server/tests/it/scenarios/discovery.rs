@@ -1,8 +1,8 @@
-//! Who serves what, and where.
+//! Service discovery scenarios.
 
 use super::store::{Node, Store, Table, name};
 
-/// A record for each service, in a directory that the root does not show.
+/// One record per service, in a hidden directory.
 pub(super) async fn the_tree_of_services(store: Store) {
     let records = [
         ("db/mysql:host", "10.0.0.7"),
@@ -26,8 +26,8 @@ pub(super) async fn the_tree_of_services(store: Store) {
     assert!(found.eq(expected.iter().map(|(key, value)| (&**key, *value))));
 }
 
-/// Made with their first key or alone, listed with all that is in them, and gone when their time is
-/// over.
+/// Directories are created implicitly or explicitly, listed recursively, and expire with their
+/// contents.
 pub(super) async fn directories(store: Store) {
     store.put("/Dir1/Dir2/key", "value=value").await;
     store.put("/Dir1/Dir3", "dir=true").await;
@@ -56,7 +56,7 @@ pub(super) async fn directories(store: Store) {
     assert!(jobs.eq(["Job1", "Job2", "Job3"]));
 }
 
-/// An instance says where it is as long as it lives; who uses the service lists them and follows.
+/// Instances register their addresses with a TTL, and clients list and watch them.
 pub(super) async fn instances_register_themselves(store: Store) {
     const SERVICE: &str = "/services/service_a/datacenter_x";
     let register = async |id: &str, ttl: u64| {
@@ -69,14 +69,14 @@ pub(super) async fn instances_register_themselves(store: Store) {
     register("second", 1).await;
     assert_eq!(instances.change().await, ("set".into(), "second".into()));
     assert!(instances.values["second"].contains("\"port\":\"3000\""));
-    // The second is heard of no more, the first goes on.
+    // The second instance stops refreshing, while the first continues.
     assert_eq!(instances.change().await, ("expire".into(), "second".into()));
     register("first", 60).await;
     assert_eq!(instances.change().await, ("set".into(), "first".into()));
     assert!(instances.values.keys().eq(["first"]));
 }
 
-/// A platform restarts an instance elsewhere; the route to it follows.
+/// A platform restarts an instance on another host, and the route follows it.
 pub(super) async fn instances_move_and_users_notice_nothing(store: Store) {
     const ROUTES: &str = "/routes/shop";
     store

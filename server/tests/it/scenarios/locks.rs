@@ -1,4 +1,4 @@
-//! One at a time.
+//! Distributed lock scenarios.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use super::store::Store;
 
 const HOLDERS: usize = 4;
 
-/// What only one may do at a time. It takes a few requests, so that others would be seen.
+/// A critical section. It spans several requests, so that an overlap would be detected.
 #[derive(Clone, Debug, Default)]
 struct Work(Arc<AtomicBool>);
 
@@ -23,7 +23,7 @@ impl Work {
     }
 }
 
-/// Who creates the key holds the lock; the others wait until it is gone.
+/// The client that creates the key holds the lock, and the others wait for its deletion.
 pub(super) async fn one_holds_a_lock(store: Store) {
     store.put("/mutex/count", "value=0").await;
     let (work, mut holders) = (Work::default(), JoinSet::new());
@@ -57,7 +57,7 @@ pub(super) async fn one_holds_a_lock(store: Store) {
     );
 }
 
-/// A holder that dies is relieved of it, and cannot take away that of the next.
+/// A dead holder's lock expires, and it cannot release the next holder's.
 pub(super) async fn a_lock_outlives_no_holder(store: Store) {
     let dead = store
         .put("/lease/lock?prevExist=false", "value=dead&ttl=1")
@@ -73,7 +73,7 @@ pub(super) async fn a_lock_outlives_no_holder(store: Store) {
     assert_eq!(late.expect_err("it is another's").error_code, 101);
 }
 
-/// All queue up with keys in order: the lowest holds the lock, each waits for the one before.
+/// Clients queue with in-order keys. The lowest holds the lock, and each watches its predecessor.
 pub(super) async fn the_first_in_line_holds_a_lock(store: Store) {
     store.put("/line/count", "value=0").await;
     let (work, mut holders) = (Work::default(), JoinSet::new());

@@ -1,4 +1,4 @@
-//! What one writes, all who subscribed learn.
+//! Publish-subscribe scenarios.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use super::store::{Store, Table};
 
-/// Every programme reads its configuration when it starts, and gets each change once, in order.
+/// Each program reads its configuration at startup, then gets every change once and in order.
 pub(super) async fn configuration_is_pushed(store: Store) {
     const CHANGES: [&str; 4] = ["10", "20", "30", "40"];
     let first = store.put("/config/app/pool", "value=5").await;
@@ -32,7 +32,7 @@ pub(super) async fn configuration_is_pushed(store: Store) {
     }
 }
 
-/// The nodes of a search service count the segments of an index together, and lose none.
+/// The nodes of a search service update a shared segment count without losing an increment.
 pub(super) async fn an_index_has_one_description(store: Store) {
     const NODES: usize = 3;
     const SEGMENTS: usize = 5;
@@ -61,7 +61,7 @@ pub(super) async fn an_index_has_one_description(store: Store) {
     assert_eq!(segments, (NODES * SEGMENTS).to_string());
 }
 
-/// Topics are given to collectors of logs; those of one that is gone are given to who is left.
+/// Topics are assigned to log collectors, and reassigned when a collector disappears.
 pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
     store.put("/logs/alive/a", "value=up&ttl=60").await;
     store.put("/logs/alive/b", "value=up&ttl=1").await;
@@ -92,7 +92,7 @@ pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
     tokio::join!(coordinator, collector);
 }
 
-/// A programme says how it runs, and does what it is asked to without a door of its own.
+/// A program publishes its state and takes commands through keys, without an API of its own.
 pub(super) async fn a_running_programme_is_asked_and_changed(store: Store) {
     let started = store.put("/runtime/app/level", "value=info").await;
     let programme = async {

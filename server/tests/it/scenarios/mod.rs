@@ -1,5 +1,5 @@
-//! What people use such a store for, as the documents about etcd tell it: every scenario on one
-//! member, on three, through the proxy and through the gateway.
+//! The use cases from etcd's documentation. Every scenario runs on one member, on three, through
+//! the proxy and through the gateway.
 
 mod balancing;
 mod coordination;
@@ -49,7 +49,7 @@ async fn through_the_gateway() {
     play(vec![gateway.address]).await;
 }
 
-/// Plays all of them at once on one store, whose programmes use these addresses in turn.
+/// Runs all scenarios concurrently on one store, using `addresses` round-robin.
 async fn play(addresses: Vec<SocketAddr>) {
     let mut playing = Playing {
         store: Store::new(addresses),

@@ -1,10 +1,10 @@
-//! Who is there, and who leads.
+//! Presence and leader election scenarios.
 
 use tokio::task::JoinSet;
 
 use super::store::{Store, Table};
 
-/// A node that leaves is missed at once, one that dies when its time is over.
+/// A node that leaves is noticed at once, and one that dies when its TTL expires.
 pub(super) async fn who_disappears_is_missed(store: Store) {
     store.put("/nodes/leaves", "value=up").await;
     let mut nodes = Table::read(&store, "/nodes").await;
@@ -19,7 +19,7 @@ pub(super) async fn who_disappears_is_missed(store: Store) {
     assert!(changes.eq(expected));
 }
 
-/// One of three builds the index of a search service; when it is heard of no more, the next does.
+/// One of three candidates builds a search index. When its key expires, the next takes over.
 pub(super) async fn one_is_elected(store: Store) {
     let mut candidates = JoinSet::new();
     for candidate in ["a", "b", "c"] {

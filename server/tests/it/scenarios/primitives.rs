@@ -1,10 +1,10 @@
-//! What all else is made of, as the documents show it with single commands.
+//! Basic operations, as etcd's documentation shows them with single commands.
 
 use std::time::{Duration, Instant};
 
 use super::store::Store;
 
-/// One sets a timer of ten seconds, another waits for it.
+/// One client sets a ten-second TTL as a timer, and another waits for it to expire.
 pub(super) async fn a_timer_wakes_who_waits_for_it(store: Store) {
     let set_at = Instant::now();
     let timer = store.put("/timer", "value=10seconds&ttl=10").await;
@@ -27,7 +27,7 @@ pub(super) async fn a_comparison_that_fails_says_why(store: Store) {
     assert_eq!(swapped.action, "compareAndSwap");
 }
 
-/// Who waits from the index of an event on gets that event, as often as it asks.
+/// A watch from an event's index returns that event every time.
 pub(super) async fn an_event_can_be_had_again(store: Store) {
     store.put("/history", "value=before").await;
     let written = store.put("/history", "value=bar").await;

@@ -1,4 +1,4 @@
-//! Work in order, and work that waits for a condition.
+//! Scenarios with FIFO queues, and with batches that wait for a condition.
 
 use super::store::Store;
 
@@ -8,7 +8,7 @@ async fn add(store: &Store, queue: &str, tasks: &[&str]) {
     }
 }
 
-/// Takes tasks in order until there are none. One that another took first is passed over.
+/// Takes tasks in order until the queue is empty, skipping those that another consumer took first.
 async fn take_all(store: &Store, queue: &str) -> Vec<String> {
     let mut taken = Vec::new();
     loop {
@@ -22,7 +22,7 @@ async fn take_all(store: &Store, queue: &str) -> Vec<String> {
     }
 }
 
-/// Waits until the condition of a queue is what is wanted, whether it has been so before or not.
+/// Waits until the key `condition` has the value `wanted`, which it may already have.
 async fn wait(store: &Store, condition: &str, wanted: &str) {
     let mut now = store.get(condition).await.node;
     while now.value != wanted {
@@ -44,7 +44,7 @@ pub(super) async fn first_in_first_out(store: Store) {
     assert_eq!(done, tasks);
 }
 
-/// The condition is the number of tasks that have come.
+/// The condition is the number of queued tasks.
 pub(super) async fn a_batch_starts_when_it_is_complete(store: Store) {
     store.put("/batch/condition", "value=0").await;
     let producer = async {
@@ -82,7 +82,7 @@ pub(super) async fn a_batch_starts_when_another_task_is_done(store: Store) {
     assert_eq!(done, ["test", "publish"]);
 }
 
-/// The condition is changed by somebody who knows nothing of the tasks.
+/// The condition is set by a controller that knows nothing of the tasks.
 pub(super) async fn a_batch_starts_when_it_is_told_to(store: Store) {
     store.put("/reports/condition", "value=hold").await;
     add(&store, "/reports/tasks", &["monday", "tuesday"]).await;

@@ -1,4 +1,4 @@
-//! The store as a programme uses it that knows an address and HTTP.
+//! A minimal v2 client over plain HTTP, as an application would write it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,21 +9,21 @@ use serde::Deserialize;
 
 use crate::client::Client;
 
-/// Each request goes to the next address, on a connection of its own.
+/// Sends each request to the next address, on a new connection.
 #[derive(Clone, Debug)]
 pub(super) struct Store {
     addresses: Arc<[SocketAddr]>,
     next: Arc<AtomicUsize>,
 }
 
-/// An answer, or an event of a watch.
+/// A response, or a watch event.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Reply {
     pub(super) action: String,
     pub(super) node: Node,
     pub(super) prev_node: Option<Node>,
-    /// Of the whole store when it answered.
+    /// The store's index at the time of the response.
     #[serde(skip)]
     pub(super) index: u64,
 }
@@ -89,7 +89,7 @@ impl Store {
         deleted.expect("it was there")
     }
 
-    /// The first event at or below `key` after `index`, whether it has come already or not.
+    /// The first event at or below `key` after `index`. Waits if there is none yet.
     pub(super) async fn after(&self, index: u64, key: &str) -> Reply {
         let next = index + 1;
         let target = format!("{key}?wait=true&recursive=true&waitIndex={next}");
@@ -97,13 +97,13 @@ impl Store {
     }
 }
 
-/// What is in a directory, kept as it changes: read once, then watched from there on.
+/// A local copy of a directory, read once and then updated by watching.
 #[derive(Debug)]
 pub(super) struct Table {
     store: Store,
     directory: &'static str,
     index: u64,
-    /// By the last part of their keys.
+    /// The values, by the last component of their keys.
     pub(super) values: BTreeMap<String, String>,
 }
 
@@ -119,7 +119,7 @@ impl Table {
         }
     }
 
-    /// Waits for the next change: what it was, and of which name.
+    /// Waits for the next change, and returns its action and the key's name.
     pub(super) async fn change(&mut self) -> (String, String) {
         let event = self.store.after(self.index, self.directory).await;
         self.index = event.node.modified_index;
@@ -133,7 +133,7 @@ impl Table {
     }
 }
 
-/// The last part of a key.
+/// The last component of a key.
 pub(super) fn name(key: &str) -> String {
     let (_, name) = key.rsplit_once('/').expect("keys begin with /");
     name.to_owned()
