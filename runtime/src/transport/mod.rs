@@ -118,6 +118,7 @@ pub(crate) enum Arrival {
     JoinReply { url: String, reply: JoinReply },
     /// Sent once for each lost connection to a member and each failed dial.
     Unreachable {
+        /// The member that could not be reached.
         peer: NodeId,
     },
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::table::{self, Flag, GROUPS, State};
 
-/// What clients and scripts that ask for etcd's version are told.
+/// The etcd version that is reported to clients and scripts.
 pub const ETCD_VERSION: &str = "3.5.33";
 
 /// The width of the help text.

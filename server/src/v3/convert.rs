@@ -83,6 +83,7 @@ fn compare(compare: pb::Compare) -> Result<v3::Compare, Status> {
         CompareResult::NotEqual => Relation::NotEqual,
     };
     let field = CompareTarget::try_from(compare.target).map_err(invalid)?;
+    // As in etcd, an operand that is missing or belongs to another target is the zero value.
     let target = match (field, compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(n))) => Target::Version(n),
         (CompareTarget::Version, _) => Target::Version(0),
@@ -105,6 +106,7 @@ fn compare(compare: pb::Compare) -> Result<v3::Compare, Status> {
 }
 
 pub(super) fn watch(request: &pb::WatchCreateRequest) -> v3::Watch {
+    // As in etcd, an empty key stands for the smallest valid key.
     let key: &[u8] = if request.key.is_empty() {
         b"\0"
     } else {

@@ -148,6 +148,7 @@ pub(super) fn take_message(
         return Ok(None);
     };
     let length = length as usize;
+    // Checked on the prefix alone, so that an oversized message is never buffered in full.
     if length > bytes_max {
         return Err(error::oversized(None, bytes_max));
     }

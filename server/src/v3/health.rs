@@ -21,6 +21,7 @@ pub(super) async fn check(
     })
 }
 
+/// Sends one status and then stays open, because the status never changes while the member runs.
 pub(super) async fn watch(
     call: Arc<Call>,
     request: HealthCheckRequest,

@@ -96,6 +96,7 @@ pub(super) fn encode_response(
     method: &MethodDescriptor,
     protobuf: Bytes,
 ) -> Result<Vec<u8>, Status> {
+    // grpc-gateway wraps each message of a stream in `result`, and ends it with a newline.
     let (open, close) = if method.is_server_streaming() {
         ("{\"result\":", "}\n")
     } else {
@@ -133,6 +134,7 @@ pub(super) fn stream_error(status: &Status) -> Bytes {
     format!("{error}\n").into()
 }
 
+/// The HTTP status that etcd's JSON gateway uses for a gRPC code.
 pub(super) fn http_status(status: &Status) -> StatusCode {
     match status.code() {
         Code::Ok => StatusCode::OK,

@@ -52,6 +52,7 @@ pub(super) fn keep_alive(
     let renewals = requests.map(move |request| {
         let call = Arc::clone(&call);
         async move {
+            // A client that only sends keepalives must not lose its login to the idle timeout.
             call.renew_token()?;
             renew(&call, request?.id).await
         }
@@ -60,6 +61,7 @@ pub(super) fn keep_alive(
 }
 
 async fn renew(call: &Call, id: i64) -> Result<Encoded, Status> {
+    // Count the waiting keepalive against the buffer budget, since each stream can have hundreds.
     let _charge = call.charge(KEEPALIVE_BYTES);
     let response = execute(call, Request::KeepAlive(id)).await?;
     let Reply::Lease { ttl, .. } = response.reply else {

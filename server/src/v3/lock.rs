@@ -9,6 +9,7 @@ use super::execute::execute;
 use super::waiters;
 use crate::proto as pb;
 
+/// Waits until the caller holds the lock, and returns the key that represents its ownership.
 pub(super) async fn lock(
     call: &Call,
     request: pb::LockRequest,
@@ -20,6 +21,8 @@ pub(super) async fn lock(
     })
 }
 
+/// Deletes the holder's key, which wakes the next waiter. Deleting a missing key succeeds, so a
+/// retry is harmless.
 pub(super) async fn unlock(
     call: &Call,
     request: pb::UnlockRequest,

@@ -45,6 +45,7 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
             .await?
         }
     };
+    // etcd has two limits with different errors: gRPC's, and the smaller `--max-request-bytes`.
     if message.len() > limit {
         return Err(error::oversized(Some(message.len()), limit));
     }
@@ -58,6 +59,8 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
 async fn decompress(call: &Call, compressed: Bytes) -> Result<Bytes, Status> {
     let (api, limit) = (Arc::clone(&call.api), call.api.message_bytes_max);
     let hold = move |message| api.bodies.hold(message).map_err(|it| body_error(it, limit));
+    // A small input can expand greatly, so the inline attempt also limits its output. Anything
+    // larger is decompressed on another thread, where it cannot delay heartbeats.
     if compressed.len() <= INLINE_BYTES_MAX
         && let Ok(message) = grpc::gunzip(&compressed, INLINE_BYTES_MAX)
     {
@@ -182,6 +185,7 @@ impl Reader {
         };
         let consumed = before - self.buffer.len();
         self.charge.release(consumed);
+        // JSON has no length prefix, so the limit must also apply to an incomplete message.
         let length = if message.is_some() {
             consumed
         } else {

@@ -10,6 +10,7 @@ use crate::auth::guests::warn_about_guests;
 
 pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
     let mut changes = api.app.node.member_changes();
+    // The driver closes this channel when the member begins to shut down.
     let shutdown = async { while changes.changed().await.is_ok() {} };
     let guests = async {
         if serves_v2 {

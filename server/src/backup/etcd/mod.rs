@@ -23,7 +23,7 @@ pub use snapshot::Snapshot;
 use time::OffsetDateTime;
 pub use wal::Log;
 
-/// Reads a data directory. `progress` is told how many bytes were read after each file.
+/// Reads a data directory. `progress` is called with the size of each file that was read.
 ///
 /// # Errors
 /// etcd is running, or its files are missing or corrupt. The message names the file.

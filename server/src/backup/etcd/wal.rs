@@ -81,7 +81,7 @@ impl Log {
     }
 
     /// Whether a record after `offset` commits entries that could not be read. What looks like an
-    /// interrupted last write is then damage, and ignoring it would lose acknowledged writes.
+    /// interrupted last write is then corruption, and ignoring it would lose acknowledged writes.
     fn commits_more(&self, segment: &[u8], offset: usize) -> bool {
         const HARD_STATE_BYTES_MAX: usize = 64;
         let last = self
