@@ -10,42 +10,40 @@ use quorate_core::{AutoCompaction, Config, Duration};
 
 use crate::transport::{PeerTls, PeerTlsOptions};
 
-/// Everything [`start`](crate::start) needs to know.
+/// The options for [`start`](crate::start).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where everything is kept. Nothing is read or written outside it.
+    /// The data directory, which holds all of the member's persistent state.
     pub data_dir: PathBuf,
-    /// This member's name, `--name`, which must be in `cluster`. Counts until the member is born;
-    /// afterwards the birth record holds it, as it does the next two.
+    /// This member's name, `--name`, which must be in `cluster`. Like the next two fields, it is
+    /// ignored once the member is initialized, because the bootstrap record holds it.
     pub name: String,
-    /// `--initial-cluster-token`. Counts until the member is born.
+    /// `--initial-cluster-token`.
     pub token: String,
-    /// All founders by name, this member included, each with the URLs where peers reach it. Counts
-    /// until the member is born.
+    /// The peer URLs of all initial members, including this one, by name.
     pub cluster: BTreeMap<String, Vec<String>>,
-    /// Where peers are heard, by UDP. A member that is alone listens nowhere.
+    /// The UDP addresses to listen on for peers. The only member of a cluster does not open them.
     pub peer_listen: Vec<SocketAddr>,
-    /// How members prove that the network may be theirs.
+    /// The TLS configuration for peers.
     pub peer_tls: PeerTls,
-    /// Whether a missing or empty directory becomes a new member's: `--initial-cluster-state new`.
-    /// Otherwise it is refused, since it may be the wrong one, or a disk that was not mounted.
+    /// Whether to format a missing or empty directory, as with `--initial-cluster-state new`.
+    /// Otherwise it is refused, because the path may be wrong or its disk not mounted.
     pub format: bool,
     /// The limits and timeouts of core.
     pub core: Config,
-    /// The sizes of the log's files.
+    /// The sizes and numbers of WAL segments.
     pub wal: WalLimits,
-    /// Bytes held in reserve, given back to the file system when the disk is full so that what is
-    /// begun can be finished. Zero: none.
+    /// Disk space that is reserved, and released when the disk is full so that writes in progress
+    /// can finish. Zero disables the reserve.
     pub reserve_bytes: u64,
-    /// Requests that wait for the driver. Reached: `Busy`.
+    /// The limit on requests queued for the driver. Further ones fail with `Busy`.
     pub inbox_max: usize,
-    /// How long a request waits for its answer; then it ends as `Dropped`: its outcome is unknown.
+    /// How long a request may take before it fails with `Dropped`, with an unknown outcome.
     pub request_timeout: Duration,
-    /// Events that may wait in a watcher that does not read. Reached: nothing more is sent to it
-    /// until it has read half of them; what it misses stays in history meanwhile.
-    /// A large event counts once more for every 16 KiB.
+    /// The limit on a watcher's unread events. At the limit, delivery pauses until it has read half
+    /// of them, and later events wait in history. A large event counts once more for every 16 KiB.
     pub watch_credit: u32,
-    /// A checkpoint that takes longer than this is complained about, again and again.
+    /// A checkpoint that takes longer than this causes a warning, repeated at this interval.
     pub checkpoint_patience: Duration,
 }
 
@@ -73,10 +71,11 @@ impl Options {
         }
     }
 
-    /// Asserts how the limits relate.
+    /// Asserts that the limits are consistent.
     ///
     /// # Panics
-    /// Where a limit is zero that must not be: the caller checks what an operator typed.
+    ///
+    /// A limit is invalid. The caller must validate user input first.
     pub fn check(&self) {
         self.core.check();
         self.wal.check();

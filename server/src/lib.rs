@@ -25,7 +25,9 @@
 //! - Connections, request headers, request bodies and undelivered watch events are bounded.
 //! - An event is encoded once and shared by all its watchers. A watch takes the next event only
 //!   when its connection can accept more data.
-//! - The wall clock is used only to print dates and to validate certificates.
+//! - The wall clock never decides when a key or a lease expires. It is used to print dates, to
+//!   validate certificates, to expire login tokens, and to convert the expiry dates in etcd's data
+//!   to TTLs on import.
 
 #![forbid(unsafe_code)]
 

@@ -26,47 +26,49 @@ use crate::state::App;
 use crate::telemetry::logging::LogLevel;
 use crate::tls::{Audience, DeferredTls, Tls, TlsError};
 
-/// How long clients get to take what is already theirs when the server stops.
+/// How long responses in progress may take to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How long to wait for a leader before a member says again who it is; twice as long each time.
+/// The initial delay between attempts to publish this member's attributes. It doubles while another
+/// member is the leader.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The longest such wait.
+/// The maximum of that delay.
 const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Connections open at once for metrics, and as many for proxies that ask by peer URLs, beside
-/// those of clients.
+/// The connection limit of the metrics listeners, and that of the peer URLs' TCP listeners. Both
+/// are in addition to the limit for clients.
 const OTHERS_MAX: usize = 64;
 
-/// How many election timeouts clients wait for a leader at the start. Without one they are served
-/// all the same then, what can be.
+/// How many election timeouts startup waits for a leader. After that, clients are served as far as
+/// possible without one.
 const LEADER_WAIT_ELECTIONS: u32 = 4;
 
-/// How long clients of a proxy get to take what is theirs: most of them only wait for events.
+/// The shutdown grace period of a proxy. It is short because most of its clients are idle watchers.
 const PROXY_GRACE: Duration = Duration::from_secs(1);
 
 /// How long a removed member keeps sending its last responses.
 const REMOVED_GRACE: Duration = Duration::from_secs(2);
 
-/// A member, or a proxy of members, that serves clients.
+/// A running member or proxy, with its listeners.
 #[derive(Debug)]
 pub struct Server {
     serving: Serving,
     behind: Behind,
 }
 
-/// What is behind the listeners.
+/// The backend that the listeners serve.
 #[derive(Debug)]
 enum Behind {
     Member(Running),
     /// The member learned during startup that it was removed, and has stopped.
     Removed,
-    /// What keeps a proxy up to date; it ends when dropped.
+    /// The proxy's background tasks, which end when dropped.
     Proxy(JoinSet<()>),
 }
 
-/// The listeners at work. Dropped, they take in nobody new, and connections end when they are idle.
+/// The running listeners. When this is dropped they stop accepting, and connections close once they
+/// are idle.
 #[derive(Debug)]
 struct Serving {
     addresses: Vec<SocketAddr>,
@@ -75,58 +77,59 @@ struct Serving {
     http3: Vec<quinn::Endpoint>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
-    /// Looks after certificates. Ends when dropped.
+    /// The tasks that reload certificates, which end when dropped.
     refreshing: JoinSet<()>,
 }
 
-/// Why there is no server. The operator acts.
+/// Why the server failed to start, or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// What the command line says of a new cluster does not hold together.
+    /// The configuration is inconsistent.
     #[error(transparent)]
     Usage(#[from] UsageError),
-    /// It is not known who founds the cluster.
+    /// The initial members could not be determined.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
-    /// Clients cannot be served where they should be.
+    /// A listen address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// Clients cannot be served TLS.
+    /// A TLS file is missing or invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Members cannot be reached as they should.
+    /// The proxy's TLS configuration is invalid.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    /// The member died.
+    /// The member stopped with a fatal error.
     #[error(transparent)]
     Fatal(#[from] Fatal),
-    /// The member would run out of files.
+    /// The open file limit is too low for a member.
     #[error(
         "the open file limit is {files}, but a member needs at least {least}; raise it with \
          ulimit -n or systemd's LimitNOFILE="
     )]
     Files {
-        /// How many may be open.
+        /// The current limit.
         files: usize,
-        /// How many must.
+        /// The minimum that a member needs.
         least: usize,
     },
-    /// The system does not do what it is asked.
+    /// An operating system error.
     #[error("{0}")]
     System(#[from] io::Error),
 }
 
 impl Server {
-    /// Takes the addresses, opens the data directory, and waits until the member can serve: until
-    /// it is born, and then for a while until it knows a leader. Whoever connects meanwhile waits
-    /// too, but for probes. Dropping the future ends the member.
+    /// Binds the listeners, opens the data directory, and waits until the member is initialized and
+    /// then, for a limited time, until it knows a leader. Requests other than probes are queued
+    /// meanwhile. Dropping the future stops the member.
     ///
     /// # Errors
-    /// See [`ServeError`]. Nothing was changed then, but for the record of a birth under way, or
-    /// over where only a certificate could not be made.
+    ///
+    /// See [`ServeError`]. Nothing has changed then, except that bootstrap may have begun, or even
+    /// finished if only generating a certificate failed.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         let is_proxy = options.proxy.is_wanted;
         let is_initialized = !is_proxy && quorate_runtime::is_initialized(&options.data_dir);
@@ -175,7 +178,7 @@ impl Server {
             data_dir = %options.data_dir.display(),
             "member started"
         );
-        // A certificate that is made here is kept in the data directory, which is taken only now.
+        // A generated certificate is kept in the data directory, which is locked only from here on.
         let made = client_tls.filter(|tls| tls.pair.is_none());
         if let Some(made) = made.map(load).transpose()? {
             serving.secure(&tls, made);
@@ -185,7 +188,7 @@ impl Server {
         tokio::spawn(crate::peer_probe::run(node.clone()));
         tokio::spawn(announce(node.clone(), options.clone(), tell));
         tokio::select! {
-            // Without a leader a member can still tell what it knows.
+            // Even without a leader, the member can serve local reads and its status.
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, told) => {}
             ended = running.ended() => {
                 ended?;
@@ -197,7 +200,7 @@ impl Server {
         Ok(Self { serving, behind })
     }
 
-    /// Serves what members answer.
+    /// Starts as a proxy.
     async fn proxy(
         options: &Options,
         mut serving: Serving,
@@ -218,13 +221,13 @@ impl Server {
         Ok(Self { serving, behind })
     }
 
-    /// Where clients are served.
+    /// The bound TCP addresses for clients.
     #[must_use]
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.serving.addresses
     }
 
-    /// Where `--listen-metrics-urls` are served.
+    /// The bound addresses of `--listen-metrics-urls`.
     #[must_use]
     pub fn metrics_addresses(&self) -> &[SocketAddr] {
         &self.serving.metrics_addresses
@@ -234,7 +237,8 @@ impl Server {
     /// Except after a failure, responses in progress get a grace period.
     ///
     /// # Errors
-    /// What the member died of.
+    ///
+    /// The member's fatal error.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         let endpoints = self.serving.http3.clone();
         let result = self.serve_until(stop).await;
@@ -286,16 +290,17 @@ impl Server {
             }
         }
         self.serving.stop.send_replace(true);
-        // The member answers what it has taken in and ends its watches, so connections end too.
+        // The member finishes its pending requests and ends its watches, which lets connections
+        // close.
         running.ask_to_stop();
-        // A panic was reported where it happened.
+        // The panic hook has already reported any panic.
         let _ = self.serving.task.await;
         Ok(running.ended().await?)
     }
 }
 
 impl Serving {
-    /// Takes the addresses, and whoever comes there.
+    /// Binds all listeners and starts accepting connections.
     fn begin(options: &Options, router: &Router, tls: &DeferredTls) -> Result<Self, ServeError> {
         let mut clients = Listeners::bind(&options.listen)?.with_http2(options.extended().http2);
         let http3 = if options.extended().http3 {
@@ -333,7 +338,7 @@ impl Serving {
         })
     }
 
-    /// Handshakes are finished from now on.
+    /// Provides the TLS state that handshakes are waiting for, and starts reloading it.
     fn secure(&mut self, later: &DeferredTls, tls: Arc<Tls>) {
         self.refreshing.spawn(Arc::clone(&tls).refresh_for_ever());
         let set = later.set(tls);
@@ -341,8 +346,8 @@ impl Serving {
     }
 }
 
-/// Listens for whoever asks by a peer URL who the members are. The members themselves speak QUIC
-/// there, whose ports are others.
+/// Binds the TCP listeners on the peer URLs, which serve the member list. They do not conflict with
+/// the peer transport, which uses the same port numbers over UDP.
 fn peers(
     options: &Options,
     router: &Router,
@@ -375,7 +380,8 @@ fn peers(
     Ok((Listeners::bind_spare(urls), router, later))
 }
 
-/// The cluster with its founders; `None` for who is a proxy, or comes too late to be one of them.
+/// Determines the initial members. Returns `None` if this process is to be a proxy, by
+/// configuration or because discovery found the cluster full.
 async fn founders(options: &Options) -> Result<Option<Cluster>, BootstrapError> {
     let cluster = &options.cluster;
     if options.proxy.is_wanted {
@@ -398,7 +404,7 @@ async fn founders(options: &Options) -> Result<Option<Cluster>, BootstrapError> 
     }
 }
 
-/// Whether this process becomes a proxy where a discovery service has members enough.
+/// Whether this process becomes a proxy if discovery finds the cluster full.
 const fn may_be_late(cluster: &Cluster) -> bool {
     matches!(
         cluster.way,
@@ -406,15 +412,16 @@ const fn may_be_late(cluster: &Cluster) -> bool {
     )
 }
 
-/// Puts what the flags say into the log: limits that all members must share, and how this member
-/// is called and reached. Says so on `done` when that is settled, or when another member leads.
+/// Publishes the flags through the log: the cluster-wide limits, and this member's name and client
+/// URLs. Signals `done` when that is finished, or as soon as another member is the leader.
 async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
     let mut done = Some(done);
     let mut pause = ANNOUNCE_PAUSE;
     while let Ok(view) = node.view().await {
         let leader = view.status.leader;
         let Some(operation) = unsaid(&node, &view, &options) else {
-            // Clients are let in under the newest users and roles, not those of a checkpoint.
+            // Catch up, so that clients are authorized by current users and roles, not a
+            // checkpoint's.
             if leader.is_some() && node.catch_up().await.is_ok() {
                 return;
             }
@@ -446,7 +453,7 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
             Err(error) => debug!(%error, "cannot publish this member's attributes yet"),
         }
         if leader.is_some_and(|leader| leader != node.id()) {
-            // Dropped, it tells as well.
+            // Dropping the sender also signals the receiver.
             drop(done.take());
             pause = ANNOUNCE_PAUSE_MAX.min(2 * pause);
         }
@@ -454,7 +461,7 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
     }
 }
 
-/// What the flags say and the log does not.
+/// The next operation needed to make the replicated state match the flags, if any.
 fn unsaid(node: &Node, view: &View, options: &Options) -> Option<Operation> {
     let settings = options.settings(&view.settings);
     if settings != view.settings {
@@ -518,16 +525,17 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended
 }
 
-/// Raises the number of files this process may have open as far as it may, and returns how many
-/// clients that leaves room for, out of `connections_max`.
+/// Raises the open file limit to its maximum, and returns how many client connections it allows, up
+/// to `connections_max`.
 ///
 /// # Errors
-/// There would be too few for the member itself, which must not find out in the middle of a write.
+///
+/// The limit is too low for the member itself, which must not run out during a write.
 pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
     let files = raise_files();
     let may_be_proxy = options.proxy.is_wanted
         || may_be_late(&options.cluster) && !quorate_runtime::is_initialized(&options.data_dir);
-    // For each client a proxy may take another one, to a member.
+    // A proxy may need an upstream connection for each client connection.
     let each = if may_be_proxy { 2 } else { 1 };
     let (room, wanted) = (connections(files)? / each, options.connections_max);
     if room < wanted {
@@ -540,7 +548,7 @@ pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
     Ok(room.min(wanted))
 }
 
-/// Raises the number of files this process may have open as far as it may: how many.
+/// Raises the soft limit on open files to the hard limit, and returns the limit in effect.
 #[must_use]
 pub fn raise_files() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -557,9 +565,9 @@ pub fn raise_files() -> usize {
     now.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
 }
 
-/// How many of `files` may be connections.
+/// How many of `files` descriptors are available for connections.
 fn connections(files: usize) -> Result<usize, ServeError> {
-    /// Files that are no connections: the log, tables, history.
+    /// Descriptors set aside for the WAL, the tables and history.
     const OTHER_FILES: usize = 512;
     const FILES_MIN: usize = 256;
 

@@ -12,7 +12,7 @@ use quorate_core::raft::{Role, Status};
 use quorate_core::store::StoreStats;
 use quorate_core::{Duration, Revision};
 
-/// etcd's `etcd_server_*`, and what else core's status tells.
+/// etcd's `etcd_server_*` metrics, and others from core's status.
 #[derive(Default)]
 pub(crate) struct RaftMetrics {
     pub(crate) id: Family<IdLabel, Gauge>,
@@ -35,8 +35,7 @@ pub(crate) struct RaftMetrics {
     pub(crate) late_heartbeats: Counter,
 }
 
-/// etcd's `etcd_debugging_store_*`, as far as this crate sees it: reads are counted by who serves
-/// them.
+/// etcd's `etcd_debugging_store_*` metrics, except for reads, which the server crate counts.
 #[derive(Default)]
 pub(crate) struct StoreMetrics {
     pub(crate) keys: Gauge,
@@ -48,19 +47,17 @@ pub(crate) struct StoreMetrics {
     pub(crate) watchers: Gauge,
 }
 
-/// The label of a write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Action {
     action: &'static str,
 }
 
-/// The label that names this member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct IdLabel {
     server_id: String,
 }
 
-/// What the log thread does.
+/// Metrics of the WAL thread.
 pub(crate) struct LogMetrics {
     pub(crate) written_bytes: Gauge,
     pub(crate) sync_seconds: Histogram,
@@ -69,14 +66,14 @@ pub(crate) struct LogMetrics {
     pub(crate) full: Gauge,
 }
 
-/// What the checkpoint thread does.
+/// Metrics of the checkpoint thread.
 pub(crate) struct CheckpointMetrics {
     pub(crate) done: Counter,
     pub(crate) failed: Counter,
     pub(crate) reopened: Counter,
     pub(crate) seconds: Histogram,
     pub(crate) seconds_max: Gauge<f64, AtomicU64>,
-    /// The sum of `seconds`, which the histogram keeps to itself.
+    /// The sum of `seconds`, which the histogram does not expose.
     pub(crate) nanos: AtomicU64,
     pub(crate) bytes: Counter,
     pub(crate) slice_bytes: Counter,
@@ -189,7 +186,7 @@ impl RaftMetrics {
         all
     }
 
-    /// Copies what core says of itself.
+    /// Updates the metrics from core's status.
     pub(crate) fn show(&self, status: &Status, inbox: usize) {
         let server_id = status.id.to_string();
         self.id.get_or_create(&IdLabel { server_id }).set(1);
@@ -199,7 +196,7 @@ impl RaftMetrics {
         self.applied.set(gauge(status.applied.index.0));
         self.pending.set(gauge(status.pending.0));
         self.term.set(gauge(status.term.0));
-        // A gauge is shown as a float by many: only so many bits survive.
+        // Prometheus stores samples as 64-bit floats, which hold only 53 bits exactly.
         let low = u64::try_from(status.state_hash & ((1 << 53) - 1)).expect("53 bits");
         self.state_hash.set(gauge(low));
         self.inbox.set(gauge(inbox));
@@ -239,7 +236,7 @@ impl StoreMetrics {
             "Open watches",
             all.watchers.clone(),
         );
-        // There is one store here, and v3 will be served from it too.
+        // v2 and v3 share one store, so its values are exported under etcd's v3 names too.
         registry.register(
             "etcd_debugging_mvcc_keys_total",
             "Keys in the store",
@@ -253,7 +250,7 @@ impl StoreMetrics {
         all
     }
 
-    /// Copies what the store counted.
+    /// Updates the metrics from the store's counters.
     pub(crate) fn show(
         &self,
         stats: &StoreStats,
@@ -397,7 +394,7 @@ impl CheckpointMetrics {
         all
     }
 
-    /// A checkpoint was done, of so many bytes of rows.
+    /// Records a completed checkpoint that wrote `bytes` of rows.
     pub(crate) fn count(&self, bytes: u64, took: Duration) {
         self.done.inc();
         self.bytes.inc_by(bytes);
@@ -410,7 +407,7 @@ impl CheckpointMetrics {
     }
 }
 
-/// A count as a gauge holds it.
+/// Converts a count to a gauge's value, saturating.
 pub(crate) fn gauge(count: impl TryInto<i64>) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }

@@ -15,10 +15,10 @@ use quorate_runtime::Node;
 use crate::http::reply::{self, Reply};
 use crate::state::{App, is_out_of_space};
 
-/// How long a healthy member takes for a read.
+/// The timeout for each step of a health check.
 const HEALTHY: Duration = Duration::from_secs(1);
 
-/// A member that is busy says something within this time. One that does not is stuck.
+/// A member that takes longer than this to report its status is stuck, not just busy.
 const STUCK: Duration = Duration::from_secs(10);
 
 const STARTING: &str = "starting, or waiting for the other initial members";
@@ -31,7 +31,7 @@ const ALIASES: [(&str, &str); 4] = [
     ("data_corruption", "log"),
 ];
 
-/// One thing that was looked at, and what is wrong with it.
+/// The result of one health check.
 struct Check {
     name: &'static str,
     failure: Option<String>,
@@ -44,7 +44,7 @@ impl Check {
     }
 }
 
-/// Whether a request for this path only asks how the member is.
+/// Whether the path is that of a health probe.
 #[must_use]
 pub fn is_probe(path: &str) -> bool {
     let probes = ["/health", "/livez", "/readyz"];
@@ -87,8 +87,8 @@ async fn check_health(node: &Node, query: &str) -> Reply {
     if is_well { healthy() } else { unhealthy() }
 }
 
-/// `GET /livez`: whether the process does its work. `which` is what follows in the path: one check
-/// alone, after a slash.
+/// `GET /livez`: whether the member's event loop responds. `which` is the rest of the path: empty,
+/// or a slash and the name of a single check.
 pub async fn live(app: &App, head: &Parts, which: &[u8]) -> Reply {
     let failure = is_stuck(&app.node).await.then_some("not responding");
     report("livez", head, which, &[Check::new("member", failure)])
@@ -99,7 +99,7 @@ async fn is_stuck(node: &Node) -> bool {
     tokio::time::timeout(STUCK, node.view()).await.is_err()
 }
 
-/// `GET /readyz`: whether clients are served, and if not, why.
+/// `GET /readyz`: whether this member can serve clients, and if not, why.
 pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
     check_ready(&app.node, head, which, false).await
 }
@@ -166,8 +166,8 @@ pub(crate) async fn while_starting(node: Option<&Node>, head: &Parts) -> Option<
     }
 }
 
-/// The answer to a probe that comes before the member serves; `None` to everything else. It may
-/// wait for the other founders for days, which no restart would change.
+/// Responds to a probe that arrives during startup; `None` for other requests. Liveness passes,
+/// because bootstrap may wait indefinitely for other members and a restart would not help.
 #[must_use]
 pub fn early(head: &Parts) -> Option<Reply> {
     let path = head.uri.path();
@@ -192,7 +192,7 @@ pub fn early(head: &Parts) -> Option<Reply> {
     }
 }
 
-/// Whether a linearizable read is answered in time, or why not.
+/// Checks that a linearizable read completes in time.
 async fn read(node: &Node) -> Result<(), String> {
     let query = Query {
         path: Path::root().child(b"_health"),
@@ -200,7 +200,7 @@ async fn read(node: &Node) -> Result<(), String> {
         consistency: Consistency::Linearizable,
     };
     match tokio::time::timeout(HEALTHY, node.read(query)).await {
-        // That nothing is there is an answer as good as any.
+        // "Key not found" is also a linearizable result.
         Ok(Ok(_) | Err(RequestError::Store { .. })) => Ok(()),
         Ok(Err(error)) => Err(match node.impairment() {
             Some(cause) => format!("this member has stepped aside because {cause}"),
@@ -244,8 +244,8 @@ fn unhealthy() -> Reply {
     reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document)
 }
 
-/// Says how it went: in a word where all is well, unless the query wants it `verbose`; otherwise a
-/// line for each check. Those that the query wants to `exclude` do not count.
+/// Formats a probe's response: `ok` if all checks pass, or a line per check if one fails or the
+/// query has `verbose`. Checks that the query names in `exclude` cannot fail the probe.
 fn report(probe: &str, head: &Parts, which: &[u8], checks: &[Check]) -> Reply {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return reply::not_allowed("GET,HEAD");

@@ -36,12 +36,12 @@ use crate::config::Http2Options;
 use crate::net::socket::Stream;
 use crate::tls::{CommonName, DeferredTls};
 
-/// How long a connection may stay without a whole request head: the first one, the next one, or
-/// one that never ends.
+/// How long a connection may wait for a complete request head, whether it is idle or the head is
+/// arriving slowly.
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
 
-/// The longest request line and headers, and what HTTP/1 buffers of a body or an answer. A larger
-/// head gets 431, a longer request line 414.
+/// The size of HTTP/1's buffers, which also limits the request line and headers. A larger head gets
+/// 431, and a longer request line 414.
 const BUFFER_BYTES: usize = 128 << 10;
 
 /// The longest headers of HTTP/2 and HTTP/3, after decompression.
@@ -61,20 +61,20 @@ const ERROR_RESETS_MAX: usize = 32_768;
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 80 * STREAM_WINDOW_BYTES;
 
-/// What HTTP/2 holds of one answer that its client does not take.
+/// HTTP/2's send buffer for one response.
 const SEND_BYTES: usize = 64 << 10;
 
-/// What begins HTTP/2 (RFC 9113 §3.4).
+/// The HTTP/2 connection preface (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// As much of it as begins no request of HTTP/1 that is answered.
+/// The length of the preface's prefix that no valid HTTP/1 request starts with.
 const PREFACE_TELLS: usize = 6;
 
-/// What begins TLS: a record of its handshake (RFC 8446 §5.1). No request begins with it.
+/// The first byte of a TLS handshake record (RFC 8446 §5.1). No HTTP request starts with it.
 const TLS_BEGINS: u8 = 22;
 
-/// When the server stops: how long a connection that has said nothing yet may take to begin. What
-/// is on its way then is answered, not cut off.
+/// At shutdown, how long a new connection may take to send its first bytes, so that a request
+/// already in transit is served rather than cut off.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
 
 /// Responds to the requests that listeners receive.
@@ -146,7 +146,7 @@ pub(super) async fn connection(
         needs_tls: !http,
     };
     let served = match (opening, tls) {
-        // In a box, or every connection would have room for TLS.
+        // Boxed, or every connection's future would be as large as a TLS one.
         (Protocol::Tls, Some(tls)) => Box::pin(secured(stream, &tls, session, stop)).await,
         (Protocol::Http2, _) => serve_http2(stream, session, stop).await,
         (Protocol::Http1 | Protocol::Tls, _) => serve_http1(stream, session, stop).await,
@@ -189,7 +189,7 @@ fn requires_certificate(tls: &DeferredTls) -> bool {
     tls.get().is_some_and(|tls| tls.requires_certificate())
 }
 
-/// What comes of `beginning`, unless the server stops and has waited a little for it.
+/// Awaits `beginning`, or returns `None` if it is still pending shortly after shutdown begins.
 pub(super) async fn until_shutdown<T>(
     mut stop: watch::Receiver<bool>,
     beginning: impl Future<Output = T>,
@@ -204,14 +204,14 @@ pub(super) async fn until_shutdown<T>(
     }
 }
 
-/// How a client begins.
+/// The protocol that a connection's first bytes indicate.
 enum Protocol {
     Http1,
     Http2,
     Tls,
 }
 
-/// Looks at the first bytes without taking them. Costs an idle connection no buffer.
+/// Detects the protocol by peeking, so that an idle connection needs no buffer.
 async fn opening(stream: &Stream) -> io::Result<Protocol> {
     let mut first = [0; PREFACE.len()];
     loop {
@@ -226,16 +226,16 @@ async fn opening(stream: &Stream) -> io::Result<Protocol> {
         if !same && first[..seen.min(PREFACE_TELLS)] != PREFACE[..seen.min(PREFACE_TELLS)] {
             return Ok(Protocol::Http1);
         }
-        // All of it, since who serves it would wait for the rest of it without end.
+        // Wait for the whole preface here, because the HTTP/2 server has no timeout for it.
         if !same || seen == PREFACE.len() {
             return Ok(Protocol::Http2);
         }
-        // What was seen stays there, so the stream would be ready at once, again and again.
+        // Peeked bytes keep the socket readable, so sleep to avoid a busy loop.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Where the requests of one connection are answered.
+/// The state shared by the requests of one connection.
 pub(super) struct Session<H> {
     handler: Arc<H>,
     pub(super) connection: Connection,
@@ -244,9 +244,9 @@ pub(super) struct Session<H> {
     speaks_tls: bool,
     /// Whether the client had to present a certificate.
     is_certified: bool,
-    /// Whom the client's certificate names.
+    /// The common name in the client's certificate.
     name: Option<CommonName>,
-    /// Whether the client should have spoken TLS.
+    /// Whether the client sent plaintext to a listener that requires TLS.
     needs_tls: bool,
 }
 
@@ -321,8 +321,8 @@ where
                     Some((upgrade, messages));
             }
             let answering = answering.unwrap_or_else(|| turn.answer());
-            // A client that said its last may still wait for all of its answer. Of one that watches
-            // nothing else tells that it has gone.
+            // A client that has half-closed may still be waiting for its response. For a watch,
+            // though, the end of input is the only sign that the client has gone.
             let is_long = http_body::Body::size_hint(reply.body()).exact().is_none();
             let hook = reply.extensions().get::<AbortHook>();
             if let Some(hook) = hook {
@@ -341,13 +341,13 @@ where
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(BUFFER_BYTES)
-        // Scripts look for X-Etcd-Index as etcd spells it.
+        // Scripts match X-Etcd-Index in etcd's capitalization.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(socket), service)
         .with_upgrades();
     let mut connection = pin!(connection);
     let is_stopping = tokio::select! {
-        // What has come already is read before the connection is asked to end.
+        // Read any request that has already arrived before starting the shutdown.
         biased;
         served = connection.as_mut() => served.map(|()| false)?,
         () = handle.closed() => return Ok(()),
@@ -422,18 +422,18 @@ where
     if requests.begun.load(Ordering::Relaxed) > 0 {
         return connection.await;
     }
-    // Who has not even sent the preface, behind TLS, would be waited for without end.
+    // A TLS client that never sends the preface would otherwise block shutdown forever.
     timeout(HEAD_TIMEOUT, connection).await.unwrap_or(Ok(()))
 }
 
-/// The requests of one connection of HTTP/2: how many there were, and how many are not yet over.
+/// Counts the requests of an HTTP/2 connection: all so far, and those still open.
 #[derive(Clone, Debug, Default)]
 struct Requests {
     begun: Arc<AtomicU64>,
     open: Arc<AtomicU64>,
 }
 
-/// A request that is not yet over; counted as over when dropped.
+/// Counts a request as open until it is dropped.
 struct Open(Arc<AtomicU64>);
 
 impl Requests {
@@ -443,7 +443,7 @@ impl Requests {
         Open(Arc::clone(&self.open))
     }
 
-    /// Waits until there was none for about as long as a connection of HTTP/1 may be idle.
+    /// Waits until the connection has had no open request for about the HTTP/1 idle timeout.
     async fn idle(&self, connection: &Connection) {
         let mut before = None;
         loop {
@@ -464,7 +464,7 @@ impl Drop for Open {
     }
 }
 
-/// The body of an answer, and the request that is over with it.
+/// A response body that keeps its request counted as open until it is dropped.
 struct Held<T> {
     body: Body,
     _open: T,

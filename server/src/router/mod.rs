@@ -34,11 +34,10 @@ use audit::PendingRecord;
 use routes::Enabled;
 use starting::Starting;
 
-/// How long a request may wait for the member to serve. Other founders may take days.
+/// How long a request waits for startup, which may take indefinitely during bootstrap.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where requests arrive. Until there is an answer to them, probes get theirs and everybody else
-/// waits.
+/// The entry point for requests. Until it is opened, it responds to probes and queues the rest.
 #[derive(Clone, Debug)]
 pub struct Router {
     backend: Arc<SetOnce<Opened>>,
@@ -47,12 +46,12 @@ pub struct Router {
     security_log: Arc<SecurityLog>,
 }
 
-/// Who answers.
+/// What serves a router's requests.
 #[derive(Debug)]
 pub enum Backend {
-    /// A member.
+    /// A local member.
     Member(Box<App>),
-    /// Other servers, through this one.
+    /// A proxy to other servers.
     Proxy(Arc<Proxy>),
 }
 
@@ -67,14 +66,14 @@ enum Opened {
     Proxy(Arc<Proxy>),
 }
 
-/// Who asks here.
+/// The kind of listener that a router serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Audience {
     Clients,
-    /// Those of `--listen-metrics-urls`, who see how the member is and nothing that is in it.
+    /// `--listen-metrics-urls`, which serve metrics and health but no data.
     Scrapers,
-    /// Those of `--listen-peer-urls`: proxies that know members by these. With a name they must
-    /// show a certificate for it.
+    /// `--listen-peer-urls`, from which proxies fetch the member list. If a name is given, clients
+    /// must present a certificate with that common name.
     Peers(Option<String>),
 }
 
@@ -113,14 +112,14 @@ impl Router {
         self.security_log.flush().await;
     }
 
-    /// Another one to the same member, with metrics and probes alone.
+    /// A router to the same backend that serves only metrics and health probes.
     #[must_use]
     pub fn for_metrics(&self) -> Self {
         self.of(Audience::Scrapers)
     }
 
-    /// Another one to the same member, which tells who the members are to whoever has a certificate
-    /// of this common name, or to everybody.
+    /// A router to the same backend that serves only the member list and the version. With
+    /// `common_name`, it requires a client certificate with that name.
     #[must_use]
     pub fn for_peers(&self, common_name: Option<String>) -> Self {
         self.of(Audience::Peers(common_name))
@@ -255,8 +254,8 @@ impl Router {
     }
 }
 
-/// What is asked of HTTP that nobody here can do: a body in an encoding that would be taken for
-/// none, or an expectation other than to be told to go on.
+/// The error status for an unsupported `Transfer-Encoding`, whose body would otherwise be misread
+/// as unencoded, or for an `Expect` other than `100-continue`.
 fn beyond(head: &Parts) -> Option<StatusCode> {
     let is_other = |name, known: &[u8]| {
         let value = head.headers.get(name);
@@ -277,7 +276,7 @@ fn not_yet() -> Reply {
 }
 
 impl Audience {
-    /// Whether this is served here at all.
+    /// Whether this kind of listener serves the request's path.
     fn may_ask(&self, head: &Parts) -> bool {
         let path = head.uri.path();
         match self {

@@ -1,4 +1,4 @@
-//! Tests of the server as clients see it: over real connections, on a real data directory.
+//! Black-box tests of the server, over real connections and on real data directories.
 
 mod auth;
 mod authority;
