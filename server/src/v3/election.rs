@@ -33,6 +33,7 @@ pub(super) async fn campaign(
     })
 }
 
+/// Updates the leader's value, unless its key has been deleted or replaced.
 pub(super) async fn proclaim(
     call: &Call,
     request: pb::ProclaimRequest,
