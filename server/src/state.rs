@@ -22,41 +22,41 @@ use crate::telemetry::logging::LogLevel;
 use crate::telemetry::process::ProcessMetrics;
 use crate::telemetry::timing::SlowRequests;
 
-/// What the endpoints of one server share.
+/// State shared by the request handlers of one member.
 #[derive(Debug)]
 pub struct App {
-    /// The member that is served.
+    /// The handle to the member.
     pub node: Node,
-    /// How it is called.
+    /// The member's name.
     pub name: String,
-    /// Who may ask.
+    /// Enforces `--cors` and `--host-whitelist`.
     pub gatekeeper: AccessPolicy,
-    /// The cluster's id, as a header.
+    /// The cluster ID, as a header value.
     pub cluster_id: HeaderValue,
-    /// When `quorum=false` is heeded.
+    /// Whether `quorum=false` is honored.
     pub local_reads: LocalReads,
-    /// The largest value written, in bytes.
+    /// The size limit for a written value.
     pub value_bytes_max: usize,
-    /// Reads bodies.
+    /// Reads request bodies.
     pub intake: BodyReader,
-    /// Turns cluster time into dates.
+    /// Converts cluster time to dates.
     pub calendar: Arc<Calendar>,
-    /// What is counted here.
+    /// Request and watch counters.
     pub counts: Counters,
-    /// What the system knows of this process.
+    /// Process metrics.
     pub process: Arc<ProcessMetrics>,
-    /// Tells of requests that take long.
+    /// Logs slow requests.
     pub slow: SlowRequests,
     /// When the server started.
     pub started: SystemTime,
-    /// Sets how much is logged.
+    /// Changes the log level.
     pub log_level: LogLevel,
-    /// Checks who somebody is.
+    /// Verifies passwords.
     pub passwords: Passwords,
 }
 
 impl App {
-    /// Serves `node`.
+    /// Creates the state for serving `node`, and registers the server's metrics.
     #[must_use]
     pub fn new(node: Node, options: &Options, log_level: LogLevel) -> Self {
         let cluster_id = format!("{:x}", node.cluster_id());

@@ -61,7 +61,7 @@ impl WatchStreams {
         }
     }
 
-    /// A watch is asked for; it gets a name.
+    /// Registers a requested watch and returns its ID.
     pub(crate) fn add(&mut self, credit: u32, started: Started) -> WatchId {
         self.last = self.last.next();
         self.open
@@ -79,7 +79,7 @@ impl WatchStreams {
         self.open
             .insert(watch, Stream::Started(Outbox::new(credit), channel));
         let watcher = Watcher::new(watch, receiver, Arc::clone(&self.shared), credit);
-        // A client that is gone drops the watcher here, which then says so to the driver.
+        // If the client is gone, this drops the watcher, which sends `Unwatch` to the driver.
         let _ = started.send(Ok((header, watcher)));
     }
 
@@ -137,12 +137,10 @@ impl WatchStreams {
         }
     }
 
-    /// The watcher is gone.
     pub(crate) fn remove(&mut self, watch: WatchId) {
         self.open.remove(&watch);
     }
 
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.open.len()
     }
@@ -156,7 +154,7 @@ fn send(watch: WatchId, channel: &mpsc::Sender<WatchItem>, items: impl Iterator<
     }
 }
 
-/// The most a channel can hold.
+/// The largest capacity that a tokio channel supports.
 const fn mpsc_max() -> usize {
     tokio::sync::Semaphore::MAX_PERMITS
 }

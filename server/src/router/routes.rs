@@ -24,7 +24,7 @@ impl Enabled {
 }
 
 impl App {
-    /// Answers a request, whichever version of HTTP it came by.
+    /// Handles a request of any HTTP version.
     pub async fn respond<B>(&self, request: Request<B>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -48,7 +48,8 @@ impl App {
         reply::signed(reply)
     }
 
-    /// Answers, and counts what that took. A watch takes as long as its client likes.
+    /// Routes a request and records its duration, except for a watch, which lasts as long as its
+    /// client wants.
     async fn serve<B>(&self, head: &Parts, body: B, enabled: Enabled) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -58,7 +59,7 @@ impl App {
         if !matches!(reply.body(), Body::Watch(_)) {
             let times = progress.end();
             self.counts.request(reply.status(), &times);
-            // A probe is slow where there is no leader, and says so itself.
+            // Probes are slow whenever there is no leader, and their responses already report that.
             if !health::is_probe(head.uri.path()) {
                 self.slow.look(head, reply.status(), &times);
             }
@@ -140,7 +141,7 @@ impl App {
         }
     }
 
-    /// Says how the member is, on any of the paths for that.
+    /// Serves `/livez`, `/readyz` or `/health`.
     pub(crate) async fn probe(&self, head: &Parts) -> Reply {
         let path = head.uri.path().as_bytes();
         if let Some(which) = below(path, b"/livez") {
@@ -153,7 +154,7 @@ impl App {
     }
 }
 
-/// What follows `prefix` in `path`: nothing, or a slash and more.
+/// The rest of `path` after `prefix`, if that is empty or starts with a slash.
 fn below<'a>(path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     let rest = path.strip_prefix(prefix)?;
     (rest.is_empty() || rest[0] == b'/').then_some(rest)

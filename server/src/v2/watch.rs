@@ -27,26 +27,25 @@ use crate::telemetry::counters::Open;
 #[doc(hidden)]
 pub use crate::http::body::EventBody as Stream;
 
-/// How long server-sent events may be silent where their client does not say: less than what
-/// proxies put up with.
+/// The default heartbeat interval of server-sent events, below the idle timeouts of common proxies.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// A sign of life between documents, which readers skip.
+/// The keepalive between JSON documents. Parsers skip it as whitespace.
 pub(crate) const EMPTY_LINE: Bytes = Bytes::from_static(b"\n");
 
-/// How a client reads its events.
+/// The format of a watch's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// One document, for which it waits.
+    /// A long poll, which returns one JSON document.
     Poll,
-    /// One document after another.
+    /// A stream of JSON documents.
     Documents,
     /// Server-sent events.
     Events,
 }
 
 impl Form {
-    /// What a watch with these parameters and headers is answered with.
+    /// Selects the format from a request's parameters and headers.
     pub(crate) fn of(params: &Params, asked: &HeaderMap) -> Self {
         if event_stream::is_wanted(asked) {
             Self::Events
@@ -57,14 +56,14 @@ impl Form {
         }
     }
 
-    /// How it gives signs of life, if it does.
+    /// The keepalive timer, if any. Only server-sent events have one by default.
     pub(crate) fn heartbeat(self, wanted: Option<Duration>) -> Option<Heartbeat> {
         let default = (self == Self::Events).then_some(SILENCE_MAX);
         let every = wanted.or(default).filter(|every| !every.is_zero());
         every.map(Heartbeat::new)
     }
 
-    /// An event that was written once for all who watch it.
+    /// Converts an event's shared encoding, a server-sent event, to this format.
     pub(crate) fn shape(self, event: Bytes) -> Bytes {
         match self {
             Self::Poll | Self::Documents => event_stream::document(&event),
@@ -73,10 +72,11 @@ impl Form {
     }
 }
 
-/// Begins a watch. Its headers go out at once, its events when they come.
+/// Starts a watch. The response's headers are sent at once, and its events as they occur.
 ///
 /// # Errors
-/// The plain answer of a watch that cannot begin, such as below the history floor.
+///
+/// The watch cannot start, such as below the oldest retained index.
 pub async fn serve(
     app: &App,
     path: Path,
@@ -101,7 +101,7 @@ pub(super) async fn serve_restricted(
     };
     let form = Form::of(params, asked);
     if form == Form::Events {
-        // A browser comes back to the URL it began with, and says in a header how far it is.
+        // A browser reconnects to its original URL, so `Last-Event-ID` overrides `waitIndex`.
         let since = event_stream::resumed(asked)?.or(params.wait_index);
         return Ok(serve_events(app, filter, since, params.heartbeat, denied_key).await);
     }
@@ -147,8 +147,8 @@ fn denial(is_event_stream: bool) -> fn() -> Bytes {
     }
 }
 
-/// Begins a watch as server-sent events. What speaks against it is said in the stream: after any
-/// other answer a browser gives up for good.
+/// Starts a watch as server-sent events. Errors are reported inside the stream, because a browser
+/// stops reconnecting after any other response.
 async fn serve_events(
     app: &App,
     filter: Filter,
@@ -169,14 +169,14 @@ async fn serve_events(
     reply
 }
 
-/// The answer to somebody who wants server-sent events and may come again for them.
+/// An event stream that carries `error` as a comment and ends, so that a browser reconnects.
 pub fn put_off(error: &Error) -> Reply {
     let words = event_stream::opening(&event_stream::comment(error));
     reply::full(StatusCode::OK, event_stream::TYPE, words)
 }
 
-/// Watches from where the client was or, where history does not reach back so far, from now on. The
-/// bytes tell it which.
+/// Watches from `since` or, if history no longer reaches back that far, from now on. Also returns
+/// the first block, which tells the client which of the two happened.
 async fn begin_events(
     app: &App,
     filter: Filter,
@@ -200,7 +200,7 @@ async fn begin_events(
     }
 }
 
-/// The answer with which a watch begins.
+/// The response that carries a watch's stream.
 fn begun(app: &App, header: &Header, kind: HeaderValue, stream: WatchStream) -> Reply {
     app.calendar.observe(header.now);
     let mut reply = Reply::new(Body::Watch(EventBody::boxed(stream)));
@@ -210,15 +210,15 @@ fn begun(app: &App, header: &Header, kind: HeaderValue, stream: WatchStream) -> 
     reply
 }
 
-/// The events of one watch on their way to its client, each in its own piece.
+/// The response body of a watch, with one event per chunk.
 ///
-/// Asked for the next piece only when the connection has room for it, so a client that does not
-/// read costs what fits into its connection, and a cursor.
+/// It is polled only when the connection can accept more data, so a client that stops reading costs
+/// only its connection's buffers and a cursor.
 #[derive(Debug)]
 struct WatchStream {
-    /// What comes before all events.
+    /// The preamble of a server-sent event stream, until it is sent.
     opening: Option<Bytes>,
-    /// Gone once nothing follows.
+    /// `None` once the watch has ended.
     watching: Option<(Watcher, Open)>,
     node: Node,
     calendar: Arc<Calendar>,
@@ -229,7 +229,7 @@ struct WatchStream {
 }
 
 impl WatchStream {
-    /// `heartbeat` is the longest silence that its client wants.
+    /// `heartbeat` is the keepalive interval that the client requested.
     fn new(
         app: &App,
         watcher: Watcher,
@@ -253,7 +253,7 @@ impl WatchStream {
         denied_key.is_some_and(|path| NodeKinds::reveals_key(event, path))
     }
 
-    /// An event, written once for all who watch it, in whichever form.
+    /// Encodes an event. The encoding is shared by all its watchers, whatever their format.
     fn event(&self, notice: &Notice) -> Bytes {
         let event = notice.rendered(|event: &Event| {
             event_stream::event(event.id.index(), |out| {
@@ -263,10 +263,10 @@ impl WatchStream {
         self.form.shape(event)
     }
 
-    /// The last words to a client that is cut off: where it can go on.
+    /// The final chunk of a watch that the server ends, which tells the client where to resume.
     fn farewell(&self, end: &WatchEnd) -> Result<Bytes, Aborted> {
         match self.form {
-            // Who waits for one event of a member that stops just asks the next one.
+            // Abort a long poll at shutdown, so that its client simply retries on another member.
             Form::Poll if end.reason == EndReason::Stopping => Err(Aborted),
             Form::Documents
                 if end.reason == EndReason::Stopping && self.node.impairment().is_some() =>
@@ -333,13 +333,13 @@ impl EventSource for WatchStream {
     }
 }
 
-/// The end of a stream of server-sent events. A browser comes back by itself, with the last id it
-/// was told.
+/// The final block of a server-sent event stream. A browser then reconnects by itself, with the
+/// last ID that it received.
 fn last_block(end: &WatchEnd) -> Bytes {
     let now = end.header.revision;
     let gap = match end.reason {
         EndReason::Cleared { oldest } => Error::cleared(oldest, end.resume, now),
-        // It would not be read the next time either.
+        // Report a gap, because a retry could not read that history either.
         EndReason::HistoryLost => Error {
             code: Code::WatcherCleared,
             cause: b"history could not be read".to_vec(),
@@ -352,12 +352,12 @@ fn last_block(end: &WatchEnd) -> Bytes {
     event_stream::cleared(&gap)
 }
 
-/// The last index that is not owed to a watch from `next` on.
+/// The position to report to a client that resumes at `next`.
 const fn before(next: Revision) -> Revision {
     Revision(next.0.saturating_sub(1))
 }
 
-/// Why a watch did not begin, as an error.
+/// Converts the failure to start a watch to a v2 error.
 fn refusal(error: WatchError) -> Error {
     match error {
         WatchError::Refused(error) => Error::from(error),
@@ -374,7 +374,7 @@ fn resumable(end: &WatchEnd, why: &str) -> Error {
     }
 }
 
-/// A watch that is over, as an error. Where nothing is lost its index is the one to go on from.
+/// The error document for an ended watch. If no events were lost, its index is where to resume.
 fn ended(end: &WatchEnd) -> Error {
     let again = |why| resumable(end, why);
     match end.reason {

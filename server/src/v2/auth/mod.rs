@@ -22,10 +22,10 @@ use crate::auth::{LIST_BYTES_MAX, LIST_MAX};
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
-/// The methods of one user or role, and of the switch.
+/// The methods allowed on a single user or role, and on `enable`.
 const ALLOW_ONE: &str = "GET,PUT,DELETE";
 
-/// What a change comes to, if users and roles are as it found them.
+/// A change computed from one version of the users and roles, and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Change {
     edits: Vec<AuthEdit>,
@@ -34,7 +34,7 @@ struct Change {
 }
 
 impl Change {
-    /// One that is answered without a document.
+    /// A change whose response has no body.
     fn silent(edits: Vec<AuthEdit>) -> Self {
         Self {
             edits,
@@ -44,13 +44,13 @@ impl Change {
     }
 }
 
-/// Answers a request for what follows `/v2/auth`.
+/// Handles a request. `rest` is the path after `/v2/auth`.
 pub async fn serve<B>(app: &App, head: &Parts, rest: &[u8], body: B) -> Reply
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     let rest = String::from_utf8_lossy(rest);
-    // One slash at the end is as good as none, but for «enable».
+    // A trailing slash is ignored, except after `enable`.
     let names: Vec<&str> = rest.strip_suffix('/').unwrap_or(&rest).split('/').collect();
     let method = &head.method;
     let answered = match names[..] {
@@ -87,7 +87,7 @@ where
     reply
 }
 
-/// Whether users count. Everybody may know.
+/// Reports whether authentication is enabled. Needs no credentials.
 fn enabled(app: &App) -> Reply {
     let enabled = app.node.auth().is_enabled();
     reply::json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n"))
@@ -147,7 +147,7 @@ where
     change(app, head, |auth| roles::put(auth, &wanted)).await
 }
 
-/// Shows what only root may see.
+/// Serves a read that needs the root role.
 async fn look(
     app: &App,
     head: &Parts,
@@ -157,7 +157,7 @@ async fn look(
     Ok(reply::json(StatusCode::OK, show(permit.auth())?))
 }
 
-/// Does what only root may do.
+/// Serves a change that needs the root role. `decide` runs again if users or roles change first.
 async fn change(
     app: &App,
     head: &Parts,
@@ -182,8 +182,8 @@ async fn change(
     })
 }
 
-/// Reads the first JSON document of a body, whatever its type claims to be. The case of its names
-/// does not matter, as in Go.
+/// Parses the first JSON document of a body, regardless of its content type. As in Go, field names
+/// are case-insensitive.
 async fn read<T, B>(app: &App, head: &Parts, body: B) -> Result<T, Failure>
 where
     T: DeserializeOwned,
@@ -198,7 +198,7 @@ where
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     let mut documents = serde_json::Deserializer::from_slice(body).into_iter::<Value>();
     let document = match documents.next()?.ok()? {
-        // What is null has no fields.
+        // As in Go, `null` leaves all fields at their defaults.
         Value::Null => Value::Object(serde_json::Map::new()),
         document @ Value::Object(_) => lower_case(document),
         Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => return None,
@@ -206,7 +206,7 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     serde_json::from_value(document).ok()
 }
 
-/// The same document with the names of fields in lower case.
+/// Lowercases field names recursively, and drops null fields.
 fn lower_case(document: Value) -> Value {
     match document {
         Value::Object(fields) => {
@@ -221,7 +221,7 @@ fn lower_case(document: Value) -> Value {
     }
 }
 
-/// Writes a list of names, or `null` where nobody ever spoke of them.
+/// Writes a list of names, or `null` if it was never set, as etcd does.
 fn names(out: &mut Vec<u8>, names: Option<&[String]>) {
     let Some(names) = names else {
         return out.extend_from_slice(b"null");
@@ -236,7 +236,7 @@ fn names(out: &mut Vec<u8>, names: Option<&[String]>) {
     out.push(b']');
 }
 
-/// Refuses a name that no table takes.
+/// Refuses a name that exceeds the store's limit.
 fn check_name(name: &str) -> Result<(), Failure> {
     let most = Auth::NAME_BYTES_MAX;
     if name.len() <= most {
@@ -247,7 +247,7 @@ fn check_name(name: &str) -> Result<(), Failure> {
     )))
 }
 
-/// Refuses a list that is too long, before anything is done with it or after.
+/// Refuses an oversized list. Applied both to a request's lists and to the merged result.
 fn check_list(list: &[String]) -> Result<(), Failure> {
     let bytes: usize = list.iter().map(String::len).sum();
     if list.len() <= LIST_MAX && bytes <= LIST_BYTES_MAX {
@@ -265,7 +265,7 @@ mod testing {
     use quorate_core::store::{Command, Operation};
     use quorate_core::{ClusterTime, LogId, Term};
 
-    /// Users and roles on which changes are made as they would be through the log.
+    /// A store to which tests apply changes as the log would.
     #[derive(Debug, Default)]
     pub(super) struct Table(Store);
 
@@ -274,7 +274,7 @@ mod testing {
             self.0.auth()
         }
 
-        /// Makes the change, and says status and document.
+        /// Applies the change, and returns the response's status and body.
         pub(super) fn make(&mut self, change: Result<Change, Failure>) -> (u16, String) {
             let change = match change {
                 Ok(change) => change,
