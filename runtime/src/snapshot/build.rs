@@ -15,40 +15,40 @@ use crate::storage::history;
 use crate::storage::recovery::load;
 use crate::storage::tables::{Tables, TablesError};
 
-/// Where things go.
+/// The directories that building a snapshot uses.
 #[derive(Clone, Debug)]
 pub(super) struct BuildPaths {
     /// The new tables.
     pub(super) tables: PathBuf,
-    /// The slices that arrive.
+    /// The received slices.
     pub(super) incoming: PathBuf,
-    /// The slices of this member.
+    /// This member's existing slices.
     pub(super) history: PathBuf,
     pub(super) space: DiskSpace,
 }
 
-/// A snapshot that has proved itself, and is not in use yet.
+/// A verified snapshot that is not installed yet.
 pub(super) struct Built {
     pub(super) store: Box<Store>,
     pub(super) tables: Tables,
-    /// Its slices that this member did not have.
+    /// The file names of its slices that wait in `incoming`.
     pub(super) slices: Vec<String>,
 }
 
-/// Why there is none.
+/// Why a snapshot could not be built.
 #[derive(Debug)]
 pub(super) struct BuildError {
-    /// What the sender is told.
+    /// The refusal to send to the sender.
     pub(super) refusal: SnapshotRefusal,
     pub(super) what: String,
 }
 
 impl BuildPaths {
-    /// Builds the snapshot `header` from its parts, as they come.
+    /// Builds and verifies the snapshot `header` from its parts as they arrive.
     ///
     /// # Errors
-    /// The disk, or that what came is not what the header promised. What was written is of no use
-    /// then, and gone.
+    ///
+    /// The disk failed, or the data does not match the header. The partial files are removed.
     pub(super) fn build(
         &self,
         header: &SnapshotHeader,
@@ -67,7 +67,7 @@ impl BuildPaths {
 
     /// Removes what was written.
     pub(super) fn clear(&self) {
-        // What stays is removed before the next snapshot, or at the next start.
+        // Any leftovers are removed before the next snapshot, or at the next start.
         let _ = fs::remove_dir_all(&self.tables);
         let _ = fs::remove_dir_all(&self.incoming);
     }
@@ -82,11 +82,11 @@ impl BuildPaths {
             }
             make_directory(directory)?;
         }
-        // Both are beside each other.
+        // Both directories have the same parent.
         self.tables.parent().map_or(Ok(()), sync_directory)
     }
 
-    /// Writes slices until something else comes, which is returned.
+    /// Writes the slices, and returns the first part that follows them.
     fn write_slices(&self, parts: &mut mpsc::Receiver<Part>) -> Result<Option<Part>, BuildError> {
         let mut open: Option<(SliceId, File)> = None;
         while let Some(part) = parts.blocking_recv() {
@@ -110,7 +110,7 @@ impl BuildPaths {
         Ok(None)
     }
 
-    /// Puts the rows into new tables, in one step.
+    /// Writes the rows to new tables in a single ingestion.
     fn write_tables(
         &self,
         first: Option<Part>,
@@ -167,12 +167,12 @@ impl BuildPaths {
     }
 }
 
-/// The rows of a snapshot, one by one, as the tables take them.
+/// Adapts the parts of a snapshot to the row iterator that ingestion takes.
 struct Rows<'a> {
     parts: &'a mut mpsc::Receiver<Part>,
     next: Option<Part>,
     batch: std::vec::IntoIter<(Value, Value)>,
-    /// The end has come.
+    /// The `End` part has arrived.
     is_whole: bool,
 }
 

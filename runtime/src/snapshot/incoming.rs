@@ -30,19 +30,19 @@ use crate::storage::tables::Tables;
 use crate::util::background;
 use crate::util::clock::Clock;
 
-/// Parts that wait for the disk.
+/// The most parts queued for the builder thread.
 const PARTS_AHEAD: usize = 4;
 
-/// What arrives at this member.
+/// The receiving side of snapshot transfers.
 pub(crate) struct Incoming {
     layout: Layout,
     inbox: Arc<Inbox<Mail>>,
     limits: TransferLimits,
     clock: Clock,
-    /// Held by the thread that builds one, to the last file it removes: the next one goes to the
-    /// same places.
+    /// Held by a builder thread until it has finished cleaning up, because the next snapshot uses
+    /// the same directories.
     building: Arc<Mutex<()>>,
-    /// Never held while the disk works: async tasks take it.
+    /// Never held during disk I/O, because async tasks lock it.
     state: Mutex<State>,
 }
 
@@ -69,13 +69,13 @@ struct Verified {
     slices: Vec<String>,
 }
 
-/// The tables that were switched to.
+/// The tables of a newly installed snapshot.
 #[derive(Debug)]
 pub(crate) struct Installed {
     pub(crate) tables: Tables,
     pub(crate) directory: PathBuf,
     pub(crate) summary: Summary,
-    /// Where the ones before are; of no use any more.
+    /// The directory of the previous tables, which can be removed.
     pub(crate) superseded: PathBuf,
 }
 
@@ -95,7 +95,7 @@ impl StreamError {
 type Response = (SnapshotReply, String);
 
 impl Incoming {
-    /// Nothing yet. `generation` is that of the tables in use.
+    /// `generation` is that of the tables in use.
     pub(crate) fn new(layout: Layout, generation: u64, inbox: Arc<Inbox<Mail>>) -> Self {
         let limits = TransferLimits::default();
         Self {
@@ -113,7 +113,7 @@ impl Incoming {
         }
     }
 
-    /// Serves one stream from its first byte to its end.
+    /// Handles one snapshot stream, including the final reply.
     pub(crate) async fn serve(
         self: Arc<Self>,
         peer: String,
@@ -307,14 +307,16 @@ impl Incoming {
         Some((state.verified.take_if(|_| is_it)?, state.generation))
     }
 
-    /// Makes the snapshot the state of this member, on disk: its slices first, then its tables, in
-    /// one step. Blocks. Can be tried again.
+    /// Installs the snapshot on disk: moves its slices into place, then atomically switches to its
+    /// tables. Blocks, and can be retried.
     ///
     /// # Errors
-    /// The disk.
+    ///
+    /// A disk operation failed.
     ///
     /// # Panics
-    /// Where there is no such snapshot: core installs what arrived.
+    ///
+    /// That snapshot has not been received. Core installs only snapshots that it was given.
     pub(crate) fn install(&self, last: LogId) -> Result<Installed, StartError> {
         let Some((whole, before)) = self.take_verified(last) else {
             panic!("{last} never arrived");
@@ -341,12 +343,12 @@ impl Incoming {
         let moved = move_slices(paths, slices);
         moved.map_err(|error| StartError::io("move slices to", &paths.history, error))?;
         self.layout.set_generation(to)?;
-        // What stays is removed before the next snapshot, or at the next start.
+        // Any leftovers are removed before the next snapshot, or at the next start.
         let _ = fs::remove_dir_all(&paths.incoming);
         Ok(())
     }
 
-    /// The snapshot as of `last` is of no use. Blocks.
+    /// Removes the received snapshot at `last`, which core does not need. Blocks.
     pub(crate) fn discard(&self, last: LogId) {
         let Some((whole, generation)) = self.take_verified(last) else {
             return;
@@ -372,7 +374,7 @@ impl Incoming {
         }
     }
 
-    /// Nothing under this lock stops half-way.
+    /// Ignores poisoning: no operation under this lock can leave the state half updated.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -384,8 +386,7 @@ impl fmt::Debug for Incoming {
     }
 }
 
-/// Moves slices that arrived to those of this member. A second time, those already there are passed
-/// over.
+/// Moves the received slices into the history directory. A retry skips those already moved.
 fn move_slices(paths: &BuildPaths, slices: &[String]) -> io::Result<()> {
     for name in slices {
         let moved = fs::rename(paths.incoming.join(name), paths.history.join(name));

@@ -26,14 +26,13 @@ const FRAMES_AHEAD: usize = 4;
 /// How long to wait for the reason after the receiver has stopped reading.
 const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A way to a peer, opened anew for each attempt.
+/// Opens a new stream to the peer for each attempt.
 pub(crate) trait Streams: Send + Sync {
-    /// What is read from it.
+    /// Carries the receiver's replies.
     type Read: AsyncRead + Send + Unpin;
-    /// What is written to it.
+    /// Carries the snapshot's frames.
     type Write: AsyncWrite + Send + Unpin;
 
-    /// Opens a stream for a snapshot.
     fn open(&self) -> impl Future<Output = Result<(Self::Read, Self::Write), String>> + Send;
 }
 
@@ -184,7 +183,7 @@ impl Transfer<'_> {
     }
 }
 
-/// The encoded frames, read on a thread that may block.
+/// Reads and encodes the frames on a background thread.
 fn read_ahead(
     source: Arc<SnapshotSource>,
     framer: Framer,
@@ -194,7 +193,7 @@ fn read_ahead(
     let reading = background::spawn("quorate-read", move || {
         for frame in source.frames(framer) {
             let frame = frame.map(|frame| codec::encode_snapshot(&frame));
-            // The stream broke off.
+            // The attempt has ended.
             if sender.blocking_send(frame).is_err() {
                 return;
             }

@@ -101,7 +101,7 @@ fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     tables
 }
 
-/// A member that has nothing yet.
+/// An empty member.
 struct Receiver {
     _scratch: Scratch,
     data_dir: DataDir,
@@ -126,7 +126,7 @@ impl Receiver {
         }
     }
 
-    /// As after a restart of its process.
+    /// Simulates a restart of its process.
     fn restart(&mut self) {
         let generation = self.data_dir.generation().expect("there");
         let incoming = Incoming::new(
@@ -137,7 +137,7 @@ impl Receiver {
         self.incoming = Arc::new(incoming);
     }
 
-    /// The store that the driver was given, if it was.
+    /// The store that was delivered to the driver, if any.
     fn arrived(&self) -> Option<Box<Store>> {
         if self.inbox.len() == 0 {
             return None;
@@ -151,12 +151,12 @@ impl Receiver {
         }
     }
 
-    /// Its files that are of no member that has received nothing.
+    /// Files left behind by a snapshot, on a member that has installed none.
     fn leavings(&self) -> Vec<std::path::PathBuf> {
         self.leavings_of(2)
     }
 
-    /// Its files that are of no member that has this generation of tables yet to receive.
+    /// Files left behind by a snapshot that would become this generation of tables.
     fn leavings_of(&self, generation: u64) -> Vec<std::path::PathBuf> {
         let files = files_below(self._scratch.path()).into_iter();
         let tables = format!("tables.{generation}");
@@ -166,7 +166,7 @@ impl Receiver {
     }
 }
 
-/// Streams to a receiver, each of which breaks off after so many bytes.
+/// Streams to a receiver, each of which breaks after `after` bytes.
 struct Cut {
     incoming: Arc<Incoming>,
     after: u64,
@@ -210,7 +210,7 @@ impl Streams for Cut {
     }
 }
 
-/// The writing half of a stream that breaks off.
+/// A writer that fails after `left` more bytes.
 struct Cutting {
     inner: WriteHalf<DuplexStream>,
     left: u64,
@@ -281,7 +281,7 @@ fn a_snapshot_arrives_whole_and_becomes_the_state() {
     history::verify(&receiver.data_dir.history(), survey, loaded.slices()).expect("all slices");
 }
 
-/// An operator has decided to go on without a slice, and left its damaged file where it was.
+/// An operator has marked a slice `.lost`, and left its corrupt file in place.
 #[test]
 fn a_slice_that_may_be_lost_keeps_no_snapshot_from_arriving() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
@@ -313,7 +313,7 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
     history::verify(&files, survey, store.slices()).expect("a restart accepts it");
 }
 
-/// Otherwise there were no checkpoints until the last of it is sent.
+/// Otherwise no checkpoint could be written until the transfer ends.
 #[test]
 fn a_snapshot_on_its_way_makes_room_for_tables_that_open_anew() {
     let sender = Sender::new(600);
@@ -336,13 +336,13 @@ fn a_stream_that_breaks_off_is_gone_on_with() {
     let (sender, receiver) = (Sender::new(3000), Receiver::new());
     let whole = Cut::never(&Receiver::new());
     let runtime = runtime();
-    // The receiver of this one is gone, and so tells nobody.
+    // Measure an uninterrupted transfer, to a throwaway receiver.
     assert!(runtime.block_on(send(&sender, &whole)));
     let cut = Cut::after(&receiver, whole.sent() / 3);
     assert!(runtime.block_on(send(&sender, &cut)));
     assert!(receiver.arrived().is_some());
     let more = cut.sent() as f64 / whole.sent() as f64;
-    // A piece that was cut off is sent again, and the header each time.
+    // Only the header and the interrupted frame are sent again.
     assert!(more < 1.5, "{more} times as much as without a break");
 }
 
@@ -377,7 +377,7 @@ fn slices_that_are_here_are_not_sent_again() {
     assert!(second.sent() + slices <= first.sent() + 100);
     receiver.arrived().expect("arrived again");
 
-    // One of them is not what it should be: after that none is trusted.
+    // Corrupt a local slice. After the failure, none is reused.
     receiver.incoming.discard(at(601));
     let id = sender.source().header().slices[0].id;
     let path = receiver
@@ -392,7 +392,7 @@ fn slices_that_are_here_are_not_sent_again() {
     assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
 }
 
-/// A leader may ask for another one before it hears that the first was installed.
+/// A leader may send another snapshot before it learns that the first was installed.
 #[test]
 fn what_is_installed_is_not_sent_again() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
@@ -442,21 +442,21 @@ fn a_full_disk_refuses_and_a_new_start_sweeps() {
     assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
     receiver.space.set(true);
     assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
-    // The process that has them open is gone.
+    // Simulate the exit of the process that has the files open.
     drop(runtime);
     receiver.incoming = Receiver::new().incoming;
     receiver.data_dir.remove_other_tables(1).expect("swept");
     assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
 }
 
-/// What the receiver says to these frames, of which the first ones are sent as they should be.
+/// Sends raw frames to the receiver, and returns its replies.
 async fn converse(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<SnapshotReply> {
     let (ours, theirs) = tokio::io::duplex(1 << 20);
     let (read, write) = tokio::io::split(theirs);
     let serving = tokio::spawn(Arc::clone(&receiver.incoming).serve("liar".into(), read, write));
     let (mut read, mut write) = tokio::io::split(ours);
     for frame in frames {
-        // It may have heard enough.
+        // The receiver may already have refused and stopped reading.
         let _ = write.write_all(&frame).await;
     }
     let _ = write.shutdown().await;
@@ -559,7 +559,7 @@ fn one_at_a_time() {
         assert_eq!(replies, [SnapshotReply::Refused(SnapshotRefusal::Busy)]);
         drop((read, write));
         serving.await.expect("no panic");
-        // It broke off: another takes its place, from where it was.
+        // After the interruption, another stream resumes the snapshot.
         assert!(send(&sender, &Cut::never(&receiver)).await);
     });
     assert!(receiver.arrived().is_some());

@@ -14,7 +14,7 @@ use crate::storage::files::Directory;
 use crate::storage::history::lost;
 use crate::storage::tables::{View, ViewRows};
 
-/// What a checkpoint contains, in short.
+/// A checkpoint's last entry, state hash and history slices.
 #[derive(Clone, Debug)]
 pub(crate) struct Summary {
     last: LogId,
@@ -54,20 +54,21 @@ impl From<&Changes> for Summary {
     }
 }
 
-/// A checkpoint to be sent. Reading it blocks.
+/// A pinned checkpoint to be sent as a snapshot. Reading it blocks.
 #[derive(Debug)]
 pub(crate) struct SnapshotSource {
     header: SnapshotHeader,
-    /// Open, so that a later checkpoint may unlink them.
+    /// The slices, kept open so that they stay readable if a later checkpoint removes them.
     files: Vec<Option<File>>,
     view: View,
 }
 
 impl SnapshotSource {
-    /// The checkpoint `summary`, which is in the tables now.
+    /// Pins the checkpoint `summary`, of which `view` must be a view.
     ///
     /// # Errors
-    /// A file of it cannot be opened.
+    ///
+    /// A slice file cannot be opened.
     pub(crate) fn open(summary: &Summary, view: View, history: &Directory) -> Result<Self, String> {
         let mut slices = Vec::new();
         let mut files = Vec::new();
@@ -76,10 +77,10 @@ impl SnapshotSource {
             let path = history.path().join(&name);
             let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
             let (bytes, file) = match opened {
-                // Somebody has decided to do without it: what is there may be damaged.
+                // The slice is marked `.lost`, so its file may be corrupt.
                 Ok(_) if history.len(&lost(&name)).is_ok() => (None, None),
                 Ok((bytes, file)) => (Some(bytes), Some(file)),
-                // As somebody has decided, or the member would not run.
+                // It was evicted or marked `.lost`; otherwise the member would not have started.
                 Err(error) if error.kind() == ErrorKind::NotFound => (None, None),
                 Err(error) => return Err(format!("{}: {error}", path.display())),
             };
@@ -98,7 +99,6 @@ impl SnapshotSource {
         })
     }
 
-    /// What it is.
     pub(crate) const fn header(&self) -> &SnapshotHeader {
         &self.header
     }

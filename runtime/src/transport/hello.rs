@@ -4,9 +4,9 @@
 //! stream kind: u8 | length of the hello: u32 | hello, extension: postcard | signature: 64 bytes
 //! ```
 //!
-//! The signature is over the bytes of the hello, the role of its sender and the TLS exporter, which
-//! no other connection has: it can neither be replayed, nor reflected, nor carried over by somebody
-//! who holds two connections.
+//! The signature covers the hello, its sender's role and the TLS exporter, which is unique to the
+//! connection. A hello therefore cannot be replayed, reflected to its sender, or relayed between
+//! two connections by a man in the middle.
 
 use quinn::{Connection, RecvStream, SendStream};
 use quorate_core::membership::ClusterFormat;
@@ -24,7 +24,7 @@ const PROTOCOL: u8 = 2;
 /// The first version whose members can decode a reminder.
 const PROTOCOL_REMINDERS: u8 = 2;
 
-/// The longest hello that is read: names, URLs and the token of an honest peer take far less.
+/// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
 const HELLO_BYTES_MAX: usize = 64 << 10;
 
 const SIGNATURE_BYTES: usize = 64;
@@ -35,7 +35,8 @@ const EXPORTER_BYTES: usize = 32;
 /// A member's introduction. Fields are only ever appended within one protocol version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
-    /// The versions of the protocol it speaks. In postcard its numbers are the first two bytes.
+    /// The supported protocol versions. They are the first two bytes of the encoding, so they can
+    /// be checked before the rest is decoded.
     pub(super) protocol: Versions,
     /// The cluster formats it can work in.
     pub(super) formats: Versions,
@@ -45,7 +46,7 @@ pub(super) struct Hello {
     pub(super) token: String,
     /// The hash of its bootstrap record, once it is initialized.
     pub(super) cluster: Option<u128>,
-    /// Who it is.
+    /// The sender's name, peer URLs, disk ID and public key.
     pub(super) founder: Founder,
     /// The name of the member being dialed, so that a wrong URL cannot displace a good connection.
     pub(super) to: Option<String>,
@@ -88,7 +89,7 @@ impl Hello {
     }
 }
 
-/// A range of versions, both ends included.
+/// An inclusive range of versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Versions {
     pub(super) lowest: u8,
@@ -96,7 +97,7 @@ pub(super) struct Versions {
 }
 
 impl Versions {
-    /// What this program speaks.
+    /// The protocol versions that this program supports.
     pub(super) const PROTOCOL: Self = Self {
         lowest: 1,
         highest: PROTOCOL,
@@ -134,7 +135,7 @@ impl Versions {
     }
 }
 
-/// Which side of a connection speaks.
+/// The side of a connection that sends a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Dialer,
@@ -180,7 +181,7 @@ pub(super) async fn exchange(
     }
 }
 
-/// The bytes of a hello with its signature.
+/// Encodes and signs a hello.
 pub(super) fn seal(
     connection: &Connection,
     role: Role,
@@ -199,7 +200,7 @@ pub(super) fn seal(
     Ok(bytes)
 }
 
-/// What the signature is over.
+/// The bytes that the signature covers.
 fn signed(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec<u8>, Failure> {
     let mut exporter = [0; EXPORTER_BYTES];
     connection
@@ -210,7 +211,7 @@ fn signed(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec<u8>, 
 
 async fn write(stream: &mut SendStream, bytes: &[u8]) -> Result<(), Failure> {
     stream.write_all(bytes).await?;
-    // It fails only where it was finished before.
+    // Fails only if the stream is already finished.
     let _ = stream.finish();
     Ok(())
 }
@@ -245,7 +246,7 @@ async fn read(
     Ok(hello)
 }
 
-/// Reads a hello of a version that is understood.
+/// Checks a hello's versions and decodes it.
 fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
     let [lowest, highest, ..] = *bytes else {
         return Err(Failure::malformed("truncated hello"));
@@ -296,7 +297,7 @@ mod tests {
         let bytes = postcard::to_allocvec(&hello()).expect("it encodes");
         assert_eq!(parse(&bytes), Ok(hello()));
         assert_eq!(bytes[..2], [1, PROTOCOL]);
-        // A later version may have changed all that follows.
+        // The version is checked first, because a later one may change the rest of the encoding.
         assert_eq!(reason(&[PROTOCOL + 1, PROTOCOL + 2]), Some(Reason::Version));
         assert_eq!(reason(&[PROTOCOL, PROTOCOL + 2]), Some(Reason::Malformed));
         let mut other = hello();

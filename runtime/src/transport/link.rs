@@ -36,40 +36,41 @@ use super::queue::Queue;
 use super::refusal::{About, CODE_BYE, CODE_UNWANTED, Failure};
 use super::{Arrival, Lane, lane};
 
-/// Unread bytes that one stream may hold.
+/// The receive window of one stream.
 pub(super) const STREAM_BYTES: u32 = 8 << 20;
-/// Unread bytes that all streams of one connection may hold.
+/// The receive window of a connection, for all its streams.
 pub(super) const RECEIVE_BYTES: u32 = 32 << 20;
-/// Bytes sent and not yet acknowledged.
+/// The send window: bytes sent and not yet acknowledged.
 pub(super) const SEND_BYTES: u64 = 32 << 20;
 /// Streams of forwarded messages at a time, plus `p` and `r`.
 pub(super) const STREAMS_ONE_WAY: u32 = 67;
-/// The hello's, and snapshots'.
+/// The limit on bidirectional streams, which carry the hello and snapshots.
 pub(super) const STREAMS_BOTH_WAYS: u32 = 4;
 
-/// Forwarded messages under way at a time.
+/// The most forwarded messages in flight.
 const FORWARDS: usize = 64;
-/// Bytes of forwarded messages under way: far below [`SEND_BYTES`], so `r` always has room.
+/// The most bytes of forwarded messages in flight. It is far below [`SEND_BYTES`], so appends
+/// always have send window.
 const FORWARD_BYTES: usize = 4 << 20;
-/// The longest frame beside messages, and all of one peer's that wait for the driver: a record of a
-/// few members.
+/// The size limit for a control frame, and for all of one peer's that wait for the driver. The
+/// largest holds a bootstrap record.
 pub(super) const CONTROL_BYTES: usize = 1 << 20;
-/// So many of them may wait, whatever their length.
+/// The most confirmations from one peer that may wait for the driver, however small they are.
 const CONFIRMATIONS_MAX: usize = 16;
-/// The longest forwarded message that is taken. A request is at most the 10 MiB that a client may
-/// send, and its path.
+/// The size limit for a received forwarded message. A client's request has at most 10 MiB, plus its
+/// path.
 const FORWARD_BYTES_MAX: usize = 16 << 20;
 /// Stream priorities. Forwarded proposals have the default, 0.
 const PRIORITY_CONTROL: i32 = 2;
 const PRIORITY_RAFT: i32 = 1;
 const PRIORITY_SNAPSHOT: i32 = -1;
-/// Messages encoded for one write, about.
+/// The approximate size of the batch of messages in one write.
 const WRITE_BYTES: usize = 1 << 20;
-/// Frames up to this are copied together; longer ones travel in the buffer they were encoded into.
+/// Frames up to this size are coalesced into one buffer. Larger ones are sent without a copy.
 const SMALL_BYTES: usize = 4 << 10;
-/// What is taken from a stream at once.
+/// The most bytes read from a stream at once.
 const READ_BYTES: usize = 1 << 20;
-/// What a message weighs besides its entries.
+/// The estimated size of a message without its payload.
 const FIXED_BYTES: usize = 128;
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -80,7 +81,7 @@ const _: () = assert!(STREAMS_ONE_WAY as usize > FORWARDS);
 const _: () = assert!(3 * (STREAM_BYTES as u64) < SEND_BYTES);
 const _: () = assert!(3 * STREAM_BYTES < RECEIVE_BYTES);
 
-/// What a stream is for: its first byte.
+/// A stream's type, sent as its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Hello,
@@ -132,7 +133,7 @@ enum Item {
     Control(Control),
 }
 
-/// A connection whose peer has proved who it is.
+/// An authenticated connection.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) network: Arc<Network>,
@@ -140,7 +141,7 @@ pub(super) struct Link {
     pub(super) connection: Connection,
     pub(super) disk: DiskId,
     pub(super) key: [u8; 32],
-    /// The peer's process.
+    /// Identifies the peer's process. It changes when the peer restarts.
     pub(super) run: u64,
     /// Whether this member dialed.
     pub(super) dialed: bool,
@@ -273,7 +274,6 @@ impl Link {
         }
     }
 
-    /// Opens a stream for a snapshot.
     pub(super) async fn open_snapshot(&self) -> Result<(RecvStream, SendStream), String> {
         let opened = self.connection.open_bi().await;
         let (mut write, read) = opened.map_err(|error| error.to_string())?;
@@ -283,11 +283,11 @@ impl Link {
         Ok((read, write))
     }
 
-    /// Lives as long as the connection.
+    /// Runs the connection's tasks until it fails or closes.
     pub(super) async fn run(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
-        // Dropped before the tasks are: a stream that one of them leaves half-written would end as
-        // if it were whole.
+        // Declared after `tasks`, so that it closes the connection before they are dropped.
+        // Dropping a half-written stream would finish it as if it were complete.
         let _guard = CloseOnDrop(self.connection.clone());
         if self.is_extended {
             tasks.spawn(Arc::clone(&self).write_channel(Kind::Priority, PRIORITY_CONTROL));
@@ -367,7 +367,7 @@ impl Link {
         chunks
     }
 
-    /// Each forwarded message on a stream of its own, and only so many at a time.
+    /// Sends each forwarded message on its own stream, with limits on their number and size.
     async fn write_forwards(self: Arc<Self>) -> Result<(), Failure> {
         let room = Arc::new(Semaphore::new(FORWARD_BYTES));
         let mut tasks = JoinSet::new();
@@ -379,7 +379,8 @@ impl Link {
                 self.peer.counts.sent.inc();
                 self.peer.counts.sent_bytes.inc_by(count(frame.len()));
                 tasks.spawn(forward(self.connection.clone(), frame, permit));
-                // What became of one is nobody's matter: it may be lost.
+                // Reap finished tasks. Their results do not matter, because a forwarded message may
+                // be lost.
                 while tasks.try_join_next().is_some() {}
             }
         }
@@ -406,7 +407,7 @@ impl Link {
                 self.read_channel(stream).await
             }
             Some(Kind::Forward) => match self.read_forward(stream).await {
-                // One message less.
+                // A broken stream loses only its one message.
                 Err(Failure::Lost(_)) => Ok(()),
                 result => result,
             },
@@ -499,7 +500,7 @@ impl Link {
         match control {
             Control::Confirm(confirmation) => {
                 let room = &self.peer.waiting_controls;
-                // Each costs the driver the same, however short it is.
+                // Charge a minimum size, because even a small confirmation costs the driver work.
                 let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
                 let permit = acquire(room, bytes, CONTROL_BYTES).await?;
                 self.network.receiver.receive(Arrival::Confirmation {
@@ -527,7 +528,7 @@ impl Link {
         }
     }
 
-    /// Hands a message to the driver if it is a member's, or drops and counts it.
+    /// Passes a message to the driver if the peer is a member, and otherwise drops and counts it.
     fn deliver(&self, message: PeerMessage, permit: OwnedSemaphorePermit) {
         if let Some(from) = self.network.member(self) {
             self.peer.counts.received.inc();
@@ -541,8 +542,8 @@ impl Link {
         }
     }
 
-    /// A forwarded message for which there is no room is lost: it would hold up what the peer sends
-    /// besides.
+    /// Reads a forwarded message. It is dropped if the receive budget is exhausted, because waiting
+    /// would block the peer's other streams.
     async fn read_forward(&self, mut stream: RecvStream) -> Result<(), Failure> {
         let mut header = [0; HEADER_BYTES];
         stream.read_exact(&mut header).await?;
@@ -553,7 +554,7 @@ impl Link {
             return Err(Failure::malformed(words));
         }
         if self.network.member(self).is_none() {
-            // It has no part in the room that the member has.
+            // A non-member must not use the budget of the member with the same name.
             let _ = stream.stop(CODE_UNWANTED);
             self.network.count_drop("received", "not_a_member");
             return Ok(());
@@ -581,7 +582,7 @@ async fn kind(stream: &mut RecvStream) -> Result<Option<Kind>, Failure> {
     Ok(Kind::of(kind[0]))
 }
 
-/// Sends one message on a stream of its own. Its permit is back once the peer's system has it all.
+/// Sends one message on its own stream. Releases `permit` once the peer has acknowledged all of it.
 async fn forward(connection: Connection, frame: Vec<u8>, permit: OwnedSemaphorePermit) {
     let Ok(mut stream) = connection.open_uni().await else {
         return;
@@ -592,13 +593,13 @@ async fn forward(connection: Connection, frame: Vec<u8>, permit: OwnedSemaphoreP
         let _ = stream.finish();
         let _ = stream.stopped().await;
     } else {
-        // Dropped, it would end as if it were whole.
+        // Reset the stream, because dropping it would finish it as if it were complete.
         let _ = stream.reset(CODE_UNWANTED);
     }
     drop(permit);
 }
 
-/// The frame at the front of `buffer`, if all of it is there.
+/// Splits the first frame off `buffer`, if it is complete.
 fn cut(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
     let length = codec::frame_bytes(buffer).map_err(wrong)?;
     if length > Some(CONTROL_BYTES) && !codec::frame_tag(buffer).is_some_and(codec::is_peer_message)
@@ -615,12 +616,12 @@ fn wrong(error: codec::DecodeError) -> Failure {
     Failure::malformed(format!("invalid frame: {error}"))
 }
 
-/// About how many bytes a message takes, in memory and on its way.
+/// The approximate size of a message, both in memory and encoded.
 fn weight(message: &PeerMessage) -> usize {
     FIXED_BYTES + message.payload_bytes()
 }
 
-/// Permits for so many bytes; for more than there are in all, all of them.
+/// Acquires one permit per byte, capped at `all` so that an oversized message can still proceed.
 async fn acquire(
     room: &Arc<Semaphore>,
     bytes: usize,
@@ -652,12 +653,12 @@ fn flat(ended: Result<Result<(), Failure>, JoinError>) -> Result<(), Failure> {
     ended.unwrap_or_else(|error| Err(Failure::Lost(format!("connection task failed: {error}"))))
 }
 
-/// Closes a connection that nobody attends to any more.
+/// Closes a connection when its task ends or is aborted.
 struct CloseOnDrop(Connection);
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        // Nothing happens where it is closed already.
+        // Has no effect if the connection is already closed.
         self.0.close(CODE_BYE, b"connection closed");
     }
 }

@@ -296,7 +296,8 @@ impl Network {
             debug!(peer = %peer.name, %failure, "unknown peer disconnected");
         }
         self.show_connected();
-        // The better one is on its way.
+        // A duplicate is being replaced by the preferred connection, so the peer is still
+        // reachable.
         if was_member && *failure != Failure::Duplicate {
             peer.counts.disconnected.inc();
             self.unreachable(peer);
@@ -341,9 +342,10 @@ impl Network {
         self.dialing[usize::from(address.is_ipv6())].as_ref()
     }
 
-    /// Whether a connection replaces another one with the same peer. Both sides must decide alike
-    /// where both dialed at once: the one dialed from the lower disk stays. Else the newer one
-    /// stays: the peer's process or disk is another, or it gave the old one up.
+    /// Whether `new` replaces `old`, a connection to the same peer. If both members dialed at once,
+    /// they must make the same choice, so the one dialed from the lower disk ID stays. Otherwise
+    /// the newer one stays, because the peer has restarted, has another disk or gave up the old
+    /// one.
     fn is_better(&self, new: &Link, old: &Link) -> bool {
         let is_same_peer = new.disk == old.disk && new.run == old.run;
         let is_alive = old.connection.close_reason().is_none();
@@ -369,7 +371,7 @@ impl Network {
 }
 
 impl Link {
-    /// Ends the connection from outside its own task.
+    /// Closes the connection with a refusal, from outside its own task.
     pub(super) fn refuse(&self, failure: &Failure) {
         let refusal: &Refusal = match failure {
             Failure::Refused(refusal) => refusal,

@@ -122,14 +122,15 @@ impl Peer {
         self.slots().member.clone()
     }
 
-    /// Whether there is nobody to dial: the member is there, or whoever has its address.
+    /// Whether dialing is unnecessary: the member is connected, or a dial to its address has
+    /// reached an unknown peer.
     pub(super) fn is_connected(&self) -> bool {
         let slots = self.slots();
         let unknown = slots.unknown.as_ref();
         slots.member.is_some() || unknown.is_some_and(|link| link.dialed)
     }
 
-    /// Returns once there is no connection.
+    /// Waits until the peer needs to be dialed.
     pub(super) async fn vacant(&self) {
         while self.is_connected() {
             self.lost.notified().await;

@@ -25,16 +25,16 @@ use crate::util::background;
 use crate::workers::reclaim::{CHECK_INTERVAL, SpaceKeeper};
 use crate::workers::wal::LogMail;
 
-/// What the checkpoint thread is asked to do.
+/// A request to the checkpoint thread.
 #[derive(Debug)]
 pub(crate) enum CheckpointMail {
-    /// Put these into the tables.
+    /// Write these changes to the tables.
     Write(Box<Changes>),
-    /// Hold the last checkpoint still, to be sent to this member.
+    /// Pin the last checkpoint, to send it to this member.
     Hold(NodeId),
-    /// A snapshot was installed: these are the tables now.
+    /// Switch to the tables of an installed snapshot.
     Replace(Box<Installed>),
-    /// A snapshot that was received, as of this entry, is of no use.
+    /// Remove the received snapshot at this entry, which is not needed.
     Discard(LogId),
     /// Drop this history here: freeing a large slice would stall the driver.
     Free(Vec<SliceEvents>),
@@ -42,10 +42,10 @@ pub(crate) enum CheckpointMail {
 
 /// Owns the table store.
 pub(crate) struct Checkpointer {
-    /// `None` after it could not be opened anew: tried again when it is needed next.
+    /// `None` after reopening failed. It is retried when the tables are next needed.
     tables: Option<Tables>,
     directory: PathBuf,
-    /// What is in the tables.
+    /// Describes the checkpoint that is in the tables.
     summary: Summary,
     history: Directory,
     space: DiskSpace,
@@ -53,13 +53,13 @@ pub(crate) struct Checkpointer {
     inbox: Arc<Inbox<CheckpointMail>>,
     log: Arc<Inbox<LogMail>>,
     driver: Arc<Shared>,
-    /// The log's thread was told that there is no room for one.
+    /// The WAL thread has been notified that a checkpoint lacks disk space.
     is_short: bool,
     reclaimer: SpaceKeeper,
     compaction: Compaction,
 }
 
-/// Why there is no checkpoint.
+/// Why a checkpoint failed.
 #[derive(Debug)]
 struct Failure {
     full: bool,
@@ -96,8 +96,8 @@ impl Checkpointer {
         }
     }
 
-    /// Runs until the inbox is closed and everything in it is done. No failure here is fatal: the
-    /// log has it all.
+    /// Runs until the inbox is closed and drained. No failure here is fatal, because the WAL still
+    /// holds the changes.
     pub(crate) fn run(mut self) -> Result<(), Fatal> {
         // Requests go first, but checkpoints must keep up with them.
         background::lower_priority(5);
@@ -175,7 +175,7 @@ impl Checkpointer {
         let _ = self.driver.inbox.send(Mail::Input(input));
     }
 
-    /// The last checkpoint, as it is now.
+    /// Pins the last checkpoint as the source of a snapshot.
     fn hold(&mut self) -> Result<SnapshotSource, String> {
         if self.summary.last() == LogId::ZERO {
             return Err("there is no checkpoint yet".to_owned());
@@ -184,7 +184,7 @@ impl Checkpointer {
         SnapshotSource::open(&self.summary, view, &self.history)
     }
 
-    /// The tables, opened anew where that failed before.
+    /// The tables, which are opened again if an earlier reopening failed.
     fn tables(&mut self) -> Result<&mut Tables, TablesError> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
@@ -193,7 +193,7 @@ impl Checkpointer {
         Ok(self.tables.insert(tables))
     }
 
-    /// The tables of a snapshot take the place of those before, which are removed.
+    /// Switches to a snapshot's tables and removes the previous ones.
     fn replace(&mut self, installed: Installed) {
         let Installed {
             tables,
@@ -201,7 +201,7 @@ impl Checkpointer {
             summary,
             superseded,
         } = installed;
-        // Closes those before.
+        // Closes the previous tables.
         self.tables = Some(tables);
         self.directory = directory;
         self.compaction = Compaction::Background;
@@ -215,8 +215,8 @@ impl Checkpointer {
         }
     }
 
-    /// Slices first, durably; then the rows that list them, in one step; then what they no longer
-    /// list goes.
+    /// Writes a checkpoint in a crash-safe order: first the new slices, durably; then, atomically,
+    /// the rows that list them; and only then removes the slices that are no longer listed.
     fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
         let begun = Instant::now();
         self.reclaimer
@@ -239,7 +239,8 @@ impl Checkpointer {
                 .slice_bytes
                 .inc_by(history::write(&self.history, closed)?);
         }
-        // Kept also after an error: it is opened anew then, which wants the old one closed.
+        // The handle stays in `self` after an error, so that `recover` can close it before
+        // reopening.
         let tables = self.tables()?;
         let bytes = tables.ingest(changes.encode())?;
         let (is_choked, level0) = (tables.is_choked(), tables.level0());
@@ -257,7 +258,7 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Shows how large the tables are, and how well kept.
+    /// Updates the metrics for the tables' size and compaction.
     fn show(&mut self) {
         if let Some(tables) = &self.tables {
             let metrics = &self.driver.metrics.checkpoint;
@@ -268,7 +269,8 @@ impl Checkpointer {
         }
     }
 
-    /// After any error the handle is done for: its compaction never runs again.
+    /// Handles a failed checkpoint. Reopens the tables, because compaction never resumes after an
+    /// error.
     fn recover(&mut self, failure: &Failure) {
         error!(
             what = failure.what,
@@ -283,7 +285,7 @@ impl Checkpointer {
         self.reopen();
     }
 
-    /// What is in the tables is as it should be: no more room is needed for now.
+    /// Notifies the WAL thread that checkpoints no longer lack disk space.
     fn has_room(&mut self) {
         if mem::take(&mut self.is_short) {
             let _ = self.log.send(LogMail::CheckpointSucceeded);

@@ -19,23 +19,23 @@ use crate::storage::files::Directory;
 use crate::storage::reserve::Reserve;
 use crate::workers::checkpoint::CheckpointMail;
 
-/// How often a full disk is tried again.
+/// The retry interval while the disk is full.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// What the log thread is asked to do.
+/// A request to the WAL thread.
 #[derive(Debug)]
 pub(crate) enum LogMail {
-    /// Make this durable.
+    /// Make this write durable.
     Write(Write),
-    /// What is below is no longer needed.
+    /// Entries below this index are no longer needed.
     Trim(Index),
-    /// The checkpoint thread met a full disk.
+    /// A checkpoint failed because the disk is full.
     CheckpointOutOfSpace,
-    /// It has found room since.
+    /// A checkpoint has succeeded since then.
     CheckpointSucceeded,
 }
 
-/// Owns the log.
+/// Owns the WAL.
 pub(crate) struct WalWriter {
     log: Wal<Directory>,
     inbox: Arc<Inbox<LogMail>>,
@@ -43,9 +43,9 @@ pub(crate) struct WalWriter {
     reserve: Reserve,
     incoming: Arc<Incoming>,
     checkpoints: Arc<Inbox<CheckpointMail>>,
-    /// The snapshot that was last switched to: a write that installs it may be tried again.
+    /// The last installed snapshot, so that a retried write does not install it twice.
     installed: Option<LogId>,
-    /// Writes not on disk: more than one batch only while the disk is full.
+    /// Writes that are not durable yet. There is more than one batch only while the disk is full.
     waiting: Vec<Write>,
     disk: FullDisk,
 }
@@ -72,10 +72,11 @@ impl WalWriter {
         }
     }
 
-    /// Runs until the inbox is closed and everything in it is done.
+    /// Runs until the inbox is closed and drained.
     ///
     /// # Errors
-    /// The disk failed a write or a sync: nothing more may be written or acknowledged.
+    ///
+    /// A write or a sync failed. Nothing more may be written or acknowledged.
     pub(crate) fn run(mut self) -> Result<(), Fatal> {
         if let Err(error) = self.reserve.hold() {
             warn!(%error, "cannot allocate the disk space reserve");
@@ -95,7 +96,7 @@ impl WalWriter {
                     LogMail::CheckpointSucceeded => self.disk.set_checkpoint_waiting(false),
                 }
             }
-            // First, since it may make the room that the writes need.
+            // Trim first, because that may free the space that the writes need.
             if let Some(below) = trim {
                 self.trim(below)?;
             }
@@ -118,7 +119,7 @@ impl WalWriter {
         let begun = Instant::now();
         let mut outcome = self.append()?;
         if outcome == Err(WalError::Full) && self.declare_full() {
-            // The room in reserve is for this batch; the next one is refused by core.
+            // Release the reserve for this batch. Core refuses further writes.
             outcome = self.append()?;
         }
         match outcome {
@@ -133,7 +134,7 @@ impl WalWriter {
         }
     }
 
-    /// Writes what waits. A snapshot becomes the state of this member before the log is told.
+    /// Appends the waiting writes. A snapshot is installed before the WAL records it.
     fn append(&mut self) -> Result<Result<(), WalError>, Fatal> {
         match self.driver.format_gate.ensure() {
             Ok(()) => {}
@@ -177,7 +178,7 @@ impl WalWriter {
 
     fn trim(&mut self, below: Index) -> Result<(), Fatal> {
         match self.log.trim(below) {
-            // Without room for a new list of segments they stay: the next trim tries again.
+            // Without space for a new segment list, the segments stay until the next trim.
             Ok(()) | Err(WalError::Full) => Ok(()),
             Err(error) => Err(fatal(&error)),
         }
@@ -215,7 +216,7 @@ impl WalWriter {
     }
 
     fn tell(&self, input: Input) {
-        // A driver that is gone has no use for it.
+        // The driver may already have stopped.
         let _ = self.driver.inbox.send(Mail::Input(input));
     }
 

@@ -14,7 +14,7 @@ use crate::transport::link::Kind;
 use crate::transport::refusal::Failure;
 use crate::transport::tls::Credentials;
 
-/// Somebody who speaks QUIC, and then does what the test says.
+/// A raw QUIC client that sends whatever the test specifies.
 struct Rogue {
     endpoint: Endpoint,
     client: Arc<QuicClientConfig>,
@@ -23,7 +23,7 @@ struct Rogue {
 }
 
 impl Rogue {
-    /// One that would be let in as `b`, if it did nothing wrong.
+    /// Creates a client that would be accepted as `b` if it followed the protocol.
     fn new(victim: &Member) -> Self {
         let endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
         let credentials = Credentials::load(PeerTls::SelfMade, Default::default()).expect("made");
@@ -59,16 +59,16 @@ impl Rogue {
     }
 }
 
-/// Says the bytes first on a stream both ways.
+/// Sends `bytes` on a new bidirectional stream, and waits for the connection to close.
 async fn say(connection: &Connection, bytes: &[u8]) {
     let (mut send, _receive) = connection.open_bi().await.expect("there is room");
-    // It may be refused before it has said all.
+    // The connection may be refused before all is written.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     let _ = connection.closed().await;
 }
 
-/// A pair that goes on, whatever a third one does to `a`.
+/// Two connected members, which must keep working whatever a third party sends to `a`.
 async fn victim() -> ([Member; 2], BirthRecord) {
     let mut members = ["a", "c"].map(Member::new);
     introduce(&mut members);
@@ -85,13 +85,13 @@ async fn victim() -> ([Member; 2], BirthRecord) {
     (members, record)
 }
 
-/// What a connection was closed for, in words.
+/// Waits for the connection to close, and returns the reason as text.
 async fn words(connection: &Connection) -> String {
     let closed = timeout(PATIENCE, connection.closed());
     closed.await.expect("it is closed").to_string()
 }
 
-/// `hello`, once changed, is refused for `reason` in words with `part`.
+/// Checks that the hello, after `change`, is refused for `reason` with `part` in the message.
 async fn check_hello(reason: &'static str, part: &str, change: impl FnOnce(&mut Rogue, &Member)) {
     let ([mut a, mut c], record) = victim().await;
     let mut rogue = Rogue::new(&a);
@@ -252,7 +252,7 @@ async fn garbage_on_a_stream_ends_the_connection() {
         until(|| a.refused("malformed", "this") == count).await;
         assert!(!words.is_empty());
     }
-    // A stream both ways is for snapshots, and a second one for messages never is.
+    // A bidirectional stream must be a snapshot, and a second `r` stream is never allowed.
     let (connection, hello) = rogue.greet(&a).await;
     hello.expect("let in");
     say(&connection, b"x").await;
@@ -262,7 +262,7 @@ async fn garbage_on_a_stream_ends_the_connection() {
     for _ in 0..2 {
         let mut stream = connection.open_uni().await.expect("there is room");
         stream.write_all(b"r").await.expect("it is taken");
-        // Unfinished, and not reset by being dropped.
+        // Keep the stream open; dropping it would finish it.
         std::mem::forget(stream);
     }
     until(|| a.refused("malformed", "this") == 10).await;
@@ -331,7 +331,7 @@ async fn a_url_that_leads_to_another_member_is_refused() {
     b.has_refused("identity").await;
     until(|| a.refused("identity", "peer") > 2).await;
     assert!(a.shows_connected("b"));
-    // And one that leads to the member itself.
+    // A URL that points at the member itself is refused too.
     let mut itself = Member::new("d");
     let mut own = itself.me();
     own.name = "a".to_owned();
@@ -353,18 +353,18 @@ async fn datagrams_of_garbage_harm_nobody() {
             datagram.extend_from_slice(&(state ^ (state >> 29)).to_le_bytes());
         }
         if number % 2 == 0 {
-            // The first packet of a handshake, as far as its header tells.
+            // Make the header look like a QUIC Initial packet.
             datagram[..6].copy_from_slice(&[0xc3, 0, 0, 0, 1, 8]);
         }
         datagram.truncate(usize::try_from(state % 1200).expect("small").max(1));
-        // A full socket loses some, as it may.
+        // Losing some to a full socket buffer is fine.
         let _ = socket.send_to(&datagram, a.address());
         if number % 1000 == 0 {
             still_talk(&mut a, &mut c, &record).await;
         }
     }
     still_talk(&mut a, &mut c, &record).await;
-    // And who is new is let in.
+    // New connections are still accepted.
     let rogue = Rogue::new(&a);
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
     rogue.greet(&a).await.1.expect("let in");
