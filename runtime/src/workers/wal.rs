@@ -119,7 +119,7 @@ impl WalWriter {
         let begun = Instant::now();
         let mut outcome = self.append()?;
         if outcome == Err(WalError::Full) && self.declare_full() {
-            // Release the reserve for this batch. Core refuses further writes.
+            // Retry this batch in the space that the reserve released. Core refuses further writes.
             outcome = self.append()?;
         }
         match outcome {
