@@ -16,9 +16,9 @@ use crate::mailbox::{Mail, Shared};
 /// An event uses one credit, plus one for each this many bytes that it carries.
 pub(crate) const CREDIT_BYTES: Option<NonZeroUsize> = Policy::WATCH_CREDIT_BYTES;
 
-/// An event on its way to watchers, shared by all who get it at the same time.
+/// An event, shared by all the watchers that receive it in one delivery.
 pub struct Notice {
-    /// What happened.
+    /// The event.
     pub event: Arc<Event>,
     rendered: OnceLock<Bytes>,
 }
@@ -31,7 +31,7 @@ impl Notice {
         }
     }
 
-    /// The event as bytes: made by whoever asks first, shared by all the others.
+    /// The encoded event. Only the first caller runs `render`; the others share its result.
     pub fn rendered(&self, render: impl FnOnce(&Event) -> Bytes) -> Bytes {
         self.rendered.get_or_init(|| render(&self.event)).clone()
     }
@@ -46,36 +46,36 @@ impl fmt::Debug for Notice {
 /// What a watch delivers.
 #[derive(Clone, Debug)]
 pub enum WatchItem {
-    /// An event that matches, in order, each once.
+    /// A matching event. Events are delivered in order, each exactly once.
     Event(Arc<Notice>),
-    /// Nothing more will come of what happened before this v2 index: the answer to
+    /// All matching events before this v2 index have been delivered. The response to
     /// [`Watcher::ask_progress`].
     Progress(Revision),
-    /// The watch is over; nothing follows.
+    /// The watch has ended. This is the last item.
     End(WatchEnd),
 }
 
 /// How a watch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchEnd {
-    /// Why.
+    /// Why it ended.
     pub reason: EndReason,
-    /// The v2 index to go on from with nothing lost, where that is still possible.
+    /// The v2 index from which a new watch continues without a gap, if history still has it.
     pub resume: Revision,
-    /// The store as it was then.
+    /// The store's position when the watch ended.
     pub header: Header,
 }
 
-/// An open watch. Dropped, it is closed.
+/// An open v2 watch. Dropping it cancels the watch.
 ///
-/// Bounded: no more events wait in it than its credit; what it has not been sent stays in history.
+/// It buffers no more events than its credit allows. Undelivered ones wait in history.
 #[derive(Debug)]
 pub struct Watcher {
     id: WatchId,
     events: mpsc::Receiver<WatchItem>,
     shared: Arc<Shared>,
     credit: Credit,
-    /// How far it is was asked for, and has not been said yet.
+    /// A progress notification has been requested and has not arrived yet.
     asks: bool,
 }
 
@@ -96,22 +96,22 @@ impl Watcher {
         }
     }
 
-    /// Has [`WatchItem::Progress`] come, after all that is on its way.
+    /// Requests a [`WatchItem::Progress`], which follows the events already in flight.
     pub fn ask_progress(&mut self) {
         if !std::mem::replace(&mut self.asks, true) {
-            // A driver that is gone has ended the watch.
+            // If the driver has stopped, the watch has ended anyway.
             let _ = self.shared.inbox.send(Mail::Progress { watch: self.id });
         }
     }
 
-    /// The next item; `None` after an end, or where the member stopped without one.
+    /// The next item. `None` after an `End`, or if the member stopped without sending one.
     pub async fn next(&mut self) -> Option<WatchItem> {
         let item = self.events.recv().await;
         self.account(item.as_ref());
         item
     }
 
-    /// As [`Watcher::next`], for hand-written streams.
+    /// Like [`Watcher::next`], for manual `Stream` and `Body` implementations.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchItem>> {
         let polled = self.events.poll_recv(context);
         if let Poll::Ready(item) = &polled {
@@ -120,8 +120,8 @@ impl Watcher {
         polled
     }
 
-    /// Gives credit back by halves: often enough that a reader who keeps up never waits, seldom
-    /// enough that the driver hears of it once for many events.
+    /// Returns credit in batches of half the total, so that a reader that keeps up never stalls and
+    /// the driver gets one message for many events.
     fn account(&mut self, item: Option<&WatchItem>) {
         self.asks &= !matches!(item, Some(WatchItem::Progress(_)));
         let Some(WatchItem::Event(notice)) = item else {
@@ -132,7 +132,7 @@ impl Watcher {
                 watch: self.id,
                 events,
             };
-            // A driver that is gone needs no credit.
+            // If the driver has stopped, the credit does not matter.
             let _ = self.shared.inbox.send(mail);
         }
     }

@@ -24,10 +24,10 @@ use crate::http::reply::{self, Reply};
 use crate::state::App;
 use crate::telemetry::timing::{Kind, RequestTimer};
 
-/// The methods served.
+/// The `Allow` header for the keys API.
 const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
 
-/// Answers a request for the key `key`, which is what followed `/v2/keys`, decoded and clean.
+/// Handles a keys request. `key` is the decoded, canonical path after `/v2/keys`.
 pub async fn serve<B>(
     app: &App,
     head: &Parts,
@@ -162,18 +162,19 @@ where
     Params::read(&head.method, query.as_bytes(), form, app.value_bytes_max)
 }
 
-/// The path of a key: one slash at the end is dropped.
+/// Converts a key to a path, dropping one trailing slash.
 fn path(key: &[u8]) -> Result<Path, Error> {
     let key = key.strip_suffix(b"/").unwrap_or(key);
     if key.is_empty() {
         return Ok(Path::root());
     }
-    // The request path is clean, so only its length can be wrong.
+    // The path is already canonical, so only its size can be invalid.
     Path::new(key).ok_or_else(Error::path_too_long)
 }
 
-/// The client's own name for a request, or that of the proxy it came through. It stays the same
-/// where users begin to count between two tries.
+/// The request ID that the client or its proxy supplied for retries. It is scoped by the claimed
+/// user rather than the authenticated one, so it does not change if authentication is enabled
+/// between two attempts.
 fn client_request(head: &Parts) -> Result<Option<ClientRequest>, Error> {
     let who = authorize::claimed(head);
     let who = who.as_deref();
@@ -202,17 +203,16 @@ fn client_request(head: &Parts) -> Result<Option<ClientRequest>, Error> {
     }))
 }
 
-/// Three numbers between colons.
+/// Parses three colon-separated numbers.
 fn numbers(text: &HeaderValue) -> Option<[u64; 3]> {
     let mut numbers = text.to_str().ok()?.splitn(3, ':').map(str::parse);
     let mut next = || numbers.next()?.ok();
     Some([next()?, next()?, next()?])
 }
 
-/// What a user calls a request, apart from what others call theirs: they could read old answers
-/// otherwise.
+/// Hashes a request ID with its user, so that one user cannot read another's cached response.
 fn digest_for(who: Option<&str>, name: &[u8]) -> digest::Digest {
-    // Nobody has the empty name.
+    // No user has the empty name, so it can stand for anonymous requests.
     let who = who.unwrap_or_default();
     let mut sum = digest::Context::new(&digest::SHA256);
     sum.update(&(who.len() as u64).to_le_bytes());
@@ -249,7 +249,7 @@ fn put(path: Path, params: &Params) -> Put {
         (Some(true), None) => When::Exists,
         (None, None) => When::Always,
     };
-    // Only what makes a node can make a directory, and there is nothing to refresh in a new one.
+    // `dir` applies only if the request can create the node, and `refresh` only if it can exist.
     let content = match when {
         When::Always | When::Exists | When::Matches(_) if params.refresh => Content::Kept,
         When::Always | When::Missing if params.dir => Content::Directory,
@@ -306,7 +306,7 @@ async fn get(
     };
     let mut reply = listing::respond(app, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
-    // Of a member that has heard of no leader yet, nobody knows.
+    // The age is unknown if this member has not heard from any leader yet.
     if let Some(age) = read.age.filter(|_| local) {
         let millis = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let fields = reply.headers_mut();
@@ -323,7 +323,7 @@ fn found(result: &Result<LazyRead, RequestError>) -> Completion<'_> {
         })
 }
 
-/// The answer to a write that was done.
+/// The response to a successful write.
 fn written(app: &App, params: &Params, response: &Response) -> Reply {
     let event = match &response.body {
         Body::Changed(event) => event,
@@ -353,7 +353,7 @@ fn status(event: &Event) -> StatusCode {
     }
 }
 
-/// The answer to a request that cannot be served.
+/// The response for an error.
 pub(crate) fn refusal(error: &Error) -> Reply {
     let mut reply = reply::json(error.code.status(), error.document());
     let index = HeaderValue::from(error.index.0);
