@@ -58,8 +58,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// See [`StartError`].
 ///
 /// # Panics
-/// Where the limits contradict each other (see [`Options::check`]), or outside a tokio runtime with
-/// time and I/O.
+/// The limits are inconsistent (see [`Options::check`]), or this is not called in a tokio runtime
+/// with timers and I/O enabled.
 pub async fn start(options: Options) -> Result<(Node, Running), StartError> {
     start_with(options, ExtendedOptions::default()).await
 }
@@ -75,7 +75,7 @@ pub async fn start_with(
     start_in(options, extended, DiskSpace::default()).await
 }
 
-/// As [`start`], where a test decides whether the disk is full.
+/// Like [`start`], with a handle through which tests simulate a full disk.
 pub(crate) async fn start_in(
     options: Options,
     extended: ExtendedOptions,
@@ -138,7 +138,7 @@ impl Running {
         let _ = self.inbox.send(Mail::Shutdown);
     }
 
-    /// Asks it to stop and waits until it has.
+    /// Shuts the member down gracefully and waits until it has stopped.
     ///
     /// # Errors
     /// As [`Running::ended`].
@@ -147,7 +147,7 @@ impl Running {
         self.ended().await
     }
 
-    /// Ends it as if the process were killed, and waits until its directory is free.
+    /// Stops the member as if its process were killed, and waits until it releases its directory.
     #[cfg(test)]
     pub(crate) async fn kill(mut self) {
         let _ = self
@@ -258,7 +258,7 @@ fn run(
     runtime: &Handle,
 ) -> Result<(), Fatal> {
     let workers = Workers {
-        // Bounded by core: one write, one checkpoint in flight, one read for each slice.
+        // Core bounds these queues: one write, one checkpoint and one read per slice are in flight.
         log: Arc::new(Inbox::new(usize::MAX)),
         checkpoints: Arc::new(Inbox::new(usize::MAX)),
         history: Arc::new(Inbox::new(usize::MAX)),
@@ -337,7 +337,7 @@ fn run(
             workers.checkpoints.close();
             workers.history.close();
         }
-        // Nothing that was not acknowledged needs to be written any more.
+        // Queued work was never acknowledged, so it can be dropped.
         Err(_) => {
             workers.log.abandon();
             workers.checkpoints.abandon();
@@ -368,10 +368,10 @@ fn run_as_task(driver: Driver, runtime: &Handle) -> Result<Option<Transport>, Fa
     }
 }
 
-/// Lets the last messages leave, and closes the connections.
+/// Closes the peer connections, and waits briefly for that to finish.
 fn close_transport(transport: Transport, runtime: &Handle) {
     let (done, ended) = mpsc::channel();
-    // Where the runtime is gone this drops the transport, and with it the other end of the channel.
+    // If the runtime has shut down, this drops the transport and `done`, so the wait ends at once.
     runtime.spawn(async move {
         transport.close().await;
         let _ = done.send(());
@@ -379,7 +379,7 @@ fn close_transport(transport: Transport, runtime: &Handle) {
     let _ = ended.recv_timeout(CLOSE_TIMEOUT);
 }
 
-/// Whether all of `threads` end before `patience` is over.
+/// Waits up to `patience` for all `threads` to finish, and returns whether they did.
 fn end_in_time(threads: &[JoinHandle<()>], patience: Duration) -> bool {
     const PAUSE: Duration = Duration::from_millis(2);
     let end = Instant::now() + patience;
@@ -392,7 +392,7 @@ fn end_in_time(threads: &[JoinHandle<()>], patience: Duration) -> bool {
     true
 }
 
-/// Runs a worker on a thread of its own. Its failure, or its panic, is the member's end.
+/// Runs a worker on its own thread. An error or a panic there stops the member.
 fn spawn(
     name: &'static str,
     shared: &Arc<Shared>,
@@ -411,7 +411,7 @@ fn spawn(
 }
 
 fn caught(thread: &'static str, body: impl FnOnce() -> Result<(), Fatal>) -> Result<(), Fatal> {
-    // What the body owned is dropped by the unwinding, and nothing else of it is seen again.
+    // Unwind safety: unwinding drops what the body owned, and the member then stops.
     panic::catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|panic| {
         Err(Fatal::Panic {
             thread,

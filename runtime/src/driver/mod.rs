@@ -38,12 +38,12 @@ use pending::PendingRequests;
 pub(crate) use store::policy;
 use watches::WatchStreams;
 
-/// Outputs handled before the inbox is looked at again: a long list of lagging watchers does not
-/// keep a write waiting.
+/// The most outputs handled before the inbox is read again, so that deliveries to many lagging
+/// watchers do not delay a write.
 const OUTPUTS_PER_ROUND: usize = 1024;
 
-/// How long a member may take to stop. What is missing then is the last checkpoint, and the log has
-/// what it would have held.
+/// The timeout for a graceful shutdown. If it expires, only the final checkpoint is missing, and
+/// the WAL holds its changes.
 const STOP_MAX: Duration = Duration::from_secs(120);
 
 /// Minimum interval between warnings about invalid peer messages.
@@ -57,7 +57,7 @@ pub(crate) struct Driver {
     workers: Workers,
     pending: PendingRequests,
     streams: WatchStreams,
-    /// When the checkpoint in flight began, and when somebody is told that it takes long.
+    /// When the checkpoint in flight began, and when to warn next that it is slow.
     checkpoint: Option<(Instant, Instant)>,
     checkpoint_patience: Duration,
     /// The store's count of displaced bytes after the previous round.
@@ -74,9 +74,9 @@ pub(crate) struct Driver {
     recent_hashes: VecDeque<(Index, u128)>,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
-    /// Who leads, and since when that is known.
+    /// The known leader, and when it last changed.
     leader: (Option<NodeId>, Instant),
-    /// When it was asked to stop: since then core finishes what is begun.
+    /// When shutdown was requested. Core is finishing its pending work since then.
     stop: Option<Instant>,
 }
 
@@ -266,7 +266,8 @@ impl Driver {
                 }
                 self.replica
                     .handle_input(now, Input::Receive { from, message });
-                // Only now is there room for the next one.
+                // Released only now, so that the peer's receive budget also covers this message's
+                // processing.
                 drop(permit);
             }
             Arrival::Unreachable { peer } => {

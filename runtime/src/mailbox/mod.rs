@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     pub(crate) birth: BirthRecord,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) watch_credit: u32,
-    /// Users and roles as far as this member has applied the log.
+    /// The users and roles as of this member's applied index.
     pub(crate) auth: ArcSwap<Auth>,
     /// Cleared after `auth` has caught up with it.
     pub(crate) recovered_auth: ArcSwapOption<RecoveredAuth>,
@@ -68,11 +68,11 @@ type Inspection = Box<dyn FnOnce(&quorate_core::Replica, quorate_core::Instant) 
 
 /// A message to the driver.
 pub(crate) enum Mail {
-    /// From a client.
+    /// A client's write.
     Propose { command: Command, reply: Reply },
-    /// From a client.
+    /// A client's read.
     Read { query: Query, reply: Reply },
-    /// From a client.
+    /// A client's new v2 watch.
     Watch {
         filter: Filter,
         since: Option<Revision>,
@@ -85,7 +85,7 @@ pub(crate) enum Mail {
     Credit { watch: WatchId, events: u32 },
     /// A watcher requests a progress notification.
     Progress { watch: WatchId },
-    /// A watcher is gone.
+    /// A watcher was dropped.
     Unwatch { watch: WatchId },
     /// A request for the member's status.
     View { reply: oneshot::Sender<View> },
@@ -100,7 +100,7 @@ pub(crate) enum Mail {
     Diagnostics { reply: oneshot::Sender<Diagnostics> },
     /// From the transport.
     Arrival(Arrival),
-    /// The checkpoint to be sent to this member, or why there is none.
+    /// The checkpoint pinned for sending to the member `to`, or why that failed.
     Held {
         to: NodeId,
         source: Result<SnapshotSource, String>,

@@ -24,8 +24,8 @@ use crate::status::view::View;
 /// Larger listings are collected on a blocking thread.
 const INLINE_NODES_MAX: usize = 1024;
 
-/// A member, to be asked. Cheap to clone; outliving the member it only gets
-/// [`RequestError::Stopping`].
+/// A handle for sending requests to a member. It is cheap to clone. After the member has stopped,
+/// requests fail with [`RequestError::Stopping`].
 #[derive(Clone, Debug)]
 pub struct Node {
     shared: Arc<Shared>,
@@ -36,13 +36,15 @@ impl Node {
         Self { shared }
     }
 
-    /// Asks for a change. Answered once it is on the disks of a majority and applied.
+    /// Proposes a write, and returns once it is durable on a majority and applied on this member.
     ///
-    /// Dropping the future takes nothing back: the change may still be made.
+    /// Dropping the future does not cancel the write.
     ///
     /// # Errors
-    /// See [`RequestError`]: `Store`, `Busy`, `NotLeader` and `Stopping` say that nothing was done;
-    /// `Dropped` (leadership was lost, the time was over, or the member died) that nobody knows.
+    ///
+    /// See [`RequestError`]. After `Store`, `Busy`, `NotLeader` or `Stopping`, nothing has changed.
+    /// After `Dropped` (leadership was lost, the request timed out, or the member failed), the
+    /// outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Response, RequestError> {
         let (reply, answer) = oneshot::channel();
         let reply = Reply::Plain(reply);
@@ -50,19 +52,21 @@ impl Node {
         answer.await.unwrap_or(Err(RequestError::Dropped))
     }
 
-    /// Asks a question, of the freshness the query names.
+    /// Reads with the consistency that the query specifies.
     ///
     /// # Errors
-    /// See [`RequestError`]; whatever it is, the question can be asked again.
+    ///
+    /// See [`RequestError`]. A read is always safe to retry.
     pub async fn read(&self, query: Query) -> Result<Response, RequestError> {
         self.read_aged(query).await.map(|(response, _)| response)
     }
 
-    /// As [`Node::read`], with how long ago this member had last heard from its leader, or as the
-    /// leader from a quorum, when it answered: so old may a local answer be. `None` where it has
-    /// heard of no leader since it started.
+    /// Like [`Node::read`], and also returns how stale a local read may be: the time since this
+    /// member last heard from its leader or, as the leader, from a quorum. That is `None` if it has
+    /// known no leader since it started.
     ///
     /// # Errors
+    ///
     /// As [`Node::read`].
     pub async fn read_aged(
         &self,
@@ -129,12 +133,13 @@ impl Node {
         self.shared.space.displaced_bytes.load(Ordering::Relaxed)
     }
 
-    /// Watches for events from the v2 index `since` on, or from now on. Returns as soon as the
-    /// watch stands, with the store as it is then; events wait in the watcher up to
-    /// [`Options::watch_credit`](crate::Options::watch_credit).
+    /// Watches for events from the v2 index `since` on, or from now on. Returns once the watch is
+    /// established, with the store's position at that time. The watcher buffers up to
+    /// [`Options::watch_credit`](crate::Options::watch_credit) events.
     ///
     /// # Errors
-    /// [`WatchError::Ended`] where it cannot begin, such as below the history floor.
+    ///
+    /// [`WatchError::Ended`] if the watch cannot start, such as below the oldest retained index.
     pub async fn watch(
         &self,
         filter: Filter,
@@ -144,10 +149,10 @@ impl Node {
             .await
     }
 
-    /// As [`Node::watch`], for a client that wants one event (a long poll): no second one is
-    /// fetched for it.
+    /// Like [`Node::watch`], for a long poll, which needs one event. No second one is prefetched.
     ///
     /// # Errors
+    ///
     /// As [`Node::watch`].
     pub async fn watch_once(
         &self,
@@ -157,10 +162,11 @@ impl Node {
         self.watch_with_credit(filter, since, 1).await
     }
 
-    /// Returns once this member has applied all that was committed when it was asked.
+    /// Waits until this member has applied everything that was committed before the call.
     ///
     /// # Errors
-    /// As [`Node::read`]; what can be asked again.
+    ///
+    /// As [`Node::read`]. It is safe to retry.
     pub async fn catch_up(&self) -> Result<(), RequestError> {
         let query = Query {
             path: Path::root().child(b"_"),
@@ -168,19 +174,20 @@ impl Node {
             consistency: Consistency::Linearizable,
         };
         match self.read_lazy(query).await {
-            // That nothing is there is an answer as good as any.
+            // "Key not found" is also a linearizable result.
             Ok(_) | Err(RequestError::Store { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// The member at this moment: what it is in Raft, counters of the store, published members.
+    /// The member's current Raft status, store counters and published members.
     ///
     /// # Errors
-    /// [`RequestError::Stopping`] once it stopped.
+    ///
+    /// [`RequestError::Stopping`] once the member has stopped.
     pub async fn view(&self) -> Result<View, RequestError> {
         let (reply, answer) = oneshot::channel();
-        // Not bounded by the inbox: it is what one wants to see when that is full.
+        // Exempt from the inbox's limit, so that it works under overload.
         self.shared
             .inbox
             .send(Mail::View { reply })
@@ -188,23 +195,24 @@ impl Node {
         answer.await.map_err(|_| RequestError::Stopping)
     }
 
-    /// Asks this leader to hand over to `to`.
+    /// Asks this leader to transfer leadership to `to`, without waiting. [`Node::view`] shows
+    /// whether it succeeded.
     ///
     /// # Errors
-    /// [`RequestError::Stopping`] once it stopped. Whether it comes to pass shows in
-    /// [`Node::view`].
+    ///
+    /// [`RequestError::Stopping`] once the member has stopped.
     pub fn transfer(&self, to: NodeId) -> Result<(), RequestError> {
         let reply = Reply::Plain(oneshot::channel().0);
         self.offer(Mail::TransferLeadership { to, reply })
     }
 
-    /// This member's id.
+    /// This member's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.shared.id
     }
 
-    /// The cluster's id.
+    /// The cluster ID.
     #[must_use]
     pub fn cluster_id(&self) -> u64 {
         self.shared.birth.cluster_id()
@@ -216,8 +224,8 @@ impl Node {
         &self.shared.birth
     }
 
-    /// Users and roles as this member knows them. A change is here before its answer, and on other
-    /// members once they have applied it.
+    /// The users and roles that this member has applied. A change made through this member is
+    /// visible here before its response is sent.
     #[must_use]
     pub fn auth(&self) -> Arc<Auth> {
         self.shared.auth.load_full()
@@ -244,7 +252,7 @@ impl Node {
         self.shared.auth_changes.subscribe()
     }
 
-    /// This member's metrics. What comes from core is as fresh as the last [`Node::view`].
+    /// This member's metrics. Those that come from core are refreshed by [`Node::view`].
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.shared.metrics
@@ -282,13 +290,13 @@ impl Node {
     }
 }
 
-/// Why there is no watch.
+/// Why a watch could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The member does not take it now.
+    /// The member is overloaded or stopping.
     #[error(transparent)]
     Refused(RequestError),
-    /// It ended before it began.
+    /// Core ended the watch at once, for example because its start is no longer in history.
     #[error("cannot start the watch: {:?}", .0.reason)]
     Ended(WatchEnd),
 }

@@ -18,30 +18,30 @@ use super::driver::{self, Verifier};
 use super::passwords::{PasswordError, Passwords};
 use crate::http::reply::Failure;
 
-/// What etcd says to everybody it does not let in.
+/// etcd's message for every authentication or authorization failure.
 pub(crate) const DENIED: &str = "Insufficient credentials";
 
-/// Why a request does not go on. The client acts.
+/// Why a request was not authorized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Denied {
-    /// It may not, or not as whom it says it comes from.
+    /// The credentials are invalid, or lack the permission.
     Credentials,
-    /// Whom it comes from could not be checked now: too many wait for that.
+    /// The password could not be checked, because too many checks are waiting.
     Busy,
 }
 
-/// That a request may go on, under the users and roles of one moment.
+/// Proof that a request was authorized under one version of the users and roles.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Permit(session::Permit);
 
 impl Permit {
-    /// The users and roles that allow it.
+    /// The users and roles under which the request was authorized.
     #[must_use]
     pub fn auth(&self) -> &Auth {
         self.0.auth()
     }
 
-    /// What a command says of them.
+    /// Their version, which a command records in `admitted`.
     #[must_use]
     pub fn at(&self) -> Index {
         self.0.version()
@@ -161,7 +161,7 @@ impl Claim {
     }
 }
 
-/// Whom a request says it comes from, whether or not that counts now.
+/// The user name in a request's credentials or certificate, without checking any password.
 #[must_use]
 pub fn claimed(head: &Parts) -> Option<String> {
     let credentials = Credentials::read(&head.headers).ok()?;
@@ -179,14 +179,14 @@ pub(crate) fn claimed_by_any_credential(head: &Parts) -> Option<String> {
     }
 }
 
-/// Whether a command was refused only because users or roles have changed since it was let in. This
-/// member knows the new ones by then.
+/// Whether a command was refused only because users or roles changed after it was authorized. This
+/// member has applied that change by then, so it can authorize the command again.
 #[must_use]
 pub fn is_outdated(error: &RequestError) -> bool {
     matches!(error, RequestError::Store { error, .. } if error.reason == Refusal::AuthChanged)
 }
 
-/// What HTTP Basic authentication carries (RFC 7617).
+/// HTTP Basic credentials (RFC 7617).
 #[derive(Debug, PartialEq, Eq)]
 struct Credentials {
     name: String,
@@ -194,7 +194,7 @@ struct Credentials {
 }
 
 impl Credentials {
-    /// Those of a request, if there are any. An empty header counts as none.
+    /// Parses the `Authorization` header, if there is one. An empty header counts as none.
     fn read(headers: &HeaderMap) -> Result<Option<Self>, Denied> {
         let given = headers.get(header::AUTHORIZATION);
         let Some(given) = given.filter(|given| !given.is_empty()) else {
