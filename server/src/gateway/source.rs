@@ -30,7 +30,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Limits the warnings about members that refuse to list the cluster.
 static REFUSALS: LogThrottle = LogThrottle::new(1, Duration::from_secs(600));
 
-/// Nobody says where the endpoints are.
+/// Why the endpoints could not be determined.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// The SRV lookup failed.
