@@ -314,7 +314,7 @@ const LOGGING: &[Flag] = &[
 #[rustfmt::skip]
 const PROXY: &[Flag] = &[
     flag(Supported, "proxy", "off|readonly|on", "off",
-        "Run as a proxy instead of a member; readonly forwards only GET requests."),
+        "Run as a proxy instead of a member; readonly forwards only v2 and v3 reads."),
     flag(Supported, "proxy-failure-wait", "MS", "5000",
         "Milliseconds to avoid a member after it fails."),
     flag(Supported, "proxy-refresh-interval", "MS", "30000",

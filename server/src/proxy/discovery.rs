@@ -260,6 +260,6 @@ fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
     let new = path.with_extension("new");
     fs::write(&new, serde_json::to_vec(urls)?)?;
     fs::rename(&new, path)?;
-    info!(path = %path.display(), members = ?urls.clients, "loaded the saved member list");
+    info!(path = %path.display(), members = ?urls.clients, "saved the member list");
     Ok(())
 }
