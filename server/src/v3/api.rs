@@ -1,6 +1,7 @@
 //! State shared by all v3 calls on a member.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_core::NodeId;
@@ -39,6 +40,8 @@ pub(crate) struct Api {
     pub(super) bodies: BodyReader,
     pub(super) budget: Arc<BufferBudget>,
     pub(super) metrics: Metrics,
+    /// Whether this member has served a KV request.
+    pub(super) has_served_kv: AtomicBool,
     pub(super) security_log: Arc<SecurityLog>,
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     pub(super) availability: watch::Sender<Availability>,
@@ -73,6 +76,7 @@ impl Api {
             bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
             budget: BufferBudget::new(BUFFER_BYTES_MAX),
             metrics,
+            has_served_kv: AtomicBool::new(false),
             security_log,
             leader: app.node.leader_changes(),
             availability: watch::Sender::new(Availability::Serving),

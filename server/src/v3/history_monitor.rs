@@ -1,6 +1,7 @@
 //! Warns when `--history-bytes` keeps less history than Kubernetes needs.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_runtime::LogThrottle;
@@ -27,7 +28,7 @@ pub(super) async fn run(api: &Api) {
             .rfind(|&&(_, index)| index + 1 < view.oldest.0);
         if let Some(&(time, _)) = dropped
             && view.history_bytes > settings.history_bytes / 2
-            && api.metrics.puts.get() + api.metrics.ranges.get() > 0
+            && api.has_served_kv.load(Ordering::Relaxed)
             && throttle.admit(now).is_some()
         {
             warn!(

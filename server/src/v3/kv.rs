@@ -1,5 +1,7 @@
 //! The KV service.
 
+use std::sync::atomic::Ordering;
+
 use quorate_core::store::v3::{KeyValue, Op, OpResult, Reply, Request};
 use tonic::Status;
 
@@ -30,6 +32,7 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         return Err(error::unexpected_reply());
     };
     count(&call.api.metrics, &result);
+    call.api.has_served_kv.store(true, Ordering::Relaxed);
     let branch = match result {
         OpResult::Txn { succeeded, .. } => Some(succeeded),
         OpResult::Range { .. } | OpResult::Put { .. } | OpResult::Delete { .. } => None,
