@@ -117,3 +117,117 @@ pub(crate) mod trace_log {
         output_line(seat, &output.clone().into())
     }
 }
+
+/// The released ends of a snapshot transfer, as adapters to core's.
+pub(crate) mod transfer {
+    use std::collections::BTreeSet;
+    use std::rc::Rc;
+
+    use quorate_core::snapshot::{
+        Assembly, Framer, Part, SnapshotFrame, SnapshotHeader, SnapshotReply,
+    };
+    use quorate_core::store::Store;
+    use xxhash_rust::xxh3::Xxh3;
+
+    use crate::env::disk::SimFiles;
+    use crate::env::snapshot::{Incoming, Outgoing, SnapshotData};
+    use crate::env::tables::read_slice;
+
+    #[derive(Clone, Debug)]
+    pub struct Source {
+        snapshot: Outgoing,
+        framer: Framer,
+        frame_bytes: usize,
+    }
+
+    impl Source {
+        #[must_use]
+        pub fn new(parcel: Rc<SnapshotData>) -> Self {
+            let mut hash = Xxh3::new();
+            for (key, row) in parcel.tables.rows.iter() {
+                hash.update(key);
+                hash.update(row);
+            }
+            let frame_bytes = (parcel.bytes() / 30).max(2_048);
+            let snapshot = Outgoing::new(parcel, hash.digest128(), &BTreeSet::new());
+            Self {
+                framer: Framer::new(snapshot.header.next(0, &[]), Vec::new(), frame_bytes),
+                snapshot,
+                frame_bytes,
+            }
+        }
+
+        #[must_use]
+        pub const fn parcel(&self) -> &Rc<SnapshotData> {
+            &self.snapshot.data
+        }
+
+        #[must_use]
+        pub const fn header(&self) -> &SnapshotHeader {
+            &self.snapshot.header
+        }
+
+        pub fn resume(&mut self, reply: SnapshotReply) {
+            let SnapshotReply::From { cursor, have } = reply else {
+                panic!("expected a resume position after the header, got {reply:?}");
+            };
+            self.framer = Framer::new(cursor, have, self.frame_bytes);
+        }
+
+        pub fn frame(&mut self) -> SnapshotFrame {
+            let frame = self.snapshot.next_frame(0, &mut self.framer);
+            frame.expect("frame after the end of the snapshot")
+        }
+    }
+
+    impl Incoming {
+        #[doc(hidden)]
+        pub fn new(header: SnapshotHeader, disk: &SimFiles) -> Result<Self, &'static str> {
+            let slices = (0..).zip(&header.slices);
+            let here = slices.filter(|(_, slice)| read_slice(disk, slice.id).is_ok());
+            let have = here.map(|(place, _)| place).collect();
+            Assembly::new(header, have).map(Self::with)
+        }
+
+        #[doc(hidden)]
+        #[must_use]
+        pub const fn assembly(&self) -> &Assembly {
+            &self.assembly
+        }
+
+        #[doc(hidden)]
+        pub fn accept(&mut self, frame: SnapshotFrame) -> Result<bool, &'static str> {
+            let part = self.assembly.accept(frame)?;
+            let is_end = part == Part::End;
+            self.store(part);
+            Ok(is_end)
+        }
+    }
+
+    impl SnapshotData {
+        #[doc(hidden)]
+        pub fn verify(&self, disk: &SimFiles) -> Result<Store, String> {
+            let store = Store::load(self.tables.rows.iter()).map_err(|error| error.to_string())?;
+            let ids = store.slices().map(|info| info.id);
+            let unreadable = { ids }.find(|&id| read_slice(disk, id).is_err());
+            unreadable.map_or(Ok(store), |id| {
+                Err(format!("the slice {id} cannot be read"))
+            })
+        }
+    }
+}
+
+impl crate::world::node::Process {
+    #[doc(hidden)]
+    pub fn take_log_tasks(
+        &mut self,
+        disk: &std::cell::RefCell<crate::env::disk::Disk>,
+        number: u64,
+    ) -> Result<bool, quorate_core::wal::WalError> {
+        let mut state = quorate_core::space::FullDisk::default();
+        if self.disk_full {
+            state.on_no_space();
+        }
+        Ok(self.begin_log_job(&mut state, disk, number)?.is_some())
+    }
+}

@@ -19,6 +19,7 @@
 //! | birth | [`bootstrap`](crate::world::bootstrap) |
 //! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
+pub(crate) mod admission;
 mod backup;
 pub mod blackbox;
 mod decisions;
@@ -41,11 +42,13 @@ mod observe;
 pub mod queues;
 pub(crate) mod quota;
 pub mod read_rounds;
+pub(crate) mod reclaim;
 mod rule;
 pub mod space;
 pub mod state;
 mod storage_hooks;
 pub mod traffic;
+pub(crate) mod transfer;
 pub mod ttl;
 pub(crate) mod v3;
 mod violation;
@@ -212,6 +215,8 @@ struct Seat {
     full: bool,
     /// It refuses requests because it has fallen behind.
     is_lagging: bool,
+    /// It was told that disk space is short.
+    is_under_pressure: bool,
     /// A snapshot is taking the place of its tables.
     switching: bool,
     v3: v3::Member,
@@ -437,6 +442,7 @@ impl Checks {
             }
             Input::CheckpointFailed { .. } => state.upkeep.fails(now),
             Input::DiskFull(full) => state.full = *full,
+            Input::DiskPressure(is_short) => state.is_under_pressure = *is_short,
             Input::Propose { request, command } => {
                 if self.on {
                     state.quota.admit(*request, command, replica, &self.model);

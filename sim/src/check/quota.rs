@@ -154,7 +154,11 @@ fn live_bytes_match(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 
 /// Whether this is a refusal by the quota.
 pub(crate) const fn is_exceeded(result: &Result<Response, RequestError>) -> bool {
-    let Err(RequestError::Store { error, .. }) = result else {
+    matches!(result, Err(error) if is_quota_error(error))
+}
+
+pub(crate) const fn is_quota_error(error: &RequestError) -> bool {
+    let RequestError::Store { error, .. } = error else {
         return false;
     };
     matches!(error.reason, Refusal::QuotaExceeded { .. })

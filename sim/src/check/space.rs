@@ -233,8 +233,8 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let gone = gone.map(|entry| entry.entry().weight()).sum();
     // What follows a snapshot on its way is worth more.
     let is_followed = raft.sending().values().any(|last| last.next() >= start);
-    // A member with a full disk may keep only an eighth.
-    let most = checks.config.log_bytes_max / if state.full { 8 } else { 1 };
+    // A member that is short of space may keep only an eighth.
+    let most = checks.config.log_bytes_max / if state.is_under_pressure { 8 } else { 1 };
     let least = match is_followed {
         true => most.saturating_add(most / 8),
         false => most / 16 * 7,

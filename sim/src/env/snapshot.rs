@@ -1,25 +1,21 @@
-//! The two ends of a snapshot transfer, built on [`quorate_core::snapshot`].
+//! A snapshot's data at its sender and at its receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
 
 use quorate_core::snapshot::{
-    Assembly, Cursor, Part, SliceFile, SnapshotFrame, SnapshotHeader, SnapshotReply,
+    Assembly, CheckpointReader, Framer, Part, SliceFile, SnapshotFrame, SnapshotHeader,
 };
-use quorate_core::store::{SliceId, Store, Value};
+use quorate_core::store::{SliceId, Value};
 use quorate_core::wal::{FileError, Files, MemoryFiles, slice};
-use xxhash_rust::xxh3::Xxh3;
 
+use crate::check::Violation;
+#[doc(hidden)]
+pub use crate::compat::transfer::Source;
 use crate::env::disk::SimFiles;
 use crate::env::tables::{Rows, SLICE_PART, Tables, read_slice};
 use crate::rng::Draw;
-
-/// The least that goes into one frame, if there is as much.
-const FRAME_BYTES: usize = 2_048;
-
-/// About how many frames a large snapshot has.
-const FRAMES: usize = 30;
 
 /// A snapshot on its way, or beside the tables of who received it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,27 +45,29 @@ impl SnapshotData {
         })
     }
 
-    /// What it is, as its sender says first of all.
-    fn header(&self) -> SnapshotHeader {
-        let mut hash = Xxh3::new();
-        for (key, row) in self.tables.rows.iter() {
-            hash.update(key);
-            hash.update(row);
-        }
-        let slices = self.tables.slices.iter().zip(&self.files);
-        let slices = slices.map(|(&id, (_, bytes))| SliceFile {
-            id,
-            bytes: Some(bytes.len() as u64),
-        });
-        SnapshotHeader {
-            last: self.tables.applied,
-            hash: hash.digest128(),
-            slices: slices.collect(),
+    /// `tables`, with a made-up file for each slice.
+    pub(crate) fn with_files(tables: Tables, mut content: impl FnMut() -> Vec<u8>) -> Self {
+        let file = |&id| (slice::file_name(id), content());
+        let files = tables.slices.iter().map(file).collect();
+        Self { tables, files }
+    }
+
+    /// A copy with the files of only these slices.
+    pub(crate) fn with_only(&self, slices: &BTreeSet<SliceId>) -> Self {
+        let files = self.tables.slices.iter().zip(&self.files);
+        let files = files.filter(|(id, _)| slices.contains(id));
+        Self {
+            tables: self.tables.clone(),
+            files: files.map(|(_, file)| file.clone()).collect(),
         }
     }
 
+    pub(crate) fn add_files(&mut self, other: Self) {
+        self.files.extend(other.files);
+    }
+
     /// How much has to travel, in bytes.
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let rows = self.tables.rows.iter();
         let rows: usize = rows.map(|(key, row)| key.len() + row.len()).sum();
         let files: usize = self.files.iter().map(|(_, bytes)| bytes.len()).sum();
@@ -122,20 +120,23 @@ impl SnapshotData {
         }
         disk.sync_dir()
     }
+}
 
-    /// The store in it, if it is whole: the set hash proves the rows, and each slice itself.
-    ///
-    /// # Errors
-    /// What is wrong with it.
-    pub fn verify(&self, disk: &SimFiles) -> Result<Store, String> {
-        let store = Store::load(self.tables.rows.iter()).map_err(|error| error.to_string())?;
-        let listed: BTreeSet<SliceId> = store.slices().map(|info| info.id).collect();
-        for id in listed {
-            if read_slice(disk, id).is_err() {
-                return Err(format!("the slice {id} cannot be read"));
-            }
-        }
-        Ok(store)
+impl CheckpointReader for &SnapshotData {
+    fn read_slice(&mut self, place: usize, offset: u64, length: usize) -> Result<Value, String> {
+        let start = usize::try_from(offset).expect("slices are small");
+        let file = self.files.get(place);
+        let bytes = file.and_then(|(_, bytes)| bytes.get(start..start + length));
+        bytes.map(Value::new).ok_or_else(|| "no such data".into())
+    }
+
+    fn next_row(&mut self, after: Option<&[u8]>) -> Result<Option<(Value, Value)>, String> {
+        let range = (
+            after.map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        );
+        let row = self.tables.rows.range::<[u8], _>(range).next();
+        Ok(row.map(|(key, row)| (Value::new(key), Value::new(row))))
     }
 }
 
@@ -150,112 +151,47 @@ fn is_whole(name: &str, bytes: &[u8]) -> bool {
 
 /// A snapshot as its sender holds it.
 #[derive(Clone, Debug)]
-pub struct Source {
-    parcel: Rc<SnapshotData>,
-    header: SnapshotHeader,
-    have: Vec<u32>,
-    cursor: Cursor,
-    frame_bytes: usize,
+pub(crate) struct Outgoing {
+    pub(crate) data: Rc<SnapshotData>,
+    pub(crate) header: SnapshotHeader,
 }
 
-impl Source {
-    /// All of `parcel`, from the beginning.
-    #[must_use]
-    pub fn new(parcel: Rc<SnapshotData>) -> Self {
-        let header = parcel.header();
-        Self {
-            frame_bytes: FRAME_BYTES.max(parcel.bytes() / FRAMES),
-            cursor: header.next(0, &[]),
-            have: Vec::new(),
-            header,
-            parcel,
-        }
-    }
-
-    /// What is sent.
-    #[must_use]
-    pub const fn parcel(&self) -> &Rc<SnapshotData> {
-        &self.parcel
-    }
-
-    /// What it is.
-    #[must_use]
-    pub const fn header(&self) -> &SnapshotHeader {
-        &self.header
-    }
-
-    /// Goes on as the receiver says.
-    ///
-    /// # Panics
-    /// Where it does not say from where on.
-    pub fn resume(&mut self, reply: SnapshotReply) {
-        let SnapshotReply::From { cursor, have } = reply else {
-            panic!("expected a resume position after the header, got {reply:?}");
+impl Outgoing {
+    pub(crate) fn new(data: Rc<SnapshotData>, hash: u128, evicted: &BTreeSet<SliceId>) -> Self {
+        let slices = data.tables.slices.iter().zip(&data.files);
+        let slices = slices.map(|(&id, (_, bytes))| SliceFile {
+            id,
+            bytes: (!evicted.contains(&id)).then_some(bytes.len() as u64),
+        });
+        let header = SnapshotHeader {
+            last: data.tables.applied,
+            hash,
+            slices: slices.collect(),
         };
-        (self.cursor, self.have) = (cursor, have);
+        Self { data, header }
     }
 
-    /// The next frame.
-    ///
-    /// # Panics
-    /// After the last one.
-    pub fn frame(&mut self) -> SnapshotFrame {
-        match self.cursor.clone() {
-            Cursor::Slice { place, offset } => self.next_piece(place, offset),
-            Cursor::Rows { after, count } => self.next_rows(after, count),
-            Cursor::End => panic!("frame after the end of the snapshot"),
-        }
-    }
-
-    fn next_piece(&mut self, place: u32, offset: u64) -> SnapshotFrame {
-        let (_, bytes) = &self.parcel.files[place as usize];
-        let from = usize::try_from(offset).expect("slices are small");
-        let rest = &bytes[from..];
-        let piece = &rest[..rest.len().min(self.frame_bytes)];
-        self.cursor = if piece.len() == rest.len() {
-            self.header.next(place + 1, &self.have)
-        } else {
-            let offset = offset + piece.len() as u64;
-            Cursor::Slice { place, offset }
-        };
-        SnapshotFrame::Slice {
-            place,
-            offset,
-            bytes: Value::new(piece),
-        }
-    }
-
-    fn next_rows(&mut self, after: Option<Value>, count: u64) -> SnapshotFrame {
-        let from = after
-            .as_ref()
-            .map_or(Bound::Unbounded, |key| Bound::Excluded(key.to_vec()));
-        let mut rows = Vec::new();
-        let mut bytes = 0;
-        for (key, row) in self.parcel.tables.rows.range((from, Bound::Unbounded)) {
-            if bytes >= self.frame_bytes {
-                break;
-            }
-            bytes += key.len() + row.len();
-            rows.push((Value::new(key), Value::new(row)));
-        }
-        let Some((last, _)) = rows.last() else {
-            self.cursor = Cursor::End;
-            return SnapshotFrame::End { rows: count };
-        };
-        self.cursor = Cursor::Rows {
-            after: Some(last.clone()),
-            count: count + rows.len() as u64,
-        };
-        SnapshotFrame::Rows(rows)
+    /// The next frame of a stream that has not sent its end.
+    pub(crate) fn next_frame(
+        &self,
+        seat: usize,
+        framer: &mut Framer,
+    ) -> Result<SnapshotFrame, Violation> {
+        let frame = framer.next_frame(&self.header, &mut &*self.data);
+        let frame = frame.unwrap_or_else(|| Err("it stops before the end".into()));
+        frame.map_err(|what| {
+            Violation::new("S1", &[seat], format!("cannot send a snapshot: {what}"))
+        })
     }
 }
 
 /// A snapshot as it arrives. What has come stays when its stream breaks off.
 #[derive(Clone, Debug)]
 pub struct Incoming {
-    /// The transfer that brings it; none does after a break.
+    /// The transfer that last brought a part of it.
     pub transfer: Option<u64>,
-    assembly: Assembly,
+    /// Holds the header. Only the released `accept` advances it.
+    pub(crate) assembly: Assembly,
     files: BTreeMap<SliceId, Vec<u8>>,
     /// Those of them that are said to be complete.
     whole: BTreeSet<SliceId>,
@@ -263,27 +199,23 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// The beginning of what `header` says, of which the slices on `disk` need not be sent.
-    ///
-    /// # Errors
-    /// How the header contradicts itself.
-    pub fn new(header: SnapshotHeader, disk: &SimFiles) -> Result<Self, &'static str> {
-        let slices = (0..).zip(&header.slices);
-        let here = slices.filter(|(_, slice)| read_slice(disk, slice.id).is_ok());
-        let have = here.map(|(place, _)| place).collect();
-        Ok(Self {
+    /// Nothing yet of a snapshot whose header a receiver has accepted.
+    pub(crate) fn building(header: SnapshotHeader) -> Self {
+        Self::with(Assembly::new(header, Vec::new()).expect("the header was accepted"))
+    }
+
+    pub(crate) const fn with(assembly: Assembly) -> Self {
+        Self {
             transfer: None,
-            assembly: Assembly::new(header, have)?,
+            assembly,
             files: BTreeMap::new(),
             whole: BTreeSet::new(),
             rows: Rows::new(),
-        })
+        }
     }
 
-    /// What it is, and how far it has come.
-    #[must_use]
-    pub const fn assembly(&self) -> &Assembly {
-        &self.assembly
+    pub(crate) const fn header(&self) -> &SnapshotHeader {
+        self.assembly.header()
     }
 
     /// Whether anything of it has come.
@@ -298,12 +230,9 @@ impl Incoming {
         slices.iter().map(|slice| slice.id)
     }
 
-    /// Takes the next frame in. Returns whether that was the last one.
-    ///
-    /// # Errors
-    /// How it is not what comes next.
-    pub fn accept(&mut self, frame: SnapshotFrame) -> Result<bool, &'static str> {
-        match self.assembly.accept(frame)? {
+    /// Stores a part that a receiver has accepted.
+    pub(crate) fn store(&mut self, part: Part) {
+        match part {
             Part::Slice { id, bytes, is_last } => {
                 self.files.entry(id).or_default().extend_from_slice(&bytes);
                 if is_last {
@@ -311,17 +240,12 @@ impl Incoming {
                 }
             }
             Part::Rows(rows) => {
-                let last = self.rows.last_key_value();
-                if last.is_some_and(|(last, _)| last[..] >= rows[0].0[..]) {
-                    return Err("duplicate rows");
-                }
                 let rows = rows.into_iter();
                 self.rows
                     .extend(rows.map(|(key, row)| (key.to_vec(), row.to_vec())));
             }
-            Part::End => return Ok(true),
+            Part::End => {}
         }
-        Ok(false)
     }
 
     /// What came.

@@ -7,7 +7,7 @@ use quorate_core::store::{HistoryLost, SliceId};
 use quorate_core::wal::Files;
 
 use super::World;
-use crate::check::{Verdict, Violation, durability, ensure};
+use crate::check::{Verdict, Violation, durability, ensure, reclaim};
 use crate::env::clock::nanos;
 use crate::env::disk::{LatencyModel, SimFiles};
 use crate::env::tables::{read_slice, write_slices};
@@ -33,7 +33,13 @@ impl World {
         self.arm_sync_error(seat, job, 100);
         let disk = self.nodes[seat].disk.clone();
         let process = self.nodes[seat].process_mut().expect("checked above");
-        let mut started = process.take_log_tasks(&disk, job);
+        let space = &mut self.hosts[seat].as_mut().expect("it runs").space;
+        let started = process.begin_log_job(&mut space.full_disk, &disk, job);
+        if let Ok(Some(mut facts)) = started {
+            facts.is_waiting |= space.is_checkpoint_waiting;
+            reclaim::full_disk(seat, facts)?;
+        }
+        let mut started = started.map(|facts| facts.is_some());
         // After an error, the WAL must also reject any further use.
         let is_poisoned = started.is_err() && process.wal.prepare().is_err();
         let fails = self.sync_failed(seat, job, is_poisoned)?;
@@ -155,7 +161,7 @@ impl World {
         }
         if changed {
             self.absorb(seat, Input::DiskFull(writing.full));
-            self.reclaim_space(seat);
+            self.reclaim_space(seat, None)?;
         }
         if writing.full {
             self.fates.count(Fault::D12);
@@ -202,6 +208,7 @@ impl World {
         changes: quorate_core::store::Changes,
     ) -> Verdict {
         self.checks.saves(self.now, seat, &changes)?;
+        self.reclaim_space(seat, Some(&changes))?;
         let jobs = self.nodes[seat].jobs;
         let mut draw = self.seed.draw(Purpose::Checkpoint, seat as u64, jobs);
         let node = &mut self.nodes[seat];
@@ -251,6 +258,9 @@ impl World {
             process.abandoned.extend(written);
             process.backlog.push_back(LogTask::NoRoom);
             node.disk.borrow_mut().complete(job);
+            // The retry can take 32 s, which is more than the heal phase allows for.
+            let is_waiting = self.chaos_ended.is_none();
+            self.host_mut(seat).space.set_checkpoint_waiting(is_waiting);
             self.kick_log(seat)?;
             return self.input(seat, Input::CheckpointFailed { changes });
         }
@@ -258,7 +268,7 @@ impl World {
         node.disk.borrow_mut().complete(job);
         node.tables.put(&changes);
         self.sweep_slices(seat);
-        self.reclaim_space(seat);
+        self.on_checkpoint_written(seat, &changes)?;
         let applied = changes.applied;
         self.input(seat, Input::Checkpointed { applied })
     }

@@ -13,7 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::World;
 use super::coverage::CoverageTracker;
 use crate::check::linearizability::Asked;
-use crate::check::{Verdict, Violation, integrity, liveness, queues};
+use crate::check::reclaim::AlarmEvent;
+use crate::check::{Verdict, Violation, integrity, liveness, queues, quota};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
 use crate::env::disk::LatencyModel;
@@ -200,6 +201,7 @@ impl World {
             let jobs = (process.received.len(), process.reading.len());
             self.checks.rests(self.now, seat, &process.replica, jobs)?;
         }
+        self.update_alarm(seat, None)?;
         self.set_alarm(seat);
         self.look_at_who_waits(seat)?;
         self.cancelled_are_answered(seat)?;
@@ -350,6 +352,9 @@ impl World {
             Output::Reply { request, result } => {
                 if self.transfer_completed(seat, request, result.is_err()) {
                     return Ok(());
+                }
+                if result.as_ref().is_err_and(quota::is_quota_error) {
+                    self.update_alarm(seat, Some(AlarmEvent::Refusal))?;
                 }
                 match self.operator.pending.remove(&(seat, request)) {
                     Some((change, _)) => {

@@ -118,7 +118,8 @@ impl World {
         self.marking.started(seat, &replica);
         self.nodes[seat].life = ProcessState::Up(Box::new(Process::new(replica, *wal)));
         self.roster.machines[seat].has_led = false;
-        self.connect(seat);
+        self.start_host(seat)?;
+        self.connect(seat)?;
         if self.log.is_on() {
             self.log.line(self.now, self.trace.steps(), &[seat], || {
                 format!("n{seat} starts: {held:?}, log after {start}, applied {applied}")
@@ -129,6 +130,7 @@ impl World {
             // D12: the process before it gave the reserve back, and there is still no room.
             let process = self.nodes[seat].process_mut().expect("it was just made");
             process.disk_full = true;
+            self.host_mut(seat).space.full_disk.on_no_space();
             self.look_for_room_soon(seat);
             self.absorb(seat, Input::DiskFull(true));
         }

@@ -6,12 +6,15 @@
 mod agenda;
 pub mod bootstrap;
 mod churn;
+mod connections;
 mod coverage;
 mod deferred;
 mod disk_jobs;
+mod drills;
 mod driver;
 pub mod event;
 pub mod heal;
+mod host;
 mod inject;
 mod lifecycle;
 pub mod node;
@@ -22,7 +25,9 @@ pub mod queue;
 mod requests;
 mod roster;
 mod snapshots;
+mod space;
 mod timeline;
+mod transfers;
 mod unknown_peers;
 mod upgrade;
 mod v3;
@@ -32,14 +37,14 @@ mod watches;
 #[doc(hidden)]
 pub use FaultSource as Course;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_core::replica::Input;
-use quorate_core::store::{ClientRequest, Command, Operation, Path};
+use quorate_core::store::{ClientRequest, Command, Operation, Path, SliceId};
 use quorate_core::wal::WalLimits;
-use quorate_core::{BirthRecord, NodeId};
+use quorate_core::{BirthRecord, LogId, NodeId};
 
 use crate::check::blackbox::{Clocks, History, Tally, judge};
 use crate::check::linearizability::Asked;
@@ -66,9 +71,10 @@ use crate::world::heal::{DiskCopy, Heal};
 use crate::world::node::{Node, birth, node_ids};
 use agenda::{Agenda, Due};
 use coverage::CoverageTracker;
+use host::Host;
 use operator::Operator;
 use roster::Roster;
-use snapshots::Transfer;
+use transfers::Transfer;
 use upgrade::Version;
 use watchdog::Watchdog;
 
@@ -103,6 +109,12 @@ pub struct World {
     pub trace: Trace,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node>,
+    /// By seat, once it has started.
+    hosts: Vec<Option<Host>>,
+    /// By seat: the slices that are durably marked as evicted.
+    evicted: Vec<BTreeSet<SliceId>>,
+    /// The hash of each checkpoint that was sent as a snapshot.
+    state_hashes: BTreeMap<LogId, u128>,
     roster: Roster,
     operator: Operator,
     versions: Vec<Version>,
@@ -207,6 +219,9 @@ impl World {
             trace: Trace::new(),
             network: Network::new(seed, seats, &mut fates, options.unit()),
             nodes,
+            hosts: (0..seats).map(|_| None).collect(),
+            evicted: vec![BTreeSet::new(); seats],
+            state_hashes: BTreeMap::new(),
             roster: Roster::new(&birth, seats),
             operator: Operator::default(),
             versions: (0..seats)
@@ -281,6 +296,7 @@ impl World {
             self.trace.event(self.now, trace::FOUNDED, 0, events);
             if self.checks.are_on() {
                 verdict?;
+                drills::run(self.seed)?;
             }
         }
         let goes_on = |world: &Self| {
@@ -504,6 +520,9 @@ impl World {
             Event::Watchdog => {
                 if self.options.has_churn() && self.heal.is_none() {
                     self.operate()?;
+                }
+                for seat in 0..self.nodes.len() {
+                    self.expire_snapshot(seat)?;
                 }
                 self.watch_over()
             }

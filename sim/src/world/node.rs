@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
+use quorate_core::space::FullDisk;
 use quorate_core::store::{Changes, SliceId};
 use quorate_core::wal::{Wal, WalError, WalLimits};
 use quorate_core::{
@@ -13,6 +14,7 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::check::reclaim::LogJob;
 use crate::check::v3::request::Access;
 use crate::env::clock::{Clock, Time};
 use crate::env::disk::{Disk, Job, LatencyModel, SimFiles};
@@ -399,28 +401,39 @@ impl Process {
     }
 
     /// The log's thread takes all that waits for it, as that of the runtime does; what it has to do
-    /// on the disk is left there as a job. Whether there was anything.
-    ///
-    /// # Errors
-    /// Any WAL error other than a full disk.
-    pub fn take_log_tasks(&mut self, disk: &RefCell<Disk>, number: u64) -> Result<bool, WalError> {
+    /// on the disk is left there as a job. `None` if there was nothing.
+    pub(crate) fn begin_log_job(
+        &mut self,
+        state: &mut FullDisk,
+        disk: &RefCell<Disk>,
+        number: u64,
+    ) -> Result<Option<LogJob>, WalError> {
         if self.backlog.is_empty() && self.retry != Retry::Now {
-            return Ok(false);
+            return Ok(None);
         }
         if self.retry == Retry::Now {
             self.retry = Retry::Never;
         }
+        let mut facts = LogJob {
+            was_full: self.disk_full,
+            ..LogJob::default()
+        };
+        let mut on_no_space = || {
+            let releases = state.on_no_space();
+            if releases {
+                disk.borrow_mut().release_reserve();
+            }
+            facts.lacked_space = true;
+            facts.releases += u32::from(releases);
+            releases
+        };
         let (mut writes, mut below) = (Vec::new(), Vec::new());
-        let mut full = self.disk_full;
         for task in std::mem::take(&mut self.backlog) {
             match task {
                 LogTask::Append(write) => writes.push(write),
                 LogTask::Trim(index) => below.push(index),
-                LogTask::NoRoom => full = true,
+                LogTask::NoRoom => _ = on_no_space(),
             }
-        }
-        if full && !self.disk_full {
-            disk.borrow_mut().release_reserve();
         }
         // First, since it may make the room that the writes need.
         let mut has_room = true;
@@ -429,22 +442,24 @@ impl Process {
             has_room = or_full(self.wal.trim(below))?;
         }
         let replaces = self.replaces(&writes);
-        if !or_full(self.wal.append_all(&writes))? && !full {
-            // The room in reserve is for these; what comes next is refused by core.
-            full = true;
-            disk.borrow_mut().release_reserve();
+        if !or_full(self.wal.append_all(&writes))? && on_no_space() {
             or_full(self.wal.append_all(&writes))?;
         }
         let done = self.wal.persisted();
         let left = writes.split_off(writes.partition_point(|write| write.seq <= done));
-        if left.is_empty() {
-            let is_ready = or_full(self.wal.prepare())?;
-            if !is_ready && !full {
-                disk.borrow_mut().release_reserve();
-            }
-            // Whoever was not told yet is, before it is told that there is room again.
-            full = !is_ready || (full && !(self.disk_full && disk.borrow_mut().hold_reserve()));
+        let lacks_segment = left.is_empty() && !or_full(self.wal.prepare())?;
+        if lacks_segment {
+            on_no_space();
         }
+        facts.is_waiting = !left.is_empty();
+        facts.has_space = !lacks_segment && disk.borrow().can_hold_reserve();
+        // A job has one result, so the replica hears of a full disk before the disk may recover.
+        if self.disk_full || !state.is_full() {
+            let allocate = || Ok::<_, WalError>(!lacks_segment && disk.borrow_mut().hold_reserve());
+            facts.recovered = state.try_recover(facts.is_waiting, allocate)?;
+        }
+        let full = state.is_full();
+        facts.is_full = full;
         self.backlog.extend(left.into_iter().map(LogTask::Append));
         let job = disk.borrow_mut().take_job();
         self.writing = Some(Writing {
@@ -456,7 +471,7 @@ impl Process {
             replaces,
             fails: false,
         });
-        Ok(true)
+        Ok(Some(facts))
     }
 
     /// Whether some of `writes` write over entries of the log on disk.
@@ -506,15 +521,19 @@ pub(super) const fn disk_id(seat: usize) -> DiskId {
     DiskId(seat as u128 + 1)
 }
 
+/// The name, first peer URL, disk ID and key of the machine at `seat`.
+pub(super) fn identity(seat: usize) -> Founder {
+    let number = u8::try_from(seat + 1).expect("a handful of members");
+    Founder {
+        name: format!("n{number}"),
+        peer_urls: vec![format!("http://n{number}:2380")],
+        disk: disk_id(seat),
+        key: [number; 32],
+    }
+}
+
 /// The record of a cluster of so many members. Their disks are numbered from 1.
 #[must_use]
 pub fn birth(members: usize) -> BirthRecord {
-    let founder = |number: u8| Founder {
-        name: format!("n{number}"),
-        peer_urls: vec![format!("http://n{number}:2380")],
-        disk: DiskId(u128::from(number)),
-        key: [number; 32],
-    };
-    let last = u8::try_from(members).expect("a handful of members");
-    BirthRecord::new("sim".to_owned(), (1..=last).map(founder).collect())
+    BirthRecord::new("sim".to_owned(), (0..members).map(identity).collect())
 }

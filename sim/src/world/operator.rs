@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::replica::Input;
 use quorate_core::store::Response;
-use quorate_core::{DiskId, NodeId, RequestError, RequestId};
+use quorate_core::{DiskId, Founder, NodeId, RequestError, RequestId};
 
 use super::World;
 use super::event::Event;
-use super::node::disk_id;
-use crate::check::{Verdict, Violation, ensure, membership};
+use super::node::{disk_id, identity};
+use crate::check::{Verdict, Violation, admission, ensure, membership};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
@@ -57,14 +57,14 @@ impl World {
     pub(super) fn claim(&self, seat: usize, disk: DiskId) -> MembershipChange {
         MembershipChange::Claim {
             id: self.nodes[seat].id,
-            identity: Identity::new(format!("n{}", disk.0), disk, [0; 32]),
+            identity: Identity::new(format!("n{}", disk.0), disk, identity(seat).key),
         }
     }
 
     /// Sends `change` to a random node, unless the same request is still pending.
     pub(super) fn submit(&mut self, change: MembershipChange, draw: &mut Draw) -> Verdict {
         let seats = self.seats_where(|seat| self.accepts_changes(seat));
-        if seats.is_empty() || self.operator.pending.values().any(|(it, _)| *it == change) {
+        if seats.is_empty() || self.is_pending(&change) {
             return Ok(());
         }
         self.submit_to(*draw.pick(&seats), change)
@@ -156,14 +156,21 @@ impl World {
     ) -> Verdict {
         match result {
             Ok(_) => membership::acknowledged(seat, change, &self.roster.committed)?,
-            Err(RequestError::Dropped) => return Ok(()),
-            Err(_) => return self.checks.change_refused(seat, change),
+            Err(RequestError::Dropped) => {}
+            Err(_) => self.checks.change_refused(seat, change)?,
         }
-        if let MembershipChange::Claim { id, .. } = *change
+        let replica = &self.nodes[seat].process().expect("it responded").replica;
+        // Claims are rarely refused, so every change's result is also judged as that of a claim.
+        let mut id = self.nodes[seat].id;
+        if let MembershipChange::Claim { id: it, .. } | MembershipChange::Remove { id: it } =
+            *change
+        {
+            id = it;
+        }
+        if let Some(ticket) = admission::claim_result(seat, replica, id, result.as_ref().err())?
+            && matches!(change, MembershipChange::Claim { .. })
             && let Some(joiner) = self.seat_of(id).filter(|&it| !self.has_joined(it))
             && *change == self.claim(joiner, disk_id(joiner))
-            && let Some(process) = self.nodes[seat].process()
-            && let Some(ticket) = process.replica.join_ticket(id)
         {
             self.roster.machines[joiner].ticket = Some(ticket);
             self.nodes[joiner].dead = false;
@@ -196,10 +203,58 @@ impl World {
             if self.has_joined(seat) || is_taken {
                 self.submit(self.removal(seat), &mut draw)?;
             } else if is_healing || !self.roster.machines[seat].is_held_back {
-                self.submit(self.claim(seat, disk_id(seat)), &mut draw)?;
+                self.join(seat, &mut draw)?;
             }
         }
-        Ok(())
+        self.join_wrongly(&mut draw)
+    }
+
+    /// The machine at `seat`, with the peer URLs under which it is a member, if it is one.
+    fn joiner(&self, seat: usize) -> Founder {
+        let mut joiner = identity(seat);
+        if let Some(member) = self.roster.committed.members().get(&self.nodes[seat].id) {
+            joiner.peer_urls.clone_from(&member.peer_urls);
+        }
+        joiner
+    }
+
+    /// Asks a random node what `joiner` may claim. Returns that node and the claim.
+    fn request_claim(
+        &self,
+        joiner: &Founder,
+        draw: &mut Draw,
+    ) -> Result<Option<(usize, MembershipChange)>, Violation> {
+        let seats = self.seats_where(|seat| self.accepts_changes(seat));
+        if seats.is_empty() {
+            return Ok(None);
+        }
+        let seat = *draw.pick(&seats);
+        let replica = &self.nodes[seat].process().expect("it runs").replica;
+        Ok(admission::claim(seat, replica, joiner)?.map(|change| (seat, change)))
+    }
+
+    fn join(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
+        match self.request_claim(&self.joiner(seat), draw)? {
+            Some((via, change)) if !self.is_pending(&change) => self.submit_to(via, change),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// I2: any machine asks to join, often with another disk, key, name or list of URLs.
+    fn join_wrongly(&self, draw: &mut Draw) -> Verdict {
+        let mut joiner = self.joiner(draw.place(self.nodes.len()));
+        match draw.below(5) {
+            0 => joiner.disk.0 ^= 1 << 64,
+            1 => joiner.key[0] ^= 1,
+            2 => joiner.name.push('x'),
+            3 => joiner.peer_urls.insert(0, "http://other:2380".to_owned()),
+            _ => {}
+        }
+        self.request_claim(&joiner, draw).map(drop)
+    }
+
+    fn is_pending(&self, change: &MembershipChange) -> bool {
+        self.operator.pending.values().any(|(it, _)| it == change)
     }
 
     pub(super) fn ignores_removal(&self, seat: usize) -> bool {

@@ -7,7 +7,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use quorate_core::replica::Input;
-use quorate_core::store::{Event, slices_to_evict};
+use quorate_core::store::Event;
 use quorate_core::{AutoCompaction, Config, Policy, Thresholds, WatchId};
 
 use super::World;
@@ -162,30 +162,6 @@ impl World {
                     .replica
                     .handle_input(local, Input::Credit { watch, events });
             }
-        }
-    }
-
-    /// Evicts the history that exceeds the member's space, which is none on a full disk. Only the
-    /// replica's side is simulated: the slice files stay.
-    pub(super) fn reclaim_space(&mut self, seat: usize) {
-        if let Some(mut draw) = self.policy_draw(seat, 3)
-            && let Some(process) = self.nodes[seat].process_mut()
-        {
-            let space = match process.disk_full {
-                true => 0,
-                false => *draw.pick(&[2_000, 20_000, u64::MAX]),
-            };
-            let store = process.replica.store();
-            let sizes = || store.slices().map(|slice| slice.bytes);
-            let count = slices_to_evict(sizes(), space, sizes().sum());
-            let last = store
-                .slices()
-                .take(count)
-                .last()
-                .map(|slice| slice.last_index);
-            let (through, is_short) = (last.unwrap_or_default(), process.disk_full);
-            self.absorb(seat, Input::HistoryEvicted { through });
-            self.absorb(seat, Input::DiskPressure(is_short));
         }
     }
 }

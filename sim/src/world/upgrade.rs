@@ -1,4 +1,4 @@
-//! Software versions, the peer handshake that announces them, and rolling upgrades (P9).
+//! Software versions and rolling upgrades (P9).
 //!
 //! The old version is the current replica limited to cluster format 1 or 2.
 
@@ -12,8 +12,6 @@ use quorate_core::raft::{MessageBody, Payload};
 use quorate_core::replica::Input;
 
 use super::World;
-use super::event::Event;
-use super::node::disk_id;
 use crate::check::v3::request::call_in;
 use crate::check::{Verdict, Violation, ensure};
 use crate::faults::kind::Fault;
@@ -24,7 +22,7 @@ use crate::rng::{Draw, Purpose, Seed};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Version {
     /// In the current or latest process.
-    running: ClusterFormat,
+    pub(super) running: ClusterFormat,
     /// From the next start on.
     installed: ClusterFormat,
     /// In any process so far.
@@ -107,49 +105,6 @@ impl World {
         options
     }
 
-    /// Connects a new process to the peers that it can reach.
-    pub(super) fn connect(&mut self, seat: usize) {
-        for peer in self.seats_where(|peer| peer != seat && self.nodes[peer].process().is_some()) {
-            let is_open = |from, to| self.network.cut(self.now, from, to, 0).is_none();
-            if self.is_awake(peer) && is_open(seat, peer) && is_open(peer, seat) {
-                self.handshake(seat, peer, true);
-                self.handshake(peer, seat, true);
-                // The peer may have something to say to the new process.
-                let incarnation = self.nodes[peer].incarnation;
-                let turn = Event::Turn {
-                    seat: peer,
-                    incarnation,
-                };
-                self.queue.push(self.now, turn);
-            }
-        }
-    }
-
-    /// Introduces `from` to `to`, and returns whether `to` accepts the connection. Like the
-    /// runtime, a member accepts a peer whose addition it missed only while it has no leader.
-    fn handshake(&mut self, from: usize, to: usize, is_new: bool) -> bool {
-        let (id, format) = (self.nodes[from].id, self.versions[from].running);
-        let local = self.nodes[to].clock.read(self.now);
-        let Some(process) = self.nodes[to].process_mut() else {
-            return false;
-        };
-        let replica = &mut process.replica;
-        let (known, directory) = (replica.peer_format(id), replica.peer_directory());
-        let accepts = known.is_some()
-            || directory.peers.contains_key(&id)
-            || directory.removed.contains(&id)
-            || replica.raft().leader().is_none();
-        if accepts && (is_new || known != Some(format)) {
-            let hello = Input::PeerConnected {
-                peer: id,
-                disk: disk_id(from),
-                format_max: format,
-            };
-            replica.handle_input(local, hello);
-        }
-        accepts
-    }
-
     /// Whether the transport at `to` passes a message on to the replica.
     pub(super) fn admits(
         &mut self,
@@ -157,7 +112,7 @@ impl World {
         to: usize,
         body: &MessageBody,
     ) -> Result<bool, Violation> {
-        if !self.handshake(from, to, false) {
+        if !self.handshake(from, to, false)? {
             return Ok(false);
         }
         let needed = format_of(body);

@@ -177,6 +177,11 @@ impl Disk {
         self.given_back.get_or_insert(RESERVE_BYTES);
     }
 
+    /// Whether the reserve is held, or there is space for it.
+    pub(crate) const fn can_hold_reserve(&self) -> bool {
+        !self.full || self.given_back.is_none()
+    }
+
     /// Whether room is held in reserve, from now on or since long.
     pub const fn hold_reserve(&mut self) -> bool {
         if !self.full {

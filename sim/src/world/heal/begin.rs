@@ -77,6 +77,9 @@ impl World {
         self.nodes[seat].clock.wake(self.now);
         self.resume(seat);
         self.nodes[seat].pace.heal();
+        if let Some(host) = &mut self.hosts[seat] {
+            host.space.set_checkpoint_waiting(false);
+        }
         if self.nodes[seat]
             .process()
             .is_some_and(|process| process.stopping)

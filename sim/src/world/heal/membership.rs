@@ -52,7 +52,7 @@ impl World {
         self.network.reset_all(self.now);
         // The transport redials, even between nodes that have nothing to send.
         for seat in self.seats_where(|seat| self.nodes[seat].process().is_some()) {
-            self.connect(seat);
+            self.connect(seat)?;
         }
         let replaced = *self.operator_draw(2).pick(&self.voters());
         self.advance(heal, Stage::Replace(replaced));

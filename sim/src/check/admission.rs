@@ -1,0 +1,332 @@
+//! I1, I2: which peers are admitted, and which ID a joiner claims.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::membership::{
+    ClusterSecret, Handshake, Identity, JoinTicket, MembershipChange, MembershipError,
+    PeerDirectory, PeerHandle, PeerId, Rejection, Roster,
+};
+use quorate_core::replica::JoinRefusal;
+use quorate_core::store::Refusal;
+use quorate_core::{BirthRecord, Founder, NodeId, Replica, RequestError};
+
+use super::{Verdict, Violation, ensure};
+
+/// Stands in for the MAC in a hello: the secret and the identity that it was made from.
+pub(crate) type Voucher = Option<(ClusterSecret, PeerId)>;
+
+/// A peer that the member has been told of, or has admitted.
+#[derive(Clone, Debug)]
+struct Known {
+    name: String,
+    id: Option<PeerId>,
+    urls: Vec<String>,
+    is_listed: bool,
+    secret: Option<ClusterSecret>,
+    /// The handle under which the roster first showed it.
+    handle: Option<PeerHandle>,
+}
+
+impl Known {
+    fn new(name: &str, id: Option<PeerId>, urls: &[String], is_listed: bool) -> Self {
+        Self {
+            name: name.to_owned(),
+            id,
+            urls: urls.to_vec(),
+            is_listed,
+            secret: None,
+            handle: None,
+        }
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        self.id.map(|id| id.node)
+    }
+}
+
+/// I1: a hello is admitted exactly if no reason to refuse it is true, and as the peer that it is.
+#[derive(Clone, Debug)]
+pub(crate) struct CheckedRoster {
+    seat: usize,
+    roster: Roster,
+    me: Founder,
+    token: String,
+    peers_max: usize,
+    is_starting: bool,
+    cluster: Option<(BirthRecord, u128, NodeId)>,
+    directory: PeerDirectory,
+    known: Vec<Known>,
+    handles: BTreeSet<PeerHandle>,
+}
+
+impl CheckedRoster {
+    pub(crate) fn new(
+        seat: usize,
+        me: Founder,
+        token: &str,
+        initial: &BTreeMap<String, Vec<String>>,
+        peers_max: usize,
+    ) -> Result<Self, Violation> {
+        let known = initial.iter();
+        let mut checked = Self {
+            seat,
+            roster: Roster::new(me.clone(), token.to_owned(), initial, peers_max),
+            me,
+            token: token.to_owned(),
+            peers_max,
+            is_starting: initial.is_empty(),
+            cluster: None,
+            directory: PeerDirectory::default(),
+            known: Vec::from_iter(known.map(|(name, urls)| Known::new(name, None, urls, true))),
+            handles: BTreeSet::new(),
+        };
+        checked.compare()?;
+        Ok(checked)
+    }
+
+    pub(crate) const fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    pub(crate) fn initialize(
+        &mut self,
+        birth: &BirthRecord,
+        node: NodeId,
+        peers: &BTreeMap<NodeId, Founder>,
+    ) -> Verdict {
+        self.roster.initialize(birth, node, peers);
+        self.cluster = Some((birth.clone(), birth.hash(), node));
+        (self.is_starting, self.token) = (false, birth.token.clone());
+        self.learn(peers);
+        self.compare()
+    }
+
+    pub(crate) fn update(&mut self, directory: &PeerDirectory) -> Verdict {
+        let closed = BTreeSet::from_iter(self.roster.update(directory));
+        self.learn(&directory.peers);
+        for peer in &mut self.known {
+            peer.is_listed = (peer.node()).is_some_and(|id| directory.peers.contains_key(&id));
+        }
+        let before = std::mem::replace(&mut self.directory, directory.clone());
+        self.compare()?;
+        let removed = &directory.removed - &before.removed;
+        let is_removed = |peer: &&Known| peer.node().is_some_and(|id| removed.contains(&id));
+        let expected = self.known.iter().filter(is_removed);
+        let expected: BTreeSet<_> = expected.filter_map(|peer| peer.handle).collect();
+        ensure(closed == expected, "I1", &[self.seat], || {
+            format!("the removal of {removed:?} disconnects {closed:?} of {self:?}")
+        })
+    }
+
+    fn learn(&mut self, peers: &BTreeMap<NodeId, Founder>) {
+        for (&node, member) in peers {
+            let (id, urls) = (Some(PeerId::new(node, member)), &member.peer_urls);
+            self.known
+                .retain(|peer| peer.id == id || peer.node() != Some(node));
+            let bound = self.known.iter().position(|peer| peer.id == id);
+            let is_named = |peer: &Known| peer.id.is_none() && peer.name == member.name;
+            match bound.or_else(|| self.known.iter().position(is_named)) {
+                Some(place) => self.known[place].id = id,
+                None => self.known.push(Known::new(&member.name, id, urls, true)),
+            }
+            if let Some(place) = bound
+                && self.directory.peers.get(&node) != Some(member)
+            {
+                self.known[place].urls.clone_from(urls);
+            }
+        }
+        self.directory.peers.clone_from(peers);
+    }
+
+    pub(crate) fn on_secret(&mut self, handle: PeerHandle, secret: ClusterSecret) {
+        self.roster.on_secret(handle, secret);
+        if let Some(peer) = self.known.iter_mut().find(|it| it.handle == Some(handle)) {
+            peer.secret = Some(secret);
+        }
+    }
+
+    pub(crate) fn on_disconnected(&mut self, handle: PeerHandle) -> Verdict {
+        self.roster.on_disconnected(handle);
+        self.known
+            .retain(|peer| peer.is_listed || peer.handle != Some(handle));
+        self.compare()
+    }
+
+    /// The roster has exactly the known peers, each under one handle that no other ever had.
+    fn compare(&mut self) -> Verdict {
+        let entries = self.roster.entries();
+        let mut agrees = entries.len() == self.known.len();
+        agrees &= self.roster.secret() == self.directory.secret;
+        for peer in &mut self.known {
+            let mut entries = entries.iter();
+            let Some(entry) = entries.find(|it| it.id == peer.id && it.name == peer.name) else {
+                agrees = false;
+                continue;
+            };
+            agrees &= match peer.handle.replace(entry.handle) {
+                Some(handle) => handle == entry.handle,
+                None => self.handles.insert(entry.handle),
+            };
+            agrees &= entry.urls == peer.urls && entry.is_listed == peer.is_listed;
+        }
+        for &handle in &self.handles {
+            let peer = self.known.iter().find(|peer| peer.handle == Some(handle));
+            let is_current = peer.is_some_and(|peer| !self.is_removed(peer.node()));
+            agrees &= self.roster.is_current(handle) == is_current;
+        }
+        ensure(agrees, "I1", &[self.seat], || {
+            format!("a roster differs from the peers that it was given: {self:?}")
+        })
+    }
+
+    fn is_removed(&self, node: Option<NodeId>) -> bool {
+        node.is_some_and(|node| self.directory.removed.contains(&node))
+    }
+
+    pub(crate) fn admit(
+        &mut self,
+        hello: &Handshake,
+        voucher: Voucher,
+    ) -> Result<Result<PeerHandle, Rejection>, Violation> {
+        let admission = self
+            .roster
+            .admit(hello, |secret, id| voucher == Some((secret, *id)));
+        let mut reasons = self.incompatibilities(hello);
+        let is_bootstrap = self.cluster.is_none() || hello.cluster.is_none();
+        let concerns_bootstrap = is_bootstrap && reasons.is_empty();
+        let peer = self.identify(hello, voucher, is_bootstrap, &mut reasons);
+        let is_right = match admission.peer {
+            Err(reason) => reasons.contains(&reason),
+            Ok(_) if !reasons.is_empty() => false,
+            Ok(handle) if peer.is_some() => peer == Some(handle),
+            Ok(handle) => {
+                let id = voucher.map(|(_, id)| id);
+                self.known.retain(|it| it.node() != hello.node);
+                self.known
+                    .push(Known::new(&hello.sender.name, id, &[], false));
+                self.roster.entry(handle).is_some_and(|it| it.id == id)
+            }
+        };
+        let is_right = is_right && admission.concerns_bootstrap == concerns_bootstrap;
+        ensure(is_right, "I1", &[self.seat], || {
+            format!("{hello:?} gets {admission:?}, but the reasons to refuse it are {reasons:?}")
+        })?;
+        self.compare()?;
+        Ok(admission.peer)
+    }
+
+    fn incompatibilities(&self, hello: &Handshake) -> Vec<Rejection> {
+        let cluster = self.cluster.as_ref();
+        let initial = cluster.and_then(|(birth, ..)| birth.node_of(hello.sender.disk));
+        let node = hello.node.or(initial);
+        let (theirs, ours) = (&hello.formats, &hello.own_formats);
+        let has_format = theirs.contains(ours.start()) || ours.contains(theirs.start());
+        let is_foreign = conflict(hello.cluster, cluster.map(|&(_, hash, _)| hash));
+        let reasons = [
+            (hello.is_joining || self.is_starting).then_some(Rejection::Starting),
+            is_foreign.then_some(Rejection::OtherCluster),
+            (hello.token != self.token).then_some(Rejection::OtherToken),
+            hello.is_own_process.then_some(Rejection::OwnProcess),
+            node.filter(|_| self.is_removed(node))
+                .map(Rejection::Removed),
+            (!has_format).then_some(Rejection::NoCommonFormat),
+        ];
+        reasons.into_iter().flatten().collect()
+    }
+
+    /// The known peer that sent `hello`. Adds every true reason to refuse it as that peer.
+    fn identify(
+        &self,
+        hello: &Handshake,
+        voucher: Voucher,
+        is_bootstrap: bool,
+        reasons: &mut Vec<Rejection>,
+    ) -> Option<PeerHandle> {
+        let mut add = |is_true: bool, reason| reasons.extend(is_true.then_some(reason));
+        let (sender, own) = (&hello.sender, self.cluster.as_ref().map(|it| it.2));
+        let misses = |wanted: &Option<(String, Option<NodeId>)>, name: &str, node| {
+            (wanted.as_ref()).is_some_and(|it| it.0 != name || conflict(it.1, node))
+        };
+        add(sender.disk == self.me.disk, Rejection::CopiedDirectory);
+        let is_misdirected = misses(&hello.addressee, &self.me.name, own);
+        add(is_misdirected, Rejection::WrongAddressee);
+        let has_disk = |peer: &&Known| peer.id.is_some_and(|id| id.disk == sender.disk);
+        let by_disk = self.known.iter().find(has_disk);
+        let is_vouched = voucher.is_some_and(|(secret, id)| {
+            let mut copies = self.known.iter().map(|peer| peer.secret);
+            (self.directory.secret == Some(secret) || copies.any(|it| it == Some(secret)))
+                && (Some(id.node), id.disk, id.key) == (hello.node, sender.disk, sender.key)
+                && hello.node != own
+        });
+        if is_vouched && by_disk.is_none() {
+            let is_crowded = self.known.len() >= self.peers_max;
+            add(hello.has_leader || is_crowded, Rejection::NotYetKnown);
+            return None;
+        }
+        add(sender.name == self.me.name, Rejection::DuplicateName);
+        let is_unexpected = misses(&hello.dialed, &sender.name, hello.node);
+        add(is_unexpected, Rejection::WrongResponder);
+        if let Some(peer) = by_disk {
+            let is_same = peer.name == sender.name && peer.id?.key == sender.key;
+            add(!is_same, Rejection::WrongIdentity(peer.handle?));
+            return peer.handle;
+        }
+        let mut listed = self.known.iter().filter(|it| it.is_listed && is_bootstrap);
+        let by_name = listed.find(|peer| peer.name == sender.name);
+        add(by_name.is_none(), Rejection::Unknown);
+        by_name?.handle
+    }
+}
+
+fn conflict<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
+    one.is_some() && other.is_some() && one != other
+}
+
+/// I2: a joiner claims the member with its URL, unless another data directory has. Returns the
+/// claim to propose.
+pub(crate) fn claim(
+    seat: usize,
+    replica: &Replica,
+    joiner: &Founder,
+) -> Result<Option<MembershipChange>, Violation> {
+    let found = replica.claim_for(joiner);
+    let mut members = replica.membership().members().iter();
+    let has_url = |urls: &[String]| joiner.peer_urls.iter().any(|url| urls.contains(url));
+    let identity = Identity::new(joiner.name.clone(), joiner.disk, joiner.key);
+    let is_other = |owner: &Identity| owner.disk != joiner.disk || owner.key != joiner.key;
+    let expected = match members.find(|(_, member)| has_url(&member.peer_urls)) {
+        _ if replica.raft().leader().is_none() => Err(JoinRefusal::NoLeader),
+        None => Err(JoinRefusal::UnknownUrls),
+        Some((_, it)) if it.identity.iter().any(is_other) => Err(JoinRefusal::AlreadyClaimed),
+        Some((&id, _)) => Ok((id, MembershipChange::Claim { id, identity })),
+    };
+    ensure(found == expected, "I2", &[seat], || {
+        format!("n{seat} responds to the joiner {joiner:?} with {found:?}, not {expected:?}")
+    })?;
+    Ok(found.ok().map(|(_, change)| change))
+}
+
+/// I2: a joiner gets a ticket only for a claim that succeeded, and a final refusal only for a cause
+/// that retrying does not remove.
+pub(crate) fn claim_result(
+    seat: usize,
+    replica: &Replica,
+    id: NodeId,
+    error: Option<&RequestError>,
+) -> Result<Option<JoinTicket>, Violation> {
+    let found = replica.claim_result(id, error);
+    let mut expected = match error {
+        None => replica.join_ticket(id).ok_or(JoinRefusal::Superseded),
+        Some(error) => Err(JoinRefusal::Failed(error.clone())),
+    };
+    if let Some(RequestError::Store { error, .. }) = error
+        && let Refusal::Membership(cause) = &error.reason
+        && !matches!(cause, MembershipError::QuorumAtRisk { .. })
+    {
+        expected = Err(JoinRefusal::Invalid(cause.clone()));
+    }
+    ensure(found == expected, "I2", &[seat], || {
+        format!("n{seat} reports a claim of {id} that ended with {error:?} as {found:?}")
+    })?;
+    Ok(found.ok())
+}

@@ -1,0 +1,387 @@
+//! S1 to S3: the decisions at both ends of a snapshot transfer.
+//!
+//! Each type wraps one of core's machines, and records what really happened to it.
+
+use std::time::Duration;
+
+use quorate_core::snapshot::{
+    Cursor, Offer, Part, Receiver, SendStep, Sender, SnapshotFrame, SnapshotHeader,
+    SnapshotRefusal, SnapshotReply, TransferLimits,
+};
+use quorate_core::store::{SliceId, SliceSum, Store};
+use quorate_core::{Instant, LogId};
+
+use super::{Verdict, Violation, ensure};
+
+/// S1: a sender reports the true result, keeps to its pace, and gives up only after its limit of
+/// streams without progress.
+#[derive(Clone, Debug)]
+pub(crate) struct CheckedSender {
+    seat: usize,
+    sender: Sender,
+    limits: TransferLimits,
+    /// For each stream, the position that the receiver asked for.
+    streams: Vec<Option<Cursor>>,
+    /// When the previous frame was sent, and its size.
+    sent: Option<(Instant, usize)>,
+}
+
+impl CheckedSender {
+    pub(crate) fn new(seat: usize, limits: TransferLimits) -> Self {
+        Self {
+            seat,
+            sender: Sender::new(limits),
+            limits,
+            streams: vec![None],
+            sent: None,
+        }
+    }
+
+    pub(crate) const fn limits(&self) -> &TransferLimits {
+        &self.limits
+    }
+
+    pub(crate) fn on_reply(&mut self, reply: &SnapshotReply) -> Result<SendStep, Violation> {
+        let step = self.sender.on_reply(reply.clone());
+        let current = self.streams.last_mut().expect("there is a stream");
+        let expected = match reply {
+            SnapshotReply::From { .. } if current.is_some() => return self.interrupted(step),
+            SnapshotReply::From { cursor, .. } => {
+                *current = Some(cursor.clone());
+                None
+            }
+            SnapshotReply::Received => Some((true, Duration::ZERO)),
+            SnapshotReply::Refused(SnapshotRefusal::Disk) => {
+                Some((false, self.limits.full_disk_pause))
+            }
+            SnapshotReply::Refused(_) => Some((false, self.limits.retry_pause)),
+        };
+        let is_right = match expected {
+            Some(result) => finish_of(&step) == Some(result),
+            None => matches!(step, SendStep::Stream(_)),
+        };
+        ensure(is_right, "S1", &[self.seat], || {
+            format!("a snapshot sender responds to {reply:?} with {step:?}")
+        })?;
+        Ok(step)
+    }
+
+    pub(crate) fn on_interrupted(&mut self) -> Result<SendStep, Violation> {
+        let step = self.sender.on_interrupted();
+        self.interrupted(step)
+    }
+
+    fn interrupted(&mut self, step: SendStep) -> Result<SendStep, Violation> {
+        let (mut stalled, mut reached) = (0, &None);
+        for cursor in &self.streams {
+            stalled += 1;
+            if cursor.is_some() && cursor != reached {
+                (stalled, reached) = (0, cursor);
+            }
+        }
+        let expected = self.limits.retry_pause;
+        let is_right = match stalled < self.limits.stalled_streams_max {
+            true => matches!(step, SendStep::Reconnect { pause } if pause == expected),
+            false => finish_of(&step) == Some((false, expected)),
+        };
+        ensure(is_right, "S1", &[self.seat], || {
+            format!("after {stalled} streams without progress, a snapshot sender does {step:?}")
+        })?;
+        self.streams.push(None);
+        Ok(step)
+    }
+
+    /// How long a frame that is ready at `now` waits.
+    pub(crate) fn delay(&mut self, now: Instant, bytes: usize) -> Result<Duration, Violation> {
+        let at = self.sender.schedule_frame(now, bytes);
+        let allowed = self.sent.map_or(now, |(at, bytes)| {
+            let nanos = bytes as u64 * 1_000_000_000 / self.limits.bytes_per_second;
+            now.max(at + Duration::from_nanos(nanos))
+        });
+        ensure(at.0.abs_diff(allowed.0) < 1_000, "S1", &[self.seat], || {
+            format!("a snapshot frame is sent at {at}, but its rate allows it at {allowed}")
+        })?;
+        self.sent = Some((at, bytes));
+        Ok(at.since(now))
+    }
+
+    /// A frame is filled to the limit, and exceeds it by at most its last row.
+    pub(crate) fn check_size(&self, header: &SnapshotHeader, frame: &SnapshotFrame) -> Verdict {
+        let limit = self.limits.frame_bytes;
+        let fits = match frame {
+            SnapshotFrame::Slice {
+                place,
+                offset,
+                bytes,
+            } => {
+                let file = header.slices.get(*place as usize).and_then(|it| it.bytes);
+                let left = file.unwrap_or(0).saturating_sub(*offset);
+                bytes.len() as u64 == left.min(limit as u64)
+            }
+            SnapshotFrame::Rows(rows) => {
+                let sizes = rows.iter().rev().skip(1);
+                sizes.map(|(key, row)| key.len() + row.len()).sum::<usize>() < limit
+            }
+            SnapshotFrame::Header(_) | SnapshotFrame::End { .. } => true,
+        };
+        ensure(fits, "S1", &[self.seat], || {
+            format!("a snapshot frame does not keep to the size of {limit} bytes")
+        })
+    }
+}
+
+fn finish_of(step: &SendStep) -> Option<(bool, Duration)> {
+    let SendStep::Finish { delivered, pause } = step else {
+        return None;
+    };
+    Some((*delivered, *pause))
+}
+
+/// What a receiver's disk holds of a snapshot.
+#[derive(Clone, Debug)]
+struct Partial {
+    header: SnapshotHeader,
+    /// The places of the slices that are not sent.
+    skipped: Vec<u32>,
+    /// The position after the data that has arrived, once there is some.
+    position: Option<Cursor>,
+    /// When its stream broke, if it has none.
+    interrupted: Option<Instant>,
+}
+
+/// S2: a receiver takes one snapshot at a time, refuses only for cause, resumes where its data
+/// ends, and asks for exactly the history that it lacks and has space for.
+#[derive(Clone, Debug)]
+pub(crate) struct CheckedReceiver {
+    seat: usize,
+    receiver: Receiver,
+    resume_timeout: Duration,
+    partial: Option<Partial>,
+    ready: Option<LogId>,
+    installed: Option<LogId>,
+    /// A verification has failed since the last installation.
+    has_failed: bool,
+}
+
+impl CheckedReceiver {
+    pub(crate) const fn new(seat: usize, limits: &TransferLimits) -> Self {
+        Self {
+            seat,
+            receiver: Receiver::new(limits),
+            resume_timeout: limits.resume_timeout,
+            partial: None,
+            ready: None,
+            installed: None,
+            has_failed: false,
+        }
+    }
+
+    fn ensure(&self, holds: bool, what: impl FnOnce() -> String) -> Verdict {
+        ensure(holds, "S2", &[self.seat], || {
+            format!("a snapshot receiver {}", what())
+        })
+    }
+
+    pub(crate) fn on_header(
+        &mut self,
+        header: &SnapshotHeader,
+        local: &[Option<u64>],
+        available: Option<u64>,
+    ) -> Result<Offer, Violation> {
+        let offer = self.receiver.on_header(header.clone(), local, available);
+        let is_receiving = (self.partial.as_ref()).is_some_and(|it| it.interrupted.is_none());
+        let final_reply = if self.installed >= Some(header.last) {
+            Some(SnapshotReply::Received)
+        } else if is_receiving || self.ready.is_some() {
+            Some(SnapshotReply::Refused(SnapshotRefusal::Busy))
+        } else if !header.slices.is_sorted_by(|one, next| one.id < next.id) {
+            Some(SnapshotReply::Refused(SnapshotRefusal::Damaged))
+        } else {
+            None
+        };
+        if let Some(reply) = final_reply {
+            self.ensure(offer.reply == reply && offer.build.is_none(), || {
+                format!("responds with {offer:?} instead of {reply:?}")
+            })?;
+            return Ok(offer);
+        }
+        let (mut partial, build) = match self.partial.take() {
+            Some(partial) if partial.header == *header => (partial, None),
+            Some(_) | None => self.new_snapshot(header, local, available),
+        };
+        let cursor = match partial.position.clone() {
+            Some(cursor) => cursor,
+            None => next_slice(&partial, 0),
+        };
+        let have = partial.skipped.clone();
+        let reply = SnapshotReply::From { cursor, have };
+        self.ensure(offer.reply == reply && offer.build == build, || {
+            format!(
+                "with {available:?} free bytes and the slices {local:?} responds with {offer:?} \
+                 instead of {reply:?} and {build:?}"
+            )
+        })?;
+        partial.interrupted = None;
+        self.partial = Some(partial);
+        Ok(offer)
+    }
+
+    /// Takes the newest history that fits into half of the free space.
+    fn new_snapshot(
+        &self,
+        header: &SnapshotHeader,
+        local: &[Option<u64>],
+        available: Option<u64>,
+    ) -> (Partial, Option<SnapshotHeader>) {
+        let (mut build, mut skipped, mut bytes) = (header.clone(), Vec::new(), 0);
+        for (place, file) in build.slices.iter_mut().enumerate().rev() {
+            let Some(length) = file.bytes else {
+                continue;
+            };
+            let is_reused = local[place] == Some(length) && !self.has_failed;
+            bytes += if is_reused { 0 } else { length };
+            let fits = available.is_none_or(|available| 2 * bytes <= available);
+            if is_reused || !fits {
+                skipped.insert(0, u32::try_from(place).expect("few slices"));
+            }
+            file.bytes = fits.then_some(length);
+        }
+        let partial = Partial {
+            header: header.clone(),
+            skipped,
+            position: None,
+            interrupted: None,
+        };
+        (partial, Some(build))
+    }
+
+    /// Passes on a frame that an honest sender sent.
+    pub(crate) fn on_frame(&mut self, frame: SnapshotFrame) -> Result<Part, Violation> {
+        let partial = self.partial.as_mut().expect("its header was accepted");
+        partial.position = Some(match &frame {
+            SnapshotFrame::Slice {
+                place,
+                offset,
+                bytes,
+            } => {
+                let (place, offset) = (*place, offset + bytes.len() as u64);
+                match partial.header.slices[place as usize].bytes == Some(offset) {
+                    true => next_slice(partial, place + 1),
+                    false => Cursor::Slice { place, offset },
+                }
+            }
+            SnapshotFrame::Rows(rows) => {
+                let mut count = rows.len() as u64;
+                if let Some(Cursor::Rows { count: before, .. }) = &partial.position {
+                    count += before;
+                }
+                let after = rows.last().map(|(key, _)| key.clone());
+                Cursor::Rows { after, count }
+            }
+            SnapshotFrame::Header(_) | SnapshotFrame::End { .. } => Cursor::End,
+        });
+        self.receiver.on_frame(frame).map_err(|what| {
+            let what = format!("n{} rejects a valid snapshot frame: {what}", self.seat);
+            Violation::new("R15", &[self.seat], what)
+        })
+    }
+
+    /// A copy of the receiver must refuse `frame`, which is not the next one.
+    pub(crate) fn refuses(&self, frame: &SnapshotFrame) -> Verdict {
+        let result = self.receiver.clone().on_frame(frame.clone());
+        self.ensure(result.is_err(), || {
+            format!("accepts {frame:?} at {:?}", self.partial)
+        })
+    }
+
+    pub(crate) fn on_interrupted(&mut self, now: Instant) {
+        self.receiver.on_interrupted(now);
+        if let Some(partial) = &mut self.partial {
+            partial.interrupted = Some(now);
+        }
+    }
+
+    pub(crate) fn on_aborted(&mut self) {
+        self.receiver.on_aborted();
+        self.partial = None;
+    }
+
+    /// Returns whether an interrupted snapshot has expired.
+    pub(crate) fn on_time(&mut self, now: Instant) -> Result<bool, Violation> {
+        let since = self.partial.as_ref().and_then(|it| it.interrupted);
+        let deadline = since.map(|since| since + self.resume_timeout);
+        let is_due = deadline.is_some_and(|deadline| deadline <= now);
+        let found = (self.receiver.deadline(), self.receiver.on_deadline(now));
+        let is_right = found == (deadline, is_due) && self.receiver.ready() == self.ready;
+        self.ensure(is_right, || {
+            format!("interrupted at {since:?} has the deadline and expiry {found:?} at {now}")
+        })?;
+        self.partial.take_if(|_| is_due);
+        Ok(is_due)
+    }
+
+    pub(crate) fn on_verified(
+        &mut self,
+        result: Result<LogId, SnapshotRefusal>,
+    ) -> Result<SnapshotReply, Violation> {
+        let reply = self.receiver.on_verified(result);
+        (self.partial, self.ready) = (None, result.ok());
+        self.has_failed |= result == Err(SnapshotRefusal::Damaged);
+        let expected = result.map_or_else(SnapshotReply::Refused, |_| SnapshotReply::Received);
+        self.ensure(reply == expected, || {
+            format!("reports {result:?} as {reply:?}")
+        })?;
+        Ok(reply)
+    }
+
+    pub(crate) const fn is_ready(&self) -> bool {
+        self.ready.is_some()
+    }
+
+    pub(crate) fn on_installed(&mut self) {
+        self.receiver.on_installed();
+        (self.installed, self.has_failed) = (self.ready.take(), false);
+    }
+
+    pub(crate) fn on_discarded(&mut self) {
+        self.receiver.on_discarded();
+        self.ready = None;
+    }
+}
+
+/// The start of the first slice from `place` on that must be sent, or else of the rows.
+fn next_slice(partial: &Partial, place: u32) -> Cursor {
+    let mut files = (0..).zip(&partial.header.slices).skip(place as usize);
+    let next = files.find(|(place, file)| file.bytes > Some(0) && !partial.skipped.contains(place));
+    let rows = Cursor::Rows {
+        after: None,
+        count: 0,
+    };
+    next.map_or(rows, |(place, _)| Cursor::Slice { place, offset: 0 })
+}
+
+/// S3: `header` has verified `store`, so it must reject every alteration of itself or a slice.
+pub(crate) fn verification_is_strict(
+    seat: usize,
+    header: &SnapshotHeader,
+    store: &Store,
+    sum_of: impl Fn(SliceId) -> Option<SliceSum>,
+) -> Verdict {
+    let mut altered = vec![header.clone(); 3];
+    altered[0].hash ^= 1;
+    altered[1].last.term.0 += 1;
+    altered[2].last.index.0 += 1;
+    let mut is_strict = true;
+    for (place, file) in header.slices.iter().enumerate().rev().take(3) {
+        altered.push(header.clone());
+        altered.last_mut().expect("pushed").slices.remove(place);
+        for wrong in [None, Some(SliceSum::default())] {
+            let sum_of = |id| if id == file.id { wrong } else { sum_of(id) };
+            is_strict &= header.verify(store, sum_of).is_err() == file.bytes.is_some();
+        }
+    }
+    is_strict &= altered.iter().all(|it| it.verify(store, &sum_of).is_err());
+    ensure(is_strict, "S3", &[seat], || {
+        format!("n{seat} misjudges an altered copy of the snapshot {header:?}")
+    })
+}

@@ -1,0 +1,191 @@
+//! Peer handshakes, decided by core's roster.
+//!
+//! A connection is made when a node starts or a message arrives, and each direction is admitted on
+//! its own. That of a removed member stays open, so that the replica must ignore it too.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::membership::{
+    Handshake, PeerDirectory, PeerHandle, PeerId, Rejection, Roster as PeerRoster,
+};
+use quorate_core::replica::Input;
+
+use super::World;
+use super::event::Event;
+use super::node::{disk_id, identity};
+use crate::check::admission::CheckedRoster;
+use crate::check::{Verdict, Violation, ensure};
+
+/// The transport of one process.
+#[derive(Debug)]
+pub(super) struct Connections {
+    roster: CheckedRoster,
+    /// What the roster was last given.
+    directory: Arc<PeerDirectory>,
+    /// By seat: the admitted process and its entry in the roster.
+    admitted: Vec<Option<(u64, PeerHandle)>>,
+}
+
+impl World {
+    pub(super) fn new_connections(&self, seat: usize) -> Result<Connections, Violation> {
+        let node = &self.nodes[seat];
+        let process = node.process().expect("it has just started");
+        let directory = process.replica.peer_directory().clone();
+        let (token, limit) = (&self.birth.token, PeerRoster::PEERS_MAX);
+        let mut roster = CheckedRoster::new(seat, identity(seat), token, &BTreeMap::new(), limit)?;
+        roster.initialize(&self.birth, node.id, &directory.peers)?;
+        roster.update(&directory)?;
+        Ok(Connections {
+            roster,
+            directory,
+            admitted: vec![None; self.nodes.len()],
+        })
+    }
+
+    /// Connects a process to the peers that it can reach.
+    pub(super) fn connect(&mut self, seat: usize) -> Verdict {
+        for peer in self.seats_where(|peer| self.can_reach(seat, peer)) {
+            self.handshake(seat, peer, true)?;
+            self.handshake(peer, seat, true)?;
+            // The peer may have something to say to the new process.
+            let incarnation = self.nodes[peer].incarnation;
+            let turn = Event::Turn {
+                seat: peer,
+                incarnation,
+            };
+            self.queue.push(self.now, turn);
+        }
+        Ok(())
+    }
+
+    fn can_reach(&self, seat: usize, peer: usize) -> bool {
+        let is_open = |from, to| self.network.cut(self.now, from, to, 0).is_none();
+        let is_running = peer != seat && self.nodes[peer].process().is_some();
+        is_running && self.is_awake(peer) && is_open(seat, peer) && is_open(peer, seat)
+    }
+
+    /// Brings the roster of `seat` up to date with its replica.
+    fn follow_directory(&mut self, seat: usize) -> Verdict {
+        let (Some(process), Some(host)) = (self.nodes[seat].process(), &mut self.hosts[seat])
+        else {
+            return Ok(());
+        };
+        let (connections, current) = (&mut host.connections, process.replica.peer_directory());
+        if Arc::ptr_eq(&connections.directory, current) {
+            return Ok(());
+        }
+        connections.directory = current.clone();
+        connections.roster.update(current)?;
+        let roster = connections.roster.roster();
+        for link in &mut connections.admitted {
+            link.take_if(|(_, handle)| roster.entry(*handle).is_none());
+        }
+        Ok(())
+    }
+
+    /// Introduces `from` to `to` unless they are connected. Returns whether they are afterwards.
+    /// The replica always hears of a connection that `is_new`.
+    pub(super) fn handshake(
+        &mut self,
+        from: usize,
+        to: usize,
+        is_new: bool,
+    ) -> Result<bool, Violation> {
+        if self.nodes[to].process().is_none() {
+            return Ok(false);
+        }
+        self.follow_directory(to)?;
+        let incarnation = self.nodes[from].incarnation;
+        let link = self.host(to).connections.admitted[from];
+        if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
+            return Ok(false);
+        }
+        let (peer, format_max) = (self.nodes[from].id, self.versions[from].running);
+        let local = self.nodes[to].clock.read(self.now);
+        let replica = &mut self.nodes[to].process_mut().expect("it runs").replica;
+        if is_new || replica.peer_format(peer) != Some(format_max) {
+            let disk = disk_id(from);
+            let connected = Input::PeerConnected {
+                peer,
+                disk,
+                format_max,
+            };
+            replica.handle_input(local, connected);
+        }
+        Ok(true)
+    }
+
+    fn admit(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
+        self.follow_directory(from)?;
+        let id = PeerId::new(self.nodes[from].id, &identity(from));
+        let connections = &mut self.host_mut(to).connections;
+        if let Some((_, handle)) = connections.admitted[from].take() {
+            connections.roster.on_disconnected(handle)?;
+        }
+        if !connections.directory.peers.contains_key(&id.node) {
+            self.collect_secrets(to)?;
+        }
+        let mut hello = Handshake::new(identity(from), self.birth.token.clone());
+        (hello.cluster, hello.node) = (Some(self.birth.hash()), Some(id.node));
+        hello.addressee = Some((identity(to).name, Some(self.nodes[to].id)));
+        let process = self.nodes[to].process().expect("it runs");
+        hello.has_leader = process.replica.raft().leader().is_some();
+        let secret = self.host(from).connections.directory.secret;
+        let incarnation = self.nodes[from].incarnation;
+        let connections = &mut self.host_mut(to).connections;
+        match connections
+            .roster
+            .admit(&hello, secret.map(|it| (it, id)))?
+        {
+            Ok(handle) => connections.admitted[from] = Some((incarnation, handle)),
+            Err(Rejection::Removed(_)) => self.report_removal(from, to)?,
+            Err(_) => {}
+        }
+        Ok(self.host(to).connections.admitted[from].is_some())
+    }
+
+    /// The members that are connected to `seat` have sent it their copies of the secret.
+    fn collect_secrets(&mut self, seat: usize) -> Verdict {
+        for peer in self.seats_where(|peer| self.can_reach(seat, peer)) {
+            self.follow_directory(peer)?;
+            let directory = &self.host(peer).connections.directory;
+            let is_listed = directory.peers.contains_key(&self.nodes[seat].id);
+            let (secret, node) = (directory.secret, Some(self.nodes[peer].id));
+            let roster = &mut self.host_mut(seat).connections.roster;
+            let entry = roster
+                .roster()
+                .entries()
+                .iter()
+                .find(|it| it.node() == node);
+            if let (true, Some(secret), Some(handle)) =
+                (is_listed, secret, entry.map(|it| it.handle))
+            {
+                roster.on_secret(handle, secret);
+            }
+        }
+        Ok(())
+    }
+
+    /// `by` has refused `seat` as removed, which `seat` believes of a peer that it knows.
+    fn report_removal(&mut self, seat: usize, by: usize) -> Verdict {
+        ensure(self.is_removed(seat), "I1", &[seat, by], || {
+            format!("n{by} refuses n{seat} as removed, but no removal is committed")
+        })?;
+        let peers = &self.host(seat).connections.directory.peers;
+        if peers.contains_key(&self.nodes[by].id)
+            && self.can_reach(by, seat)
+            && !self.ignores_removal(seat)
+            && !self.nodes[seat].dead
+        {
+            self.absorb(seat, Input::Removed);
+            let incarnation = self.nodes[seat].incarnation;
+            self.nodes[seat]
+                .process_mut()
+                .expect("it runs")
+                .turn_pending = true;
+            self.queue.push(self.now, Event::Turn { seat, incarnation });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,21 @@
+//! Short runs of core's small machines on their own, at the start of every seed.
+//!
+//! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
+//! does: misconfigured peers, invalid frames, and sizes exactly at a threshold.
+
+mod admission;
+mod space;
+mod transfer;
+
+use crate::check::Verdict;
+use crate::rng::{Purpose, Seed};
+
+/// Separates these draws from those of the options.
+const STREAM: u64 = 1 << 52;
+
+pub(super) fn run(seed: Seed) -> Verdict {
+    let draw = |drill| seed.draw(Purpose::Options, STREAM, drill);
+    admission::run(&mut draw(0))?;
+    transfer::run(&mut draw(1))?;
+    space::run(&mut draw(2))
+}

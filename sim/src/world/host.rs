@@ -1,0 +1,49 @@
+//! The machines that the runtime drives beside a replica: peers, snapshots and disk space.
+
+use std::sync::Arc;
+
+use quorate_core::snapshot::SnapshotHeader;
+use quorate_core::store::SliceInfo;
+
+use super::World;
+use super::connections::Connections;
+use super::space::{Space, slices_of};
+use crate::check::Verdict;
+use crate::check::transfer::CheckedReceiver;
+
+/// The state of a node's current or latest process, besides the released [`Process`].
+///
+/// [`Process`]: super::node::Process
+#[derive(Debug)]
+pub(super) struct Host {
+    pub(super) connections: Connections,
+    pub(super) receiver: CheckedReceiver,
+    /// The header of the snapshot that is being stored.
+    pub(super) stored_header: Option<SnapshotHeader>,
+    /// The header and the slices of the last verified snapshot.
+    pub(super) verified: Option<(SnapshotHeader, Vec<Arc<SliceInfo>>)>,
+    pub(super) space: Space,
+}
+
+impl World {
+    /// Creates the machines of a process that has just started.
+    pub(super) fn start_host(&mut self, seat: usize) -> Verdict {
+        self.hosts[seat] = Some(Host {
+            connections: self.new_connections(seat)?,
+            receiver: CheckedReceiver::new(seat, &self.transfer_limits()),
+            stored_header: None,
+            verified: None,
+            space: self.new_space(seat),
+        });
+        let process = self.nodes[seat].process().expect("it has just started");
+        self.adopt_tables(seat, slices_of(process.replica.store()))
+    }
+
+    pub(super) fn host(&self, seat: usize) -> &Host {
+        self.hosts[seat].as_ref().expect("the node has started")
+    }
+
+    pub(super) fn host_mut(&mut self, seat: usize) -> &mut Host {
+        self.hosts[seat].as_mut().expect("the node has started")
+    }
+}

@@ -1,0 +1,209 @@
+//! Drives core's disk-space policy, with limits and a volume drawn from the seed.
+//!
+//! The volume and the size of the tables are only numbers. An evicted slice is marked and no longer
+//! counts, but its file stays.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_core::replica::Input;
+use quorate_core::space::{Eviction, FullDisk, SpaceLimits, Usage};
+use quorate_core::store::{Changes, SliceId, SliceInfo, Store};
+
+use super::World;
+use crate::check::Verdict;
+use crate::check::reclaim::{AlarmEvent, CheckedAlarm, CheckedReclaimer, evicts, payload_bytes};
+use crate::rng::{Draw, Purpose};
+
+/// Separates these draws from those of the options.
+const STREAM: u64 = 1 << 51;
+
+/// The space policy of one process.
+#[derive(Debug)]
+pub(super) struct Space {
+    pub(super) full_disk: FullDisk,
+    /// The last checkpoint failed for lack of space.
+    pub(super) is_checkpoint_waiting: bool,
+    reclaimer: CheckedReclaimer,
+    alarm: CheckedAlarm,
+    total_bytes: u64,
+    /// The slices that the tables list.
+    stored: Vec<Arc<SliceInfo>>,
+    dead_bytes: u64,
+    is_compaction_paused: bool,
+    measurements: u64,
+}
+
+impl Space {
+    pub(super) const fn set_checkpoint_waiting(&mut self, is_waiting: bool) {
+        self.is_checkpoint_waiting = is_waiting;
+        self.full_disk.set_checkpoint_waiting(is_waiting);
+    }
+}
+
+impl World {
+    pub(super) fn new_space(&self, seat: usize) -> Space {
+        let mut draw = self.seed.draw(Purpose::Options, STREAM, seat as u64);
+        let reserve_bytes = *draw.pick(&[0, 1_000, 20_000]);
+        let mut limits = SpaceLimits::new(&self.options.config, &self.limits, reserve_bytes);
+        limits.headroom_bytes = limits.headroom_bytes.min(*draw.pick(&[2_000, u64::MAX]));
+        limits.compaction_bytes_max = *draw.pick(&[500, 5_000, limits.compaction_bytes_max]);
+        limits.dead_bytes_min = *draw.pick(&[100, limits.dead_bytes_min]);
+        limits.row_overhead_bytes = *draw.pick(&[8, limits.row_overhead_bytes]);
+        Space {
+            full_disk: FullDisk::default(),
+            is_checkpoint_waiting: false,
+            reclaimer: CheckedReclaimer::new(seat, limits),
+            alarm: CheckedAlarm::default(),
+            total_bytes: *draw.pick(&[20_000, 100_000, 1 << 30]),
+            stored: Vec::new(),
+            dead_bytes: 0,
+            is_compaction_paused: false,
+            measurements: 0,
+        }
+    }
+
+    /// Whether `seat` runs with production's resource policy, which includes eviction.
+    fn reclaims(&self, seat: usize) -> bool {
+        let process = self.nodes[seat].process();
+        process.is_some_and(|it| it.replica.policy().removal_step.is_some())
+    }
+
+    /// The tables are new: after a start, or an installed snapshot. Adopts the marked evictions.
+    pub(super) fn adopt_tables(&mut self, seat: usize, slices: Vec<Arc<SliceInfo>>) -> Verdict {
+        let host = self.host_mut(seat);
+        host.space.stored = slices;
+        host.space.set_checkpoint_waiting(false);
+        (host.space.dead_bytes, host.space.is_compaction_paused) = (0, false);
+        if !self.reclaims(seat) {
+            return Ok(());
+        }
+        let (stored, marked) = (&self.host(seat).space.stored, &self.evicted[seat]);
+        let eviction = Eviction::marked(stored, |id| marked.contains(&id));
+        let kept = stored.iter().position(|slice| !marked.contains(&slice.id));
+        let expected = &stored[..kept.unwrap_or(stored.len())];
+        evicts(seat, eviction.as_ref(), expected)?;
+        self.evict(seat, eviction);
+        Ok(())
+    }
+
+    /// A checkpoint is durable.
+    pub(super) fn on_checkpoint_written(&mut self, seat: usize, changes: &Changes) -> Verdict {
+        let space = &mut self.host_mut(seat).space;
+        space.stored.clone_from(&changes.slices);
+        space.dead_bytes += payload_bytes(changes);
+        space.reclaimer.on_checkpoint();
+        space.set_checkpoint_waiting(false);
+        self.reclaim_space(seat, None)
+    }
+
+    /// The free space that a member sees when a snapshot of `bytes` arrives.
+    pub(super) fn space_for_snapshot(&self, seat: usize, bytes: u64, number: u64) -> Option<u64> {
+        let mut draw = self.seed.draw(Purpose::Options, STREAM | 1, number);
+        self.reclaims(seat).then(|| draw.below(4 * bytes + 1))
+    }
+
+    /// Consults the reclaimer, as the checkpoint thread does before `checkpoint` and when idle.
+    pub(super) fn reclaim_space(&mut self, seat: usize, checkpoint: Option<&Changes>) -> Verdict {
+        if !self.reclaims(seat) {
+            return Ok(());
+        }
+        let process = self.nodes[seat].process().expect("it has a policy");
+        let live_bytes = process.replica.store().row_bytes();
+        let (mut usage, mut draw) = self.measure(seat, live_bytes, checkpoint);
+        let space = &mut self.host_mut(seat).space;
+        let was_short = space.reclaimer.is_under_pressure();
+        let eviction = space
+            .reclaimer
+            .make_room(usage, &space.stored, checkpoint)?;
+        let is_short = space.reclaimer.is_under_pressure();
+        if checkpoint.is_none() {
+            let slices = eviction.iter().flat_map(|it| &it.slices);
+            usage.available_bytes += slices.map(|slice| slice.bytes).sum::<u64>();
+            compact(space, live_bytes, usage, &mut draw)?;
+        }
+        self.evict(seat, eviction);
+        if is_short != was_short {
+            self.absorb(seat, Input::DiskPressure(is_short));
+        }
+        Ok(())
+    }
+
+    /// Measures the volume. During faults, another program often fills it to around a threshold.
+    fn measure(&mut self, seat: usize, live: u64, checkpoint: Option<&Changes>) -> (Usage, Draw) {
+        self.host_mut(seat).space.measurements += 1;
+        let (node, space) = (&self.nodes[seat], &self.host(seat).space);
+        let count = (node.incarnation << 32) | space.measurements;
+        let stream = STREAM | (2 + seat as u64);
+        let mut draw = self.seed.draw(Purpose::Options, stream, count);
+        let mut usage = Usage::default();
+        usage.total_bytes = space.total_bytes;
+        usage.table_bytes = live + space.dead_bytes;
+        usage.is_full = space.full_disk.is_full();
+        let (needed, wanted) = space.reclaimer.thresholds(usage, checkpoint);
+        let history = kept_bytes(&space.stored, &self.evicted[seat]);
+        let is_crowded = space.total_bytes < 1 << 30 && self.chaos_ended.is_none();
+        usage.available_bytes = if node.disk.borrow().is_full() {
+            0
+        } else if is_crowded && draw.percent(25) {
+            let threshold = *draw.pick(&[needed, wanted, wanted]);
+            let short = [0, 1, history, history + 1, draw.below(history + 1)];
+            threshold.saturating_sub(*draw.pick(&short))
+        } else {
+            wanted + draw.below(space.total_bytes)
+        };
+        (usage, draw)
+    }
+
+    fn evict(&mut self, seat: usize, eviction: Option<Eviction>) {
+        let Some(eviction) = eviction else {
+            return;
+        };
+        let through = eviction.through;
+        self.absorb(seat, Input::HistoryEvicted { through });
+        for slice in &eviction.slices {
+            self.evicted[seat].insert(slice.id);
+            self.host_mut(seat).space.reclaimer.on_evicted(slice);
+        }
+    }
+
+    /// Updates the quota alarm after a turn, or after the quota has refused a write.
+    pub(super) fn update_alarm(&mut self, seat: usize, event: Option<AlarmEvent>) -> Verdict {
+        let Some(process) = self.nodes[seat].process() else {
+            return Ok(());
+        };
+        let replica = &process.replica;
+        let size = (replica.store().live_bytes(), replica.policy().quota_bytes);
+        self.host_mut(seat).space.alarm.step(seat, size, event)
+    }
+}
+
+/// Pauses or resumes background compaction, and rewrites the tables if that is due.
+fn compact(space: &mut Space, live_bytes: u64, mut usage: Usage, draw: &mut Draw) -> Verdict {
+    let reclaimer = &mut space.reclaimer;
+    space.is_compaction_paused = reclaimer.pauses_compaction(space.is_compaction_paused)?;
+    if draw.percent(30) {
+        usage.table_bytes = live_bytes + reclaimer.tolerated(live_bytes) + draw.below(2);
+    }
+    if draw.percent(20) {
+        usage.available_bytes = live_bytes + draw.below(2);
+    }
+    // The thread looks again soon, whether or not anything has changed.
+    for _ in 0..2 {
+        let compacts = !space.is_compaction_paused && draw.percent(10);
+        if reclaimer.should_rewrite(live_bytes, usage)? || compacts {
+            space.dead_bytes = 0;
+        }
+        usage.table_bytes += draw.below(2);
+    }
+    Ok(())
+}
+
+fn kept_bytes(slices: &[Arc<SliceInfo>], evicted: &BTreeSet<SliceId>) -> u64 {
+    let kept = slices.iter().filter(|slice| !evicted.contains(&slice.id));
+    kept.map(|slice| slice.bytes).sum()
+}
+
+pub(super) fn slices_of(store: &Store) -> Vec<Arc<SliceInfo>> {
+    store.slices().cloned().collect()
+}

@@ -1,0 +1,444 @@
+//! Carries snapshots between core's sender and receiver, over the simulated network.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_core::codec::{
+    decode_snapshot, decode_snapshot_reply, encode_snapshot, encode_snapshot_reply,
+};
+use quorate_core::replica::Input;
+use quorate_core::snapshot::{
+    Framer, Part, SendStep, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
+    TransferLimits,
+};
+use quorate_core::store::Store;
+use quorate_core::wal::{Files, slice};
+use quorate_core::{LogId, NodeId};
+
+use super::World;
+use crate::check::transfer::CheckedSender;
+use crate::check::{Verdict, Violation};
+use crate::env::bandwidth::Lane;
+use crate::env::clock::{Time, nanos};
+use crate::env::disk::{LatencyModel, SimFiles};
+use crate::env::network::SNAPSHOT;
+use crate::env::snapshot::{Incoming, Outgoing, SnapshotData};
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
+use crate::rng::Purpose;
+use crate::world::event::Event;
+
+/// About how many frames a large snapshot has.
+const FRAMES: usize = 30;
+
+/// A snapshot on its way.
+#[derive(Debug)]
+pub(crate) struct Transfer {
+    from: usize,
+    /// The sending process. The transfer ends with it.
+    incarnation: u64,
+    to: usize,
+    /// Set once the sender has opened its checkpoint.
+    sending: Option<(Rc<Outgoing>, CheckedSender)>,
+    stream: Stream,
+    /// The receiving process of the current stream.
+    receiver: u64,
+    /// When the next step is due. An earlier [`Event::Piece`] belongs to a previous stream.
+    due: Time,
+    /// Since when the network has delivered nothing.
+    stalled_since: Option<Time>,
+    steps: u64,
+}
+
+#[derive(Debug)]
+enum Stream {
+    /// The header is on its way.
+    Opening,
+    /// This frame is on its way.
+    Sending(Framer, SnapshotFrame),
+    /// The receiver has all frames, and is storing and verifying them.
+    Complete,
+}
+
+impl Transfer {
+    /// The sender, the receiver, whether all frames have arrived, and the snapshot's last entry.
+    pub(super) fn seen(&self) -> (usize, usize, bool, Option<LogId>) {
+        let last = self.sending.as_ref().map(|(it, _)| it.header.last);
+        (self.from, self.to, self.is_complete(), last)
+    }
+
+    const fn is_complete(&self) -> bool {
+        matches!(self.stream, Stream::Complete)
+    }
+
+    fn sender(&mut self) -> &mut CheckedSender {
+        &mut self.sending.as_mut().expect("it has begun").1
+    }
+
+    fn snapshot(&self) -> Rc<Outgoing> {
+        self.sending.as_ref().expect("it has begun").0.clone()
+    }
+}
+
+impl World {
+    /// The timeouts of this run, in proportion to its election timeout.
+    pub(super) fn transfer_limits(&self) -> TransferLimits {
+        let (mut draw, unit) = (self.seed.draw(Purpose::Snapshot, 0, 0), self.options.unit());
+        let mut limits = TransferLimits::default();
+        limits.frame_bytes = *draw.pick(&[500, 2_048, 2_048]);
+        limits.reply_timeout = unit * 4;
+        limits.write_timeout = unit * 3 / 4;
+        limits.resume_timeout = unit * *draw.pick(&[1, 4, 100]) / 2;
+        limits.retry_pause = unit / *draw.pick(&[8, 20]);
+        limits.full_disk_pause = unit / 2;
+        limits.stalled_streams_max = *draw.pick(&[1, 2, 3]);
+        limits
+    }
+
+    fn transfer_mut(&mut self, number: u64) -> &mut Transfer {
+        self.transfers.get_mut(&number).expect("it is in progress")
+    }
+
+    fn schedule_transfer(&mut self, number: u64, at: Time) {
+        self.transfer_mut(number).due = at;
+        self.queue.push(at, Event::Piece { transfer: number });
+    }
+
+    /// A leader wants a member to have a snapshot.
+    pub(super) fn send_snapshot(&mut self, from: usize, to: NodeId) -> Verdict {
+        let to = self.seat_of(to).expect("members send to members");
+        self.snapshots += 1;
+        let transfer = Transfer {
+            from,
+            incarnation: self.nodes[from].incarnation,
+            to,
+            sending: None,
+            stream: Stream::Opening,
+            receiver: 0,
+            due: self.now,
+            stalled_since: None,
+            steps: 0,
+        };
+        self.transfers.insert(self.snapshots, transfer);
+        let at = self.now + self.disk_latency(from, LatencyModel::read_latency);
+        self.schedule_transfer(self.snapshots, at);
+        Ok(())
+    }
+
+    /// The next frame has reached its receiver, or should have.
+    pub(super) fn piece(&mut self, number: u64) -> Verdict {
+        let Some(transfer) = self.transfers.get(&number).filter(|it| it.due <= self.now) else {
+            return Ok(());
+        };
+        let (from, to) = (transfer.from, transfer.to);
+        if !self.is(from, transfer.incarnation) {
+            self.close_stream(number);
+            self.transfers.remove(&number);
+            return Ok(());
+        }
+        if let Some(seat) = [from, to].into_iter().find(|&seat| !self.is_awake(seat)) {
+            self.hold_back(seat, Event::Piece { transfer: number });
+            return Ok(());
+        }
+        if transfer.sending.is_none() {
+            return self.begin_transfer(number);
+        }
+        let is_connected = match transfer.stream {
+            Stream::Opening => self.nodes[to].process().is_some(),
+            Stream::Sending(..) => self.is(to, transfer.receiver),
+            // The reply has timed out.
+            Stream::Complete => false,
+        };
+        if !is_connected {
+            return self.interrupt_transfer(number);
+        }
+        let is_cut = |from, to| self.network.cut(self.now, from, to, SNAPSHOT).is_some();
+        let (now, is_cut) = (self.now, is_cut(from, to) || is_cut(to, from));
+        let transfer = self.transfer_mut(number);
+        if is_cut {
+            let since = *transfer.stalled_since.get_or_insert(now);
+            if now.since(since) >= transfer.sender().limits().write_timeout {
+                return self.interrupt_transfer(number);
+            }
+            self.schedule_transfer(number, now + self.options.unit() / 4);
+            return Ok(());
+        }
+        transfer.stalled_since = None;
+        match std::mem::replace(&mut transfer.stream, Stream::Opening) {
+            Stream::Sending(framer, frame) => self.deliver_frame(number, framer, frame),
+            Stream::Opening | Stream::Complete => self.deliver_header(number),
+        }
+    }
+
+    /// Opens the sender's checkpoint as it is now.
+    fn begin_transfer(&mut self, number: u64) -> Verdict {
+        let mut draw = self.seed.draw(Purpose::Snapshot, number, 2);
+        let Transfer { from, to, .. } = self.transfers[&number];
+        let node = &self.nodes[from];
+        let data = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
+        let data = data.map_err(|error| {
+            let what = format!("n{from} lists a missing slice: {error:?}");
+            Violation::new("R15", &[from], what)
+        })?;
+        // D10: the sender cannot read its own tables.
+        let fails = draw.percent(self.fates.dials.scale(Fault::D10, 25));
+        let place = Place::Snapshot(number);
+        let fails = self.fates.strikes(Fault::D10, place, 1, fails);
+        if data.tables.rows.is_empty() || fails || self.nodes[to].process().is_none() {
+            let pause = Duration::from_nanos(draw.below(nanos(self.options.unit()) / 2));
+            self.finish_transfer(number, false, pause);
+            return Ok(());
+        }
+        let mut limits = self.transfer_limits();
+        limits.frame_bytes = limits.frame_bytes.max(data.bytes() / FRAMES);
+        limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
+        let snapshot = self.outgoing(from, Rc::new(data))?;
+        let (to, last) = (self.nodes[to].id, snapshot.header.last);
+        let sender = CheckedSender::new(from, limits);
+        self.transfer_mut(number).sending = Some((Rc::new(snapshot), sender));
+        self.transmit_frame(number, Duration::ZERO);
+        self.input(from, Input::SnapshotStarted { to, last })
+    }
+
+    /// `data` with its header, which omits the slices that `seat` has evicted.
+    fn outgoing(&mut self, seat: usize, data: Rc<SnapshotData>) -> Result<Outgoing, Violation> {
+        let last = data.tables.applied;
+        let hash = match self.state_hashes.get(&last) {
+            Some(&hash) => hash,
+            None => Store::load(data.tables.rows.iter())
+                .map_err(|error| Violation::new("E2", &[seat], error.to_string()))?
+                .hash(),
+        };
+        self.state_hashes.insert(last, hash);
+        Ok(Outgoing::new(data, hash, &self.evicted[seat]))
+    }
+
+    /// Sends the header or the next frame after `delay`.
+    fn transmit_frame(&mut self, number: u64, delay: Duration) {
+        let transfer = self.transfer_mut(number);
+        transfer.steps += 1;
+        let (from, to, steps) = (transfer.from, transfer.to, transfer.steps);
+        let mut draw = self.seed.draw(Purpose::Snapshot, number, 8 + steps);
+        let queued = self
+            .network
+            .transmit(self.now, (from, to), Lane::Snapshot, 2_048);
+        let sent = self.now + delay.max(queued.unwrap_or(self.options.unit()));
+        let at = self.network.stream(sent, from, to, &mut draw);
+        self.schedule_transfer(number, at);
+    }
+
+    fn deliver_header(&mut self, number: u64) -> Verdict {
+        let (to, snapshot) = (
+            self.transfer_mut(number).to,
+            self.transfer_mut(number).snapshot(),
+        );
+        self.transfer_mut(number).receiver = self.nodes[to].incarnation;
+        let reply = self.offer_snapshot(to, number, &snapshot.header)?;
+        self.deliver_reply(number, &reply, Duration::ZERO)
+    }
+
+    /// Gives a header to the receiver at `seat`.
+    fn offer_snapshot(
+        &mut self,
+        seat: usize,
+        number: u64,
+        header: &SnapshotHeader,
+    ) -> Result<SnapshotReply, Violation> {
+        self.expire_snapshot(seat)?;
+        let (files, evicted) = (
+            SimFiles::new(self.nodes[seat].disk.clone()),
+            &self.evicted[seat],
+        );
+        let local = header.slices.iter().map(|file| {
+            let length = files.len(&slice::file_name(file.id)).ok();
+            length.filter(|_| !evicted.contains(&file.id))
+        });
+        let local: Vec<_> = local.collect();
+        let bytes = header.slices.iter().filter_map(|file| file.bytes).sum();
+        let available = self.space_for_snapshot(seat, bytes, number);
+        let receiver = &mut self.host_mut(seat).receiver;
+        let offer = receiver.on_header(header, &local, available)?;
+        if matches!(offer.reply, SnapshotReply::From { .. }) {
+            let process = self.nodes[seat].process_mut().expect("it runs");
+            let incoming = offer.build.map(Incoming::building);
+            let mut incoming = incoming.or(process.incoming.take()).expect("it resumes");
+            incoming.transfer = Some(number);
+            self.marking.resumed(incoming.has_begun());
+            process.incoming = Some(incoming);
+        }
+        Ok(offer.reply)
+    }
+
+    /// Discards an interrupted snapshot whose time is up.
+    pub(super) fn expire_snapshot(&mut self, seat: usize) -> Verdict {
+        let now = self.nodes[seat].clock.read(self.now);
+        if self.nodes[seat].process().is_some() && self.host_mut(seat).receiver.on_time(now)? {
+            self.nodes[seat].process_mut().expect("it runs").incoming = None;
+            self.sweep_slices(seat);
+        }
+        Ok(())
+    }
+
+    /// Gives the sender a reply, which takes `latency` to reach it.
+    fn deliver_reply(&mut self, number: u64, reply: &SnapshotReply, latency: Duration) -> Verdict {
+        let reply = decode_snapshot_reply(&encode_snapshot_reply(reply)).expect("just encoded");
+        let step = self.transfer_mut(number).sender().on_reply(&reply)?;
+        self.follow_sender(number, step, latency)
+    }
+
+    fn follow_sender(&mut self, number: u64, step: SendStep, latency: Duration) -> Verdict {
+        if let SendStep::Stream(framer) = step {
+            return self.send_frame(number, framer);
+        } else if let SendStep::Reconnect { pause } = step {
+            self.transmit_frame(number, latency + pause);
+        } else if let SendStep::Finish { delivered, pause } = step {
+            self.finish_transfer(number, delivered, latency + pause);
+        }
+        Ok(())
+    }
+
+    fn send_frame(&mut self, number: u64, mut framer: Framer) -> Verdict {
+        let from = self.transfer_mut(number).from;
+        let now = self.nodes[from].clock.read(self.now);
+        let transfer = self.transfer_mut(number);
+        let snapshot = transfer.snapshot();
+        let bytes = encode_snapshot(&snapshot.next_frame(from, &mut framer)?);
+        let frame = decode_snapshot(&bytes).expect("just encoded");
+        transfer.sender().check_size(&snapshot.header, &frame)?;
+        let delay = transfer.sender().delay(now, bytes.len())?;
+        transfer.stream = Stream::Sending(framer, frame);
+        self.transmit_frame(number, delay);
+        Ok(())
+    }
+
+    fn deliver_frame(&mut self, number: u64, framer: Framer, frame: SnapshotFrame) -> Verdict {
+        let to = self.transfer_mut(number).to;
+        if !self.store_frame(to, frame)? {
+            return self.send_frame(number, framer);
+        }
+        let transfer = self.transfer_mut(number);
+        transfer.stream = Stream::Complete;
+        let (sent, timeout) = (
+            transfer.snapshot(),
+            transfer.sender().limits().reply_timeout,
+        );
+        self.schedule_transfer(number, self.now + timeout);
+        self.store_snapshot(to, number, &sent, true)
+    }
+
+    /// Returns whether the frame was the last one.
+    fn store_frame(&mut self, seat: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
+        let part = self.host_mut(seat).receiver.on_frame(frame)?;
+        let is_end = part == Part::End;
+        let process = self.nodes[seat].process_mut().expect("it runs");
+        process.incoming.as_mut().expect("it is built").store(part);
+        Ok(is_end)
+    }
+
+    /// Reports the result of a verification to the receiver, and to the sender if it still waits.
+    pub(super) fn conclude_transfer(
+        &mut self,
+        seat: usize,
+        number: u64,
+        result: Result<LogId, SnapshotRefusal>,
+    ) -> Verdict {
+        let reply = self.host_mut(seat).receiver.on_verified(result)?;
+        let Some(transfer) = self.transfers.get(&number).filter(|it| it.is_complete()) else {
+            return Ok(());
+        };
+        let from = transfer.from;
+        if self.network.cut(self.now, seat, from, SNAPSHOT).is_some() {
+            return Ok(());
+        }
+        let mut draw = self.seed.draw(Purpose::Snapshot, number, 3);
+        let at = self.network.stream(self.now, seat, from, &mut draw);
+        self.deliver_reply(number, &reply, at.since(self.now))
+    }
+
+    /// The receiver notices that the stream has broken.
+    fn close_stream(&mut self, number: u64) {
+        let transfer = self.transfer_mut(number);
+        let (to, receiver) = (transfer.to, transfer.receiver);
+        transfer.stalled_since = None;
+        let stream = std::mem::replace(&mut transfer.stream, Stream::Opening);
+        if matches!(stream, Stream::Sending(..)) && self.is(to, receiver) {
+            let now = self.nodes[to].clock.read(self.now);
+            self.host_mut(to).receiver.on_interrupted(now);
+        }
+    }
+
+    fn interrupt_transfer(&mut self, number: u64) -> Verdict {
+        self.close_stream(number);
+        let step = self.transfer_mut(number).sender().on_interrupted()?;
+        self.follow_sender(number, step, Duration::ZERO)
+    }
+
+    fn finish_transfer(&mut self, number: u64, delivered: bool, after: Duration) {
+        let transfer = self.transfers.remove(&number).expect("it is in progress");
+        let (seat, peer, _, last) = transfer.seen();
+        let event = Event::SnapshotTold {
+            seat,
+            incarnation: transfer.incarnation,
+            peer,
+            last: last.unwrap_or(LogId::ZERO),
+            delivered,
+        };
+        self.queue.push(self.now + after, event);
+    }
+
+    pub(super) fn snapshot_told(
+        &mut self,
+        seat: usize,
+        incarnation: u64,
+        peer: usize,
+        last: LogId,
+        delivered: bool,
+    ) -> Verdict {
+        if !self.is(seat, incarnation) {
+            return Ok(());
+        }
+        let input = Input::SnapshotSent {
+            to: self.nodes[peer].id,
+            last,
+            delivered,
+        };
+        self.input(seat, input)
+    }
+
+    /// N11: breaks the streams between two nodes.
+    pub(super) fn reset_transfers(&mut self, one: usize, other: usize) -> Verdict {
+        let is_between = |transfer: &Transfer| {
+            let ends = (transfer.from, transfer.to);
+            transfer.sending.is_some() && (ends == (one, other) || ends == (other, one))
+        };
+        let numbers = self.transfers.iter().filter(|(_, it)| is_between(it));
+        for number in Vec::from_iter(numbers.map(|(&number, _)| number)) {
+            self.interrupt_transfer(number)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a member is in the middle of sending a snapshot.
+    pub(super) fn is_sending(&self, seat: usize) -> bool {
+        let mut transfers = self.transfers.values();
+        transfers.any(|it| it.from == seat && it.sending.is_some() && !it.is_complete())
+    }
+
+    /// N4: an old snapshot arrives once more, all at once.
+    pub(super) fn snapshot_again(&mut self, seat: usize, parcel: usize) -> Verdict {
+        if self.nodes[seat].process().is_none() {
+            return Ok(());
+        }
+        self.fates.count(Fault::N4);
+        self.snapshots += 1;
+        let number = self.snapshots;
+        let snapshot = self.outgoing(seat, self.parcels[parcel].clone())?;
+        let reply = self.offer_snapshot(seat, number, &snapshot.header)?;
+        let SnapshotReply::From { cursor, have } = reply else {
+            return Ok(());
+        };
+        let mut framer = Framer::new(cursor, have, SnapshotFrame::BYTES);
+        while !self.store_frame(seat, snapshot.next_frame(seat, &mut framer)?)? {}
+        self.store_snapshot(seat, number, &snapshot, false)
+    }
+}
