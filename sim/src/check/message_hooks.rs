@@ -233,6 +233,11 @@ impl Checks {
         }
     }
 
+    /// A node has answered a request in a way that its caller checks.
+    pub(crate) fn forgets_request(&mut self, seat: usize, request: RequestId) {
+        self.names.replies(seat, request);
+    }
+
     /// A node answers a try whose client has gone on.
     ///
     /// # Errors

@@ -44,6 +44,7 @@ pub(crate) mod quota;
 pub mod read_rounds;
 pub(crate) mod reclaim;
 mod rule;
+pub(crate) mod session;
 pub mod space;
 pub mod state;
 mod storage_hooks;
@@ -432,6 +433,7 @@ impl Checks {
                 state.v3.watches.add_credit(*watch, *events);
             }
             Input::Unwatch { watch } => state.v3.watches.close(*watch),
+            Input::CloseStream { stream } => state.v3.watches.close_stream(*stream),
             Input::Checkpointed { applied } => {
                 state.needless = Some(applied.index);
                 state.upkeep.saved();

@@ -62,6 +62,11 @@ impl Writes {
         self.reserved.insert(request, (least, most));
     }
 
+    /// Notes a write that meets the quota at an unknown later moment.
+    pub(super) fn admit_later(&mut self, request: RequestId) {
+        self.reserved.insert(request, UNKNOWN);
+    }
+
     pub(super) fn release(&mut self, request: RequestId) {
         self.reserved.remove(&request);
     }

@@ -19,6 +19,8 @@ pub const ENDS: u8 = 103;
 pub const ANSWERS: u8 = 104;
 /// The cluster was founded.
 pub const FOUNDED: u8 = 105;
+/// A restricted client or one of its tasks acts.
+pub(crate) const SESSION: u8 = 140;
 
 /// The hash of a run so far; equal runs have equal ones. Checks and printing do not feed it
 /// (X5).

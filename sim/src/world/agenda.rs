@@ -3,6 +3,7 @@
 use super::deferred::{Backup, DeferredReply};
 use super::event::Event;
 use super::queue::{Queue, Ranked};
+use super::session::SessionEvent;
 use crate::env::clock::Time;
 use crate::faults::id::FaultId;
 
@@ -20,6 +21,8 @@ pub(crate) enum Due {
     Evaluate(Box<DeferredReply>),
     /// A backup has been streamed, and is restored.
     Restore(Box<Backup>),
+    /// A restricted client or one of its tasks acts.
+    Session(SessionEvent),
 }
 
 impl From<Event> for Due {
@@ -35,6 +38,7 @@ impl Ranked for Due {
             Self::Inject { fault, .. } => (128, u8::try_from(fault.index()).unwrap_or(u8::MAX)),
             Self::Evaluate(_) => (129, 0),
             Self::Restore(_) => (130, 0),
+            Self::Session(_) => (140, 0),
         }
     }
 }

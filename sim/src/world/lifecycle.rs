@@ -195,6 +195,7 @@ impl World {
             format!("n{seat} crashes")
         });
         self.checks.stops(self.now, seat);
+        self.drop_tasks(seat);
         self.operator.pending.retain(|&(at, _), _| at != seat);
         let marking = self.mark_crash(seat);
         let node = &mut self.nodes[seat];

@@ -24,6 +24,7 @@ mod power_cuts;
 pub mod queue;
 mod requests;
 mod roster;
+mod session;
 mod snapshots;
 mod space;
 mod timeline;
@@ -117,6 +118,7 @@ pub struct World {
     state_hashes: BTreeMap<LogId, u128>,
     roster: Roster,
     operator: Operator,
+    sessions: session::Sessions,
     versions: Vec<Version>,
     /// P8: copies of disks, by seat.
     disk_copies: BTreeMap<usize, DiskCopy>,
@@ -224,6 +226,7 @@ impl World {
             state_hashes: BTreeMap::new(),
             roster: Roster::new(&birth, seats),
             operator: Operator::default(),
+            sessions: session::Sessions::default(),
             versions: (0..seats)
                 .map(|seat| Version::initial(&options, seat))
                 .collect(),
@@ -361,6 +364,7 @@ impl World {
             Due::Event(event) => event,
             Due::Inject { fault, count, seat } => return self.inject_added(fault, count, seat),
             Due::Evaluate(deferred) => return self.evaluate(*deferred),
+            Due::Session(event) => return self.on_session_event(event),
             Due::Restore(backup) => return self.restore(*backup),
         };
         if let Some(seat) = event.seat()
@@ -395,6 +399,7 @@ impl World {
             Some(script) => self.begin_by_plan(script),
         }
         self.schedule_fork(0);
+        self.begin_sessions();
         self.queue.push(Time(0), Event::Watchdog);
         // Named, so that it is asked for until it is done.
         let configure = Command {
@@ -590,6 +595,7 @@ impl World {
             Event::Heal => {
                 self.chaos_ended = Some(self.now);
                 self.begin_heal();
+                self.end_sessions()?;
                 self.restore_policies()
             }
             Event::Cut => {

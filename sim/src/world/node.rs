@@ -15,6 +15,7 @@ use quorate_core::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::check::reclaim::LogJob;
+use crate::check::session::lease_checked;
 use crate::check::v3::request::Access;
 use crate::env::clock::{Clock, Time};
 use crate::env::disk::{Disk, Job, LatencyModel, SimFiles};
@@ -392,6 +393,15 @@ impl Process {
             .values()
             .filter(|it| it.handed.is_none() && Access::of(&it.letter.asked).is_read())
             .count()
+    }
+
+    /// The same, with the transactions whose leases may still be being checked.
+    pub(super) fn queued_reads(&self) -> usize {
+        let requests = self.requests.values();
+        self.pending_reads()
+            + requests
+                .filter_map(|it| lease_checked(&it.letter.asked))
+                .count()
     }
 
     /// Whether it reads history back, or may ask for some in the turn that it is about to take.

@@ -5,12 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_core::replica::{Input, Reply, ReplyBody};
-use quorate_core::store::{Body, Response};
+use quorate_core::store::{Body, Response, v3};
 use quorate_core::{NodeId, RequestError, RequestId};
 
 use super::World;
 use super::deferred::is_deferred;
+use super::session::task_of;
 use crate::check::linearizability::{Asked, is_refusal};
+use crate::check::session::Answer;
 use crate::check::v3::request::Access;
 use crate::check::{Checks, Verdict, Violation, quota};
 use crate::env::clock::{Time, nanos};
@@ -324,6 +326,9 @@ impl World {
         Caller { letter, handed }: Caller,
         result: Result<Reply, RequestError>,
     ) -> Verdict {
+        if let Some(verdict) = self.refused_before_proposal(request, &letter, &result) {
+            return verdict;
+        }
         let was_deferred = result.as_ref().is_ok_and(is_deferred);
         let outcome = match &result {
             Ok(Reply {
@@ -336,11 +341,12 @@ impl World {
         let process = self.nodes[seat].process().expect("it just replied");
         let (operation, attempt) = (letter.operation, letter.attempt);
         let is_read = Access::of(&letter.asked).is_read();
-        let open = (is_read && result == Err(RequestError::Busy)).then(|| process.pending_reads());
-        let (mut is_capable, mut is_v3_read) = (true, false);
+        let open = (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
+        let (mut is_capable, mut is_v3_read, mut v3) = (true, false, None);
         if let (Some(call), Ok(response)) = (letter.asked.v3(), &result) {
-            is_capable =
+            let response =
                 self.complete_v3(seat, letter.client, request, call, response.header, outcome)?;
+            is_capable = v3.insert(response).1 != Err(v3::Error::NotCapable);
             is_v3_read = is_read;
         }
         // Those two replies look like the acknowledgement of a write, but are none.
@@ -364,6 +370,9 @@ impl World {
         }
         if let Some(handed) = handed.filter(|_| result == Err(RequestError::Dropped)) {
             self.dropped(seat, request, handed)?;
+        }
+        if task_of(operation).is_some() {
+            return self.answer_task(&letter, Answer { result, v3 });
         }
         let mut draw = self
             .seed

@@ -4,13 +4,15 @@
 use std::time::Duration;
 
 use quorate_core::replica::Input;
-use quorate_core::store::v3::{Call, Error, Notification, Outcome, WatchUpdate};
+use quorate_core::store::v3::{Call, Notification, Outcome, WatchUpdate};
 use quorate_core::store::{Command, Header};
 use quorate_core::{EndReason, RequestId, Revision, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::World;
 use super::event::Event;
+use super::session::task_of;
+use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation};
 use crate::env::disk::SimFiles;
@@ -59,7 +61,7 @@ impl World {
         self.take_turn(seat)
     }
 
-    /// Evaluates and checks the outcome behind a successful reply. Returns whether v3 was active.
+    /// Evaluates and checks the outcome behind a successful reply.
     pub(super) fn complete_v3(
         &mut self,
         seat: usize,
@@ -68,7 +70,7 @@ impl World {
         call: &Call,
         header: Header,
         outcome: Option<Outcome>,
-    ) -> Result<bool, Violation> {
+    ) -> Result<V3Response, Violation> {
         let node = &mut self.nodes[seat];
         let (local, files) = (node.clock.read(self.now), SimFiles::new(node.disk.clone()));
         let replica = &mut node.process_mut().expect("it just replied").replica;
@@ -95,9 +97,9 @@ impl World {
             labels::cut(format!("n{seat} > {request} {response:?}"))
         });
         self.checks
-            .check_v3_response(seat, &call.request, header, &response)?;
+            .check_v3_response(seat, call, header, &response)?;
         self.clients[client].v3.learn(&call.request, &response);
-        Ok(response.1 != Err(Error::NotCapable))
+        Ok(response)
     }
 
     pub(super) fn open_v3_watch(
@@ -172,6 +174,9 @@ impl World {
             ref update,
             ..
         } = *notification;
+        if task_of(stream).is_some() {
+            return self.notify_task(seat, notification);
+        }
         let process = self.nodes[seat].process().expect("it sent the update");
         let watches = process.watches.iter().filter(|&(&id, &(client, _))| {
             client as u64 == stream && watch.is_none_or(|watch| watch == id)

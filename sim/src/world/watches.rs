@@ -1,5 +1,6 @@
 //! Opens, feeds, interrupts and resumes the clients' watches.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::replica::Input;
@@ -82,11 +83,12 @@ impl World {
         &mut self,
         seat: usize,
         watch: WatchId,
-        event: &quorate_core::store::Event,
+        event: &Arc<quorate_core::store::Event>,
     ) -> Verdict {
         self.see_event(seat, watch, event);
         self.checks.notified(watch, event)?;
         self.refund_credit(seat, watch, event);
+        self.notify_v2_task(watch, event)?;
         let Some((client, stream)) = self.watcher(seat, watch) else {
             return Ok(());
         };
@@ -184,6 +186,7 @@ impl World {
     ) -> Verdict {
         self.see_watch(seat, watch, || format!("watch ends: {reason:?}"));
         self.checks.watch_ends(watch, reason, resume)?;
+        self.end_v2_task(watch);
         let process = self.nodes[seat].process_mut().expect("it just spoke");
         let Some((client, stream)) = process.watches.remove(&watch) else {
             return Ok(());

@@ -263,3 +263,34 @@ fn one_view_may_exceed_the_cache_limit() {
     let request = cluster.submit(leader, Request::Kv(all_at(2)));
     assert!(cluster.outcome(leader, request).is_cheap());
 }
+
+#[test]
+fn before_activation_a_guarded_refresh_reaches_a_key_but_not_a_directory() {
+    let mut cluster = ReplicaSet::with(1, ClusterFormat::V2, Config::default(), &Store::new());
+    let [leader] = cluster.roles();
+    let mut write = |operation| {
+        let command = Command {
+            client: None,
+            admitted: None,
+            operation,
+        };
+        cluster.write(leader, command)
+    };
+    let put = |path: &str, content, when| v2::Put {
+        path: Path::new(path.as_bytes()).unwrap(),
+        content,
+        when,
+        ttl: Some(Duration::from_secs(60)),
+    };
+    let refresh = |path| Operation::Guarded {
+        directory: false,
+        write: v2::GuardedWrite::Put(put(path, v2::Content::Kept, v2::When::Exists)),
+    };
+    let create = put("/cfg/k", v2::Content::Value("v".into()), v2::When::Always);
+    write(Operation::Put(create)).unwrap();
+    write(refresh("/cfg/k")).unwrap();
+    let Err(RequestError::Store { error, .. }) = write(refresh("/cfg")) else {
+        panic!("the directory got a TTL");
+    };
+    assert_eq!(error.reason, v2::Refusal::NotAKey(Path::new(b"/cfg")));
+}

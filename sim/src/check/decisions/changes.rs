@@ -178,7 +178,7 @@ impl Checks {
             && member.peers.silence(now, id) < 2 * timeout
             && !peer.is_full
             && !peer.is_repairing
-            && matched.next() >= needed;
+            && matched.max(peer.acknowledged).next() >= needed;
         ensure(is_ready, "G3", &[seat], || {
             format!("at {now:?}, n{seat} promotes {id}, which has {matched} of {needed}: {peer:?}")
         })

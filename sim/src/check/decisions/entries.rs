@@ -100,6 +100,7 @@ impl Checks {
             request: Request::Compact(revision),
         }) = call_in(command)
             && command.client.is_none()
+            && command.admitted.is_none()
         {
             let highest = history.compactable(member.now(), replica);
             self.model.marks.add(CoverageMark::AutoCompacted);

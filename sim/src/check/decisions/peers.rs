@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
-use quorate_core::{Instant, NodeId, Replica, Term};
+use quorate_core::{Index, Instant, NodeId, Replica, Term};
 
 use crate::check::membership::is_quorum;
 use crate::check::{Checks, Verdict, ensure};
@@ -19,6 +19,8 @@ pub(super) struct Peer {
     reported: Option<Instant>,
     pub is_full: bool,
     pub is_repairing: bool,
+    /// The highest entry that it has acknowledged. A reordered refusal lowers the leader's record.
+    pub acknowledged: Index,
     /// The first and the last of a series of prompt acknowledgements of the leader's whole log.
     current: Option<(Instant, Instant)>,
 }
@@ -94,6 +96,9 @@ impl Checks {
                     .current
                     .filter(|it| local.since(it.1) < self.config.election_timeout / 2);
                 peer.current = Some((series.map_or(local, |it| it.0), local));
+            }
+            if let AppendOutcome::Matched { through } = *outcome {
+                peer.acknowledged = peer.acknowledged.max(through);
             }
             peer.is_repairing = match outcome {
                 AppendOutcome::Matched { .. } => false,

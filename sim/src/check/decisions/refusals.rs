@@ -11,6 +11,7 @@ use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusa
 use quorate_core::{Index, Replica, RequestError, RequestId};
 
 use crate::check::linearizability::Asked;
+use crate::check::session::lease_checked;
 use crate::check::v3::request::{Access, adds_data, call_in};
 use crate::check::{Checks, Verdict, ensure, queues};
 use crate::env::clock::Time;
@@ -24,6 +25,8 @@ enum Kind {
     NewData,
     /// A write that a full disk must still take.
     OtherWrite,
+    /// New data that waits as a read first, until its leases are checked.
+    CheckedWrite,
     KeepAlive,
     Read,
     Change(MembershipChange),
@@ -101,6 +104,10 @@ impl Checks {
         replica: &Replica,
     ) {
         let kind = match (Access::of(asked), asked) {
+            _ if lease_checked(asked).is_some() => {
+                self.seats[seat].quota.admit_later(request);
+                Kind::CheckedWrite
+            }
             (Access::Write, Asked::Write(command)) if is_new_data(command) => Kind::NewData,
             (Access::Write, _) => Kind::OtherWrite,
             (Access::KeepAlive, _) => Kind::KeepAlive,
@@ -142,7 +149,7 @@ impl Checks {
             Kind::Change(_) => {
                 requests.count(is_change) >= replica.policy().thresholds.member_requests_max
             }
-            Kind::NewData | Kind::OtherWrite | Kind::Read => false,
+            Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::Read => false,
         };
         // A full leader may be transferring leadership, and then forwards the write.
         let has_no_space = replica.is_quorum_full() || state.full && !replica.raft().is_leader();
@@ -217,7 +224,7 @@ impl Checks {
                 let was_leader = |id| self.decisions.leaders.contains(&id);
                 ("J2", has_given_up && leader.is_none_or(was_leader))
             }
-            (Err(RequestError::DiskFull), Kind::NewData) => {
+            (Err(RequestError::DiskFull), Kind::NewData | Kind::CheckedWrite) => {
                 ("J3", excuses.no_space || excuses.stalled)
             }
             (Err(RequestError::DiskFull), _) => ("J3", excuses.stalled),
@@ -233,7 +240,10 @@ impl Checks {
             }
             // B1, B4 and L5.
             (Err(RequestError::Busy), _)
-            | (Err(RequestError::Dropped), Kind::NewData | Kind::OtherWrite) => return Ok(()),
+            | (Err(RequestError::Dropped), Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite) =>
+            {
+                return Ok(());
+            }
             (Err(RequestError::Dropped), Kind::KeepAlive) => {
                 let mut entries = (open.committed.0 + 1..=self.ledger.last().0).map(Index);
                 let is_hidden = state.replaced || entries.any(|index| self.model.is_late(index));
@@ -285,9 +295,13 @@ impl Checks {
                 })?;
             }
         }
-        let writes =
-            requests.count(|it| matches!(it, Kind::NewData | Kind::OtherWrite | Kind::KeepAlive));
-        let reads = requests.count(|it| *it == Kind::Read);
+        let writes = requests.count(|it| {
+            matches!(
+                it,
+                Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::KeepAlive
+            )
+        });
+        let reads = requests.count(|it| matches!(it, Kind::Read | Kind::CheckedWrite));
         let raft = replica.raft();
         let uncommitted = (raft.committed().0 + 1..=raft.last().index.0)
             .filter_map(|index| raft.entry(Index(index)));

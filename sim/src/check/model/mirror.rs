@@ -9,6 +9,9 @@ use crate::marks::CoverageMark;
 impl Model {
     /// Follows a v2 write of the node at `path`.
     pub(super) fn mirror_put_to_v3(&mut self, path: &Path, is_refresh: bool) {
+        if self.node(path).is_some_and(|node| node.value.is_some()) {
+            self.written_by_v2.insert(path.as_key().clone());
+        }
         if self.v3.revision == 0 {
             return;
         }
@@ -30,6 +33,7 @@ impl Model {
 
     /// Follows a v3 put of `key`.
     pub(super) fn mirror_put_to_v2(&mut self, key: &Value, keeps_ttl: bool) {
+        self.written_by_v2.remove(key);
         let Some(path) = path_of(key) else {
             return self.skip_index();
         };

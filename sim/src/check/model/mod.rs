@@ -6,6 +6,7 @@ mod advance;
 mod mirror;
 mod mvcc;
 mod node;
+mod permissions;
 mod requests;
 mod tally;
 mod v3;
@@ -17,11 +18,12 @@ use std::ops::Bound;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::raft::Payload;
-use quorate_core::store::{Path, Publish, Refusal, Role, Settings, User};
+use quorate_core::store::{Path, Publish, Refusal, Role, Settings, User, Value};
 use quorate_core::{ClusterTime, Index, NodeId};
 
 pub(crate) use mvcc::{KeyEvent, Mvcc};
 pub use node::{Change, Found, Lease, Node};
+pub(crate) use permissions::{Rights, prefix_of, single};
 use requests::Requests;
 pub use tally::Tally;
 pub(crate) use v3::{V3Response, returns_keys};
@@ -70,6 +72,10 @@ pub struct Model {
     members: BTreeMap<NodeId, Vec<(Index, Publish)>>,
     /// Users and roles, from each change on.
     users: Vec<Users>,
+    /// One for each of `users`.
+    grants: Vec<permissions::Grants>,
+    /// The keys whose last write came through v2.
+    written_by_v2: BTreeSet<Value>,
     /// The nodes that were below each removed directory, by the v2 index of the removal.
     removed_below: BTreeMap<u64, Vec<Path>>,
     /// The number of TTLs and leases that the last expiry entry ended.
@@ -126,6 +132,8 @@ impl Model {
             kept: vec![0],
             members: BTreeMap::new(),
             users: vec![Users::default()],
+            grants: vec![permissions::Grants::default()],
+            written_by_v2: BTreeSet::new(),
             removed_below: BTreeMap::new(),
             expired: 0,
             v3: Mvcc::default(),

@@ -218,7 +218,7 @@ impl Mvcc {
     }
 
     /// The ranges, puts and deletes on the chosen path.
-    fn chosen<'a>(&self, revision: i64, op: &'a Op) -> Vec<&'a Op> {
+    pub(super) fn chosen<'a>(&self, revision: i64, op: &'a Op) -> Vec<&'a Op> {
         let Op::Txn(txn) = op else {
             return vec![op];
         };

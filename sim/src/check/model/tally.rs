@@ -75,8 +75,8 @@ impl Tally {
             Operation::Configure(_)
             | Operation::Publish(_)
             | Operation::Authorize(_)
-            | Operation::V3(_)
-            | Operation::Guarded { .. } => return,
+            | Operation::V3(_) => return,
+            Operation::Guarded { write, .. } => return self.counts(&write.to_operation(), refused),
         };
         let counts = if refused {
             &mut self.refused

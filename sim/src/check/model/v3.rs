@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::store::Action;
 use quorate_core::store::v3::{
-    Error, KeyValue, Op, OpResult, Put, Relation, Reply, Request, Target,
+    Call, Error, KeyValue, Op, OpResult, Put, Relation, Reply, Request, Target,
 };
 use quorate_core::{ClusterTime, Index};
 
@@ -52,10 +52,11 @@ impl Model {
         clippy::wildcard_enum_match_arm,
         reason = "the other requests never enter the log"
     )]
-    pub(super) fn v3_request(&mut self, request: &Request) -> Result<Reply, Error> {
+    pub(super) fn v3_request(&mut self, call: &Call) -> Result<Reply, Error> {
         let at = self.applied();
-        match *request {
+        match call.request {
             _ if self.v3.revision == 0 => Err(Error::NotCapable),
+            _ if self.forbids_write(call) => Err(Error::PermissionDenied),
             Request::Kv(ref op) => {
                 self.v3.check(at, op)?;
                 Ok(Reply::Kv(self.execute(op)))
@@ -81,9 +82,11 @@ impl Model {
             Request::Renew(ref ids) => {
                 self.marks
                     .add_if(ids.len() > 1, CoverageMark::KeepalivesBatched);
-                Ok(Reply::Renewed(
-                    ids.iter().map(|&id| Ok(self.keep_alive(id))).collect(),
-                ))
+                let renew = |&id| match self.may_use_lease(at, call.user.as_deref(), true, id) {
+                    true => Ok(self.keep_alive(id)),
+                    false => Err(Error::PermissionDenied),
+                };
+                Ok(Reply::Renewed(ids.iter().map(renew).collect()))
             }
             Request::Import { revision, ref kvs } => {
                 if kvs
@@ -101,7 +104,7 @@ impl Model {
                 }
                 Ok(Reply::Done)
             }
-            _ => panic!("{request:?} must not be in the log"),
+            _ => panic!("{call:?} must not be in the log"),
         }
     }
 

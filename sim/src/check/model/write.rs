@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_core::store::{
-    Action, Append, AuthEdit, Command, Compare, Content, Delete, Operation, Path, Put, Refusal,
-    Scope, Value, When,
+    Action, Append, AuthEdit, Command, Compare, Content, Delete, GuardedWrite, Operation, Path,
+    Put, Refusal, Scope, Value, When,
 };
 use quorate_core::{ClusterTime, Index};
 
@@ -64,12 +64,17 @@ impl Model {
                 Ok(Answer::Done)
             }
             Operation::V3(call) => {
-                let reply = self.v3_request(&call.request);
+                let reply = self.v3_request(call);
                 self.v3_responses
                     .insert(self.here(), (self.v3.revision, reply));
                 Ok(Answer::Done)
             }
-            Operation::Guarded { .. } => unreachable!("simulated clients have no permissions"),
+            Operation::Guarded { directory, write } => self
+                .check_guard(*directory, write)
+                .and_then(|()| match write {
+                    GuardedWrite::Put(put) => self.put(put),
+                    GuardedWrite::Delete(delete) => self.delete(delete),
+                }),
         };
         if matches!(answer, Ok(Answer::Changed(_)))
             && self.v3.revision > self.v3.revision_at(self.applied())
@@ -112,6 +117,8 @@ impl Model {
             }
         }
         self.users.push(users);
+        let grants = self.grants.last().expect("one for each version");
+        self.grants.push(grants.edited(edits));
     }
 
     fn put(&mut self, put: &Put) -> Result<Answer, Refusal> {

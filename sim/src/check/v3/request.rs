@@ -73,10 +73,15 @@ pub(crate) fn call_in(command: &Command) -> Option<&Call> {
 pub(crate) fn is_internal(command: &Command) -> bool {
     matches!(
         call_in(command),
-        Some(Call {
-            user: None,
-            request: Request::Renew(_) | Request::Compact(_)
-        })
+        Some(
+            Call {
+                request: Request::Renew(_),
+                ..
+            } | Call {
+                user: None,
+                request: Request::Compact(_)
+            }
+        )
     )
 }
 

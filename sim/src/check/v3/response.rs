@@ -2,7 +2,7 @@
 
 use quorate_core::raft::Payload;
 use quorate_core::store::Header;
-use quorate_core::store::v3::{Error, Reply, Request};
+use quorate_core::store::v3::{Call, Error, Reply, Request};
 use quorate_core::{ClusterTime, Index};
 
 use super::request::{Access, call_in, reads_below};
@@ -14,14 +14,14 @@ impl Checks {
     pub(crate) fn check_v3_response(
         &mut self,
         seat: usize,
-        request: &Request,
+        call: &Call,
         header: Header,
         response: &V3Response,
     ) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        let (at, reply) = (header.index(), &response.1);
+        let (at, request, reply) = (header.index(), &call.request, &response.1);
         let revision = self.model.v3.revision_at(at);
         if let (&Request::HashKv(wanted), &Ok(Reply::Hash { hash, .. })) = (request, reply) {
             self.v3
@@ -32,6 +32,9 @@ impl Checks {
         let is_write = revision > 0 && !Access::of_v3(request).is_read();
         let expected = match is_write {
             true => self.expected_write(at, request),
+            false if self.model.forbids_read(at, call) => {
+                Some((revision, Err(Error::PermissionDenied)))
+            }
             false => Some((revision, self.expected_read(at, header.now, request))),
         };
 

@@ -88,6 +88,11 @@ impl Watches {
         self.open.remove(&watch);
     }
 
+    pub(in crate::check) fn close_stream(&mut self, stream: u64) {
+        self.open.retain(|_, cursor| cursor.stream != stream);
+        self.requested.remove(&stream);
+    }
+
     pub(super) fn snapshot_installed(&mut self) {
         self.open
             .values_mut()

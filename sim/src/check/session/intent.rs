@@ -1,0 +1,191 @@
+//! What a restricted client asks for, and whether one version of the users and roles allows it.
+
+use quorate_core::session::Denial;
+use quorate_core::store::v3::{Call, KeyRange, Op, Request};
+use quorate_core::store::{
+    AuthEdit, ClientRequest, Content, Filter, Operation, Path, Query, Scope, Value, When,
+};
+
+use crate::check::linearizability::Asked;
+use crate::check::model::{Rights, prefix_of, single};
+
+/// A client's credentials. A password stands for a token too, since both end when it changes.
+#[derive(Clone, Debug)]
+pub(crate) enum Login {
+    Anonymous,
+    Password(&'static str, String),
+    Certificate(&'static str),
+}
+
+/// A request. In v2, the first field is the path as the client spells it.
+#[derive(Clone, Debug)]
+pub(crate) enum Intent {
+    Call(Request),
+    /// The creation of a v3 watch.
+    Range(KeyRange),
+    Edit(Vec<AuthEdit>),
+    Read(Value, Query),
+    Watch(Value, Filter),
+    Write(Value, Operation, Option<ClientRequest>),
+}
+
+impl Login {
+    pub(super) fn user(&self, rights: Rights<'_>) -> Result<Option<&str>, Denial> {
+        let stored = |name: &str| rights.users.users.get(name);
+        match *self {
+            _ if !rights.users.enabled => Ok(None),
+            Self::Anonymous => Err(Denial::Anonymous),
+            Self::Certificate(name) => stored(name).map(|_| Some(name)).ok_or(Denial::Forbidden),
+            Self::Password(name, ref password) => stored(name)
+                .filter(|user| user.password == *password)
+                .map(|_| Some(name))
+                .ok_or(Denial::InvalidCredentials),
+        }
+    }
+
+    /// As [`Login::user`], but in v2 a client that is not a user is a guest.
+    fn v2_user(&self, rights: Rights<'_>) -> Result<Option<&str>, Denial> {
+        match self.user(rights) {
+            Err(Denial::Anonymous | Denial::Forbidden) => Ok(None),
+            user => user,
+        }
+    }
+
+    pub(super) fn may_read(&self, rights: Rights<'_>, keys: &KeyRange) -> Result<(), Denial> {
+        require(rights.allows(self.user(rights)?, false, keys))
+    }
+
+    /// Whether a v2 read may find a key, and whether a directory.
+    pub(super) fn readable(
+        &self,
+        rights: Rights<'_>,
+        spelled: &[u8],
+        recursive: bool,
+    ) -> Result<(bool, bool), Denial> {
+        Ok(rights.kinds(self.v2_user(rights)?, false, spelled, recursive))
+    }
+}
+
+impl Intent {
+    /// Whether `login` may do this. `found` says whether the node at a v2 path is a directory.
+    pub(super) fn verdict(
+        &self,
+        login: &Login,
+        rights: Rights<'_>,
+        found: Option<bool>,
+    ) -> Result<(), Denial> {
+        let accepts = |(key, directory)| match found {
+            Some(true) => directory,
+            Some(false) => key,
+            None => key || directory,
+        };
+        require(match self {
+            Self::Call(request) => allows_call(rights, login.user(rights)?, request),
+            Self::Range(keys) => return login.may_read(rights, keys),
+            Self::Edit(_) => rights.is_root(login.user(rights)?),
+            Self::Read(spelled, query) => {
+                accepts(login.readable(rights, spelled, query.recursive)?)
+            }
+            Self::Watch(spelled, filter) => {
+                let (key, directory) = login.readable(rights, spelled, filter.recursive)?;
+                directory || key && !filter.recursive
+            }
+            Self::Write(spelled, operation, _) => {
+                let user = login.v2_user(rights)?;
+                let (key, mut directory) = rights.kinds(user, true, spelled, self.is_recursive());
+                let path = self.path().expect("a v2 write has a path");
+                if sets_directory_ttl(operation) {
+                    directory &= rights.allows(user, true, &prefix_of(path));
+                }
+                let allows_new = |is_directory| if is_directory { directory } else { key };
+                accepts((key, directory)) && makes_directory(operation).is_none_or(allows_new)
+            }
+        })
+    }
+
+    /// Whether a v2 request is meant for everything below its path.
+    pub(crate) fn is_recursive(&self) -> bool {
+        matches!(self, Self::Read(_, query) if query.recursive)
+            || matches!(self, Self::Watch(_, filter) if filter.recursive)
+            || matches!(self, Self::Write(_, Operation::Delete(it), _) if it.scope == Scope::Tree)
+    }
+
+    pub(super) const fn path(&self) -> Option<&Path> {
+        match self {
+            Self::Write(_, Operation::Put(put), _) => Some(&put.path),
+            Self::Write(_, Operation::Append(append), _) => Some(&append.directory),
+            Self::Write(_, Operation::Delete(delete), _) => Some(&delete.path),
+            Self::Read(_, query) => Some(&query.path),
+            Self::Watch(_, filter) => Some(&filter.path),
+            Self::Write(..) | Self::Call(_) | Self::Range(_) | Self::Edit(_) => None,
+        }
+    }
+}
+
+/// The call, if a member checks its leases by a read before it proposes it.
+pub(crate) fn lease_checked(asked: &Asked) -> Option<&Call> {
+    let has_leases = |op: &Op| matches!(op, Op::Txn(_)) && !leases_of(op).is_empty();
+    let call = asked.v3().filter(|call| call.user.is_some());
+    call.filter(|call| matches!(&call.request, Request::Kv(op) if has_leases(op)))
+}
+
+/// The leases that the puts of `op` name, in any branch.
+pub(super) fn leases_of(op: &Op) -> Vec<i64> {
+    match op {
+        Op::Put(put) if put.lease != 0 => vec![put.lease],
+        Op::Txn(txn) => txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .flat_map(leases_of)
+            .collect(),
+        Op::Put(_) | Op::Range(_) | Op::Delete(_) => Vec::new(),
+    }
+}
+
+fn require(is_allowed: bool) -> Result<(), Denial> {
+    is_allowed.then_some(()).ok_or(Denial::Forbidden)
+}
+
+fn allows_call(rights: Rights<'_>, user: Option<&str>, request: &Request) -> bool {
+    let Request::Kv(op) = request else {
+        let is_administrative = matches!(
+            request,
+            Request::Compact(_) | Request::HashKv(_) | Request::Import { .. }
+        );
+        return !is_administrative || rights.is_root(user);
+    };
+    allows_op(&|write, keys| rights.allows(user, write, keys), op)
+}
+
+fn allows_op(allows: &dyn Fn(bool, &KeyRange) -> bool, op: &Op) -> bool {
+    let writes =
+        |keys: &KeyRange, prev_kv: bool| allows(true, keys) && (!prev_kv || allows(false, keys));
+    match op {
+        Op::Range(range) => allows(false, &range.keys),
+        Op::Put(put) => writes(&single(&put.key), put.prev_kv),
+        Op::Delete(delete) => writes(&delete.keys, delete.prev_kv),
+        Op::Txn(txn) => {
+            let mut ops = txn.success.iter().chain(&txn.failure);
+            txn.compare.iter().all(|it| allows(false, &it.keys))
+                && ops.all(|op| allows_op(allows, op))
+        }
+    }
+}
+
+/// The kind of node that a write leaves at its path, unless it keeps the kind that is there.
+fn makes_directory(operation: &Operation) -> Option<bool> {
+    if let Operation::Put(put) = operation {
+        return (put.when != When::Exists).then_some(put.content == Content::Directory);
+    }
+    matches!(operation, Operation::Append(_)).then_some(true)
+}
+
+/// Whether a write could succeed in giving a directory a TTL.
+fn sets_directory_ttl(operation: &Operation) -> bool {
+    let Operation::Put(put) = operation else {
+        return matches!(operation, Operation::Append(it) if it.ttl.is_some() && it.value.is_none());
+    };
+    let has_value = matches!(&put.content, Content::Value(value) if !value.is_empty());
+    put.ttl.is_some() && !has_value && makes_directory(operation) != Some(false)
+}

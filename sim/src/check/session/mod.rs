@@ -1,0 +1,41 @@
+//! Checks what clients see of core's [`session`](quorate_core::session) machines.
+//!
+//! Each simulated request or stream carries its own checker, which the world calls with the model.
+
+mod intent;
+mod permissions;
+mod queue;
+mod stream;
+
+use quorate_core::Index;
+
+pub(crate) use intent::{Intent, Login, lease_checked};
+pub(crate) use permissions::{Answer, RequestCheck, V2WatchCheck};
+pub(crate) use queue::{ContenderCheck, ObserverCheck, TicketUse};
+pub(crate) use stream::{DeliveryCheck, StreamCheck, StreamRequest};
+
+use super::ledger::Ledger;
+use super::model::Model;
+use super::{Verdict, ensure};
+
+/// The true state, and how much of it one member has applied.
+#[derive(Clone, Copy)]
+pub(crate) struct Truth<'a> {
+    pub model: &'a Model,
+    pub ledger: &'a Ledger,
+    pub seat: usize,
+    pub applied: Index,
+    /// The last write that any client has seen acknowledged.
+    pub acknowledged: Index,
+}
+
+impl Truth<'_> {
+    /// The member's v3 revision.
+    fn revision(self) -> i64 {
+        self.model.v3.revision_at(self.applied)
+    }
+
+    fn ensure(self, holds: bool, id: &'static str, what: impl FnOnce() -> String) -> Verdict {
+        ensure(holds, id, &[self.seat], what)
+    }
+}

@@ -1,0 +1,319 @@
+//! Draws the users, roles and requests of restricted clients.
+//!
+//! A few keys and permissions that nest and touch make about half of the requests allowed.
+
+use std::time::Duration;
+
+use quorate_core::Revision;
+use quorate_core::session::WatchOptions;
+use quorate_core::store::v3::{self, KeyRange, Op, Request, Txn, Watch};
+use quorate_core::store::{
+    Append, Auth, AuthEdit, Compare, Consistency, Content, Delete, Filter, Grant, Operation, Path,
+    Permissions, Put, Query, Role, Scope, User, Value, When,
+};
+
+use crate::check::session::{Intent, Login, StreamRequest};
+use crate::rng::Draw;
+
+/// Has the root role throughout a run.
+pub(crate) const ADMIN: &str = "admin";
+/// The names of locks and elections. Each is a prefix of the next, but their keys are apart.
+pub(crate) const QUEUES: [&str; 4] = ["/app/lock", "/app/lock", "/app/lock", "/app/lock0"];
+/// The leases that restricted clients share.
+pub(crate) const LEASES: [i64; 2] = [7_001, 7_002];
+
+const USERS: [&str; 2] = ["alice", "bob"];
+const ROLES: [&str; 3] = ["one", "two", "guest"];
+const PATHS: [&str; 8] = [
+    "/app", "/app", "/app/a", "/app/a", "/app/b", "/app/b/c", "/key", "/key/k",
+];
+const RANGES: [(&str, &str); 12] = [
+    ("/app/", "/app0"),
+    ("/app/", "/app0"),
+    ("/app/", "/app/b"),
+    ("/app/b", "/app0"),
+    ("/app/a", "/app/b/c"),
+    ("/app/b/", "/app/b0"),
+    ("/app", ""),
+    ("/app/a", ""),
+    ("/key", ""),
+    ("/key/", "/key0"),
+    ("/app", "/key0"),
+    ("/key", "\0"),
+];
+const PATTERNS: [&str; 10] = [
+    "/app/*", "/app", "/app", "/app/", "/app/a", "/app/b", "/app/b*", "/key", "*", "key*",
+];
+
+fn several<T>(draw: &mut Draw, most: u64, mut one: impl FnMut(&mut Draw) -> T) -> Vec<T> {
+    (0..draw.between(0, most)).map(|_| one(draw)).collect()
+}
+
+fn user(name: &str, password: &str, roles: &[&str]) -> AuthEdit {
+    let user = User {
+        password: password.to_owned(),
+        roles: Some(roles.iter().map(|&role| role.to_owned()).collect()),
+    };
+    AuthEdit::User(name.to_owned(), Some(user))
+}
+
+fn role(name: &str, draw: &mut Draw) -> [AuthEdit; 2] {
+    let patterns = |draw: &mut Draw| Some(several(draw, 1, |it| (*it.pick(&PATTERNS)).to_owned()));
+    let (read, write) = (patterns(draw), patterns(draw));
+    let grants = several(draw, 4, |draw| {
+        let (key, end) = draw.pick(&RANGES);
+        let (read, write) = *draw.pick(&[(true, true), (true, true), (true, false), (false, true)]);
+        Grant::new(key.as_bytes(), end.as_bytes(), read, write)
+    });
+    [
+        AuthEdit::Role(name.to_owned(), Some(Role { read, write })),
+        AuthEdit::Grants(name.to_owned(), grants),
+    ]
+}
+
+/// Creates all users and roles, and turns authentication on.
+pub(crate) fn setup(draw: &mut Draw) -> Vec<AuthEdit> {
+    let mut edits = vec![
+        user(ADMIN, "", &["root"]),
+        user(USERS[0], "first", &ROLES[..2]),
+        user(USERS[1], "first", &ROLES[..1]),
+        AuthEdit::Enabled(true),
+    ];
+    edits.extend(ROLES.into_iter().flat_map(|name| role(name, draw)));
+    edits
+}
+
+/// One change to users or roles.
+pub(crate) fn edit(draw: &mut Draw) -> Vec<AuthEdit> {
+    let (name, role_name) = (
+        *draw.pick(&USERS),
+        *draw.pick(&["one", "one", "two", "guest"]),
+    );
+    let roles: [&[&str]; 5] = [&ROLES[..2], &ROLES[..2], &ROLES[..1], &[], &["root"]];
+    vec![match draw.weighted(&[24, 12, 4, 2, 2, 3, 1]) {
+        0 => return role(role_name, draw).into(),
+        1 => user(name, "first", roles[draw.place(roles.len())]),
+        2 => user(name, "second", &ROLES[..2]),
+        3 => AuthEdit::User(name.to_owned(), None),
+        4 => AuthEdit::Role(role_name.to_owned(), None),
+        5 => AuthEdit::GuestAccess(draw.percent(60)),
+        _ => AuthEdit::Enabled(false),
+    }]
+}
+
+/// The credentials of a client that mostly knows its password in `auth`.
+pub(crate) fn login(auth: &Auth, admin_percent: u64, draw: &mut Draw) -> Login {
+    let name = *draw.pick(&USERS);
+    let password = auth.users().get(name).map_or("first", |it| &it.password);
+    match draw.weighted(&[76, 4, 10, 2, 8]) {
+        _ if draw.percent(admin_percent) => Login::Certificate(ADMIN),
+        0 => Login::Password(name, password.to_owned()),
+        1 => Login::Password(name, "second".to_owned()),
+        2 => Login::Certificate(name),
+        3 => Login::Certificate("nobody"),
+        _ => Login::Anonymous,
+    }
+}
+
+fn range(draw: &mut Draw) -> KeyRange {
+    let (key, end) = match draw.percent(50) {
+        true => (*draw.pick(&PATHS), ""),
+        false => *draw.pick(&RANGES[..11]),
+    };
+    KeyRange::new(key.as_bytes(), end.as_bytes())
+}
+
+/// A write by the administrator. Some attach a key that few may write to a shared lease, and some
+/// create a v2 key that a v3 put could hide.
+pub(crate) fn admin_write(value: &Value, draw: &mut Draw) -> Intent {
+    let op = match draw.weighted(&[5, 2, 3]) {
+        0 => put(value, draw),
+        1 => Op::Put(v3::Put {
+            key: "/secret".into(),
+            lease: LEASES[0],
+            ..v3::Put::default()
+        }),
+        _ => {
+            let name = *draw.pick(&["/key", "/key", "/app/b", "/app"]);
+            let put = Put {
+                path: Path::new(name.as_bytes()).expect("a clean path"),
+                content: Content::Value(value.clone()),
+                when: When::Always,
+                ttl: None,
+            };
+            return Intent::Write(name.into(), Operation::Put(put), None);
+        }
+    };
+    Intent::Call(Request::Kv(op))
+}
+
+fn put(value: &Value, draw: &mut Draw) -> Op {
+    Op::Put(v3::Put {
+        key: (*draw.pick(&PATHS)).into(),
+        value: value.clone(),
+        lease: if draw.percent(45) {
+            *draw.pick(&LEASES)
+        } else {
+            0
+        },
+        prev_kv: draw.percent(25),
+        ..v3::Put::default()
+    })
+}
+
+fn op(value: &Value, depth: u32, draw: &mut Draw) -> Op {
+    match draw.weighted(&[4, 5, 2, if depth < 2 { 6 >> depth } else { 0 }]) {
+        0 => Op::Range(v3::Range {
+            serializable: draw.percent(20),
+            ..range(draw).into()
+        }),
+        1 => put(value, draw),
+        2 => Op::Delete(v3::Delete {
+            keys: range(draw),
+            prev_kv: draw.percent(40),
+        }),
+        _ => Op::Txn(Txn {
+            compare: several(draw, 1, |draw| v3::Compare {
+                keys: range(draw),
+                relation: v3::Relation::Greater,
+                target: v3::Target::Version(0),
+            }),
+            success: several(draw, 1, |draw| op(value, depth + 1, draw)),
+            failure: vec![op(value, depth + 1, draw)],
+        }),
+    }
+}
+
+/// A v3 request. `value` is unique in the run. About half are drawn until they are writes that
+/// `permissions` allow, so that the checks on stored keys decide them.
+pub(crate) fn call(value: &Value, permissions: Permissions<'_>, draw: &mut Draw) -> Intent {
+    let tries = if draw.percent(45) { 12 } else { 0 };
+    let mut requests = (0..tries).map(|_| Request::Kv(op(value, 0, draw)));
+    if let Some(write) = requests.find(|it| it.is_write() && permissions.allows(it)) {
+        return Intent::Call(write);
+    }
+    let id = *draw.pick(&LEASES);
+    Intent::Call(match draw.weighted(&[34, 2, 3, 3, 3, 1, 1]) {
+        0 => Request::Kv(op(value, 0, draw)),
+        1 => Request::Revoke(id),
+        2 => Request::KeepAlive(id),
+        3 => Request::TimeToLive {
+            id,
+            keys: draw.percent(80),
+        },
+        4 => Request::Leases,
+        5 => Request::Compact(1),
+        _ => Request::HashKv(0),
+    })
+}
+
+fn path(draw: &mut Draw) -> (Value, Path) {
+    let name = *draw.pick(&PATHS);
+    let spelled = format!("{name}{}", if draw.one_in(5) { "/" } else { "" });
+    (
+        spelled.as_str().into(),
+        Path::new(name.as_bytes()).expect("a clean path"),
+    )
+}
+
+/// A v2 read.
+pub(crate) fn read(draw: &mut Draw) -> Intent {
+    let (spelled, path) = path(draw);
+    let at_least = Revision::ZERO;
+    let query = Query {
+        path,
+        recursive: draw.percent(30),
+        consistency: match draw.percent(15) {
+            true => Consistency::Local { at_least },
+            false => Consistency::Linearizable,
+        },
+    };
+    Intent::Read(spelled, query)
+}
+
+/// A v2 watch.
+pub(crate) fn watch(draw: &mut Draw) -> Intent {
+    let ((spelled, path), recursive) = (path(draw), draw.percent(55));
+    Intent::Watch(spelled, Filter { path, recursive })
+}
+
+/// A v2 write in one of the forms that the server produces, and its path as spelled.
+pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
+    let (spelled, path) = path(draw);
+    let ttl = draw
+        .percent(45)
+        .then(|| Duration::from_secs(draw.between(2, 9)));
+    let compare = Compare {
+        value: Some("other".into()),
+        modified: None,
+    };
+    let text = Content::Value(value.clone());
+    let (content, when) = match draw.weighted(&[6, 2, 1, 3, 2, 1, 1, 2, 4]) {
+        0 => (text, When::Always),
+        1 => (Content::Directory, When::Always),
+        2 => (Content::Directory, When::Missing),
+        3 => (Content::Kept, When::Exists),
+        4 => (Content::Value(Value::default()), When::Exists),
+        5 => (text, When::Exists),
+        6 => (text, When::Matches(compare)),
+        7 => {
+            let (directory, value) = (path, draw.percent(50).then(|| value.clone()));
+            return (
+                spelled,
+                Operation::Append(Append {
+                    directory,
+                    value,
+                    ttl,
+                }),
+            );
+        }
+        _ => {
+            let scopes = [
+                Scope::Key,
+                Scope::Tree,
+                Scope::Tree,
+                Scope::Matches(compare),
+            ];
+            let scope = draw.pick(&scopes).clone();
+            return (spelled, Operation::Delete(Delete { path, scope }));
+        }
+    };
+    (
+        spelled,
+        Operation::Put(Put {
+            path,
+            content,
+            when,
+            ttl,
+        }),
+    )
+}
+
+/// A request on a watch stream whose member is at `revision`.
+pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {
+    match draw.weighted(&[9, 4, 4, 3]) {
+        0 => {}
+        1 => return StreamRequest::Cancel(draw.below(5).cast_signed()),
+        2 => return StreamRequest::Progress,
+        _ => return StreamRequest::Timer,
+    }
+    let start = match draw.weighted(&[10, 9, 1]) {
+        0 => 0,
+        1 => (revision - draw.skewed(40).cast_signed()).max(1),
+        _ => revision + 4,
+    };
+    let filter = Watch {
+        keys: match draw.one_in(8) {
+            true => KeyRange::new(b"/app/b", b"/app/a"),
+            false => range(draw),
+        },
+        start_revision: start,
+        no_put: draw.one_in(10),
+        no_delete: draw.one_in(10),
+    };
+    let mut options = WatchOptions::default();
+    options.id = *draw.pick(&[0, 0, 0, 0, 0, 0, 1, 1, 2, 3, -1]);
+    options.prev_kv = draw.percent(50);
+    options.progress_notify = draw.percent(50);
+    StreamRequest::Create(filter, options)
+}

@@ -1,0 +1,331 @@
+//! Decides what restricted clients do.
+//!
+//! They act in short episodes, so that changes to users and roles, requests, stream operations and
+//! lock handovers overlap although there are few of them.
+
+use std::time::Duration;
+
+use quorate_core::session::{Queue, Ticket};
+use quorate_core::store::v3::Request;
+use quorate_core::store::{ClientRequest, Command, Operation, Value};
+
+use super::SessionEvent;
+use super::link::Link;
+use super::queue::{Contend, Observe};
+use super::streams::Stream;
+use super::task::{Job, Task};
+use crate::check::Verdict;
+use crate::check::linearizability::Asked;
+use crate::check::session::{Intent, Login, TicketUse};
+use crate::env::clock::nanos;
+use crate::rng::Draw;
+use crate::workload::session::{self as workload, ADMIN, LEASES, QUEUES};
+use crate::world::World;
+
+/// The episodes of a run, and the actions of each.
+const EPISODES: u64 = 10;
+const ACTIONS: u64 = 16;
+/// Beyond this number of streams and watches, a new one replaces the oldest.
+const STREAMS_MAX: usize = 5;
+const FIRST_LOCK_LEASE: i64 = 8_000;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Action {
+    Edit,
+    Call,
+    /// A write by the administrator.
+    Put,
+    Grant,
+    Read,
+    Write,
+    /// A v2 write with an ID is sent again.
+    Retry,
+    Watch,
+    OpenStream,
+    StreamRequests,
+    Contend,
+    Abandon,
+    Proclaim,
+    Resign,
+    RevokeLockLease,
+    Leader,
+    Observe,
+}
+
+/// The weight of each action in episodes about permissions, about streams, and about locks.
+const WEIGHTS: [(Action, [u64; 3]); 17] = [
+    (Action::Edit, [14, 12, 5]),
+    (Action::Call, [30, 2, 0]),
+    (Action::Put, [14, 30, 0]),
+    (Action::Grant, [3, 2, 0]),
+    (Action::Read, [14, 0, 0]),
+    (Action::Write, [26, 5, 0]),
+    (Action::Retry, [6, 0, 0]),
+    (Action::Watch, [4, 12, 0]),
+    (Action::OpenStream, [0, 10, 0]),
+    (Action::StreamRequests, [3, 30, 2]),
+    (Action::Contend, [0, 0, 36]),
+    (Action::Abandon, [0, 0, 9]),
+    (Action::Proclaim, [1, 0, 16]),
+    (Action::Resign, [1, 1, 8]),
+    (Action::RevokeLockLease, [0, 0, 5]),
+    (Action::Leader, [0, 0, 3]),
+    (Action::Observe, [0, 0, 7]),
+];
+
+/// What clients remember.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    lock_leases: Vec<i64>,
+    tickets: Vec<Ticket>,
+    writes: Vec<(Login, Intent)>,
+}
+
+/// One of the last three items.
+fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
+    let recent = &items[items.len().saturating_sub(3)..];
+    (!recent.is_empty()).then(|| draw.pick(recent).clone())
+}
+
+impl World {
+    pub(super) fn begin_episode(&mut self, number: u64) -> Verdict {
+        let mut draw = self.session_draw();
+        let seat = self.session_member(&mut draw);
+        // An episode that finds no member that serves v3 is put off.
+        let next = number + u64::from(seat.is_some());
+        if next < EPISODES {
+            let pause = Duration::from_millis(draw.between(500, 4_000));
+            self.schedule_session(self.now + pause, SessionEvent::Episode(next));
+        }
+        let Some(seat) = seat else { return Ok(()) };
+        let (theme, start) = (
+            draw.weighted(&[4, 3, 3]),
+            self.now + Duration::from_millis(30),
+        );
+        let window = *draw.pick(&[
+            5_000_000,
+            40_000_000,
+            200_000_000,
+            nanos(self.options.unit()),
+        ]);
+        for _ in 0..ACTIONS {
+            let action = WEIGHTS[draw.weighted(&WEIGHTS.map(|it| it.1[theme]))].0;
+            let at = start + Duration::from_nanos(draw.below(window));
+            self.schedule_session(at, SessionEvent::Act(action));
+        }
+        let auth = self.session_auth(seat);
+        if theme < 2 {
+            self.act(Action::Grant)?;
+        }
+        if auth.is_enabled() && auth.users().contains_key(ADMIN) || !self.serves_sessions(seat) {
+            return Ok(());
+        }
+        // The other clients turn authentication on and off too, so this needs no permission.
+        let setup = Command {
+            client: None,
+            admitted: None,
+            operation: Operation::Authorize(workload::setup(&mut draw)),
+        };
+        let operation = self.new_link(seat, &mut draw).1.next_id();
+        self.submit_request(seat, operation, Asked::Write(setup.into()))
+    }
+
+    pub(super) fn act(&mut self, action: Action) -> Verdict {
+        let draw = &mut self.session_draw();
+        let Some(seat) = self.session_member(draw) else {
+            return Ok(());
+        };
+        let (id, link) = self.new_link(seat, draw);
+        let value = Value::from(format!("s{id}").as_str());
+        let admin_percent = match action {
+            Action::Put | Action::Grant => 100,
+            Action::Edit => 85,
+            Action::Contend | Action::Proclaim | Action::Resign | Action::RevokeLockLease => 75,
+            Action::OpenStream | Action::Observe | Action::Leader => 35,
+            Action::Call
+            | Action::Read
+            | Action::Write
+            | Action::Retry
+            | Action::Watch
+            | Action::StreamRequests
+            | Action::Abandon => 4,
+        };
+        let mut login = workload::login(&link.auth, admin_percent, draw);
+        let Some(job) = self.job_for(action, &link, &mut login, value, draw) else {
+            return Ok(());
+        };
+        let is_stream = matches!(job, Job::Stream(_));
+        let is_lasting =
+            |job: &Job| matches!(job, Job::Stream(_) | Job::V2Watch(_) | Job::Observe(_));
+        let lasting = self.tasks_where(|task| is_lasting(&task.job) && self.is_awake(task.seat));
+        self.spawn(
+            id,
+            Task {
+                seat,
+                login,
+                link,
+                job,
+                request: None,
+                answer: None,
+                is_scheduled: false,
+            },
+        );
+        if is_stream {
+            self.send_stream_requests(id, draw);
+        }
+        match lasting.len() > STREAMS_MAX {
+            true => self.close_task(lasting[0]),
+            false => Ok(()),
+        }
+    }
+
+    /// A client that has acquired a lock mostly releases it soon.
+    pub(super) fn acquired(&mut self, ticket: Ticket, draw: &mut Draw) {
+        self.sessions.memory.tickets.push(ticket.clone());
+        if draw.percent(85) {
+            let held = Duration::from_nanos(draw.skewed(40_000_000));
+            self.schedule_session(self.now + held, SessionEvent::Release(ticket));
+        }
+    }
+
+    pub(super) fn release(&mut self, ticket: Ticket) {
+        let draw = &mut self.session_draw();
+        if let Some(seat) = self.session_member(draw) {
+            let (id, link) = self.new_link(seat, draw);
+            self.spawn(
+                id,
+                Task {
+                    seat,
+                    login: Login::Certificate(ADMIN),
+                    link,
+                    job: Job::Start(
+                        Intent::Call(ticket.delete()),
+                        Some(TicketUse::Resign(ticket)),
+                    ),
+                    request: None,
+                    answer: None,
+                    is_scheduled: false,
+                },
+            );
+        }
+    }
+
+    fn job_for(
+        &mut self,
+        action: Action,
+        link: &Link,
+        login: &mut Login,
+        value: Value,
+        draw: &mut Draw,
+    ) -> Option<Job> {
+        let memory = &mut self.sessions.memory;
+        let name = *draw.pick(&QUEUES);
+        let ticket_use = |request, it| Some(Job::Start(Intent::Call(request), Some(it)));
+        let intent = match action {
+            Action::Edit => Intent::Edit(workload::edit(draw)),
+            Action::Call => {
+                let user = match *login {
+                    Login::Password(name, _) | Login::Certificate(name) => Some(name),
+                    Login::Anonymous => None,
+                };
+                workload::call(&value, link.auth.permissions(user), draw)
+            }
+            Action::Put => workload::admin_write(&value, draw),
+            Action::Grant => Intent::Call(Request::Grant {
+                id: *draw.pick(&LEASES),
+                ttl: 20,
+            }),
+            Action::Read => workload::read(draw),
+            Action::Watch => workload::watch(draw),
+            Action::Write => {
+                let (spelled, operation) = workload::write(&value, draw);
+                let id = draw.percent(35).then_some(ClientRequest::Opaque(value));
+                let intent = Intent::Write(spelled, operation, id.clone());
+                memory
+                    .writes
+                    .extend(id.map(|_| (login.clone(), intent.clone())));
+                intent
+            }
+            Action::Retry => {
+                let intent;
+                (*login, intent) = recent(&memory.writes, draw)?;
+                intent
+            }
+            Action::OpenStream => return Some(Job::Stream(Stream::new(link.limits))),
+            Action::StreamRequests => {
+                let streams = self.tasks_where(|task| matches!(task.job, Job::Stream(_)));
+                let Some(id) = recent(&streams, draw) else {
+                    return Some(Job::Stream(Stream::new(link.limits)));
+                };
+                self.send_stream_requests(id, draw);
+                return None;
+            }
+            Action::Contend => {
+                let fresh = FIRST_LOCK_LEASE + memory.lock_leases.len() as i64;
+                let lease = match draw.weighted(&[12, 1, 4, 4, 1]) {
+                    0 => fresh,
+                    1 => -fresh,
+                    2 => recent(&memory.lock_leases, draw).unwrap_or(fresh),
+                    3 => memory.tickets.last().map_or(fresh, |held| held.lease),
+                    _ => 0,
+                };
+                memory.lock_leases.push(lease);
+                let (ttl, value) = (*draw.pick(&[1, 3, 8]), draw.percent(50).then_some(value));
+                return Some(Job::Contend(Contend::new(
+                    name,
+                    (lease, ttl),
+                    value,
+                    link.limits,
+                )));
+            }
+            Action::Abandon => {
+                let waiters = self.tasks_where(|task| matches!(task.job, Job::Contend(_)));
+                let id = recent(&waiters, draw)?;
+                if let Job::Contend(waiter) = &mut self.sessions.tasks.get_mut(&id)?.job {
+                    waiter.is_abandoned = true;
+                }
+                self.wake(id);
+                return None;
+            }
+            Action::Proclaim => {
+                let ticket = recent(&memory.tickets, draw)?;
+                return ticket_use(
+                    ticket.update(value.clone()),
+                    TicketUse::Proclaim(ticket, value),
+                );
+            }
+            Action::Resign => {
+                let ticket = recent(&memory.tickets, draw)?;
+                return ticket_use(ticket.delete(), TicketUse::Resign(ticket));
+            }
+            Action::RevokeLockLease => {
+                Intent::Call(Request::Revoke(recent(&memory.lock_leases, draw)?))
+            }
+            Action::Leader => {
+                return ticket_use(
+                    Queue::new(name.as_bytes()).read_first(),
+                    TicketUse::Leader(name),
+                );
+            }
+            Action::Observe => return Some(Job::Observe(Observe::new(name, link.limits))),
+        };
+        Some(Job::Start(intent, None))
+    }
+
+    /// Sends several requests without waiting for responses, as clientv3 may.
+    fn send_stream_requests(&mut self, id: u64, draw: &mut Draw) {
+        if let Some(Task {
+            seat,
+            job: Job::Stream(stream),
+            ..
+        }) = self.sessions.tasks.get_mut(&id)
+            && let Some(process) = self.nodes[*seat].process()
+        {
+            let revision = process.replica.store().v3_revision();
+            let requests =
+                (0..draw.between(1, 5)).map(|_| workload::stream_request(revision, draw));
+            stream.requests.extend(requests);
+            self.wake(id);
+        }
+    }
+}

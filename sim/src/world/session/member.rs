@@ -1,0 +1,301 @@
+//! Carries requests and watch updates between tasks and their members.
+//!
+//! Requests take the path of all other clients, so the checkers of responses, queues and watches
+//! see them too. They use the probing client's number, whose requests no quota refuses.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use quorate_core::replica::{Input, Reply, ReplyBody};
+use quorate_core::session::WatchControl;
+use quorate_core::store::v3::{Error, Notification, WatchUpdate};
+use quorate_core::store::{self, HistoryLost, Refusal};
+use quorate_core::{Instant, RequestError, RequestId, WatchId};
+
+use super::link::{Outgoing, V2_CREDIT, task_of};
+use super::{SessionEvent, task::Task};
+use crate::check::Verdict;
+use crate::check::linearizability::Asked;
+use crate::check::session::{Answer, RequestCheck, lease_checked};
+use crate::env::clock::Time;
+use crate::workload::client::Attempt;
+use crate::world::World;
+use crate::world::event::Event;
+use crate::world::node::Caller;
+
+fn digest(notification: &Notification) -> u64 {
+    let position = match &notification.update {
+        WatchUpdate::Events(batch) => batch.revision(),
+        WatchUpdate::Created { revision } | WatchUpdate::Progress { revision } => -revision,
+        WatchUpdate::Compacted { .. } | WatchUpdate::Ended(_) => 0,
+    };
+    notification.watch.unwrap_or_default().0 ^ (position.cast_unsigned() << 20)
+}
+
+impl World {
+    /// Passes a task's messages to its member.
+    pub(super) fn flush(&mut self, seat: usize, stream: u64, messages: Vec<Outgoing>) -> Verdict {
+        let incarnation = self.nodes[seat].incarnation;
+        let mut needs_turn = false;
+        for message in messages {
+            let Some(process) = self.nodes[seat]
+                .process()
+                .filter(|_| self.is(seat, incarnation))
+            else {
+                return Ok(());
+            };
+            let (replica, checks) = (&process.replica, &mut self.checks);
+            let input = match message {
+                Outgoing::Submit(operation, asked) => {
+                    self.submit_request(seat, operation, asked)?;
+                    continue;
+                }
+                Outgoing::Open(watch, filter, credit) => {
+                    checks.v3_watch_opens(seat, stream, watch, &filter, credit, replica);
+                    Input::WatchV3 {
+                        stream,
+                        watch,
+                        filter,
+                        credit,
+                    }
+                }
+                Outgoing::Control(control) => {
+                    if control == WatchControl::StreamProgress {
+                        checks.v3_progress_requested(seat, stream, replica.store().v3_revision());
+                    }
+                    Input::control(stream, control)
+                }
+                Outgoing::OpenV2(watch, filter) => {
+                    checks
+                        .streams
+                        .opens(watch.0, watch, seat, &filter, None, false);
+                    Input::Watch {
+                        watch,
+                        filter,
+                        since: None,
+                        credit: V2_CREDIT,
+                    }
+                }
+                Outgoing::CloseV2(watch) => {
+                    self.forget_v2_watch(watch);
+                    Input::Unwatch { watch }
+                }
+            };
+            self.absorb(seat, input);
+            needs_turn = true;
+        }
+        if needs_turn {
+            self.take_turn(seat)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn forget_v2_watch(&mut self, watch: WatchId) {
+        self.checks.streams.drops(watch);
+        self.checks.streams.forgets(watch.0);
+    }
+
+    pub(super) fn submit_request(&mut self, seat: usize, operation: u64, asked: Asked) -> Verdict {
+        let incarnation = self.nodes[seat].incarnation;
+        let process = self.nodes[seat]
+            .process_mut()
+            .expect("the task's member runs");
+        let request = RequestId(process.taken + 1);
+        let timeout = Event::Cancel {
+            seat,
+            incarnation,
+            request,
+        };
+        self.queue.push(self.now + self.options.patience, timeout);
+        self.checks.witness.asks(operation, asked.clone());
+        let letter = Rc::new(Attempt {
+            client: self.options.clients,
+            operation,
+            attempt: 1,
+            seat,
+            asked,
+            is_needless: false,
+        });
+        let (Some(call), Asked::Write(command)) = (lease_checked(&letter.asked), &letter.asked)
+        else {
+            return self.arrive(&letter);
+        };
+        // It counts as a read at first, so the limits of writes do not apply on arrival.
+        process.taken += 1;
+        let caller = Caller {
+            letter: Rc::clone(&letter),
+            handed: None,
+        };
+        process.requests.insert(request, caller);
+        self.checks.witness.hands_in(command);
+        self.checks
+            .before_request(self.now, seat, request, &letter.asked, &process.replica);
+        let (call, admitted) = (call.clone(), command.admitted);
+        self.input(
+            seat,
+            Input::Call {
+                request,
+                call,
+                admitted,
+            },
+        )
+    }
+
+    /// Handles a refusal that may come from the check of a transaction's leases, and so may have
+    /// no log entry. `None` for all other results.
+    pub(in crate::world) fn refused_before_proposal(
+        &mut self,
+        request: RequestId,
+        letter: &Attempt,
+        result: &Result<Reply, RequestError>,
+    ) -> Option<Verdict> {
+        let call = lease_checked(&letter.asked)?;
+        let mut verdict = Ok(());
+        let v3 = match result {
+            Err(RequestError::Store { error, .. }) if error.reason == Refusal::AuthChanged => None,
+            Ok(Reply {
+                header,
+                body: ReplyBody::V3(outcome),
+                ..
+            }) if outcome.is_cheap() => {
+                let (reply, _) = outcome.clone().evaluate(|_| Err(HistoryLost));
+                if reply != Err(Error::PermissionDenied) {
+                    return None;
+                }
+                if let Some(truth) = self.truth(letter.seat) {
+                    verdict = RequestCheck::denies_transaction(truth, call, header.index());
+                }
+                Some((outcome.revision(), reply))
+            }
+            Ok(_) | Err(_) => return None,
+        };
+        self.checks.forgets_request(letter.seat, request);
+        let result = result.clone().map(Reply::into_response);
+        self.hand_to_task(letter.operation, Answer { result, v3 });
+        Some(verdict)
+    }
+
+    /// Checks the real-time order of a response, and passes it to its task.
+    pub(in crate::world) fn answer_task(&mut self, letter: &Attempt, answer: Answer) -> Verdict {
+        // A write with an ID may be answered by the entry of an earlier submission.
+        let has_id = matches!(&letter.asked, Asked::Write(command) if command.client.is_some());
+        if self.checks.are_on() && !has_id {
+            let (ledger, model) = (&self.checks.ledger, &self.checks.model);
+            let witness = &mut self.checks.witness;
+            witness.answers(letter.operation, letter.seat, &answer.result, ledger, model)?;
+        }
+        self.hand_to_task(letter.operation, answer);
+        Ok(())
+    }
+
+    fn hand_to_task(&mut self, operation: u64, answer: Answer) {
+        self.checks.witness.closes(operation);
+        if let Some((id, task)) = self.sessions.owner(operation) {
+            task.answer = Some(answer);
+            self.wake(id);
+        }
+    }
+
+    /// Queues an update for a task's stream.
+    pub(in crate::world) fn notify_task(
+        &mut self,
+        seat: usize,
+        notification: &Notification,
+    ) -> Verdict {
+        let (sessions, stream) = (&mut self.sessions, notification.stream);
+        let Some(task) = task_of(stream).and_then(|id| sessions.tasks.get_mut(&id)) else {
+            return Ok(());
+        };
+        self.checks.check_v3_update(seat, notification)?;
+        let link = &mut task.link;
+        if let (Some(watch), WatchUpdate::Events(batch)) =
+            (notification.watch, &notification.update)
+        {
+            link.check
+                .charges(seat, watch, batch.credit(), link.limits.credit_bytes)?;
+        }
+        link.check.queues(self.now, digest(notification));
+        let due = sessions
+            .pacer
+            .push_v3(&mut link.outbox, notification.clone());
+        let due = due.into_iter().flatten().collect();
+        self.deliver_to_task(stream, due, Vec::new())
+    }
+
+    /// Queues an event, if `watch` belongs to a task.
+    pub(in crate::world) fn notify_v2_task(
+        &mut self,
+        watch: WatchId,
+        event: &Arc<store::Event>,
+    ) -> Verdict {
+        let sessions = &mut self.sessions;
+        let Some(task) = task_of(watch.0).and_then(|id| sessions.tasks.get_mut(&id)) else {
+            return Ok(());
+        };
+        let (link, item) = (&mut task.link, (watch, Arc::clone(event)));
+        link.check.charges(task.seat, watch, 1, V2_CREDIT)?;
+        link.check.queues(self.now, event.id.index().0);
+        let due = sessions
+            .pacer
+            .push(link.stream, &mut link.v2_outbox, item, 1);
+        let due = due.into_iter().flatten().collect();
+        self.deliver_to_task(watch.0, Vec::new(), due)
+    }
+
+    /// Ends the task of a v2 watch that its member has ended.
+    pub(in crate::world) fn end_v2_task(&mut self, watch: WatchId) {
+        if let Some((id, task)) = self.sessions.owner(watch.0)
+            && task.v2_watch() == Some(watch)
+        {
+            self.sessions.tasks.remove(&id);
+            self.forget_v2_watch(watch);
+        }
+    }
+
+    /// Empties the outboxes that the pacer has held back.
+    pub(super) fn deliver_due(&mut self) -> Verdict {
+        self.sessions.is_delivery_scheduled = false;
+        let streams: Vec<_> = self
+            .sessions
+            .pacer
+            .poll(Instant(self.now.0))
+            .into_iter()
+            .flatten()
+            .collect();
+        for stream in streams {
+            if let Some((_, Task { link, .. })) = self.sessions.owner(stream) {
+                let due = (
+                    link.outbox.take_due().collect(),
+                    link.v2_outbox.take_due().collect(),
+                );
+                self.deliver_to_task(stream, due.0, due.1)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn deliver_to_task(
+        &mut self,
+        id: u64,
+        notifications: Vec<Notification>,
+        events: Vec<(WatchId, Arc<store::Event>)>,
+    ) -> Verdict {
+        if let Some(at) = self.sessions.pacer.deadline()
+            && !std::mem::replace(&mut self.sessions.is_delivery_scheduled, true)
+        {
+            self.schedule_session(Time(at.0).max(self.now), SessionEvent::Deliver);
+        }
+        let (id, Task { link, seat, .. }) = self.sessions.owner(id).expect("the task exists");
+        link.check.is_timely(*seat, self.now)?;
+        let digests = notifications.iter().map(digest);
+        let mut digests = digests.chain(events.iter().map(|it| it.1.id.index().0));
+        digests.try_for_each(|digest| link.check.delivers(*seat, digest))?;
+        if !notifications.is_empty() || !events.is_empty() {
+            link.inbox.extend(notifications);
+            link.v2_inbox.extend(events);
+            self.wake(id);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,300 @@
+//! Runs core's [`session`](quorate_core::session) machines for restricted clients, in every run
+//! that has v3 clients.
+//!
+//! A [`Task`] stands for one task of a member's server. It runs a little after whatever wakes it,
+//! so the member moves on in between. Tasks exist only during the fault phase. Their progress is
+//! checked whenever their member is idle.
+
+mod episodes;
+mod link;
+mod member;
+mod queue;
+mod request;
+mod streams;
+mod task;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::replica::Input;
+use quorate_core::session::{Pacer, StreamLimits, Ticket};
+use quorate_core::store::Auth;
+
+pub(super) use link::task_of;
+
+use super::World;
+use super::agenda::Due;
+use crate::check::Verdict;
+use crate::check::session::Truth;
+use crate::env::clock::{Time, nanos};
+use crate::rng::{Draw, Purpose};
+use crate::trace;
+use episodes::{Action, Memory};
+use link::{Link, Outgoing};
+use task::{Flow, Job, Task};
+
+/// Separates these draws from those of the other clients.
+const STREAM: u64 = 1 << 59;
+/// Long enough that a delivery to a single task delays the next one.
+const PAUSE_PER_TASK: Duration = Duration::from_millis(3);
+
+/// The tasks of all members.
+#[derive(Debug)]
+pub(super) struct Sessions {
+    tasks: BTreeMap<u64, Task>,
+    last_task: u64,
+    draws: u64,
+    pacer: Pacer<u64>,
+    is_delivery_scheduled: bool,
+    memory: Memory,
+}
+
+#[derive(Debug)]
+pub(crate) enum SessionEvent {
+    /// The episode with this number begins.
+    Episode(u64),
+    Act(Action),
+    /// A client releases its lock.
+    Release(Ticket),
+    /// This task runs.
+    Run(u64),
+    /// The pacer's deadline is reached.
+    Deliver,
+}
+
+impl Default for Sessions {
+    fn default() -> Self {
+        Self {
+            tasks: BTreeMap::new(),
+            last_task: 0,
+            draws: 0,
+            pacer: Pacer::new(PAUSE_PER_TASK),
+            is_delivery_scheduled: false,
+            memory: Memory::default(),
+        }
+    }
+}
+
+impl Sessions {
+    /// The task that owns a stream, watch or operation.
+    fn owner(&mut self, id: u64) -> Option<(u64, &mut Task)> {
+        let task = task_of(id)?;
+        Some((task, self.tasks.get_mut(&task)?))
+    }
+}
+
+impl World {
+    pub(super) fn begin_sessions(&mut self) {
+        if self.options.run.has_v3() {
+            self.schedule_session(Time(0) + self.options.unit(), SessionEvent::Episode(0));
+        }
+    }
+
+    pub(super) fn on_session_event(&mut self, event: SessionEvent) -> Verdict {
+        if self.chaos_ended.is_some() {
+            return Ok(());
+        }
+        let draws = self.sessions.draws;
+        self.trace.event(self.now, trace::SESSION, 0, draws);
+        match event {
+            SessionEvent::Episode(number) => {
+                self.inspect_tasks()?;
+                self.begin_episode(number)
+            }
+            SessionEvent::Act(action) => {
+                self.inspect_tasks()?;
+                self.act(action)
+            }
+            SessionEvent::Release(ticket) => {
+                self.release(ticket);
+                Ok(())
+            }
+            SessionEvent::Run(id) => self.run_task(id),
+            SessionEvent::Deliver => self.deliver_due(),
+        }
+    }
+
+    /// All clients disconnect when the fault phase ends.
+    pub(super) fn end_sessions(&mut self) -> Verdict {
+        let mut tasks = self.tasks_where(|_| true).into_iter();
+        tasks.try_for_each(|id| self.close_task(id))
+    }
+
+    /// The process at `seat` has ended, and its tasks with it.
+    pub(super) fn drop_tasks(&mut self, seat: usize) {
+        for id in self.tasks_where(|task| task.seat == seat) {
+            if let Some(watch) = self.sessions.tasks.remove(&id).and_then(|it| it.v2_watch()) {
+                self.forget_v2_watch(watch);
+            }
+        }
+    }
+
+    fn schedule_session(&mut self, at: Time, event: SessionEvent) {
+        self.queue.push(at, Due::Session(event));
+    }
+
+    fn session_draw(&mut self) -> Draw {
+        self.sessions.draws += 1;
+        self.seed
+            .draw(Purpose::Request, STREAM, self.sessions.draws)
+    }
+
+    fn tasks_where(&self, is_wanted: impl Fn(&Task) -> bool) -> Vec<u64> {
+        let tasks = self.sessions.tasks.iter();
+        tasks
+            .filter(|(_, task)| is_wanted(task))
+            .map(|(&id, _)| id)
+            .collect()
+    }
+
+    fn serves_sessions(&self, seat: usize) -> bool {
+        let process = self.nodes[seat].process();
+        self.is_awake(seat) && process.is_some_and(|it| it.replica.store().v3_revision() > 0)
+    }
+
+    /// A random member that serves v3.
+    fn session_member(&self, draw: &mut Draw) -> Option<usize> {
+        let seats = self.seats_where(|seat| self.serves_sessions(seat));
+        (!seats.is_empty()).then(|| *draw.pick(&seats))
+    }
+
+    fn session_auth(&self, seat: usize) -> Arc<Auth> {
+        let process = self.nodes[seat].process().expect("the task's member runs");
+        Arc::clone(process.replica.store().auth())
+    }
+
+    /// Numbers a new task, and lowers the limits of its stream.
+    fn new_link(&mut self, seat: usize, draw: &mut Draw) -> (u64, Link) {
+        let mut limits = StreamLimits::default();
+        limits.credit_bytes = *draw.pick(&[1, 600, 600, 2_000, limits.credit_bytes]);
+        if draw.one_in(6) {
+            limits.unread_max = 2;
+        }
+        self.sessions.last_task += 1;
+        let id = self.sessions.last_task;
+        (id, Link::new(id, self.session_auth(seat), limits))
+    }
+
+    fn spawn(&mut self, id: u64, task: Task) {
+        self.log
+            .line(self.now, self.trace.steps(), &[task.seat], || {
+                format!(
+                    "n{} starts task {id} of {:?}: {:?}",
+                    task.seat, task.login, task.job
+                )
+            });
+        self.sessions.tasks.insert(id, task);
+        self.wake(id);
+    }
+
+    fn wake(&mut self, id: u64) {
+        let task = self.sessions.tasks.get_mut(&id);
+        if task.is_none_or(|task| std::mem::replace(&mut task.is_scheduled, true)) {
+            return;
+        }
+        let mut draw = self.session_draw();
+        let longest = [100_000, 5_000_000, nanos(self.options.unit()) / 4];
+        let longest = longest[draw.weighted(&[75, 21, 4])];
+        let at = self.now + Duration::from_nanos(1 + draw.below(longest));
+        self.schedule_session(at, SessionEvent::Run(id));
+    }
+
+    fn run_task(&mut self, id: u64) -> Verdict {
+        let Some(mut task) = self.sessions.tasks.remove(&id) else {
+            return Ok(());
+        };
+        let (seat, stream) = (task.seat, task.link.stream);
+        if !self.is_awake(seat) {
+            self.schedule_session(self.nodes[seat].paused_until, SessionEvent::Run(id));
+            self.sessions.tasks.insert(id, task);
+            return Ok(());
+        }
+        let (mut draw, mut marks) = (self.session_draw(), Vec::new());
+        task.is_scheduled = false;
+        task.link.auth = self.session_auth(seat);
+        task.link.is_full = draw.one_in(40);
+        let flow = task.run(&mut draw, self.truth(seat), self.is_idle(seat), &mut marks)?;
+        for mark in marks {
+            self.checks.model.marks.add(mark);
+        }
+        if let Job::Contend(contend) = &mut task.job
+            && let Some(ticket) = contend.acquired.take()
+        {
+            self.acquired(ticket, &mut draw);
+        }
+        let messages = task.link.outgoing.take();
+        self.sessions.tasks.insert(id, task);
+        self.flush(seat, stream, messages)?;
+        match flow {
+            Flow::Done => return self.close_task(id),
+            Flow::Yield => self.wake(id),
+            Flow::Continue | Flow::Wait => {}
+        }
+        Ok(())
+    }
+
+    fn close_task(&mut self, id: u64) -> Verdict {
+        let Some(task) = self.sessions.tasks.remove(&id) else {
+            return Ok(());
+        };
+        let (seat, stream) = (task.seat, task.link.stream);
+        if let Some(watch) = task.v2_watch() {
+            self.flush(seat, stream, vec![Outgoing::CloseV2(watch)])
+        } else if matches!(task.job, Job::Start(..) | Job::Single(_)) {
+            Ok(())
+        } else {
+            self.input(seat, Input::CloseStream { stream })
+        }
+    }
+
+    /// Signals changed users and roles to the tasks, and checks those that are idle.
+    fn inspect_tasks(&mut self) -> Verdict {
+        let mut tasks = std::mem::take(&mut self.sessions.tasks);
+        let mut outdated = Vec::new();
+        let verdict = tasks.iter_mut().try_for_each(|(&id, task)| {
+            task.link.check.is_timely(task.seat, self.now)?;
+            let replica = &self.nodes[task.seat]
+                .process()
+                .expect("its member runs")
+                .replica;
+            if task.link.auth.changed() != replica.store().auth().changed() {
+                outdated.push(id);
+                return Ok(());
+            }
+            let truth = self
+                .truth(task.seat)
+                .filter(|_| task.is_idle() && self.is_idle(task.seat));
+            truth.map_or(Ok(()), |truth| {
+                task.rests(truth, |it| replica.watches().is_live(it))
+            })
+        });
+        self.sessions.tasks = tasks;
+        outdated.into_iter().for_each(|id| self.wake(id));
+        verdict
+    }
+
+    /// Whether a member has given its watches everything that it has applied.
+    fn is_idle(&self, seat: usize) -> bool {
+        self.nodes[seat].process().is_some_and(|process| {
+            let (store, watches) = (process.replica.store(), process.replica.watches());
+            !process.reads_history()
+                && !watches.has_work()
+                && !store.has_backlog()
+                && !store.is_mid_entry()
+        })
+    }
+
+    fn truth(&self, seat: usize) -> Option<Truth<'_>> {
+        let process = self.nodes[seat]
+            .process()
+            .filter(|_| self.checks.are_on())?;
+        Some(Truth {
+            model: &self.checks.model,
+            ledger: &self.checks.ledger,
+            seat,
+            applied: process.replica.store().applied().index,
+            acknowledged: self.checks.witness.acknowledged(),
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! Steps core's [`Contender`] and [`Observer`], as the server's Lock and Election services do.
+
+use quorate_core::Index;
+use quorate_core::session::{
+    Contender, ContenderStep, Observer, ObserverStep, Queue, StreamLimits, Ticket,
+};
+use quorate_core::store::Value;
+use quorate_core::store::v3::{Notification, Reply, Request, WatchUpdate};
+
+use super::task::{Context, Flow};
+use crate::check::session::{Answer, ContenderCheck, Intent, ObserverCheck};
+use crate::check::{Verdict, Violation};
+use crate::marks::CoverageMark;
+
+/// One Lock or Campaign call.
+#[derive(Debug)]
+pub(super) struct Contend {
+    machine: Contender,
+    /// The request with which the client first creates its lease.
+    grant: Option<Request>,
+    is_granting: bool,
+    has_waited: bool,
+    /// Whether the client has gone away.
+    pub is_abandoned: bool,
+    pub acquired: Option<Ticket>,
+    pub check: ContenderCheck,
+}
+
+/// One Observe call.
+#[derive(Debug)]
+pub(super) struct Observe {
+    machine: Observer,
+    pub check: ObserverCheck,
+}
+
+fn success(answer: Option<Answer>) -> Option<(Index, i64, Reply)> {
+    let answer = answer?;
+    let (revision, reply) = answer.v3?;
+    Some((answer.result.ok()?.header.index(), revision, reply.ok()?))
+}
+
+const fn ends_watch(notification: &Notification) -> bool {
+    matches!(
+        notification.update,
+        WatchUpdate::Compacted { .. } | WatchUpdate::Ended(_)
+    )
+}
+
+impl Contend {
+    pub(super) fn new(
+        name: &'static str,
+        (lease, ttl): (i64, i64),
+        value: Option<Value>,
+        limits: StreamLimits,
+    ) -> Self {
+        Self {
+            machine: Contender::new(Queue::new(name.as_bytes()), lease, value.clone(), limits),
+            grant: (lease != 0).then_some(Request::Grant { id: lease, ttl }),
+            is_granting: false,
+            has_waited: false,
+            is_abandoned: false,
+            acquired: None,
+            check: ContenderCheck::new(name, lease, value),
+        }
+    }
+
+    pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        if let Some(grant) = self.grant.take() {
+            self.is_granting = true;
+            return Ok(cx.run(Intent::Call(grant)));
+        }
+        if self.is_abandoned {
+            self.check.is_canceled = true;
+            self.machine.cancel();
+        }
+        match self.machine.step() {
+            ContenderStep::Call(request) => {
+                cx.truth.inspect(|&truth| self.check.calls(truth, &request));
+                Ok(cx.run(Intent::Call(request)))
+            }
+            ContenderStep::Wait => {
+                self.has_waited = true;
+                let Some(notification) = cx.link.read() else {
+                    return Ok(Flow::Wait);
+                };
+                self.check.lost_watch |= ends_watch(&notification);
+                self.machine.on_notification(cx.link, notification);
+                Ok(Flow::Continue)
+            }
+            ContenderStep::Acquired(ticket) => {
+                cx.mark_if(self.has_waited, CoverageMark::LockHandedOver);
+                cx.check(|truth| self.check.acquires(truth, &ticket))?;
+                self.acquired = Some(ticket);
+                Ok(Flow::Done)
+            }
+            ContenderStep::Failed(error) => {
+                cx.mark_if(self.has_waited, CoverageMark::WaiterLeft);
+                cx.check(|truth| self.check.fails(truth, &error))?;
+                Ok(Flow::Done)
+            }
+        }
+    }
+
+    pub(super) fn on_answer(&mut self, cx: &mut Context<'_>, answer: Option<Answer>) -> Verdict {
+        if std::mem::take(&mut self.is_granting) {
+            return Ok(());
+        }
+        let Some((at, revision, reply)) = success(answer) else {
+            self.check.call_fails();
+            self.machine.on_error();
+            return Ok(());
+        };
+        // Some clients go away while a request is in flight.
+        self.is_abandoned |= cx.draw.one_in(12);
+        cx.check(|truth| self.check.replies(truth, at, revision, &reply))?;
+        self.check.lost_watch |= cx.link.may_refuse();
+        self.machine.on_reply(cx.link, revision, reply);
+        Ok(())
+    }
+}
+
+impl Observe {
+    pub(super) fn new(name: &'static str, limits: StreamLimits) -> Self {
+        Self {
+            machine: Observer::new(Queue::new(name.as_bytes()), limits),
+            check: ObserverCheck::new(name),
+        }
+    }
+
+    pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        match self.machine.poll(cx.link, cx.login) {
+            ObserverStep::Call(request) => return Ok(cx.run(Intent::Call(request))),
+            ObserverStep::Wait => {
+                let Some(notification) = cx.link.read() else {
+                    return Ok(Flow::Wait);
+                };
+                self.check.lost_watch |= ends_watch(&notification);
+                self.machine.on_notification(cx.link, notification);
+            }
+            ObserverStep::Send(revision, kv) => {
+                cx.check(|truth| self.check.sends(truth, cx.login, revision, kv))?;
+                if cx.draw.one_in(4) {
+                    return Ok(Flow::Yield);
+                }
+            }
+            ObserverStep::Failed(error) => {
+                cx.check(|truth| self.check.fails(truth, cx.login, &error))?;
+                return Ok(Flow::Done);
+            }
+        }
+        Ok(Flow::Continue)
+    }
+
+    pub(super) fn on_answer(&mut self, cx: &mut Context<'_>, answer: Option<Answer>) -> Flow {
+        let Some((_, revision, reply)) = success(answer) else {
+            return Flow::Done;
+        };
+        self.check.reads();
+        self.check.lost_watch |= cx.link.may_refuse();
+        self.machine.on_reply(cx.link, revision, reply);
+        Flow::Continue
+    }
+}

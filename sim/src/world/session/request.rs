@@ -1,0 +1,210 @@
+//! Steps core's [`Authorization`] for one request, as the server's `auth::driver` does.
+
+use std::sync::Arc;
+
+use quorate_core::WatchId;
+use quorate_core::session::{Authorization, Completion, Credentials, Denial, Need, Permit, Step};
+use quorate_core::store::{
+    Access, Auth, Body, Command, Consistency, Operation, Path, Query, Response,
+};
+use quorate_core::{Index, RequestError};
+
+use super::link::Outgoing;
+use super::task::{Context, Flow};
+use crate::check::linearizability::Asked;
+use crate::check::session::{Answer, Intent, RequestCheck};
+use crate::check::{Verdict, Violation};
+use crate::marks::CoverageMark;
+
+/// A request that a member's server is handling.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub intent: Intent,
+    authorization: Authorization,
+    phase: Phase,
+    check: RequestCheck,
+    /// The result of the last submission.
+    pub answer: Option<Answer>,
+    /// The v2 watch that the last submission opened.
+    pub watch: Option<(WatchId, Permit)>,
+    /// Set when the request is finished.
+    pub verdict: Option<Result<(), Denial>>,
+    has_caught_up: bool,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Ready,
+    /// A password is being hashed, for these users.
+    Verifying(Arc<Auth>),
+    CatchingUp,
+    Submitted,
+    /// A v2 watch is being opened.
+    Opening,
+}
+
+pub(super) fn access(intent: &Intent) -> Access<'_> {
+    let (Intent::Read(key, _) | Intent::Watch(key, _) | Intent::Write(key, ..)) = intent else {
+        unreachable!("{intent:?} is not a v2 request");
+    };
+    Access {
+        key,
+        write: matches!(intent, Intent::Write(..)),
+        recursive: intent.is_recursive(),
+    }
+}
+
+fn need(intent: &Intent) -> Need<'_> {
+    match intent {
+        Intent::Call(request) => Need::Call(request),
+        Intent::Range(keys) => Need::Range(keys),
+        Intent::Edit(_) => Need::Root,
+        Intent::Read(..) => Need::Read(access(intent)),
+        Intent::Watch(..) => Need::Watch(access(intent)),
+        Intent::Write(_, operation, id) => Need::Write {
+            access: access(intent),
+            operation,
+            has_id: id.is_some(),
+        },
+    }
+}
+
+impl Request {
+    pub(super) fn new(cx: &Context<'_>, intent: Intent) -> Self {
+        let mut check = RequestCheck::default();
+        cx.truth.inspect(|&truth| check.arrives(truth));
+        Self {
+            intent,
+            authorization: Authorization::default(),
+            phase: Phase::Ready,
+            check,
+            answer: None,
+            watch: None,
+            verdict: None,
+            has_caught_up: false,
+        }
+    }
+
+    pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        let need = need(&self.intent);
+        match &self.phase {
+            Phase::Ready => return self.poll(cx),
+            Phase::Verifying(auth) => {
+                let identity = cx.login.identify(auth);
+                self.authorization
+                    .identified(Arc::clone(auth), identity, need);
+            }
+            Phase::Opening => self.authorization.completed(need, Completion::Done),
+            Phase::CatchingUp => {
+                let Some(answer) = cx.answer.take() else {
+                    return Ok(Flow::Wait);
+                };
+                self.has_caught_up = true;
+                let succeeded = matches!(answer.result, Ok(_) | Err(RequestError::Store { .. }));
+                self.check.caught_up(succeeded);
+            }
+            Phase::Submitted => {
+                let Some(answer) = cx.answer.take() else {
+                    return Ok(Flow::Wait);
+                };
+                cx.check(|truth| self.check.completes(truth, cx.login, &self.intent, &answer))?;
+                let completion = match &answer.result {
+                    Ok(Response {
+                        body: Body::Found(tree),
+                        ..
+                    }) => Completion::Found {
+                        is_directory: tree.node.is_directory(),
+                    },
+                    Ok(_) => Completion::Done,
+                    Err(error) => Completion::Failed(error),
+                };
+                self.authorization.completed(need, completion);
+                self.answer = Some(answer);
+            }
+        }
+        self.phase = Phase::Ready;
+        Ok(Flow::Continue)
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        let (intent, login) = (&self.intent, cx.login);
+        match self.authorization.poll(cx.link.auth.changed()) {
+            Step::Identify => {
+                self.phase = Phase::Verifying(Arc::clone(&cx.link.auth));
+                if cx.draw.percent(30) {
+                    return Ok(Flow::Yield);
+                }
+            }
+            Step::CatchUp => {
+                self.phase = Phase::CatchingUp;
+                cx.submit(Asked::Read(Query {
+                    path: Path::root().child(b"_"),
+                    recursive: false,
+                    consistency: Consistency::Linearizable,
+                }));
+            }
+            Step::Submit(permit) => {
+                cx.mark_if(self.answer.is_some(), CoverageMark::AuthorizedAgain);
+                cx.mark_if(self.has_caught_up, CoverageMark::AllowedAfterCatchUp);
+                self.submit(cx, permit)?;
+                if self.watch.is_some() {
+                    return Ok(Flow::Yield);
+                }
+            }
+            Step::Respond => {
+                cx.check(|truth| {
+                    self.check
+                        .responds(truth, login, intent, self.answer.as_ref())
+                })?;
+                self.verdict = Some(Ok(()));
+            }
+            Step::Deny(denial) => {
+                cx.check(|truth| self.check.denies(truth, login, intent, denial))?;
+                self.verdict = Some(Err(denial));
+            }
+        }
+        Ok(Flow::Continue)
+    }
+
+    fn submit(&mut self, cx: &mut Context<'_>, permit: Permit) -> Verdict {
+        self.phase = Phase::Submitted;
+        let command = match &self.intent {
+            Intent::Call(request) => {
+                let (call, admitted) = permit.into_call(request.clone());
+                Command {
+                    client: None,
+                    admitted,
+                    operation: Operation::V3(Box::new(call)),
+                }
+            }
+            Intent::Edit(edits) => permit.edit(edits.clone()),
+            Intent::Write(_, operation, id) => permit
+                .write(id.clone(), operation.clone())
+                .expect("the permit allows the write"),
+            Intent::Read(_, query) => {
+                cx.submit(Asked::Read(query.clone()));
+                return self.count(cx, None);
+            }
+            Intent::Range(_) => {
+                self.phase = Phase::Opening;
+                return self.count(cx, None);
+            }
+            Intent::Watch(_, filter) => {
+                let watch = WatchId(cx.link.next_id());
+                if let Some((replaced, _)) = self.watch.replace((watch, permit)) {
+                    cx.link.post(Outgoing::CloseV2(replaced));
+                }
+                cx.link.post(Outgoing::OpenV2(watch, filter.clone()));
+                self.phase = Phase::Opening;
+                return self.count(cx, None);
+            }
+        };
+        let admitted = command.admitted;
+        cx.submit(Asked::Write(command.into()));
+        self.count(cx, admitted)
+    }
+
+    fn count(&mut self, cx: &Context<'_>, admitted: Option<Index>) -> Verdict {
+        cx.check(|truth| self.check.submits(truth, &self.intent, admitted))
+    }
+}

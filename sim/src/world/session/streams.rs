@@ -1,0 +1,218 @@
+//! Steps core's [`WatchSession`] and [`WatchGuard`], as the server's watch handlers do.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use quorate_core::session::{
+    CancelReason, Credentials, Credit, Denial, Permit, StreamLimits, WatchControl, WatchGuard,
+    WatchLink, WatchOptions, WatchResponse, WatchSession,
+};
+use quorate_core::store::v3::Watch;
+use quorate_core::store::{Auth, Event, NodeKinds, Path};
+use quorate_core::{Index, WatchId};
+
+use super::link::V2_CREDIT;
+use super::request::access;
+use super::task::{Context, Flow};
+use crate::check::session::{Intent, Login, StreamCheck, StreamRequest, Truth, V2WatchCheck};
+use crate::check::{Verdict, Violation, ensure};
+use crate::marks::CoverageMark;
+
+/// One call of the v3 Watch service.
+#[derive(Debug)]
+pub(super) struct Stream {
+    machine: WatchSession,
+    pub requests: VecDeque<StreamRequest>,
+    /// The create request that is being authorized.
+    creating: Option<(Watch, WatchOptions)>,
+    /// The version of the users and roles whose signal the task has consumed.
+    signaled: Index,
+    check: StreamCheck,
+}
+
+impl Stream {
+    pub(super) fn new(limits: StreamLimits) -> Self {
+        Self {
+            machine: WatchSession::new(limits),
+            requests: VecDeque::new(),
+            creating: None,
+            signaled: Index::ZERO,
+            check: StreamCheck::default(),
+        }
+    }
+
+    pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        if let Some(response) = self.machine.poll(cx.link) {
+            return self.send(cx, &response);
+        }
+        cx.check(|truth| self.check.has_no_response(truth))?;
+        // Like `select!`, take any of the sources that are ready.
+        let has_request = self.machine.accepts_requests() && !self.requests.is_empty();
+        let has_signal = self.signaled != cx.link.auth_version();
+        let ready = [!cx.link.inbox.is_empty(), has_request, has_signal];
+        if ready == [false; 3] {
+            return Ok(Flow::Wait);
+        }
+        match cx.draw.weighted(&ready.map(u64::from)) {
+            0 => {
+                let notification = cx.link.read().expect("the inbox is not empty");
+                self.check.reads(&notification.update);
+                self.machine
+                    .on_notification(cx.link, cx.login, notification);
+            }
+            1 => return Ok(self.on_request(cx)),
+            _ => {
+                self.signaled = cx.link.auth_version();
+                self.machine.on_auth_change(cx.link, cx.login);
+            }
+        }
+        Ok(Flow::Continue)
+    }
+
+    pub(super) fn on_authorized(&mut self, cx: &mut Context<'_>, verdict: Result<(), Denial>) {
+        let (filter, options) = self.creating.take().expect("a watch was requested");
+        if let Some(truth) = cx.truth {
+            let request = (filter.clone(), options);
+            self.check
+                .creates(truth, request, verdict, cx.link.may_refuse());
+        }
+        self.machine.create(cx.link, filter, options, verdict);
+    }
+
+    pub(super) fn rests(&mut self, truth: Truth<'_>, login: &Login) -> Verdict {
+        self.check.rests(truth, login)?;
+        ensure(self.requests.is_empty(), "S4", &[truth.seat], || {
+            format!("{self:?} no longer reads requests")
+        })
+    }
+
+    fn on_request(&mut self, cx: &mut Context<'_>) -> Flow {
+        match self.requests.pop_front().expect("a request is waiting") {
+            StreamRequest::Create(filter, options) => {
+                let keys = filter.keys.clone();
+                self.creating = Some((filter, options));
+                return cx.run(Intent::Range(keys));
+            }
+            StreamRequest::Cancel(id) => {
+                self.check.cancels(id);
+                self.machine.cancel(id);
+            }
+            StreamRequest::Progress => {
+                cx.truth
+                    .inspect(|&truth| self.check.requests_progress(truth, cx.login));
+                self.machine.request_progress(cx.link, cx.login);
+            }
+            StreamRequest::Timer => {
+                let has_sent = !cx.link.outgoing.borrow().is_empty();
+                let is_quiet = cx.is_member_idle && cx.link.is_drained() && !has_sent;
+                cx.truth
+                    .inspect(|&truth| self.check.timer_fires(truth, is_quiet));
+                self.machine.on_progress_timer(cx.link);
+            }
+        }
+        Flow::Continue
+    }
+
+    fn send(&mut self, cx: &mut Context<'_>, response: &WatchResponse) -> Result<Flow, Violation> {
+        cx.check(|truth| self.check.responds(truth, cx.login, response))?;
+        let is_revoked = matches!(
+            response,
+            WatchResponse::Canceled {
+                reason: CancelReason::Denied(_),
+                ..
+            }
+        );
+        cx.mark_if(is_revoked, CoverageMark::WatchRevoked);
+        let holds_up = matches!(response, WatchResponse::Created { .. });
+        cx.mark_if(
+            holds_up && !self.machine.accepts_requests(),
+            CoverageMark::ResponseDeferred,
+        );
+        Ok(if matches!(response, WatchResponse::Stopped) {
+            Flow::Done
+        } else if cx.draw.one_in(6) {
+            // The connection takes no more data for now.
+            Flow::Yield
+        } else {
+            Flow::Continue
+        })
+    }
+}
+
+/// An open v2 watch.
+#[derive(Debug)]
+pub(super) struct V2Watch {
+    pub watch: WatchId,
+    guard: WatchGuard,
+    hidden_key: Option<Path>,
+    credit: Credit,
+    /// An event that waits for a check to finish.
+    held: Option<Arc<Event>>,
+    /// The users for which the password is being hashed.
+    verifying: Option<Arc<Auth>>,
+    pub check: V2WatchCheck,
+}
+
+impl V2Watch {
+    pub(super) fn new(watch: WatchId, intent: &Intent, permit: &Permit) -> Self {
+        let Intent::Watch(spelled, filter) = intent.clone() else {
+            unreachable!("{intent:?} opens no watch");
+        };
+        Self {
+            watch,
+            guard: WatchGuard::new(access(intent), permit),
+            hidden_key: permit.kinds().hidden_key(&filter.path),
+            credit: Credit::new(V2_CREDIT.div_ceil(2)),
+            held: None,
+            verifying: None,
+            check: V2WatchCheck {
+                spelled,
+                filter,
+                allowed_at: permit.version(),
+            },
+        }
+    }
+
+    pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        if let Some(auth) = self.verifying.take()
+            && self.guard.check(&auth, cx.login.identify(&auth)).is_err()
+        {
+            cx.mark_if(true, CoverageMark::V2WatchRevoked);
+            cx.check(|truth| self.check.denies(truth, cx.login, None))?;
+            return Ok(Flow::Done);
+        }
+        if self.held.is_none()
+            && let Some((watch, event)) = cx.link.v2_inbox.pop_front()
+        {
+            cx.link.check.reads(watch, 1);
+            if watch != self.watch {
+                return Ok(Flow::Continue);
+            }
+            if let Some(events) = self.credit.consume(1) {
+                cx.link.send(WatchControl::Credit(watch, events));
+            }
+            if self
+                .hidden_key
+                .iter()
+                .any(|key| NodeKinds::reveals_key(&event, key))
+            {
+                cx.check(|truth| self.check.denies(truth, cx.login, Some(&event)))?;
+                return Ok(Flow::Done);
+            }
+            self.held = Some(event);
+        }
+        if !self.guard.is_current(cx.link.auth_version()) {
+            self.verifying = Some(cx.link.auth());
+            return Ok(if cx.draw.percent(50) {
+                Flow::Yield
+            } else {
+                Flow::Continue
+            });
+        }
+        let Some(event) = self.held.take() else {
+            return Ok(Flow::Wait);
+        };
+        cx.check(|truth| self.check.sends(truth, cx.login, &event))?;
+        Ok(Flow::Continue)
+    }
+}

@@ -1,0 +1,186 @@
+//! A server task: one call or stream of a restricted client at one member.
+
+use quorate_core::WatchId;
+
+use super::link::{Link, Outgoing};
+use super::queue::{Contend, Observe};
+use super::request::Request;
+use super::streams::{Stream, V2Watch};
+use crate::check::linearizability::Asked;
+use crate::check::session::{Answer, Intent, Login, TicketUse, Truth};
+use crate::check::{Verdict, Violation};
+use crate::marks::CoverageMark;
+use crate::rng::Draw;
+
+/// A task that takes this many steps without waiting is in a loop.
+const STEPS_MAX: usize = 10_000;
+
+#[derive(Debug)]
+pub(super) struct Task {
+    pub seat: usize,
+    pub login: Login,
+    pub link: Link,
+    pub job: Job,
+    /// The request for which the job waits.
+    pub request: Option<Request>,
+    /// The member's result for that request, until the task is woken.
+    pub answer: Option<Answer>,
+    pub is_scheduled: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Job {
+    /// A request that is about to arrive.
+    Start(Intent, Option<TicketUse>),
+    /// The same request, in progress.
+    Single(Option<TicketUse>),
+    V2Watch(V2Watch),
+    Stream(Stream),
+    Contend(Contend),
+    Observe(Observe),
+}
+
+/// What a task does after a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Flow {
+    Continue,
+    /// It goes on a little later.
+    Yield,
+    /// It waits for its member or its client.
+    Wait,
+    Done,
+}
+
+/// What a task can use during one step.
+pub(super) struct Context<'a> {
+    pub login: &'a Login,
+    pub link: &'a mut Link,
+    pub answer: &'a mut Option<Answer>,
+    pub draw: &'a mut Draw,
+    /// `None` if the checks are off. A task's behavior must not depend on it (X5).
+    pub truth: Option<Truth<'a>>,
+    pub is_member_idle: bool,
+    pub marks: &'a mut Vec<CoverageMark>,
+    /// The next request of the job.
+    pub next: Option<Intent>,
+}
+
+impl<'a> Context<'a> {
+    pub(super) fn check(&self, check: impl FnOnce(Truth<'a>) -> Verdict) -> Verdict {
+        self.truth.map_or(Ok(()), check)
+    }
+
+    pub(super) fn submit(&mut self, asked: Asked) {
+        let operation = self.link.next_id();
+        self.link.post(Outgoing::Submit(operation, asked));
+    }
+
+    pub(super) fn mark_if(&mut self, is_reached: bool, mark: CoverageMark) {
+        self.marks.extend(is_reached.then_some(mark));
+    }
+
+    /// Runs a request before the job's next step.
+    pub(super) fn run(&mut self, intent: Intent) -> Flow {
+        self.next = Some(intent);
+        Flow::Continue
+    }
+}
+
+impl Task {
+    /// Steps the task until it yields, waits or ends.
+    pub(super) fn run(
+        &mut self,
+        draw: &mut Draw,
+        truth: Option<Truth<'_>>,
+        is_member_idle: bool,
+        marks: &mut Vec<CoverageMark>,
+    ) -> Result<Flow, Violation> {
+        let mut cx = Context {
+            login: &self.login,
+            link: &mut self.link,
+            answer: &mut self.answer,
+            draw,
+            truth,
+            is_member_idle,
+            marks,
+            next: None,
+        };
+        for _ in 0..STEPS_MAX {
+            let flow = match self.request.take_if(|it| it.verdict.is_some()) {
+                Some(finished) => self.job.on_finished(&mut cx, finished)?,
+                None => match &mut self.request {
+                    Some(request) => request.step(&mut cx)?,
+                    None => self.job.step(&mut cx)?,
+                },
+            };
+            if let Some(intent) = cx.next.take() {
+                self.request = Some(Request::new(&cx, intent));
+            }
+            if flow != Flow::Continue {
+                return Ok(flow);
+            }
+        }
+        let what = format!("livelock: {:?} with {:?}", self.job, self.request);
+        Err(Violation::new("U4", &[self.seat], what))
+    }
+
+    /// The v2 watch that the task has open at its member.
+    pub(super) fn v2_watch(&self) -> Option<WatchId> {
+        if let Job::V2Watch(it) = &self.job {
+            return Some(it.watch);
+        }
+        Some(self.request.as_ref()?.watch.as_ref()?.0)
+    }
+
+    /// Whether it waits for nothing but further changes to the keys.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_scheduled && self.request.is_none() && self.link.is_drained()
+    }
+
+    /// Checks an idle task of an idle member.
+    pub(super) fn rests(&mut self, truth: Truth<'_>, is_live: impl Fn(WatchId) -> bool) -> Verdict {
+        match &mut self.job {
+            Job::Start(..) | Job::Single(_) => Ok(()),
+            Job::V2Watch(it) => it.check.rests(truth, &self.login, is_live(it.watch)),
+            Job::Stream(it) => it.rests(truth, &self.login),
+            Job::Contend(it) => it.check.rests(truth),
+            Job::Observe(it) => it.check.rests(truth),
+        }
+    }
+}
+
+impl Job {
+    fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        match self {
+            Self::Start(intent, ticket) => {
+                let flow = cx.run(intent.clone());
+                *self = Self::Single(ticket.take());
+                Ok(flow)
+            }
+            Self::Single(_) => Ok(Flow::Done),
+            Self::V2Watch(it) => it.step(cx),
+            Self::Stream(it) => it.step(cx),
+            Self::Contend(it) => it.step(cx),
+            Self::Observe(it) => it.step(cx),
+        }
+    }
+
+    fn on_finished(&mut self, cx: &mut Context<'_>, request: Request) -> Result<Flow, Violation> {
+        let verdict = request.verdict.expect("the request is finished");
+        let answer = request.answer.filter(|_| verdict.is_ok());
+        match (&mut *self, request.watch) {
+            (_, Some((watch, _))) if verdict.is_err() => cx.link.post(Outgoing::CloseV2(watch)),
+            (_, Some((watch, permit))) => {
+                *self = Self::V2Watch(V2Watch::new(watch, &request.intent, &permit));
+            }
+            (Self::Single(Some(ticket)), _) => {
+                cx.check(|truth| answer.map_or(Ok(()), |answer| ticket.check(truth, &answer)))?;
+            }
+            (Self::Stream(it), _) => it.on_authorized(cx, verdict),
+            (Self::Contend(it), _) => it.on_answer(cx, answer)?,
+            (Self::Observe(it), _) => return Ok(it.on_answer(cx, answer)),
+            (Self::Start(..) | Self::Single(None) | Self::V2Watch(_), _) => {}
+        }
+        Ok(Flow::Continue)
+    }
+}
