@@ -1,6 +1,6 @@
 //! Estimates cluster time from the last log entry and a lower bound on the time elapsed since.
 
-use crate::raft::{Entry, Raft};
+use crate::raft::{Entry, Payload, Raft};
 use crate::time::{ClusterTime, Duration, Instant, certain, until_certain};
 
 /// Where this member's estimate of cluster time hangs: the last entry of its own log, and when that
@@ -54,22 +54,19 @@ impl Raft {
         self.clock_limit = limit;
     }
 
-    /// Records when an entry was appended, if its stamp does not show that because cluster time has
-    /// stopped.
+    /// Records when this leader appended an entry that starts a TTL. The stamp does not show how
+    /// long the commit takes, because cluster time may stop meanwhile.
     pub(super) fn time_append(&mut self, now: Instant, entry: &Entry) {
-        if self.is_leader() && self.clock_limit.is_some_and(|limit| entry.stamp >= limit) {
-            self.stopped_appends.insert(entry.id.index, now);
-        } else {
-            self.stopped_appends.remove(&entry.id.index);
+        let starts_ttl = matches!(&entry.payload, Payload::Command(it) if it.granted().is_some());
+        if starts_ttl && self.is_leader() {
+            self.ttl_appends.insert(entry.id.index, now);
         }
     }
 
-    /// How long the entry that was just applied took to commit. Call it for every entry.
+    /// How long a TTL write of this leader took to commit. Call it for every applied entry.
     pub(crate) fn take_commit_delay(&mut self, now: Instant, entry: &Entry) -> Duration {
-        match self.stopped_appends.remove(&entry.id.index) {
-            Some(appended) => now.since(appended),
-            None => self.cluster_time(now).since(entry.stamp),
-        }
+        let appended = self.ttl_appends.remove(&entry.id.index);
+        appended.map_or(Duration::ZERO, |appended| now.since(appended))
     }
 }
 

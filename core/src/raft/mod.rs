@@ -84,8 +84,8 @@ pub struct Raft {
     anchor: Anchor,
     /// Cluster time stops here until more entries are applied.
     clock_limit: Option<ClusterTime>,
-    /// When this leader appended the unapplied entries that it stamped while time had stopped.
-    stopped_appends: BTreeMap<Index, Instant>,
+    /// When this leader appended its unapplied entries that start a TTL.
+    ttl_appends: BTreeMap<Index, Instant>,
 
     committed: Index,
     /// Given out as [`RaftOutput::Commit`] through here.

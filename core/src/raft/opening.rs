@@ -110,7 +110,7 @@ impl Raft {
                 at: now,
             },
             clock_limit: None,
-            stopped_appends: BTreeMap::new(),
+            ttl_appends: BTreeMap::new(),
             log,
             committed: opening.applied.index,
             delivered: opening.applied.index,

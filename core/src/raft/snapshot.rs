@@ -58,7 +58,7 @@ impl Raft {
         self.learn_disks();
         self.durability.install(last, agreed);
         self.anchor = Anchor { stamp, at: now };
-        self.stopped_appends.clear();
+        self.ttl_appends.clear();
         (self.committed, self.delivered) = (last.index, last.index);
         self.applied = last;
         self.trimming.needless_below = last.index.next();
