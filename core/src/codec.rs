@@ -20,10 +20,10 @@ use crate::protocol::{Entry, Message, MessageBody, PeerMessage};
 use crate::snapshot::{SnapshotFrame, SnapshotReply};
 use crate::store::Value;
 
-/// The longest frame, header included, in bytes. Longer ones are refused unread.
+/// The maximum frame size in bytes, including the header. Longer frames are rejected unread.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 
-/// The bytes before a body.
+/// The size of the frame header.
 pub const HEADER_BYTES: usize = 10;
 
 /// The tag of the frame of a [`Message`].
@@ -31,7 +31,7 @@ pub const TAG_MESSAGE: u8 = b'm';
 const TAG_SNAPSHOT: u8 = b's';
 const TAG_REPLY: u8 = b'r';
 
-/// Where the checksum stands in the header: all before it, and the body, is under it.
+/// The offset of the checksum, which covers the header bytes before it and the body.
 const CHECKSUM_AT: usize = 6;
 
 /// The frame of a message to a peer.
@@ -59,10 +59,10 @@ pub fn decode_peer_message(bytes: &[u8]) -> Result<PeerMessage, DecodeError> {
     decode_message(bytes).map(PeerMessage::Raft)
 }
 
-/// The bytes of `message`, in one allocation.
+/// Encodes `message` as a frame, with a single allocation.
 ///
 /// # Panics
-/// Where they are more than [`FRAME_BYTES_MAX`]: `Config::batch_bytes_max` keeps them far below.
+/// If the frame exceeds [`FRAME_BYTES_MAX`]. `Config::batch_bytes_max` keeps it far below that.
 #[must_use]
 pub fn encode_message(message: &Message) -> Vec<u8> {
     let hint = match &message.body {
@@ -86,10 +86,10 @@ pub fn encode_message(message: &Message) -> Vec<u8> {
     encode(TAG_MESSAGE, message, hint)
 }
 
-/// The message in `bytes`, all of them.
+/// Decodes a message from exactly one frame.
 ///
 /// # Errors
-/// The peer erred: see [`DecodeError`].
+/// If the frame is invalid; see [`DecodeError`].
 pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     let message: Message = decode(TAG_MESSAGE, bytes)?;
     if let MessageBody::Append {
@@ -102,10 +102,10 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     Ok(message)
 }
 
-/// The bytes of a piece of a snapshot.
+/// Encodes one frame of a snapshot transfer.
 ///
 /// # Panics
-/// Where they are more than [`FRAME_BYTES_MAX`].
+/// If the frame exceeds [`FRAME_BYTES_MAX`].
 #[must_use]
 pub fn encode_snapshot(frame: &SnapshotFrame) -> Vec<u8> {
     const SLACK: usize = 64;
@@ -121,60 +121,60 @@ pub fn encode_snapshot(frame: &SnapshotFrame) -> Vec<u8> {
     encode(TAG_SNAPSHOT, frame, SLACK + hint)
 }
 
-/// The piece of a snapshot in `bytes`, all of them.
+/// Decodes exactly one frame of a snapshot transfer.
 ///
 /// # Errors
-/// The peer erred: see [`DecodeError`].
+/// If the frame is invalid; see [`DecodeError`].
 pub fn decode_snapshot(bytes: &[u8]) -> Result<SnapshotFrame, DecodeError> {
     decode(TAG_SNAPSHOT, bytes)
 }
 
-/// The bytes of what the receiver of a snapshot says.
+/// Encodes the snapshot receiver's reply as a frame.
 ///
 /// # Panics
-/// Where they are more than [`FRAME_BYTES_MAX`].
+/// If the frame exceeds [`FRAME_BYTES_MAX`].
 #[must_use]
 pub fn encode_snapshot_reply(reply: &SnapshotReply) -> Vec<u8> {
     encode(TAG_REPLY, reply, 64)
 }
 
-/// What the receiver of a snapshot says in `bytes`, all of them.
+/// Decodes the snapshot receiver's reply from exactly one frame.
 ///
 /// # Errors
-/// The peer erred: see [`DecodeError`].
+/// If the frame is invalid; see [`DecodeError`].
 pub fn decode_snapshot_reply(bytes: &[u8]) -> Result<SnapshotReply, DecodeError> {
     decode(TAG_REPLY, bytes)
 }
 
-/// The frame of `value` under a tag of the caller's, in one buffer: for what travels beside
-/// messages on one stream.
+/// Encodes `value` as a frame with a caller-defined tag, so that other data can share a stream with
+/// messages.
 ///
 /// # Panics
-/// Where it is more than [`FRAME_BYTES_MAX`].
+/// If the frame exceeds [`FRAME_BYTES_MAX`].
 #[must_use]
 pub fn encode_frame<T: Serialize>(tag: u8, value: &T) -> Vec<u8> {
     encode(tag, value, 0)
 }
 
-/// The value in `frame`, all of it, if it has that tag.
+/// Decodes a value from exactly one frame, which must have the tag `tag`.
 ///
 /// # Errors
-/// The peer erred: see [`DecodeError`].
+/// If the frame is invalid; see [`DecodeError`].
 pub fn decode_frame<T: DeserializeOwned>(tag: u8, frame: &[u8]) -> Result<T, DecodeError> {
     decode(tag, frame)
 }
 
-/// The tag of a frame, if that much of it is there.
+/// Returns the tag of the frame that starts with `bytes`, or `None` if it has not arrived yet.
 #[must_use]
 pub fn frame_tag(bytes: &[u8]) -> Option<u8> {
     bytes.get(1).copied()
 }
 
-/// The length in bytes of the frame that begins with `bytes`, header included; `None` while too few
-/// have arrived to tell. For a reader that cuts frames out of a stream.
+/// Returns the total length of the frame that starts with `bytes`, or `None` if more bytes are
+/// needed to tell. Readers use this to split a stream into frames.
 ///
 /// # Errors
-/// `Version` and `TooLong`: nothing that follows on the stream can be understood.
+/// `Version` or `TooLong`. The rest of the stream cannot be decoded after either.
 pub fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, DecodeError> {
     if let Some(&found) = bytes.first()
         && found != VERSION
@@ -224,7 +224,8 @@ fn decode<T: DeserializeOwned>(tag: u8, bytes: &[u8]) -> Result<T, DecodeError> 
     take(&bytes[HEADER_BYTES..])
 }
 
-/// Whether `entries` are what [`Entries`](crate::raft::Entries) promises, and follow `previous`.
+/// Whether `entries` directly follow `previous`, with the contiguous indexes and non-decreasing
+/// terms that [`Entries`](crate::raft::Entries) requires.
 fn is_run(mut previous: LogId, entries: &[Entry]) -> bool {
     entries.iter().all(|entry| {
         let before = core::mem::replace(&mut previous, entry.id);
@@ -239,10 +240,10 @@ fn checksum(frame: &[u8]) -> u32 {
     )
 }
 
-/// About how many bytes a body takes that holds entries or requests of these weights: seldom too
-/// few, so that the buffer rarely grows, and little enough too many that the waste does not matter.
+/// Estimates the encoded size of a body with entries or requests of these weights. It slightly
+/// overestimates, so that the buffer rarely has to grow.
 fn size_hint(weights: impl Iterator<Item = usize>) -> usize {
-    /// Numbers of at most ten bytes each, where a weight counts the eight they have in memory.
+    /// A varint takes up to ten bytes, whereas a weight counts the eight it takes in memory.
     const SLACK: usize = 32;
     3 * SLACK + weights.map(|weight| SLACK + weight).sum::<usize>()
 }
@@ -258,7 +259,7 @@ mod tests {
     use crate::store::{Command, Content, Operation, Path, Put, When};
     use crate::time::{ClusterTime, Duration};
 
-    /// The bench of this is the buffer that never grows: one allocation for each message.
+    /// Encoding a message must allocate only once.
     #[test]
     fn the_buffer_is_large_enough_at_once() {
         let command = Command {

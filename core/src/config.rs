@@ -5,44 +5,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Duration;
 
-/// Limits and timeouts. Every queue has its limit here; simulations set them down to 1.
+/// Limits and timeouts. Every queue has a limit here, which the simulator may lower to 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
-    /// How often a leader tells that it leads.
+    /// How often the leader sends heartbeats.
     pub heartbeat_interval: Duration,
-    /// The least time without a leader before a campaign; drawn anew each time from one to two
-    /// times this (Raft §5.2).
+    /// The minimum time without a leader before campaigning. Each timeout is chosen at random
+    /// between one and two times this value (Raft §5.2).
     pub election_timeout: Duration,
-    /// Payload bytes in one write and in one append. A single larger entry goes alone.
+    /// Maximum payload bytes in one log write or append message. A larger entry forms its own
+    /// batch.
     pub batch_bytes_max: usize,
-    /// Entries in one write and in one append.
+    /// Maximum entries in one log write or append message.
     pub batch_entries_max: usize,
-    /// Bytes of proposals not yet committed. Reached: `Busy`.
+    /// Maximum bytes of uncommitted proposals. Further proposals fail with `Busy`.
     pub uncommitted_bytes_max: usize,
-    /// Proposals without an answer. Reached: `Busy`.
+    /// Maximum proposals awaiting a reply. Further proposals fail with `Busy`.
     pub proposals_max: usize,
-    /// Questions that wait for a round, or for an index. Reached: `Busy`.
+    /// Maximum reads waiting for a read round or for an index to be applied. Further reads fail
+    /// with `Busy`.
     pub reads_max: usize,
-    /// Open watches. Reached: ended at once as `Busy`.
+    /// Maximum open watches. Further watches end immediately with `Busy`.
     pub watches_max: usize,
-    /// Events one poll looks at for watches that lag, before it does something else.
+    /// Maximum events that one poll scans for lagging watches before yielding to other work.
     pub watch_scan_max: usize,
     /// Bytes of closed, checkpointed history slices kept in memory.
     pub history_hot_bytes: usize,
-    /// Slices of history that were read back from disk, and are held for watches or being read:
-    /// 32 MiB, as slices are by default.
+    /// Maximum history slices that are loaded, or being loaded, from disk for watches. With the
+    /// default slice size, the default amounts to 32 MiB.
     pub cold_slices_max: usize,
-    /// Nodes removed by one expiry entry.
+    /// Maximum nodes removed by one expiry entry.
     pub expiry_batch_max: u32,
-    /// The granularity of expiry: deadlines due within this share an entry.
+    /// The granularity of expiry: deadlines within this interval share a log entry.
     pub expiry_interval: Duration,
-    /// An idle log is sealed after this long, so that damage to its last batch shows.
+    /// How long the log must be idle before it is sealed, which makes corruption of its last batch
+    /// detectable.
     pub seal_after: Duration,
-    /// Bytes of log that make a checkpoint due.
+    /// Bytes of new log entries that trigger a checkpoint.
     pub checkpoint_bytes: usize,
-    /// The age of the oldest change that makes a checkpoint due.
+    /// How old the oldest unsaved change may get before it triggers a checkpoint.
     pub checkpoint_interval: Duration,
-    /// Bytes of log kept in memory for peers that lag, beyond what a checkpoint still needs.
+    /// Maximum bytes of log kept in memory for lagging peers, in addition to entries that are not
+    /// yet checkpointed.
     pub log_bytes_max: usize,
 }
 
@@ -71,17 +75,17 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Asserts how the limits relate.
+    /// Asserts that the configuration is usable.
     ///
     /// # Panics
-    /// Where a limit is zero, or the heartbeat is not well below the election timeout: the caller
-    /// checks what an operator typed before it comes here.
+    /// If a limit is zero, or the election timeout is below two heartbeat intervals. The caller
+    /// must validate operator input first.
     pub fn check(&self) {
         assert_eq!(self.too_low(), None, "a limit is too low in {self:?}");
     }
 
-    /// The name of a limit that no member can work with: zero, or an election timeout below two
-    /// heartbeats.
+    /// Returns the name of a field whose value is unusable: a limit of zero, or an election timeout
+    /// below two heartbeat intervals.
     #[must_use]
     pub fn too_low(&self) -> Option<&'static str> {
         let is_hasty = self.election_timeout / 2 < self.heartbeat_interval;

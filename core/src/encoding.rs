@@ -9,26 +9,26 @@ use serde::de::DeserializeOwned;
 /// The version this code writes, and the only one it reads.
 pub const VERSION: u8 = 1;
 
-/// Why bytes are not what they should be. The peer or the disk erred.
+/// Why bytes from a peer or from disk could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// They end too early.
+    /// The input ends too early.
     Truncated,
-    /// They say that they are longer than anything may be, or go on after their end.
+    /// The declared length exceeds the limit, or the input has trailing bytes.
     TooLong,
     /// The checksum does not match.
     Checksum,
-    /// Another version wrote them.
+    /// The format version is not supported.
     Version {
-        /// Which.
+        /// The version in the input.
         found: u8,
     },
-    /// They are something else.
+    /// The tag is not the expected one.
     Tag {
-        /// What.
+        /// The tag in the input.
         found: u8,
     },
-    /// They are whole, but mean nothing here: a newer program wrote them, or a wrong one.
+    /// The input is intact but invalid, so a newer or faulty program wrote it.
     Malformed,
 }
 
@@ -47,13 +47,13 @@ impl fmt::Display for DecodeError {
 
 impl core::error::Error for DecodeError {}
 
-/// Appends the postcard of `value` to `buffer`.
+/// Appends the postcard encoding of `value` to `buffer`.
 pub(crate) fn put<T: Serialize + ?Sized>(buffer: &mut Vec<u8>, value: &T) {
     postcard::serialize_with_flavor(value, Appending(buffer))
         .expect("numbers, bytes and sequences of known length encode");
 }
 
-/// The value that is all of `bytes`.
+/// Decodes a value, rejecting trailing bytes.
 pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),

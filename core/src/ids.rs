@@ -13,10 +13,10 @@ macro_rules! number {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Before the first one.
+            /// Zero, which precedes the first real value.
             pub const ZERO: Self = Self(0);
 
-            /// The one after this.
+            /// Returns the next value.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -32,44 +32,45 @@ macro_rules! number {
 }
 
 number! {
-    /// A member of the cluster. Derived from the birth record, or drawn when a member is added
-    ///; never chosen on a command line. Shown in lower-case hexadecimal.
+    /// A member ID. It is derived from the bootstrap record, or chosen at random when a member is
+    /// added; operators never choose it. Displayed in lower-case hexadecimal.
     NodeId, "{:x}"
 }
 number! {
-    /// A term of Raft (Raft §5.1). Zero is before the first election.
+    /// A Raft term (Raft §5.1). Zero precedes the first election.
     Term, "{}"
 }
 number! {
-    /// A place in the log, from 1. Zero is the place before the first entry. Ranges of indexes are
-    /// written `(after, through]`.
+    /// A log index, starting at 1. Zero precedes the first entry. Index ranges are written
+    /// `(after, through]`.
     Index, "{}"
 }
 number! {
-    /// Names a [`Write`](crate::Write). Dense, from 1: one `Persisted` covers all earlier writes.
+    /// The sequence number of a [`Write`](crate::Write). Numbers are consecutive from 1, and one
+    /// `Persisted` input covers all earlier writes.
     WriteSeq, "w{}"
 }
 number! {
-    /// The v2 index. It moves by one for each v2 event, and for each key that v3 changes. The first
+    /// The v2 index. It grows by one for each v2 event, and for each key that v3 changes. The first
     /// change is 1. The v3 revision is a separate counter.
     Revision, "{}"
 }
 number! {
-    /// Pairs an answer with its question inside one process. Not the client's own request id, which
-    /// is inside [`Command`](crate::store::Command).
+    /// Matches a reply to its request within one process. It is distinct from the client's own
+    /// request ID, which is part of the [`Command`](crate::store::Command).
     RequestId, "r{}"
 }
 number! {
-    /// A watch of one process, in which no other ever has the same.
+    /// A watch ID, never reused within a process.
     WatchId, "h{}"
 }
 number! {
-    /// A lease. Those from [`LeaseId::PRIVATE`] on belong to a single v2 node with a TTL.
+    /// A lease ID. IDs from [`LeaseId::PRIVATE`] upward each belong to a single v2 node with a TTL.
     LeaseId, "{:x}"
 }
 
 impl Revision {
-    /// The revision `by` further on.
+    /// Returns this index advanced by `by`.
     #[must_use]
     pub const fn plus(self, by: u64) -> Self {
         Self(self.0 + by)
@@ -77,25 +78,26 @@ impl Revision {
 }
 
 impl LeaseId {
-    /// The first id of the range reserved for the TTLs of v2 nodes: a client never names one.
+    /// The first ID of the range reserved for the TTLs of v2 nodes. Clients never use these IDs.
     pub const PRIVATE: Self = Self(1 << 63);
 }
 
-/// An entry of the log: its term and its index. Two logs that agree on one agree on all before it
-/// (Raft §5.3).
+/// Identifies a log entry by term and index. Two logs that contain the same ID are identical up to
+/// that entry (Raft §5.3).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct LogId {
-    /// The term it was proposed in. First, so that the derived order is «up to date» (Raft §5.4.1).
+    /// The term in which the entry was proposed. This field comes first so that the derived order
+    /// is Raft's "up to date" comparison (Raft §5.4.1).
     pub term: Term,
-    /// Its place.
+    /// The entry's index.
     pub index: Index,
 }
 
 impl LogId {
-    /// Before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self {
         term: Term::ZERO,
         index: Index::ZERO,
@@ -108,23 +110,24 @@ impl fmt::Display for LogId {
     }
 }
 
-/// One change of the store: the revision of the command that made it, and its number within it.
+/// Identifies a change to the store by the v2 index of its command and its number within that
+/// command.
 ///
-/// The first subs of a command are its v2 events, so `revision + sub` is their v2 index; the
-/// records of what went away with a directory follow, and are no v2 events.
+/// A command's v2 events come first, so `revision + sub` is their v2 index. They are followed by
+/// the records of keys removed along with a directory, which are not v2 events.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct ChangeId {
-    /// The revision of the command.
+    /// The v2 index of the command.
     pub revision: Revision,
     /// The number within the command, from 0.
     pub sub: u32,
 }
 
 impl ChangeId {
-    /// Before the first change.
+    /// The position before the first change.
     pub const ZERO: Self = Self {
         revision: Revision::ZERO,
         sub: 0,
@@ -143,8 +146,8 @@ impl fmt::Display for ChangeId {
     }
 }
 
-/// A formatted data directory, drawn at random when it is made. A wiped disk is another member,
-/// whatever its flags say.
+/// Identifies a data directory, and is chosen at random when the directory is initialized. A member
+/// with a wiped disk therefore counts as a different member, regardless of its flags.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

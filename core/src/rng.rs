@@ -1,14 +1,13 @@
 //! A small pseudorandom generator, seeded by the driver. Core has no other randomness.
 
-/// `SplitMix64`: one word of state, every seed a good one, the same everywhere.
+/// The `SplitMix64` generator: one word of state, no weak seeds, and identical on all platforms.
 ///
-/// Used for election timeouts, where its statistical quality is ample. Nothing secret comes from
-/// it.
+/// It is used for election timeouts and is not cryptographically secure.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// A generator whose whole future is `seed`.
+    /// Creates a generator whose output depends only on `seed`.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
@@ -23,10 +22,10 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`.
+    /// Returns a number below `bound`.
     ///
     /// # Panics
-    /// Where `bound` is zero.
+    /// If `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "nothing is below zero");
         // The high half of a widening product: biased by less than bound / 2^64.

@@ -6,15 +6,15 @@ pub use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A moment on this member's monotonic clock, in nanoseconds from an origin of its own.
+/// A reading of this member's monotonic clock, in nanoseconds from an arbitrary origin.
 ///
-/// Means nothing to another member, nor after a restart.
+/// It cannot be compared across members or restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// The time since `earlier`; zero where `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -24,7 +24,7 @@ impl Instant {
 impl Add<Duration> for Instant {
     type Output = Self;
 
-    /// The moment `by` later; the end of time where that is past it.
+    /// Saturates on overflow.
     fn add(self, by: Duration) -> Self {
         Self(self.0.saturating_add(nanos(by)))
     }
@@ -41,11 +41,10 @@ impl fmt::Display for Instant {
     }
 }
 
-/// A moment in cluster time, in nanoseconds since the cluster's birth: part of the replicated
-/// state.
+/// Replicated time, in nanoseconds since the cluster was bootstrapped.
 ///
-/// The leader stamps every entry (TTLs in docs/guarantees.md), so what has expired is a
-/// function of the log. It never runs ahead of true time.
+/// The leader stamps every entry with it, so expiry is a function of the log. It never advances
+/// faster than real time. See TTLs in docs/guarantees.md.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -53,10 +52,10 @@ impl fmt::Display for Instant {
 pub struct ClusterTime(pub u64);
 
 impl ClusterTime {
-    /// The cluster's birth.
+    /// The time of bootstrap.
     pub const ZERO: Self = Self(0);
 
-    /// The time since `earlier`; zero where `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -66,7 +65,7 @@ impl ClusterTime {
 impl Add<Duration> for ClusterTime {
     type Output = Self;
 
-    /// The moment `by` later; the end of time where that is past it.
+    /// Saturates on overflow.
     fn add(self, by: Duration) -> Self {
         Self(self.0.saturating_add(nanos(by)))
     }
@@ -75,7 +74,7 @@ impl Add<Duration> for ClusterTime {
 impl Sub<Duration> for ClusterTime {
     type Output = Self;
 
-    /// The moment `by` earlier; the cluster's birth where that is before it.
+    /// Saturates at zero.
     fn sub(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(nanos(by)))
     }
@@ -92,18 +91,18 @@ impl fmt::Display for ClusterTime {
     }
 }
 
-/// The bound on the error of a monotonic clock's rate, as parts in a thousand: ρ = 10⁻³.
+/// The assumed bound ρ on a monotonic clock's rate error, in parts per thousand.
 pub const RATE_ERROR_PER_MILLE: u64 = 1;
 
-/// What `elapsed` on a monotonic clock is certain to have been in true time: `elapsed / (1 + ρ)`,
-/// rounded down (TTLs in docs/guarantees.md).
+/// Returns a lower bound on the real time that passed while a monotonic clock measured `elapsed`:
+/// `elapsed / (1 + ρ)`, rounded down. See TTLs in docs/guarantees.md.
 #[must_use]
 pub fn certain(elapsed: Duration) -> Duration {
     let scaled = elapsed.as_nanos() * 1000 / (1000 + u128::from(RATE_ERROR_PER_MILLE));
     Duration::from_nanos(u64::try_from(scaled).unwrap_or(u64::MAX))
 }
 
-/// What must pass on a monotonic clock before [`certain`] grants at least `span`.
+/// Returns how far a monotonic clock must advance for [`certain`] to yield at least `span`.
 #[must_use]
 pub fn until_certain(span: Duration) -> Duration {
     let scaled = span.as_nanos() * (1000 + u128::from(RATE_ERROR_PER_MILLE));

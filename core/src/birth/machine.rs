@@ -11,107 +11,109 @@ use crate::ids::DiskId;
 use crate::membership::{BirthRecord, Founder};
 use crate::time::{Duration, Instant};
 
-/// Errors told apart. Reached: later ones are not said.
+/// Maximum distinct errors to report. Later ones are suppressed.
 const REPORTED_MAX: usize = 256;
 
-/// What must survive a crash: the record this member holds, and whether it is born with it.
+/// The persistent bootstrap state of a member.
 ///
-/// Invariant: who is born has a record.
+/// Invariant: if `born` is set, so is `record`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BirthState {
-    /// The record it holds, and may have confirmed.
+    /// The bootstrap record that this member holds and may have confirmed to peers.
     pub record: Option<BirthRecord>,
-    /// Whether all have confirmed it. Then it is never changed again.
+    /// Whether all initial members have confirmed the record. It never changes after that.
     pub born: bool,
 }
 
-/// What members say to each other until they are born.
+/// The message that members exchange during bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Confirmation {
     /// The hash of the record that the sender has on disk.
     pub hash: u128,
-    /// That record, in answer to a confirmation of another one.
+    /// The full record, sent in response to a confirmation of a different one.
     pub record: Option<BirthRecord>,
-    /// Whether the sender is born with it.
+    /// Whether the sender has finished bootstrap with this record.
     pub born: bool,
 }
 
-/// What can happen to an unborn member.
+/// An input to the bootstrap state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BirthInput {
     /// The clock reached [`Birth::deadline`].
     Deadline,
-    /// A peer answered a challenge of this member with a proof of who it is. Nothing about a member
-    /// is believed from anyone else.
+    /// A peer proved its identity in response to this member's challenge. A member's identity is
+    /// never accepted from a third party.
     Handshake {
-        /// The challenge answered: numbers rise in the order in which this process made them.
+        /// The number of the challenge. Numbers increase in the order this process issued them.
         challenge: u64,
-        /// Who answered.
+        /// The peer's identity.
         founder: Founder,
     },
     /// A peer confirms a record.
     Confirm {
-        /// What it is called.
+        /// The sender's name.
         from: String,
-        /// The disk it has proved to be.
+        /// The sender's authenticated disk ID.
         disk: DiskId,
-        /// What it says.
+        /// The message.
         confirmation: Confirmation,
     },
-    /// What [`BirthOutput::Persist`] asked for is on disk.
+    /// The state from [`BirthOutput::Persist`] is durable.
     Persisted,
 }
 
-/// What an unborn member asks for.
+/// An action for the driver of the bootstrap state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum BirthOutput {
-    /// Replace what is on disk by this, atomically, and sync; then say [`BirthInput::Persisted`].
-    /// One at a time.
+    /// Atomically replace the stored state and sync it, then report [`BirthInput::Persisted`]. At
+    /// most one such write is outstanding.
     Persist(BirthState),
-    /// Send this to the member called `to`; it may be lost.
+    /// Send a confirmation. It may be lost.
     Send {
-        /// To whom.
+        /// The name of the receiving member.
         to: String,
-        /// What.
+        /// The message.
         confirmation: Confirmation,
     },
-    /// This member is born, and its disk knows: it may serve.
+    /// Bootstrap is complete and durable, so the member may start serving.
     Born(BirthRecord),
-    /// Something an operator must set right. Said once for each disk.
+    /// A problem that needs an operator. It is reported once per disk.
     Error(BirthError),
 }
 
-/// What an operator must set right.
+/// A bootstrap problem that needs an operator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BirthError {
-    /// The cluster is born, and not with this member's disk.
+    /// The cluster was bootstrapped with a different data directory for this member.
     NotFounded {
-        /// What the member is called.
+        /// The member's name.
         member: String,
     },
-    /// A peer has a name that is not listed.
+    /// A peer's name is not in the initial cluster.
     NotListed {
-        /// What it is called.
+        /// The peer's name.
         member: String,
     },
     /// Two members run on copies of one data directory.
     SameDisk {
-        /// What they are called.
+        /// The members' names.
         members: [String; 2],
     },
 }
 
-/// One member on its way to birth.
+/// The bootstrap state machine of one member.
 ///
-/// Invariants: `held` is what is on disk or on its way there; once it is born it never changes;
-/// nothing is said about a record that is not on disk; all in `confirmed` confirmed `held`.
+/// Invariants:
+/// - `held` is on disk or about to be written, and never changes once bootstrap is complete.
+/// - A record is only sent or confirmed once it is durable.
+/// - Every disk in `confirmed` has confirmed `held`.
 #[derive(Clone, Debug, Hash)]
 pub struct Birth {
     token: String,
     own: Founder,
     listed: BTreeSet<String>,
-    /// Who the others are, first-hand, with the challenge that showed it; 0 is from before a
-    /// restart.
+    /// Each peer's identity, with the number of the challenge that proved it. Number 0 marks an
+    /// identity from the stored record.
     known: BTreeMap<String, (u64, Founder)>,
     held: BirthState,
     durable: BirthState,
@@ -120,17 +122,17 @@ pub struct Birth {
     resend_interval: Duration,
     resend_at: Instant,
     reported: BTreeSet<(DiskId, BirthError)>,
-    /// Whether `Born` was said.
+    /// Whether `Born` was emitted.
     announced: bool,
     outputs: VecDeque<BirthOutput>,
 }
 
 impl Birth {
-    /// The member `own` of a cluster of all those `listed`, itself included, with what its disk
-    /// held. Confirmations are repeated every `resend_interval`.
+    /// Creates the state machine for member `own` from its stored `state`. `listed` names all
+    /// initial members, including this one. Confirmations are resent every `resend_interval`.
     ///
     /// # Panics
-    /// Where it is not listed itself: the caller checks what an operator typed.
+    /// If `own` is not listed. The caller must validate operator input first.
     #[must_use]
     pub fn new(
         token: String,
@@ -166,15 +168,15 @@ impl Birth {
             outputs: VecDeque::new(),
         };
         birth.maybe_hold();
-        // Alone it waits for nobody, whose word could be what makes it look again.
+        // A sole member receives no peer message that would trigger this check.
         birth.maybe_be_born();
         birth
     }
 
-    /// Absorbs one input.
+    /// Handles one input.
     pub fn step(&mut self, input: BirthInput) {
         match input {
-            // What is due is computed when polled.
+            // `poll` handles timers.
             BirthInput::Deadline => {}
             BirthInput::Handshake { challenge, founder } => self.on_handshake(challenge, founder),
             BirthInput::Confirm {
@@ -192,7 +194,7 @@ impl Birth {
         );
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the driver, if any.
     pub fn poll(&mut self, now: Instant) -> Option<BirthOutput> {
         if self.writing.is_none() && self.held != self.durable {
             self.writing = Some(self.held.clone());
@@ -219,8 +221,8 @@ impl Birth {
         self.is_asking().then_some(self.resend_at)
     }
 
-    /// Whom this member waits for: who was not met yet, or else who has not confirmed. Nobody, once
-    /// it is born.
+    /// Returns the members whose identity is still unknown or, if there are none, those that have
+    /// not confirmed. Empty once bootstrap is complete.
     #[must_use]
     pub fn waiting_for(&self) -> Vec<String> {
         if self.held.born {
@@ -238,7 +240,7 @@ impl Birth {
             .collect()
     }
 
-    /// A peer proved who it is.
+    /// Handles a peer's proof of identity.
     fn on_handshake(&mut self, challenge: u64, founder: Founder) {
         if let (true, Some(record)) = (self.held.born, &self.held.record) {
             if !record.names(founder.disk) {
@@ -251,7 +253,8 @@ impl Birth {
             let member = founder.name;
             return self.report(founder.disk, BirthError::NotListed { member });
         }
-        // One that claims this member's own name runs with the same flags on another machine.
+        // Detect copies of one data directory under different names. A peer with this member's own
+        // name runs with the same flags on another machine, and is ignored below.
         let namesake = [&self.own]
             .into_iter()
             .chain(self.known.values().map(|(_, other)| other));
@@ -265,7 +268,7 @@ impl Birth {
         if founder.name == self.own.name {
             return;
         }
-        // An older handshake that ends later speaks of an older disk.
+        // Ignore an older handshake that finishes late: its disk may have been replaced since.
         let newest = self
             .known
             .get(&founder.name)
@@ -277,7 +280,7 @@ impl Birth {
         }
     }
 
-    /// A peer says which record it has on disk.
+    /// Handles a peer's confirmation of the record on its disk.
     fn on_confirm(&mut self, from: &str, disk: DiskId, confirmation: Confirmation) {
         let Some(own) = &self.held.record else {
             return;
@@ -289,13 +292,13 @@ impl Birth {
                 let member = String::from(from);
                 self.report(disk, BirthError::NotFounded { member });
             }
-            // The born ask nobody any more, but answer who still asks.
+            // After bootstrap a member sends no requests, but still responds to them.
             if is_question {
                 self.say(String::from(from), !is_same);
             }
         } else if is_same {
             if own.names(disk) && confirmation.born {
-                // All have confirmed it to that peer.
+                // That peer has received confirmations from all members.
                 self.held.born = true;
             } else if own.names(disk) {
                 self.confirmed.insert(disk);
@@ -310,7 +313,7 @@ impl Birth {
         }
     }
 
-    /// A member on `disk` is born with `record`, which is not the one held here.
+    /// Handles a peer on `disk` that finished bootstrap with `record`, which differs from ours.
     fn on_told_born(&mut self, disk: DiskId, record: BirthRecord) {
         if !record.is_sound() || record.token != self.token {
             return;
@@ -319,9 +322,10 @@ impl Birth {
             let member = self.own.name.clone();
             return self.report(self.own.disk, BirthError::NotFounded { member });
         }
-        // This disk had confirmed it, or nobody could be born with it; only then a peer was wiped
-        // and the record replaced. Whoever is not in the record held now is not believed: its disk
-        // is one that was replaced. If it is not, the next handshake shows that.
+        // Bootstrap with `record` required this disk's confirmation, so this member replaced the
+        // record only afterwards, when a peer was wiped. Trust the sender only if it is in the
+        // current record. Otherwise its disk appears to have been replaced; if it was not, the next
+        // handshake will show that.
         let is_peer = self.held.record.as_ref().is_some_and(|own| own.names(disk));
         if is_peer {
             self.held = BirthState {
@@ -334,13 +338,13 @@ impl Birth {
     fn on_persisted(&mut self) {
         let written = self.writing.take().expect("a write was asked for");
         self.durable = written;
-        // What is new on disk is worth saying at once.
+        // Announce the newly durable state immediately.
         self.resend_at = Instant::default();
         self.maybe_be_born();
     }
 
-    /// Holds the record of all, once all are known; another one replaces it, and what was confirmed
-    /// of the old one says nothing about it.
+    /// Builds the record once all members are known. If it differs from the current one, it
+    /// replaces that and invalidates its confirmations.
     fn maybe_hold(&mut self) {
         let are_known = self.others().all(|name| self.known.contains_key(&name));
         if self.held.born || !are_known {
@@ -358,8 +362,8 @@ impl Birth {
         }
     }
 
-    /// Is born when every disk has confirmed, its own by having the record. A majority would not
-    /// do.
+    /// Completes bootstrap once the record is durable here and every other member has confirmed it.
+    /// A majority is not enough; see the module `birth`.
     fn maybe_be_born(&mut self) {
         let Some(record) = &self.held.record else {
             return;
@@ -374,8 +378,8 @@ impl Birth {
         }
     }
 
-    /// Says which record is on disk, and shows it where that is asked. Nothing where it is not on
-    /// disk yet: the peer will ask again.
+    /// Sends a confirmation, with the full record if `shown`. Sends nothing until the record is
+    /// durable; the peer will retry.
     fn say(&mut self, to: String, shown: bool) {
         let (true, Some(record)) = (self.is_durable(), &self.held.record) else {
             return;
@@ -386,26 +390,26 @@ impl Birth {
             born: self.held.born,
         };
         let output = BirthOutput::Send { to, confirmation };
-        // An equal one that waits says it all.
+        // Do not queue duplicates.
         if !self.outputs.contains(&output) {
             self.outputs.push_back(output);
         }
     }
 
     fn report(&mut self, disk: DiskId, error: BirthError) {
-        // Disks are made up at no cost; what is said of this member's own is always heard.
+        // A peer can invent any number of disk IDs, hence the limit. Errors about this member's own
+        // disk are exempt.
         let is_room = self.reported.len() < REPORTED_MAX || disk == self.own.disk;
         if is_room && self.reported.insert((disk, error.clone())) {
             self.outputs.push_back(BirthOutput::Error(error));
         }
     }
 
-    /// Whether what it holds is on disk.
     fn is_durable(&self) -> bool {
         self.held == self.durable
     }
 
-    /// Whether it asks the others to confirm what it holds.
+    /// Whether this member is requesting confirmations of its record.
     fn is_asking(&self) -> bool {
         self.is_durable() && self.held.record.is_some() && !self.held.born
     }

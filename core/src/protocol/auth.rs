@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Value;
 
-/// A change to users or roles. Variants are only ever appended: their numbers are in every log.
-/// Those after `Role` need cluster format 3.
+/// A change to users or roles. Variant numbers are stored in the log, so variants are only
+/// appended. Those after `Role` need cluster format 3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum AuthEdit {
@@ -27,7 +27,7 @@ pub enum AuthEdit {
 }
 
 impl AuthEdit {
-    /// About how many bytes it takes.
+    /// The approximate size in bytes.
     pub(super) fn weight(&self) -> usize {
         let names = |names: &Option<Vec<String>>| {
             let names = names.iter().flatten();
@@ -58,19 +58,20 @@ impl AuthEdit {
 pub struct User {
     /// The password hash, including its algorithm. Empty for a user without a password.
     pub password: String,
-    /// Names of roles, which need not exist. `None` where nobody ever spoke of them: v2 tells that
-    /// from an empty list.
+    /// The user's roles, which need not exist. `None` if they were never set, which the v2 API
+    /// distinguishes from an empty list.
     pub roles: Option<Vec<String>>,
 }
 
-/// Patterns of keys. One that ends in `*` is meant for all keys that begin with what is before it,
-/// any other for that very key; an empty one for none. `None` as in [`User::roles`].
+/// The v2 permissions of a role, as key patterns. A pattern that ends in `*` matches a prefix, an
+/// empty one matches nothing, and any other matches exactly one key. `None` has the same meaning as
+/// in [`User::roles`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Role {
-    /// What may be read.
+    /// The patterns of readable keys.
     pub read: Option<Vec<String>>,
-    /// What may be written.
+    /// The patterns of writable keys.
     pub write: Option<Vec<String>>,
 }
 

@@ -9,41 +9,42 @@ use crate::membership::{ClusterFormat, Configuration, Membership};
 use crate::protocol::{Command, Operation};
 use crate::time::ClusterTime;
 
-/// One entry. Cheap to clone: the payload is shared by the log, the disk and every peer.
+/// A log entry. Cloning is cheap, because the log, the WAL writer and messages share the payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Entry {
-    /// Where it stands.
+    /// The entry's term and index.
     pub id: LogId,
-    /// Cluster time when its leader appended it. Never falls along the log.
+    /// The cluster time at which the leader appended it. Stamps never decrease along the log.
     pub stamp: ClusterTime,
-    /// What it says.
+    /// The entry's contents.
     pub payload: Payload,
 }
 
-/// What an entry says. Variants are only ever appended: their numbers are on every disk.
+/// The contents of a log entry. Variant numbers are stored on disk and must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum Payload {
-    /// Nothing but its stamp: a new leader's first entry, which commits what older terms left (Raft
-    /// §5.4.2, §8), one that makes the log longer for a damaged member, or one that tells the time.
+    /// A no-op. It serves as a new leader's first entry, which commits entries of earlier terms
+    /// (Raft §5.4.2, §8), lengthens the log for a member under repair, or records cluster time.
     Empty,
     /// A request of a client.
     Command(Arc<Command>),
-    /// Remove what was due by `until`, oldest deadline first, at most `limit` nodes.
+    /// Removes up to `limit` nodes that were due by `until`, earliest deadline first.
     Expire {
         /// Bounds the work of one entry.
         limit: u32,
-        /// Not after this entry's stamp. Before it where the leader holds back what is due later.
+        /// At most this entry's stamp, and earlier if the leader is deferring later deadlines.
         until: ClusterTime,
     },
-    /// Who votes from here on: in force on append (Raft §6).
+    /// The new set of voters, which takes effect on append (Raft §6).
     Configuration(Arc<Configuration>),
-    /// As [`Empty`](Self::Empty), where older terms left what gives nodes a time to live: that time
-    /// counts from this entry for all that was granted since then. Nobody was told of it before,
-    /// unless an older leader committed it, and then a little more does no harm.
+    /// Replaces [`Empty`](Self::Empty) as a leader's first entry if earlier terms left TTL writes
+    /// that may be uncommitted. TTLs granted at or after `since` restart from this entry, so that
+    /// they do not expire early as counted from the client's response. If an earlier leader had
+    /// already committed and acknowledged them, the extension is harmless.
     Renew {
-        /// The stamp of the first such entry.
+        /// The stamp of the first such TTL write.
         since: ClusterTime,
     },
     /// The complete membership from here on, in force on append. Needs cluster format 2, and the
@@ -80,12 +81,12 @@ impl Payload {
     }
 }
 
-/// An immutable batch of entries: contiguous indexes, terms that never fall.
+/// An immutable batch of entries with contiguous indexes and non-decreasing terms.
 pub type Entries = Arc<[Entry]>;
 
 impl Entry {
-    /// About how many bytes it takes, in memory and on its way: what the limits of
-    /// [`Config`](crate::Config) count. The same on every member.
+    /// The approximate size in bytes, in memory and on the wire, as counted by the limits in
+    /// [`Config`](crate::Config). It is the same on every member.
     #[must_use]
     pub fn weight(&self) -> usize {
         /// Ids, stamp, lengths and tags.

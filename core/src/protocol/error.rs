@@ -8,46 +8,46 @@ use super::{Header, Path, Value};
 use crate::ids::{NodeId, Revision, Term};
 use crate::membership::MembershipError;
 
-/// A refusal, with the store's counter at the moment of refusing: an error is a read, too.
+/// A request that the store refused. An error also reveals state, so it carries the v2 index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreError {
-    /// What was wrong.
+    /// Why the request was refused.
     pub reason: Refusal,
-    /// The store's counter then.
+    /// The v2 index at the time of the refusal.
     pub revision: Revision,
 }
 
-/// What was wrong with a request. Variants are only ever appended: they are in the table of
-/// answers.
+/// Why the store refused a request. Refusals are stored as responses for retries, so variant
+/// numbers must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Nothing is there: the first part of the path that does not exist (v2 code 100).
+    /// The node does not exist (v2 code 100). Holds the shortest missing prefix of the path.
     NotFound(Path),
     /// The comparison does not hold (v2 code 101).
     CompareFailed {
-        /// The value asked for and the one found, if they differ.
+        /// The expected and the actual value, if they differ.
         value: Option<(Value, Value)>,
-        /// The index asked for and the one found, if they differ.
+        /// The expected and the actual modified index, if they differ.
         modified: Option<(Revision, Revision)>,
     },
-    /// A key is needed and a directory is there (v2 code 102). `None` where etcd gives no cause.
+    /// The path is a directory, but a key is required (v2 code 102). `None` if etcd gives no cause.
     NotAKey(Option<Path>),
-    /// A directory is needed and this key is in the way (v2 code 104).
+    /// The path is a key, but a directory is required (v2 code 104).
     NotADirectory(Path),
-    /// It is there already (v2 code 105).
+    /// The node already exists (v2 code 105).
     Exists(Path),
     /// The root cannot be changed (v2 code 107).
     RootIsReadOnly,
     /// The directory has children (v2 code 108).
     NotEmpty(Path),
-    /// A numbered request below what was acknowledged or forgotten: its answer is gone, and it will
-    /// not be done again.
+    /// The request's sequence number was already acknowledged or evicted. Its response is gone, and
+    /// it will not be executed again.
     Expired,
-    /// A child of this directory would have path is too long.
+    /// The path of a new child of this directory would be too long.
     TooLong(Path),
-    /// Users and roles are no longer those that allowed this. Not kept as an answer.
+    /// Users or roles changed after the request was authorized. Not stored for retries.
     AuthChanged,
-    /// A membership change or leadership transfer was refused. Not kept as an answer.
+    /// A membership change or leadership transfer was refused. Not stored for retries.
     Membership(MembershipError),
     /// The write would grow the live data beyond the quota. Decided before the write is proposed,
     /// so it is never stored or sent to a peer.
@@ -109,29 +109,29 @@ impl MembershipError {
     }
 }
 
-/// Why a request got no answer from the store. The client acts.
+/// Why a request failed. Except after `Dropped`, the request had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestError {
-    /// Not done: this member does not lead, and had nobody to pass it on to in time. Ask `leader`,
+    /// This member is not the leader and could not forward the request in time. Retry at `leader`,
     /// if known.
     NotLeader {
         /// The leader, as far as this member knows.
         leader: Option<NodeId>,
     },
-    /// Not done: a limit of `Config` is reached, or the leader is handing over. Try again later.
+    /// A limit in `Config` was reached, or leadership is being transferred. Retry later.
     Busy,
-    /// Not done: this member or a quorum has no disk space. Ends when space is freed.
+    /// This member or a quorum has no disk space. Retry when space has been freed.
     DiskFull,
-    /// Not known whether it was or will be done: it was on its way when patience ran out. Only a
-    /// request with an id of its own can be repeated safely.
+    /// The request timed out in flight, so it may or may not take effect. It is only safe to retry
+    /// if it has a client request ID.
     Dropped,
-    /// Not done: the member is shutting down.
+    /// The member is shutting down.
     Stopping,
-    /// Not done, by a deterministic answer of the store at this point of the log.
+    /// The store refused the request, deterministically for this point in the log.
     Store {
-        /// Where in the log.
+        /// The point in the log.
         header: Header,
-        /// Why.
+        /// The reason.
         error: StoreError,
     },
 }
@@ -157,35 +157,35 @@ impl core::error::Error for RequestError {}
 /// Why a watch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndReason {
-    /// The index it needs next is below the history floor.
+    /// The next index that the watch needs is no longer in the history.
     Cleared {
         /// The oldest index kept.
         oldest: Revision,
     },
     /// History could not be read back from disk.
     HistoryLost,
-    /// As many watches as `Config` allows are open.
+    /// The limit on open watches in `Config` was reached.
     Busy,
     /// The member is shutting down.
     Stopping,
 }
 
-/// What an honest peer cannot have done.
+/// A protocol violation that a correct peer cannot commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerFault {
-    /// Its message names another birth record, or another disk than the record holds.
+    /// The message's cluster ID or disk ID does not match the bootstrap record.
     WrongIdentity,
     /// Two leaders in one term.
     TwoLeaders {
         /// The term.
         term: Term,
     },
-    /// Its message contradicts itself, or what is committed here.
+    /// The message is inconsistent, or contradicts entries committed on this member.
     Malformed {
-        /// How.
+        /// A description of the inconsistency.
         what: &'static str,
     },
-    /// It is no member.
+    /// The sender is not a cluster member.
     NotAMember,
 }
 

@@ -3,23 +3,23 @@
 use crate::ids::{Index, LogId, NodeId, Revision, Term};
 use crate::time::ClusterTime;
 
-/// The point of the log an answer belongs to, and who gave it.
+/// The point in the log that a response reflects, and the member that produced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The member that answered.
+    /// The responding member.
     pub member: NodeId,
     /// Its term.
     pub term: Term,
-    /// The last entry applied when the answer was made; of a write: the write's own entry.
+    /// The last applied entry. For a write, this is the write's own entry.
     pub applied: LogId,
-    /// The store's counter; of a write: after it.
+    /// The v2 index. For a write, this is the index after it.
     pub revision: Revision,
-    /// Cluster time as this member estimates it now: what remains of a TTL is counted from here.
+    /// This member's estimate of the current cluster time, from which remaining TTLs are computed.
     pub now: ClusterTime,
 }
 
 impl Header {
-    /// The index applied.
+    /// The log index of the last applied entry.
     #[must_use]
     pub const fn index(&self) -> Index {
         self.applied.index

@@ -9,25 +9,27 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::value::Value;
 
-/// A clean v2 path, as key bytes: `/`, or `/name/name…` with no empty, `.` or `..` name and no
-/// slash at the end. Names are any bytes but the slash. At most
-/// [`NAMES_MAX`](Self::NAMES_MAX) of them, in at most [`BYTES_MAX`](Self::BYTES_MAX): trees are
-/// walked and dropped level by level, and the tables on disk have a limit on the length of a key.
-/// Each directory on the way has a path of its own, so the two together are limited by
-/// [`WAY_MAX`](Self::WAY_MAX): a small request must not make much that is kept.
+/// A normalized v2 path: `/`, or `/name/name…` without a trailing slash or an empty, `.` or `..`
+/// segment. A segment may contain any byte except the slash.
 ///
-/// Invariant: held by the constructors; decoding checks it too, so a peer cannot break it.
+/// Three limits apply:
+/// - [`NAMES_MAX`](Self::NAMES_MAX) segments, because trees are walked and dropped level by level.
+/// - [`BYTES_MAX`](Self::BYTES_MAX) bytes, because the tables on disk limit the length of a key.
+/// - [`WAY_MAX`](Self::WAY_MAX) for their product. Every ancestor directory stores its own path,
+///   and a small request must not create a large amount of data.
+///
+/// The constructors enforce these rules. So does decoding, so a peer cannot violate them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Path(Value);
 
 impl Path {
-    /// The deepest path, in names.
+    /// The maximum number of segments.
     pub const NAMES_MAX: usize = 512;
 
-    /// The longest path, in bytes.
+    /// The maximum length in bytes.
     pub const BYTES_MAX: usize = 32 << 10;
 
-    /// The most that the number of names times the length in bytes may be.
+    /// The maximum product of the number of segments and the length in bytes.
     pub const WAY_MAX: usize = 512 << 10;
 
     /// The root directory, which always exists.
@@ -36,19 +38,19 @@ impl Path {
         Self(Value::new(b"/"))
     }
 
-    /// The path of exactly these bytes, if they are a clean one.
+    /// Copies `bytes` into a path, or returns `None` if they are not a valid normalized path.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Option<Self> {
         is_clean(bytes).then(|| Self(Value::new(bytes)))
     }
 
-    /// The path that `key` is, if it is a clean one; shares its bytes.
+    /// Converts `key` without copying, or returns `None` if it is not a valid normalized path.
     #[must_use]
     pub fn from_key(key: Value) -> Option<Self> {
         is_clean(&key).then_some(Self(key))
     }
 
-    /// Wraps any key for a history row. Unless the key is clean, v2 must never see that row.
+    /// Wraps any key for a history row. Unless the key is a valid path, v2 must never see that row.
     pub(crate) const fn unchecked(key: Value) -> Self {
         Self(key)
     }
@@ -58,7 +60,7 @@ impl Path {
         name.len() > 1 && is_clean(name)
     }
 
-    /// The child called `name`, if that is a name and the path does not become too long.
+    /// Returns the child `name`, or `None` if that is not a valid segment or exceeds a limit.
     #[must_use]
     pub fn try_child(&self, name: &[u8]) -> Option<Self> {
         let mut bytes = Vec::with_capacity(self.0.len() + 1 + name.len());
@@ -70,10 +72,10 @@ impl Path {
         Self::new(&bytes).filter(|child| child.parent().as_ref() == Some(self))
     }
 
-    /// The child called `name`, known to be one.
+    /// Returns the child `name`.
     ///
     /// # Panics
-    /// Where [`try_child`](Self::try_child) has none.
+    /// If [`try_child`](Self::try_child) would return `None`.
     #[must_use]
     pub fn child(&self, name: &[u8]) -> Self {
         self.try_child(name)
@@ -86,13 +88,13 @@ impl Path {
         self.0.len() == 1
     }
 
-    /// The directory this is in; `None` for the root.
+    /// Returns the parent directory, or `None` for the root.
     #[must_use]
     pub fn parent(&self) -> Option<Self> {
         self.ancestors().next()
     }
 
-    /// The directories this is in, nearest first, the root last.
+    /// Iterates over the ancestors, from the parent up to the root.
     pub fn ancestors(&self) -> impl Iterator<Item = Self> + '_ {
         let slashes = self.0.iter().enumerate().rev().filter(|&(_, &b)| b == b'/');
         slashes.filter(|_| !self.is_root()).map(|(at, _)| {
@@ -104,8 +106,8 @@ impl Path {
         })
     }
 
-    /// The names on the way from `ancestor` to this; `None` where this is not in that directory.
-    /// `/foobar` is not in `/foo`, and nothing is in itself.
+    /// Returns this path relative to `ancestor`, or `None` if it is not a strict descendant. For
+    /// example, `/foobar` is not below `/foo`.
     #[must_use]
     pub fn below<'a>(&'a self, ancestor: &[u8]) -> Option<&'a [u8]> {
         if ancestor == b"/" {
@@ -114,13 +116,13 @@ impl Path {
         self.0.strip_prefix(ancestor)?.strip_prefix(b"/")
     }
 
-    /// The last name; empty for the root.
+    /// The last segment, which is empty for the root.
     #[must_use]
     pub fn name(&self) -> &[u8] {
         self.0.rsplit(|&b| b == b'/').next().unwrap_or_default()
     }
 
-    /// The bytes, shared.
+    /// The path as a shared byte string.
     #[must_use]
     pub fn as_key(&self) -> &Value {
         &self.0
@@ -134,7 +136,7 @@ fn is_clean(bytes: &[u8]) -> bool {
     if names.is_empty() {
         return true;
     }
-    // In one pass: listings ask for every node.
+    // Use a single pass, because listings call this for every node.
     let (mut begin, mut count) = (0, 1);
     for (at, _) in names.iter().enumerate().filter(|&(_, &byte)| byte == b'/') {
         if !is_name(&names[begin..at]) {
@@ -150,7 +152,7 @@ const fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
 }
 
-/// Whether any of the `/`-separated `names` is hidden: begins with `_`.
+/// Whether any `/`-separated segment of `names` starts with `_`, which hides a v2 node.
 #[must_use]
 pub fn hidden(names: &[u8]) -> bool {
     names
@@ -166,7 +168,7 @@ impl Deref for Path {
     }
 }
 
-/// Ordered as its bytes are, so that a table can be asked without making a `Path`.
+/// Allows map lookups by bytes without constructing a `Path`. Both have the same order.
 impl Borrow<[u8]> for Path {
     fn borrow(&self) -> &[u8] {
         &self.0

@@ -9,10 +9,11 @@ use core::ops::Deref;
 use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Bytes shared by the log, the tables, history and every answer: copied once, when they arrive.
+/// An immutable byte string shared by the log, the tables, history and responses. The bytes are
+/// copied once, on arrival.
 ///
-/// One allocation of exactly the right size, and a handle of two words; a slice of a larger buffer
-/// would pin the buffer.
+/// It is a two-word handle to an allocation of the exact size, because a slice of a larger buffer
+/// would keep that buffer alive.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value(Arc<[u8]>);
 
@@ -38,7 +39,7 @@ impl Deref for Value {
     }
 }
 
-/// Ordered as its bytes are, so that a table can be asked without making a `Value`.
+/// Allows map lookups by bytes without constructing a `Value`. Both have the same order.
 impl Borrow<[u8]> for Value {
     fn borrow(&self) -> &[u8] {
         &self.0

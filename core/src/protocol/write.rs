@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 use super::Entries;
 use crate::ids::{LogId, NodeId, Term, WriteSeq};
 
-/// What must reach the disk in one piece and in order.
+/// A log write. The driver must persist each one atomically and in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Its name. Dense.
+    /// The sequence number. Successive writes have consecutive numbers.
     pub seq: WriteSeq,
-    /// Term and vote as they stand after this write: every batch header repeats them.
+    /// The term and vote after this write. Every WAL record repeats them.
     pub hard_state: HardState,
-    /// Entries to append. If the first one's index is not after the last on disk, what is there
-    /// from that index on is overwritten. Empty in a write that only seals the one before it.
+    /// The entries to append. They overwrite any stored entries from the first one's index on.
+    /// Empty in a write that only seals the log.
     pub entries: Entries,
-    /// The received snapshot of the store as of this entry takes the place of the tables, and the
-    /// log begins anew after it: the tables first, so that a crash between the two
-    /// leaves a log that is older than its tables. Such a write has no entries.
+    /// If set, replace the tables with the received snapshot that ends at this entry, and restart
+    /// the log after it. The tables must be replaced first, so that a crash in between leaves a log
+    /// that is older than its tables. Such a write has no entries.
     pub install: Option<LogId>,
 }
 
@@ -36,13 +36,13 @@ impl fmt::Display for Write {
     }
 }
 
-/// What Raft must not forget besides the log (Raft figure 2).
+/// Raft's persistent state other than the log (Raft figure 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct HardState {
     /// The latest term seen.
     pub term: Term,
-    /// Who got this member's vote in it.
+    /// The candidate that this member voted for in that term.
     pub vote: Option<NodeId>,
 }
 

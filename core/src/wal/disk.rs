@@ -5,8 +5,8 @@ use alloc::string::String;
 use super::error::WalError;
 use super::files::{FileError, Files};
 
-/// [`Files`] that fail once and for all: after a write or a sync that failed it is unknown what is
-/// durable, and a second try may lie (fault D11).
+/// Wraps [`Files`] and makes the first failure permanent. After a failed write or sync it is
+/// unknown what is durable, and a retried sync may falsely report success (fault D11).
 #[derive(Debug)]
 pub(super) struct Disk<F> {
     pub(super) files: F,
@@ -22,7 +22,7 @@ impl<F: Files> Disk<F> {
     }
 
     /// # Errors
-    /// `Failed`: it failed before.
+    /// `Failed` if an earlier operation failed.
     pub(super) const fn check(&self) -> Result<(), WalError> {
         if self.failed {
             Err(WalError::Failed)
@@ -31,7 +31,7 @@ impl<F: Files> Disk<F> {
         }
     }
 
-    /// Passes `result` on, and remembers a failure. No room is none: nothing was begun.
+    /// Records a failure and returns `result`. `Full` does not count, because nothing was written.
     pub(super) fn note<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         let failed = result.as_ref().is_err_and(|e| *e != WalError::Full);
         self.failed |= failed;
@@ -45,7 +45,7 @@ impl<F: Files> Disk<F> {
         }
     }
 
-    /// Writes into what was allocated: here no room is a failure too.
+    /// Writes into allocated space, so even `Full` is a permanent failure here.
     pub(super) fn write(&mut self, name: &str, at: u64, bytes: &[u8]) -> Result<(), WalError> {
         let result = self.files.write_at(name, at, bytes);
         self.finish(name, result)

@@ -5,50 +5,51 @@ use core::fmt;
 
 use super::files::FileError;
 
-/// Why the log, a slice or a small file cannot be used.
+/// Why the log, a history slice or a metadata file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalError {
-    /// There is no room for another segment. Nothing of the write is on disk, the log is as it was:
-    /// the driver says so to the replica and tries again when there is room.
+    /// There is no disk space for another segment. The log is unchanged, so the driver notifies the
+    /// replica and retries when space is available.
     Full,
-    /// The file system failed. After a write or a sync nothing may be tried again: the driver drops
-    /// the replica (fault D11).
+    /// An I/O error. A failed write or sync must not be retried, so the driver stops the replica
+    /// (fault D11).
     File {
-        /// Which file; empty for the directory itself.
+        /// The file name, or empty for the directory itself.
         file: String,
-        /// How.
+        /// The underlying error.
         error: FileError,
     },
-    /// The file system failed before: this log is over.
+    /// The log is unusable because of an earlier I/O error.
     Failed,
-    /// A file that must be there is not. The operator puts it back, or replaces the member.
+    /// A required file is missing. The operator must restore it or replace the member.
     Missing {
-        /// Which file.
+        /// The file name.
         file: String,
     },
-    /// A file is not as it was written, and what it said cannot be told from the rest. The operator
-    /// puts it back, or replaces the member.
+    /// A file is corrupt, and its contents cannot be reconstructed. The operator must restore it or
+    /// replace the member.
     Damaged {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// Where in it, in bytes.
+        /// The byte offset of the corruption.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: &'static str,
     },
-    /// Another version of the program wrote the file. The operator starts that one.
+    /// The file has an unsupported format version. The operator must run the version that wrote it.
     Version {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// Which version.
+        /// The version in the file.
         found: u16,
     },
-    /// There is a log already: it must be recovered, not created.
+    /// A log already exists, and must be recovered instead of created.
     Exists,
 }
 
 impl WalError {
-    /// What failed on `file`, as it looks to someone who reads or allocates: no room is no failure.
+    /// Converts an error from reading or allocating `file`. A full disk maps to the retryable
+    /// `Full`.
     pub(super) fn of(file: &str, error: FileError) -> Self {
         match error {
             FileError::Full => Self::Full,

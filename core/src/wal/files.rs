@@ -4,52 +4,53 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// One directory, and the files in it, by name. Blocking, and small on purpose: the simulator
-/// implements it sector by sector, the runtime on real files.
+/// Blocking access to the files of one directory. The interface is deliberately small: the runtime
+/// implements it on real files, and the simulator sector by sector.
 ///
-/// What is durable when:
-/// - what is in a file, and its length: after [`sync`](Self::sync) of that file;
-/// - that a file is there, is gone or has a new name: after [`sync_dir`](Self::sync_dir);
-/// - before that any part of it may survive a crash or not, in units of a sector.
+/// Durability rules:
+/// - A file's contents and length are durable after [`sync`](Self::sync) of that file.
+/// - A creation, removal or rename is durable after [`sync_dir`](Self::sync_dir).
+/// - Until then, a crash may keep or lose any part of a change, in units of a sector.
 ///
 /// An implementation may keep files open between calls.
 pub trait Files {
-    /// The names of all files, in any order.
+    /// Lists all file names, in any order.
     ///
     /// # Errors
-    /// Whatever the system says.
+    /// Any I/O error.
     fn list(&self) -> Result<Vec<String>, FileError>;
 
-    /// The length of a file in bytes.
+    /// Returns the length of a file in bytes.
     ///
     /// # Errors
-    /// `NotFound`, and whatever else the system says.
+    /// `NotFound`, or any other I/O error.
     fn len(&self, name: &str) -> Result<u64, FileError>;
 
-    /// Makes a file of `bytes` zeros, in place of one that is there, and room for all of them: a
-    /// later write into it never fails for want of room.
+    /// Creates a file of `bytes` zeros, replacing any existing one. The space is reserved, so later
+    /// writes to the file never fail for lack of space.
     ///
     /// # Errors
-    /// `Full` leaves no file behind; whatever else the system says.
+    /// `Full`, which leaves no file behind, or any other I/O error.
     fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError>;
 
-    /// Fills `buffer` from `offset` on.
+    /// Fills `buffer` with the bytes at `offset`.
     ///
     /// # Errors
-    /// `NotFound`; anything else, also where the file ends too early, means that this range cannot
-    /// be read, though others may.
+    /// `NotFound`. Any other error, including a read past the end of the file, means that this
+    /// range is unreadable, although others may be readable.
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError>;
 
-    /// Writes all of `bytes` at `offset`, within what was allocated.
+    /// Writes all of `bytes` at `offset`, within the allocated length.
     ///
     /// # Errors
-    /// Any error leaves the range undefined: nothing may be built on the file any more.
+    /// Any error leaves the range undefined, and the file must not be relied on afterwards.
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError>;
 
-    /// Makes what was written into the file durable (fdatasync).
+    /// Makes the file's contents durable (fdatasync).
     ///
     /// # Errors
-    /// After any error it is unknown what is durable, and a second try may lie (fault D11).
+    /// After any error it is unknown what is durable, and a retry may falsely report success (fault
+    /// D11).
     fn sync(&mut self, name: &str) -> Result<(), FileError>;
 
     /// Makes creations, renames and removals durable (fsync of the directory).
@@ -58,16 +59,16 @@ pub trait Files {
     /// As [`sync`](Self::sync).
     fn sync_dir(&mut self) -> Result<(), FileError>;
 
-    /// Gives a file another name, in place of one that has it.
+    /// Renames a file, replacing any existing file named `to`.
     ///
     /// # Errors
-    /// `NotFound`, and whatever else the system says.
+    /// `NotFound`, or any other I/O error.
     fn rename(&mut self, from: &str, to: &str) -> Result<(), FileError>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// `NotFound`, and whatever else the system says.
+    /// `NotFound`, or any other I/O error.
     fn remove(&mut self, name: &str) -> Result<(), FileError>;
 }
 
@@ -109,14 +110,14 @@ impl<F: Files + ?Sized> Files for &mut F {
     }
 }
 
-/// Why the file system did not do what it was asked to.
+/// Why a file operation failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileError {
     /// There is no such file.
     NotFound,
-    /// There is no room.
+    /// The disk is full.
     Full,
-    /// Anything else, in the system's words.
+    /// Any other error, with the operating system's message.
     Other(String),
 }
 

@@ -5,32 +5,30 @@
 //! | body | zeros to a multiple of 8
 //! ```
 //!
-//! Numbers are little-endian. The checksum covers the owner (a segment's generation, a file's name)
-//! and the offset in the file as well: recycled bytes, and a write that went to the wrong place,
-//! never pass (fault D8).
+//! Integers are little-endian. The checksum also covers the owner (a segment's generation or a
+//! file's name) and the file offset, so stale bytes in a recycled file and misdirected writes
+//! (fault D8) fail verification.
 
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// Every frame begins with this.
 const MAGIC: [u8; 4] = *b"qrt1";
 
-/// The bytes of a frame before its body.
+/// The size of the frame header.
 pub(super) const HEADER_BYTES: usize = 16;
 
 /// Frames begin at multiples of this, and are padded to it.
 pub(super) const ALIGNMENT: usize = 8;
 
-/// A whole frame, found where it belongs.
+/// A frame whose checksum is valid for its location.
 #[derive(Clone, Debug)]
 pub(super) struct Frame<'a> {
-    /// What it carries.
     pub(super) body: &'a [u8],
-    /// Where the next one begins.
+    /// The offset of the next frame.
     pub(super) end: usize,
 }
 
-/// Begins a frame at the end of `buffer`; returns where. The caller appends the body.
+/// Starts a frame at the end of `buffer` and returns its offset. The caller appends the body.
 pub(super) fn begin(buffer: &mut Vec<u8>) -> usize {
     let at = buffer.len();
     assert_eq!(at % ALIGNMENT, 0, "the frame before was not finished");
@@ -47,7 +45,7 @@ pub(super) fn pad(buffer: &mut Vec<u8>, at: usize) -> usize {
     buffer.len() - at
 }
 
-/// Puts `frame`, which is padded, under its checksum for its place.
+/// Sets the owner and checksum of a padded frame that will be written at `offset`.
 pub(super) fn stamp(frame: &mut [u8], owner: u64, offset: u64) {
     assert_eq!(frame[..4], MAGIC, "a frame that was not padded");
     frame[8..12].copy_from_slice(&low_half(owner));
@@ -55,7 +53,7 @@ pub(super) fn stamp(frame: &mut [u8], owner: u64, offset: u64) {
     frame[12..16].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Appends a whole frame to `file`, the bytes of a file of `owner` from its beginning.
+/// Appends a complete frame to `file`, which holds a file of `owner` from offset 0.
 pub(super) fn append(file: &mut Vec<u8>, owner: u64, body: &[u8]) {
     append_to_piece(file, 0, owner, body);
 }
@@ -68,7 +66,7 @@ pub(super) fn append_to_piece(piece: &mut Vec<u8>, start: u64, owner: u64, body:
     stamp(&mut piece[at..], owner, start + at as u64);
 }
 
-/// The frame at `at` of `file`, if there is a whole one of `owner`.
+/// Returns the frame at offset `at` of `file`, if it is intact and belongs to `owner`.
 pub(super) fn parse(file: &[u8], owner: u64, at: usize) -> Option<Frame<'_>> {
     if !begins(file, owner, at) {
         return None;
@@ -83,7 +81,8 @@ pub(super) fn parse(file: &[u8], owner: u64, at: usize) -> Option<Frame<'_>> {
     })
 }
 
-/// Where the frame at `at` of `file` ends by its own word: if it is none, where its header would.
+/// Returns the end of the frame at `at` according to its unverified length field. If no frame
+/// starts there, returns where its header would end.
 pub(super) fn claimed_end(file: &[u8], owner: u64, at: usize) -> usize {
     let body = match file.get(at + 4..at + 8) {
         Some(&[a, b, c, d]) if begins(file, owner, at) => u32::from_le_bytes([a, b, c, d]),
@@ -92,7 +91,7 @@ pub(super) fn claimed_end(file: &[u8], owner: u64, at: usize) -> usize {
     (at + HEADER_BYTES).saturating_add(usize::try_from(body).unwrap_or(usize::MAX))
 }
 
-/// Whether a frame of `owner` began at `at` of `file`, whole or not.
+/// Whether a frame header of `owner` is at offset `at`, even if the frame is not intact.
 pub(super) fn begins(file: &[u8], owner: u64, at: usize) -> bool {
     let header = span(at, HEADER_BYTES).and_then(|header| file.get(header));
     header.is_some_and(|header| header[..4] == MAGIC && header[8..12] == low_half(owner))
@@ -102,7 +101,7 @@ fn span(at: usize, bytes: usize) -> Option<Range<usize>> {
     Some(at..at.checked_add(bytes)?)
 }
 
-/// Over owner, offset, owner again, length, and the body with its padding.
+/// Covers the owner, the offset, the header's length and owner fields, and the padded body.
 fn checksum(frame: &[u8], owner: u64, offset: u64) -> u32 {
     let mut place = [0; 24];
     place[..8].copy_from_slice(&owner.to_le_bytes());

@@ -12,18 +12,18 @@ use super::small;
 use crate::encoding;
 use crate::ids::Index;
 
-/// Its name.
 pub(super) const LIST: &str = "wal.segments";
 
-/// Which segments are the log, in order; the first of them begins at `start`. Those after the one
-/// written last stand ready: what they hold is none of the log.
+/// The segments of the log, in order. The first one begins at `start`. Those after the last written
+/// one are preallocated, and their contents are not part of the log.
 ///
-/// A segment is listed before it is written to, and no longer listed before it is given up.
+/// A segment is listed before it is written, and unlisted before it is recycled or removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct List {
     pub(super) start: Position,
     pub(super) segments: Vec<Listed>,
-    /// After damage: the highest index the log is known to have held, which it must hold again.
+    /// After corruption, the highest index that the log is known to have held. Repair must reach
+    /// it.
     pub(super) held: Option<Index>,
 }
 

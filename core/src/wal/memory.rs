@@ -8,20 +8,20 @@ use core::ops::Range;
 
 use super::files::{FileError, Files};
 
-/// What a disk writes or loses in one piece.
+/// The unit in which a disk writes or loses data.
 const SECTOR_BYTES: usize = 512;
 
-/// [`Files`] in memory. Tells what was written from what is durable, so that a crash can be played.
+/// In-memory [`Files`]. It tracks written and durable state separately to simulate crashes.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
     contents: BTreeMap<u64, Content>,
     next_content: u64,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
-    /// What happened to names since the directory was synced.
+    /// Directory changes since the last directory sync.
     renames: Vec<Naming>,
     capacity: Option<u64>,
-    /// So many more changes, then none.
+    /// How many more mutating calls succeed, if limited.
     changes_left: Option<u64>,
     syncs: u64,
 }
@@ -32,7 +32,7 @@ struct Content {
     durable: Vec<u8>,
     /// Sectors that the next sync writes.
     dirty: BTreeSet<usize>,
-    /// Cannot be read, whatever the file is called.
+    /// A byte range that fails to read, even after a rename.
     unreadable: Range<u64>,
 }
 
@@ -53,7 +53,7 @@ impl Content {
 struct Naming {
     name: String,
     content: Option<u64>,
-    /// The name it had before, gone in the same instant.
+    /// For a rename, the old name, which is removed atomically.
     from: Option<String>,
 }
 
@@ -64,20 +64,19 @@ impl MemoryFiles {
         Self::default()
     }
 
-    /// Allows `bytes` in all files together; `None` for any number.
+    /// Limits the total size of all files. `None` removes the limit.
     pub const fn set_capacity(&mut self, bytes: Option<u64>) {
         self.capacity = bytes;
     }
 
-    /// Lets `changes` more calls that change something succeed. The one after them takes effect, as
-    /// far as an unsynced change does, but fails, and so do all others: the moment for
-    /// [`crash`](Self::crash).
+    /// Lets `changes` more mutating calls succeed. Later ones take effect as unsynced changes but
+    /// return an error, after which a test usually calls [`crash`](Self::crash).
     pub const fn fail_after(&mut self, changes: Option<u64>) {
         self.changes_left = changes;
     }
 
-    /// Cuts the power. Of what was not synced `keep` decides what survives: each sector, each new
-    /// length, and each change to a name.
+    /// Simulates a power loss. `keep` decides whether each unsynced sector, length change and
+    /// directory change survives.
     pub fn crash(&mut self, mut keep: impl FnMut() -> bool) {
         for naming in self.renames.drain(..) {
             if keep() {
@@ -99,67 +98,67 @@ impl MemoryFiles {
         self.changes_left = None;
     }
 
-    /// Changes one byte of what is durable, as rot does.
+    /// Flips the bits `mask` of one durable byte, to simulate bit rot.
     ///
     /// # Panics
-    /// Where there is no such file or byte.
+    /// If the file or the byte does not exist.
     pub fn flip(&mut self, name: &str, offset: usize, mask: u8) {
         let content = self.content_mut(name);
         content.written[offset] ^= mask;
         content.durable[offset] ^= mask;
     }
 
-    /// Zeroes a range of what is durable.
+    /// Zeroes a range of a file, durably.
     ///
     /// # Panics
-    /// Where there is no such file or range.
+    /// If the file or the range does not exist.
     pub fn zero(&mut self, name: &str, range: Range<usize>) {
         let content = self.content_mut(name);
         content.written[range.clone()].fill(0);
         content.durable[range].fill(0);
     }
 
-    /// Cuts a file to `bytes`, or lengthens it by zeros.
+    /// Truncates a file to `bytes`, or extends it with zeros.
     ///
     /// # Panics
-    /// Where there is no such file.
+    /// If the file does not exist.
     pub fn cut(&mut self, name: &str, bytes: usize) {
         let content = self.content_mut(name);
         content.written.resize(bytes, 0);
         content.durable.resize(bytes, 0);
     }
 
-    /// Deletes a file behind its owner's back, durably.
+    /// Deletes a file durably, as an outside process might.
     pub fn lose(&mut self, name: &str) {
         self.names.remove(name);
         self.durable_names.remove(name);
     }
 
-    /// Makes a range of a file unreadable, until something there is written: a disk then maps
-    /// another sector. An empty range makes all of it readable again.
+    /// Makes a range of a file unreadable until it is written to, as when a disk remaps a bad
+    /// sector. An empty range makes the file readable again.
     ///
     /// # Panics
-    /// Where there is no such file.
+    /// If the file does not exist.
     pub fn set_unreadable(&mut self, name: &str, range: Range<u64>) {
         self.content_mut(name).unreadable = range;
     }
 
-    /// What is in a file now.
+    /// Returns the current contents of a file.
     ///
     /// # Panics
-    /// Where there is no such file.
+    /// If the file does not exist.
     #[must_use]
     pub fn bytes(&self, name: &str) -> &[u8] {
         &self.contents[&self.names[name]].written
     }
 
-    /// How many syncs of files there were.
+    /// The number of successful file syncs.
     #[must_use]
     pub const fn syncs(&self) -> u64 {
         self.syncs
     }
 
-    /// Bytes in all files together.
+    /// The total size of all files in bytes.
     #[must_use]
     pub fn used(&self) -> u64 {
         let named = self.names.values().map(|content| &self.contents[content]);
@@ -181,7 +180,7 @@ impl MemoryFiles {
         self.renames.push(naming);
     }
 
-    /// Whether a change may succeed.
+    /// Counts a mutating call, and fails once the limit from `fail_after` is used up.
     fn change(&mut self) -> Result<(), FileError> {
         match &mut self.changes_left {
             None => Ok(()),
@@ -253,8 +252,8 @@ impl Files for MemoryFiles {
         self.change()
     }
 
-    /// One that fails forgets what it should have written, as systems do: it can be read until the
-    /// power is cut, and no later sync writes it (fault D11).
+    /// A failed sync marks the dirty sectors clean, as real kernels do (fault D11). Their data
+    /// stays readable until a power loss, but no later sync writes it.
     fn sync(&mut self, name: &str) -> Result<(), FileError> {
         self.content(name)?;
         let changed = self.change();

@@ -15,27 +15,29 @@ use super::small;
 use super::writer::WalLimits;
 use crate::ids::{Index, LogId};
 
-/// The list of segments as it is on disk, and the files beyond it.
+/// The in-memory copy of the segment list, plus unlisted files kept for recycling.
 ///
-/// Invariants: every segment written to is in the list on disk; generations rise from the first
-/// live one to the last that stands ready, and `generation` is above all there are.
+/// Invariants:
+/// - Every segment that has been written to is in the list on disk.
+/// - Generations increase from the first live segment to the last ready one.
+/// - `generation` is above that of every existing file.
 #[derive(Debug)]
 pub(super) struct Pool {
     limits: WalLimits,
-    /// The segments the log is in, the one being written last; never none once the log is made.
+    /// The segments that hold the log, with the active one last. Never empty once the log exists.
     live: VecDeque<Live>,
-    /// Segments in the list, after the live ones, that nothing was written to yet.
+    /// Listed segments that follow the live ones and have not been written to yet.
     ready: VecDeque<Listed>,
-    /// Files out of the list, to be used again; all of the usual length.
+    /// Unlisted files of the standard size, kept for recycling.
     spare: Vec<String>,
     /// The generation of the next segment.
     generation: u64,
-    /// After damage: the index through which the log must be repaired.
+    /// After corruption, the index through which the log must be repaired.
     pub(super) held: Option<Index>,
 }
 
 impl Pool {
-    /// The pool of a log, of which `files` are the names of all there are.
+    /// Creates the pool. `files` names every file in the directory.
     pub(super) fn new(
         limits: WalLimits,
         live: Vec<Live>,
@@ -51,7 +53,7 @@ impl Pool {
             generation: 1,
             held,
         };
-        // Above that of any file there is: whatever these still say is of an older one.
+        // Exceed the generation of every existing file, so that stale records never verify.
         let found = files.iter().filter_map(|name| generation_of(name));
         let listed = pool.listed().map(|listed| listed.generation);
         if let Some(highest) = found.chain(listed).max() {
@@ -60,7 +62,7 @@ impl Pool {
         pool
     }
 
-    /// Numbers the segments of a new log.
+    /// Chooses the first generation of a new log.
     pub(super) fn begin(&mut self, secret: u64) {
         self.generation = self.generation.max(first_generation(secret));
     }
@@ -70,7 +72,7 @@ impl Pool {
         self.live.back().expect("a log has a segment").listed
     }
 
-    /// Remembers that an entry of `index` is in the segment being written.
+    /// Records that the active segment contains an entry at `index`.
     pub(super) fn note(&mut self, index: Index) {
         let live = self.live.back_mut().expect("a log has a segment");
         live.last = live.last.max(index);
@@ -82,7 +84,7 @@ impl Pool {
         live.chain(&self.ready)
     }
 
-    /// Makes the first segment that stands ready the one being written, from `start` on.
+    /// Makes the first ready segment the active one, beginning at `start`.
     pub(super) fn enter_next(&mut self, start: Position) {
         let listed = self.ready.pop_front().expect("a segment stands ready");
         self.live.push_back(Live {
@@ -92,7 +94,7 @@ impl Pool {
         });
     }
 
-    /// Makes sure that as many segments stand ready as the limits say.
+    /// Adds ready segments up to the configured number.
     pub(super) fn prepare<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
         while self.ready.len() < self.limits.ready_segments {
             self.add(disk, self.limits.segment_bytes)?;
@@ -106,7 +108,7 @@ impl Pool {
         is_short.then_some(self.limits.segment_bytes)
     }
 
-    /// Makes sure that the segment to be entered next has at least `bytes`.
+    /// Ensures that the next ready segment has a size of at least `bytes`.
     pub(super) fn prepare_one<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
@@ -116,7 +118,7 @@ impl Pool {
         if self.ready.front().is_some_and(|next| next.bytes >= bytes) {
             return Ok(());
         }
-        // The order in the list is the order of the log: a larger one replaces those ready.
+        // Segments are used in list order, so the larger one must replace the ready ones.
         let small = mem::take(&mut self.ready);
         if let Err(error) = self.add(disk, bytes) {
             self.ready = small;
@@ -125,15 +127,14 @@ impl Pool {
         self.retire(disk, small)
     }
 
-    /// Takes the segments out of the list that come before the one being written and hold no entry
-    /// from `below` on.
+    /// Unlists the leading segments whose entries are all below `below`, except the active one.
     pub(super) fn trim<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
         below: Index,
     ) -> Result<(), WalError> {
         let old = self.live.iter().take_while(|live| live.last < below);
-        // Term and vote of the last one are nowhere else, nor is the end of the log.
+        // Keep the last segment: it alone records the current term, vote and end of the log.
         let old = old.count().min(self.live.len() - 1);
         if old == 0 {
             return Ok(());
@@ -148,8 +149,7 @@ impl Pool {
         self.retire(disk, dropped.into_iter().map(|live| live.listed))
     }
 
-    /// Takes all live segments out of the list and enters the next one, as if the log stood at
-    /// `start`.
+    /// Unlists all live segments and continues in the next one, with the log positioned at `start`.
     pub(super) fn restart<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
@@ -169,7 +169,7 @@ impl Pool {
         self.retire(disk, dropped.into_iter().map(|live| live.listed))
     }
 
-    /// Gives up what follows `cut` in the segment being written, and goes on in a new one.
+    /// Abandons everything after `cut` in the active segment and continues in a new one.
     pub(super) fn give_up<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
@@ -187,12 +187,12 @@ impl Pool {
         Ok(())
     }
 
-    /// The log is whole once it is as long as it was.
+    /// Clears the repair target once the log has regained its former length.
     pub(super) fn heal(&mut self, last: LogId) {
         self.held = self.held.filter(|&held| last.index < held);
     }
 
-    /// Puts the list on disk.
+    /// Writes the segment list to disk.
     pub(super) fn store<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
         let list = List {
             start: self
@@ -206,15 +206,15 @@ impl Pool {
         if stored == Err(WalError::Full)
             && let Some(spare) = self.spare.pop()
         {
-            // A full disk must not keep the log from giving up segments.
+            // Free a spare file, so that a full disk does not prevent trimming the log.
             disk.remove(&spare)?;
             stored = list.store(&mut disk.files);
         }
         disk.note(stored)
     }
 
-    /// Removes what is not in the list, and what is left of a replacement. No file that an earlier
-    /// process had kept as spare is used again: damage may be in it that this one has not seen.
+    /// Removes unlisted segments and leftover temporary files. Spare files of an earlier process
+    /// are not recycled, because they may have bad sectors that this process has not seen.
     pub(super) fn sweep<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
         let names = disk.files.list().map_err(|error| WalError::of("", error));
         let known: Vec<u64> = self.listed().map(|listed| listed.generation).collect();
@@ -228,7 +228,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Adds a segment to those that stand ready, and to the list.
+    /// Allocates or recycles a ready segment, and adds it to the list on disk.
     fn add<F: Files>(&mut self, disk: &mut Disk<F>, bytes: u64) -> Result<(), WalError> {
         let name = segment_name(self.generation);
         let spare = self.spare.pop_if(|_| bytes == self.limits.segment_bytes);
@@ -255,7 +255,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Takes files out of use that are no longer in the list.
+    /// Recycles or removes segments that are no longer listed.
     fn retire<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
@@ -264,8 +264,8 @@ impl Pool {
         for listed in listed {
             let name = segment_name(listed.generation);
             if listed.cut.is_some() {
-                // A place that cannot be read would be in the way again: a log that happened to
-                // end before it could not be told from one that is lost there.
+                // Never recycle a corrupt segment. If the log later ended just before an unreadable
+                // sector, recovery could not tell whether records were lost there.
                 disk.remove(&name)?;
             } else {
                 self.retire_file(disk, name)?;

@@ -18,56 +18,55 @@ use crate::encoding;
 use crate::ids::{Index, LogId, NodeId, Term, WriteSeq};
 use crate::protocol::{Entry, HardState};
 
-/// The version of the format of the log.
+/// The WAL format version.
 pub(super) const VERSION: u16 = 1;
 
-/// The bytes of a record before its entries.
+/// The size of a record's fixed fields.
 const FIXED_BYTES: usize = 56;
 
-/// The bytes of a record without entries, in its frame.
+/// The size of a framed record without entries.
 pub(super) const EMPTY_BYTES: usize = frame::HEADER_BYTES + FIXED_BYTES;
 
 const _: () = assert!(EMPTY_BYTES.is_multiple_of(frame::ALIGNMENT));
 
-/// A place in the log and all that is true there.
+/// The state of the log at one point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
-    /// The last write up to here.
+    /// The last write up to this point.
     pub(super) seq: WriteSeq,
-    /// Term and vote after it.
+    /// The term and vote after that write.
     pub(super) hard_state: HardState,
-    /// The last entry of the log as it stood here.
+    /// The last log entry at this point.
     pub(super) last: LogId,
-    /// A hash over all batches up to here: a batch missing in the middle shows (fault D9).
+    /// A hash chained over all batches so far, which exposes a lost write in the middle (fault D9).
     pub(super) chain: u64,
 }
 
-/// What a record is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The header of a segment: how things stood at its beginning.
+    /// The header of a segment, with the position at its start.
     Open,
     /// Writes that became durable together.
     Batch,
-    /// The log goes on in the next segment. Durable before that one is written to.
+    /// The end of a segment. It is durable before the next segment is written to.
     Close,
-    /// In the file of seals: the log is durable up to here, and rests.
+    /// Only in the seal file: the log was idle and durable up to this position.
     Seal,
 }
 
-/// A record, read.
+/// A decoded record.
 #[derive(Clone, Debug)]
 pub(super) struct Record<'a> {
     pub(super) kind: Kind,
-    /// The chain before it.
+    /// The chain hash before this record.
     pub(super) before: u64,
-    /// How things stand after it.
+    /// The position after this record.
     pub(super) after: Position,
     entry_count: u32,
     entries: &'a [u8],
 }
 
-/// Begins a record at the end of `buffer`; returns where. Entries follow, each by [`put_entry`].
+/// Starts a record at the end of `buffer` and returns its offset. Add entries with [`put_entry`].
 pub(super) fn begin(buffer: &mut Vec<u8>) -> usize {
     let at = frame::begin(buffer);
     buffer.extend_from_slice(&[0; FIXED_BYTES]);
@@ -79,8 +78,8 @@ pub(super) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
     encoding::put(buffer, entry);
 }
 
-/// Completes the record that began at `at` but for its place: see [`frame::stamp`]. `after` comes
-/// with the chain before the record; the chain after it is returned.
+/// Completes the record at `at`, except for the checksum that [`frame::stamp`] adds. `after.chain`
+/// must be the chain hash before the record. Returns the chain hash after it.
 pub(super) fn finish(
     buffer: &mut Vec<u8>,
     at: usize,
@@ -116,7 +115,7 @@ pub(super) fn finish(
     chain
 }
 
-/// A record without entries, for its place.
+/// Encodes a record without entries, checksummed for `owner` and `offset`.
 pub(super) fn empty(kind: Kind, at: &Position, owner: u64, offset: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(EMPTY_BYTES);
     begin(&mut bytes);
@@ -126,11 +125,11 @@ pub(super) fn empty(kind: Kind, at: &Position, owner: u64, offset: u64) -> Vec<u
 }
 
 impl<'a> Record<'a> {
-    /// The record in the body of a frame.
+    /// Decodes the record in a frame body.
     ///
     /// # Errors
-    /// What is wrong with it, though its checksum is right: a newer program wrote it, or a wrong
-    /// one.
+    /// Describes why the record is invalid. Its checksum matched, so a newer or faulty program
+    /// wrote it.
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, &'static str> {
         let (fixed, entries) = body.split_at_checked(FIXED_BYTES).ok_or("short record")?;
         let kind = match fixed[0] {
@@ -170,11 +169,11 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Its entries, in the order they were written: one that is not after the one before it
-    /// supersedes all from its index on.
+    /// Decodes the entries in write order. An entry whose index is not above its predecessor's
+    /// overwrites the log from that index on.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// Describes why the entries are invalid.
     pub(super) fn entries(&self) -> Result<Vec<Entry>, &'static str> {
         let mut entries = Vec::new();
         let mut rest = self.entries;
@@ -192,8 +191,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Opening, closing and sealing say nothing new, so the chain passes them by: one that is damaged
-/// costs nothing.
+/// Only batches advance the chain. The other records carry no new information, so corruption of one
+/// of them loses nothing.
 fn chain_after(kind: Kind, before: u64, body: &[u8]) -> u64 {
     match kind {
         Kind::Batch => xxh3_64_with_seed(body, before),

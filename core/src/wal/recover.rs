@@ -17,28 +17,28 @@ use super::segment::{Cut, Image, Listed, Live};
 use crate::ids::{Index, LogId, WriteSeq};
 use crate::protocol::{Entry, HardState};
 
-/// What the log holds.
+/// The contents of the log, as found by recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// The entry just before `entries`; zero where they begin at the beginning.
+    /// The entry just before `entries`, or zero if they start at index 1.
     pub start: LogId,
     /// The entries, contiguous.
     pub entries: Vec<Entry>,
-    /// Term and vote after the last write that is known of: also after damage, the newest.
+    /// The term and vote of the newest known write, even if it lies beyond a corrupt record.
     pub hard_state: HardState,
-    /// The last write that is known of.
+    /// The newest known write.
     pub persisted: WriteSeq,
-    /// After damage, now or before an earlier start: the log must be repaired through here before
-    /// this member votes, campaigns or acknowledges. `entries` end below it.
+    /// Set after corruption found at this or an earlier start. The log must be repaired through
+    /// this index before the member votes, campaigns or acknowledges. `entries` end below it.
     pub held: Option<Index>,
-    /// What was durable and is not what it was.
+    /// Corruption of durable data found at this start.
     pub damage: Option<Damage>,
-    /// Where a write was cut short that nobody was told of.
+    /// The location of a torn write, which was never acknowledged.
     pub torn: Option<Torn>,
 }
 
 impl Recovered {
-    /// Whether the log goes on from `id`: holds it, or begins just after it.
+    /// Whether the log contains the entry `id` or starts right after it.
     #[must_use]
     pub fn contains(&self, id: LogId) -> bool {
         let mut ids = self.entries.iter().map(|entry| entry.id);
@@ -46,55 +46,55 @@ impl Recovered {
     }
 }
 
-/// A place in the log that was durable and is not what it was.
+/// A location where durable log data is corrupt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// In which file.
+    /// The file name.
     pub file: String,
-    /// Where in it, in bytes.
+    /// The byte offset in the file.
     pub offset: u64,
-    /// The last index of the log by the newest write that can still be read.
+    /// The last log index according to the newest readable write.
     pub held: Index,
-    /// What is wrong there.
+    /// A description of the corruption.
     pub what: &'static str,
 }
 
-/// Where the log ends in a write that was cut short.
+/// The location of an incomplete write at the end of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Torn {
-    /// In which file.
+    /// The file name.
     pub file: String,
-    /// Where in it, in bytes.
+    /// The byte offset in the file.
     pub offset: u64,
 }
 
-/// The log, and where writing it goes on.
+/// The recovered log, and the state needed to continue writing it.
 #[derive(Debug)]
 pub(super) struct Replayed {
     pub(super) recovered: Recovered,
-    /// The segments the log is in; never none.
+    /// The segments that hold the log. Never empty.
     pub(super) live: Vec<Live>,
-    /// Those that stand ready.
+    /// The preallocated segments that follow them.
     pub(super) ready: Vec<Listed>,
     /// Where the log ends in the last of `live`.
     pub(super) offset: u64,
     pub(super) unsure: Unsure,
-    /// How things stand there; after damage, by the newest write that is known of.
+    /// The position at the end of the log. After corruption, it reflects the newest known write.
     pub(super) position: Position,
     pub(super) seals: Seals,
-    /// Whether the list names segments as ready that are not whole.
+    /// Whether the list has ready segments that are missing, truncated or unreadable.
     pub(super) stale: bool,
 }
 
-/// The last write that was read. Nobody knows whether its sync succeeded: if not, memory may forget
-/// it at any time, so it is kept as it was when it was found whole.
+/// A copy of the last write that recovery read. Its sync may have failed, in which case the page
+/// cache can drop it at any time. The verified bytes are kept so that they can be written again.
 #[derive(Debug, Default)]
 pub(super) struct Unsure {
-    /// In which segment.
+    /// The segment that holds the write.
     pub(super) generation: u64,
-    /// Where it begins.
+    /// Its offset in that segment.
     pub(super) from: u64,
-    /// None where the list vouches for all there is.
+    /// Empty if the segment list already records the end of the log.
     pub(super) bytes: Vec<u8>,
 }
 
@@ -123,10 +123,11 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
         }
     }
     if list.segments[passed - 1..].iter().any(|s| s.cut.is_some()) {
-        // That the log was long enough once, before it was cut there, repaired nothing.
+        // The log may have reached the repair target before this cut, but that is no repair.
         log.held = list.held;
     }
-    // What this segment lost at its end nobody knows, unless the log is seen to have left it.
+    // The lost end of this segment may have held any number of writes, unless a later segment shows
+    // that the log moved on.
     if (image.missing || image.short) && known.newest == in_segment {
         return Err(if image.missing {
             WalError::Missing { file: image.name }
@@ -134,8 +135,8 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
             image.damaged(image.bytes.len(), "file is truncated")
         });
     }
-    // Where the log may have gone on, "nothing" is not to be believed: it was not read. Nor does a
-    // seal tell whether anything came after it.
+    // An unreadable range where the log may continue could hide acknowledged writes. A seal does
+    // not help, because it does not show whether writes followed it.
     if let Some(unread) = known.unread {
         return Err(unread);
     }
@@ -167,7 +168,7 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     Ok(log.end(at, ready, seals, stale, damage, torn))
 }
 
-/// Reads segments until the log does not go on; returns the one it ends in, and where.
+/// Reads segments until the log ends or breaks. Returns that segment and the offset in it.
 fn read_segments<F: Files>(
     files: &F,
     list: &List,
@@ -187,19 +188,19 @@ fn read_segments<F: Files>(
     Err(WalError::damaged(LIST, 0, what))
 }
 
-/// What there is beyond the place where the log breaks off.
+/// Evidence of writes beyond the point where sequential reading stopped.
 #[derive(Debug)]
 struct Known {
-    /// The newest write that anything tells of.
+    /// The newest write that any record shows.
     newest: Option<Position>,
-    /// After that, the log would go on where the next search begins.
+    /// Whether the write after that one would start where the next search begins.
     moved_on: bool,
-    /// The place where it would go on cannot be read.
+    /// Set if the location of that next write is unreadable.
     unread: Option<WalError>,
 }
 
 impl Known {
-    /// Nothing yet: the log may go on where it broke off.
+    /// The initial state: the log may continue where reading stopped.
     const fn at_the_end() -> Self {
         Self {
             newest: None,
@@ -208,7 +209,7 @@ impl Known {
         }
     }
 
-    /// Looks for writes after `position` in a segment, from `from` on.
+    /// Scans a segment, from offset `from`, for writes later than `position`.
     fn search(&mut self, image: &Image, from: usize, position: Position) -> Result<(), WalError> {
         let mut end = core::mem::take(&mut self.moved_on).then_some(from);
         for found in image.records(from) {
@@ -232,7 +233,7 @@ impl Known {
         Ok(())
     }
 
-    /// An earlier start gave up the rest of the segment, and went on in the next.
+    /// Accounts for a cut: an earlier start abandoned the rest of the segment for the next one.
     fn skip(&mut self, cut: Option<Cut>) {
         if let Some(Cut { then, .. }) = cut {
             self.newest = newer(self.newest, then);
@@ -261,7 +262,7 @@ struct Log {
     position: Position,
     live: Vec<Live>,
     last_write: Unsure,
-    /// What must be repaired, as an earlier start left it.
+    /// The repair target that an earlier start recorded.
     held: Option<Index>,
 }
 
@@ -287,8 +288,8 @@ impl Log {
         });
     }
 
-    /// Takes in what the segment holds of the log. Returns where it breaks off, or `None` where the
-    /// log goes on in the next one.
+    /// Replays the records of a segment. Returns the offset where they stop, or `None` if the log
+    /// continues in the next segment.
     fn read(
         &mut self,
         image: &Image,
@@ -305,7 +306,7 @@ impl Log {
                 return Ok(None);
             }
             let Some((record, end)) = image.record(at)? else {
-                // An opening says nothing that is not known here: without it the log is whole.
+                // The opening record is redundant, so the log is intact without it.
                 let skip = cut.is_some_and(|cut| cut.at == EMPTY_BYTES as u64);
                 if at == 0 && (skip || image.record(EMPTY_BYTES)?.is_some()) {
                     at = EMPTY_BYTES;
@@ -313,9 +314,10 @@ impl Log {
                 }
                 return Ok(Some(at));
             };
-            // Checksums bind place and generation, and no place is acknowledged twice with other
-            // bytes: what is whole here follows what is before it. Not so where a disk brings late
-            // what it had lost, over what was written there since: the record after it tells.
+            // Checksums cover offset and generation, and no offset is acknowledged twice with
+            // different bytes, so an intact record normally follows its predecessor. The exception
+            // is a lost write that the disk performs late, over newer data. The chain hash of the
+            // next record exposes that.
             if record.before != self.position.chain {
                 return Ok(Some(at));
             }
@@ -339,8 +341,8 @@ impl Log {
         }
     }
 
-    /// Whether the log goes on from here in `next`, so that no more than the closing of this
-    /// segment is damaged.
+    /// Whether `next` continues the log from the current position. If so, only the closing record
+    /// of this segment is corrupt.
     fn goes_on<F: Files>(&self, files: &F, next: Option<&Listed>) -> Result<bool, WalError> {
         let Some(next) = next else { return Ok(false) };
         let image = Image::read(files, next)?;
@@ -353,8 +355,10 @@ impl Log {
         }))
     }
 
+    /// Applies a batch record to the log.
+    ///
     /// # Errors
-    /// What cannot follow what was read so far, though checksum and chain are right.
+    /// Describes why the record cannot follow the log so far, despite a valid checksum and chain.
     fn absorb(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
         if record.after.seq <= self.position.seq {
             return Err("duplicate write sequence number");
@@ -378,7 +382,7 @@ impl Log {
         let live = self.live.last_mut().expect("a segment was entered");
         live.last = live.last.max(index);
         if index <= self.start.index {
-            // It supersedes what is no longer kept, and so need not be kept itself.
+            // The entry overwrites a trimmed part of the log, so it need not be kept either.
             self.entries.clear();
             self.start = entry.id;
             return Ok(());
@@ -401,10 +405,10 @@ impl Log {
             .truncate(usize::try_from(keep).unwrap_or(usize::MAX));
     }
 
-    /// Passes over damage that an earlier start gave up.
+    /// Skips corrupt data that an earlier start abandoned.
     fn jump(&mut self, then: Position, held: Option<Index>) -> Result<(), WalError> {
         if then.last.index <= self.start.index {
-            // What it cut back to is no longer kept.
+            // The log was cut back to an entry that has since been trimmed.
             self.entries.clear();
             self.start = then.last;
         }
@@ -423,16 +427,17 @@ impl Log {
         Ok(())
     }
 
-    /// Gives up what cannot be read between here and `newest`.
+    /// Abandons the unreadable writes between the current position and `newest`.
     fn give_up(&mut self, newest: Position) {
         if newest.last.index <= self.start.index {
-            // What is lost superseded all that is here, and is no longer kept: nothing is missed.
+            // The lost writes overwrote all entries here and were trimmed, so no repair is needed.
             self.entries.clear();
             self.start = newest.last;
         } else if newest.last != self.position.last {
             self.held = self.held.max(Some(newest.last.index));
-            // Entries here may have been superseded by what is lost. As long as the log is shorter
-            // than it was, only a leader can bring it there again, and so checks all before.
+            // The lost writes may have overwritten entries that are still here. Keep the log
+            // shorter than it was: then only a leader's append can complete the repair, and its
+            // consistency check verifies all earlier entries.
             self.truncate(Index(newest.last.index.0 - 1));
         }
         self.position = Position {
@@ -442,7 +447,8 @@ impl Log {
         self.heal();
     }
 
-    /// Once the log is as long as it was, it is whole: later truncations are Raft's own.
+    /// Clears the repair target once the log has regained its former length. Later truncations are
+    /// ordinary Raft truncations.
     fn heal(&mut self) {
         self.held = self.held.filter(|&held| self.position.last.index < held);
     }
@@ -519,8 +525,7 @@ mod tests {
         }
     }
 
-    /// An empty log into whose segment `fill` writes bodies of frames, whole ones with right
-    /// checksums.
+    /// Recovers a new log whose segment holds `bodies` as frames with valid checksums.
     fn recover(bodies: &[Vec<u8>]) -> Result<Recovered, WalError> {
         let wal = Wal::create(MemoryFiles::new(), LIMITS, 0).expect("there is room");
         let mut files = wal.into_files();
@@ -613,7 +618,7 @@ mod tests {
             (found.persisted, found.hard_state.term),
             (WriteSeq(2), Term(3))
         );
-        // Entry 2 may be one that was superseded.
+        // Entry 2 may have been overwritten by the lost write.
         assert_eq!(found.entries.len(), 1);
     }
 
@@ -635,8 +640,8 @@ mod tests {
         assert_eq!(what(recover(&[seal])), "a seal in a segment");
     }
 
-    /// A value with a record in it, found in a write that was torn: whoever chose it knew where it
-    /// would be, and guessed the secret of the log.
+    /// A client value inside a torn write contains a forged record. The forgery works only if the
+    /// client knew the offset and guessed the log's secret.
     #[test]
     fn nobody_forges_records_without_the_secret() {
         let forged = |guess: u64| {

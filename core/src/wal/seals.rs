@@ -9,23 +9,23 @@ use super::files::{FileError, Files};
 use super::record::{self, Kind, Position, Record};
 use super::{frame, small};
 
-/// Its name.
 pub(super) const SEALS: &str = "wal.seals";
 
-/// Where the second of the two seals is: no sector, however large, holds both.
+/// The offset of the second seal, chosen so that no sector holds both.
 const SPACING: u64 = 4096;
 
-/// The two seals, written in turn: one that is torn leaves the other.
+/// Two seals that are written alternately, so that a torn write leaves one intact.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Seals {
     /// The newest seal.
     pub(super) newest: Option<Position>,
-    /// Which of the two is to be overwritten next.
+    /// The slot to overwrite next.
     turn: u64,
 }
 
 impl Seals {
-    /// What can be read of it. Nothing is a legal answer: the file only adds to what the log knows.
+    /// Loads the readable seals. Finding none is not an error, because they only supplement the
+    /// log.
     pub(super) fn load<F: Files>(files: &F) -> Self {
         let mut seals = Self::default();
         for slot in 0..2 {
@@ -47,8 +47,8 @@ impl Seals {
         seals
     }
 
-    /// Makes the file, if it is not there in full, with the newest seal that [`load`](Self::load)
-    /// saw.
+    /// Recreates the file if it is missing or has the wrong size, keeping the newest seal that
+    /// [`load`](Self::load) found.
     pub(super) fn create<F: Files>(&self, files: &mut F) -> Result<(), WalError> {
         if files.len(SEALS) == Ok(2 * SPACING) {
             return Ok(());
@@ -63,7 +63,7 @@ impl Seals {
         small::replace(files, SEALS, &bytes)
     }
 
-    /// Makes it durable that the log is durable up to `position`.
+    /// Durably records that the log is durable up to `position`.
     pub(super) fn write<F: Files>(
         &mut self,
         files: &mut F,
@@ -78,7 +78,7 @@ impl Seals {
     }
 }
 
-/// A seal is read alone, as if its slot were a file.
+/// Each slot is checksummed as if it were a file of its own.
 fn owner_of_slot(slot: u64) -> u64 {
     u64::MAX - slot
 }

@@ -15,14 +15,14 @@ use crate::ids::Index;
 
 const PREFIX: &str = "wal.";
 
-/// What cannot be read at once is read in pieces of this many bytes.
+/// The size of the pieces in which a segment is reread after a read error.
 const PIECE_BYTES: usize = 512;
 
-/// The generation of the first segment of a log. The checksums of all records know it, so without
-/// the `secret` nobody writes a value in which one is found: a torn write is searched for records,
-/// and so is a file that is used again.
+/// Derives the generation of a log's first segment from `secret`. Recovery scans torn writes and
+/// recycled files for records, including the bytes of client values. Checksums cover the
+/// generation, so a client cannot embed a valid record without knowing the secret.
 pub(super) const fn first_generation(secret: u64) -> u64 {
-    // In decimal, as names are: the secret, then ten digits to count with.
+    // In the decimal file name, the secret is followed by a ten-digit counter.
     secret % 1_000_000_000 * 10_000_000_000 + 1
 }
 
@@ -31,7 +31,7 @@ pub(super) fn segment_name(generation: u64) -> String {
     format!("{PREFIX}{generation:010}")
 }
 
-/// Which generation the file `name` is; `None` where it is no segment.
+/// Parses the generation from a file name, or returns `None` if the file is not a segment.
 pub(super) fn generation_of(name: &str) -> Option<u64> {
     let generation = name.strip_prefix(PREFIX)?.parse().ok()?;
     (segment_name(generation) == name).then_some(generation)
@@ -40,45 +40,44 @@ pub(super) fn generation_of(name: &str) -> Option<u64> {
 /// A segment in the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Listed {
-    /// Its number: higher than that of any file used before, so that what a recycled file still
-    /// says never counts.
+    /// Higher than that of any earlier segment, so that stale records in a recycled file never
+    /// verify.
     pub(super) generation: u64,
-    /// Its length.
+    /// The file size.
     pub(super) bytes: u64,
-    /// Where the log leaves it, if not where it is closed.
+    /// Set if the log leaves this segment at a corrupt record instead of a closing record.
     pub(super) cut: Option<Cut>,
 }
 
-/// Damage that was given up: the log leaves the segment at `at` and goes on in the next one as if
-/// it stood at `then`.
+/// Marks abandoned corrupt data: the log leaves the segment at offset `at`, and continues in the
+/// next one from position `then`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cut {
     pub(super) at: u64,
     pub(super) then: Position,
 }
 
-/// A segment the log is in.
+/// A segment that holds part of the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Live {
     pub(super) listed: Listed,
-    /// How things stood at its beginning.
+    /// The position at the start of the segment.
     pub(super) start: Position,
-    /// The highest index of an entry in it; zero without one.
+    /// The highest entry index in the segment, or zero if it has no entries.
     pub(super) last: Index,
 }
 
-/// What can be read of a segment.
+/// The readable contents of a segment.
 #[derive(Clone, Debug)]
 pub(super) struct Image {
     pub(super) name: String,
     pub(super) generation: u64,
-    /// Its bytes; zeros where they cannot be read.
+    /// The file contents, with zeros in place of unreadable pieces.
     pub(super) bytes: Vec<u8>,
-    /// Where the pieces of [`PIECE_BYTES`] begin that cannot be read.
+    /// The offsets of the unreadable pieces, each [`PIECE_BYTES`] long.
     unread: Vec<usize>,
-    /// Whether the file is gone.
     pub(super) missing: bool,
-    /// Whether the file ends before it should.
+    /// Whether the file is shorter than its listed size.
     pub(super) short: bool,
 }
 
@@ -104,10 +103,10 @@ impl Image {
         })
     }
 
-    /// The record at `at` and where the next one begins; `None` where there is no whole one.
+    /// Returns the record at `at` and the offset after it, or `None` if no intact frame is there.
     ///
     /// # Errors
-    /// Its checksum is right, but it makes no sense.
+    /// If the checksum matches but the record is invalid.
     pub(super) fn record(&self, at: usize) -> Result<Option<(Record<'_>, usize)>, WalError> {
         let Some(frame) = frame::parse(&self.bytes, self.generation, at) else {
             return Ok(None);
@@ -116,7 +115,7 @@ impl Image {
         Ok(Some((record, frame.end)))
     }
 
-    /// All whole records from `from` on, wherever they are, and where each ends.
+    /// Scans for intact records at any offset from `from` on, and yields each with its end offset.
     pub(super) fn records(
         &self,
         from: usize,
@@ -126,19 +125,19 @@ impl Image {
             .filter_map(|at| self.record(at).transpose())
     }
 
-    /// Whether anything of this generation was begun at or after `from`.
+    /// Whether a frame of this generation, intact or not, starts at or after `from`.
     pub(super) fn is_torn(&self, from: usize) -> bool {
         (from..self.bytes.len())
             .step_by(frame::ALIGNMENT)
             .any(|at| frame::begins(&self.bytes, self.generation, at))
     }
 
-    /// Whether all of it is there and can be read.
+    /// Whether the file is complete and fully readable.
     pub(super) const fn is_whole(&self) -> bool {
         !self.missing && !self.short && self.unread.is_empty()
     }
 
-    /// Where the first byte is that cannot be read of what may be a record at `at`.
+    /// Returns the offset of the first unreadable piece that overlaps a possible record at `at`.
     pub(super) fn unread_at(&self, at: usize) -> Option<usize> {
         let end = frame::claimed_end(&self.bytes, self.generation, at);
         let mut unread = self.unread.iter().copied();
@@ -150,8 +149,8 @@ impl Image {
     }
 }
 
-/// One sector that cannot be read is not the whole segment (fault D10). Returns where those
-/// begin.
+/// Reads piece by piece, so that one bad sector (fault D10) does not lose the whole segment.
+/// Returns the offsets of the unreadable pieces.
 fn read_pieces<F: Files>(files: &F, name: &str, bytes: &mut [u8]) -> Vec<usize> {
     let mut unread = Vec::new();
     for (number, piece) in bytes.chunks_mut(PIECE_BYTES).enumerate() {

@@ -1,7 +1,7 @@
 //! History slice files: immutable sequences of opaque records.
 //!
-//! One frame that names the slice, one for each record, and one with a hash over all of them. The
-//! store fills them; they are written before the checkpoint that lists them.
+//! A file has a header frame, one frame per record, and a final frame with a hash of them all. The
+//! store provides the records. A slice is written before the checkpoint that lists it.
 
 use alloc::format;
 use alloc::string::String;
@@ -15,15 +15,15 @@ use super::files::Files;
 use super::{frame, small};
 use crate::ids::{ChangeId, Revision};
 
-/// The longest slice file, in bytes. A longer one is damaged. All that one command removed is in
-/// one slice, however much it was.
+/// The maximum size of a slice file; a larger one counts as corrupt. The limit is high because all
+/// removals by one command go into a single slice.
 pub const BYTES_MAX: usize = 1 << 40;
 
 const VERSION: u16 = 1;
 const PREFIX: &str = "slice.";
 const PIECE_BYTES: usize = 1 << 20;
 
-/// version: u16, nothing: u16, sub: u32, revision: u64, records: u64.
+/// version: u16, reserved: u16, sub: u32, revision: u64, records: u64.
 const HEADER_BYTES: usize = 24;
 
 /// The name of the file of slice `id`.
@@ -32,7 +32,7 @@ pub fn file_name(id: ChangeId) -> String {
     format!("{PREFIX}{:020}.{}", id.revision.0, id.sub)
 }
 
-/// Which slice the file `name` holds; `None` where it is no slice's.
+/// Parses the slice ID from a file name, or returns `None` if the file is not a slice.
 #[must_use]
 pub fn id_of(name: &str) -> Option<ChangeId> {
     let (revision, sub) = name.strip_prefix(PREFIX)?.split_once('.')?;
@@ -43,11 +43,10 @@ pub fn id_of(name: &str) -> Option<ChangeId> {
     (file_name(id) == name).then_some(id)
 }
 
-/// Writes slice `id`. When this returns it is durable under its name; a crash before leaves nothing
-/// of that name, or all of it.
+/// Writes slice `id` atomically and durably.
 ///
 /// # Errors
-/// `Full`: nothing has changed. `File`: the directory cannot be trusted to keep anything.
+/// `Full` if nothing was changed. After `File`, the directory's durability cannot be trusted.
 pub fn write<F: Files>(
     files: &mut F,
     id: ChangeId,
@@ -92,11 +91,10 @@ pub fn encode(
     })
 }
 
-/// Reads slice `id` back, all of it checked.
+/// Reads and verifies slice `id`.
 ///
 /// # Errors
-/// `Missing`, `Damaged`, `Version`: the slice is lost, as far as this program is concerned. `File`:
-/// it cannot be read.
+/// `Missing`, `Damaged` or `Version` if the slice is unusable, and `File` on a read error.
 pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError> {
     let name = file_name(id);
     let bytes = small::read(files, &name, BYTES_MAX)?;
@@ -138,7 +136,7 @@ impl SliceRecords {
     }
 }
 
-/// How many records follow.
+/// Validates the header and returns the number of records.
 fn check_header(name: &str, id: ChangeId, header: &[u8]) -> Result<u64, WalError> {
     let damaged = |what| WalError::damaged(name, 0, what);
     let header: &[u8; HEADER_BYTES] = header
@@ -158,8 +156,8 @@ fn check_header(name: &str, id: ChangeId, header: &[u8]) -> Result<u64, WalError
     Ok(u64::from_le_bytes(count))
 }
 
-/// Frames of one slice do not pass in another. Revision and sub share no bits in practice; where
-/// they do, the header still tells the slices apart.
+/// Makes the frames of one slice fail verification in another. Revision and sub share no bits in
+/// practice; if they do, the header still distinguishes the slices.
 fn owner(id: ChangeId) -> u64 {
     id.revision.0 ^ u64::from(id.sub).rotate_right(16)
 }

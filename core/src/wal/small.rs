@@ -14,14 +14,14 @@ use super::error::WalError;
 use super::files::{FileError, Files};
 use super::frame;
 
-/// The longest small file, in bytes. A longer one is damaged.
+/// The maximum size of a metadata file. A larger one counts as corrupt.
 pub const BYTES_MAX: usize = 16 << 20;
 
-/// Replaces the file `name` by one that says `body`, or makes it. When this returns it is durable;
-/// a crash before leaves the old one or the new one (fault D13).
+/// Creates or replaces the file `name` with the contents `body`, durably. A crash leaves either the
+/// old or the new contents (fault D13).
 ///
 /// # Errors
-/// `Full`: nothing has changed. `File`: the directory cannot be trusted to keep anything.
+/// `Full` if nothing was changed. After `File`, the directory's durability cannot be trusted.
 pub fn store<F: Files>(files: &mut F, name: &str, body: &[u8]) -> Result<(), WalError> {
     let mut bytes = Vec::with_capacity(frame::HEADER_BYTES + body.len() + frame::ALIGNMENT);
     frame::append(&mut bytes, owner(name), body);
@@ -29,10 +29,10 @@ pub fn store<F: Files>(files: &mut F, name: &str, body: &[u8]) -> Result<(), Wal
     replace(files, name, &bytes)
 }
 
-/// What the file `name` says.
+/// Reads and verifies the file `name`, and returns its body.
 ///
 /// # Errors
-/// `Missing`, `Damaged`: the operator acts. `File`: it cannot be read.
+/// `Missing` or `Damaged`, which need an operator, and `File` on a read error.
 pub fn load<F: Files>(files: &F, name: &str) -> Result<Vec<u8>, WalError> {
     let bytes = read(files, name, BYTES_MAX)?;
     match frame::parse(&bytes, owner(name), 0) {
@@ -42,14 +42,14 @@ pub fn load<F: Files>(files: &F, name: &str) -> Result<Vec<u8>, WalError> {
     }
 }
 
-/// Whether `name` is what a replacement leaves behind if it is cut short; nobody needs it.
+/// Whether `name` is the disposable temporary file of an interrupted replacement.
 pub(super) fn is_leftover(name: &str) -> bool {
     name.ends_with(SUFFIX)
 }
 
 const SUFFIX: &str = ".new";
 
-/// Puts a file of exactly `bytes` in place of `name`, durably and at once.
+/// Atomically and durably replaces the file `name` with exactly `bytes`.
 pub(super) fn replace<F: Files>(files: &mut F, name: &str, bytes: &[u8]) -> Result<(), WalError> {
     let new: String = format!("{name}{SUFFIX}");
     let failed = |error| WalError::File {
@@ -70,7 +70,7 @@ pub(super) fn replace<F: Files>(files: &mut F, name: &str, bytes: &[u8]) -> Resu
     })
 }
 
-/// All of a file that is at most `bytes_max` long.
+/// Reads an entire file of at most `bytes_max` bytes.
 pub(super) fn read<F: Files>(files: &F, name: &str, bytes_max: usize) -> Result<Vec<u8>, WalError> {
     let length = files.len(name).map_err(|e| WalError::of(name, e))?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(load(&files, "version"), Err(WalError::Missing { file }));
     }
 
-    /// Fault D13: the old one or the new one, never neither.
+    /// Fault D13: an unsynced file creation or rename is lost.
     #[test]
     fn a_crash_leaves_the_old_or_the_new() {
         let mut found = [0; 2];

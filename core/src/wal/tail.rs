@@ -10,30 +10,32 @@ use super::writer::Wal;
 use crate::ids::{Index, LogId};
 use crate::protocol::Entry;
 
-/// What a member has beyond its tables.
+/// The part of the recovered log that a member starts with, after comparison with its tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tail {
     /// The entry just before `entries`: at or before the last one in the tables.
     pub start: LogId,
     /// The entries, contiguous.
     pub entries: Vec<Entry>,
-    /// Through here the log must be repaired before this member counts again.
+    /// The index through which the log must be repaired before this member counts toward a quorum.
     pub held: Option<Index>,
-    /// Nothing of the log that was read counts any more.
+    /// Whether the tables supersede the entire recovered log, which must then be reset.
     pub superseded: bool,
 }
 
 /// Why log and tables cannot be used together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Misfit {
-    /// Entries in `(after, held]` were durable and cannot be read, and no peer has them.
+    /// The entries in `(after, held]` were durable but are unreadable, and there are no peers to
+    /// repair them.
     Lost {
-        /// The last entry that is there.
+        /// The last index that is still available.
         after: Index,
-        /// The last that was.
+        /// The last index that the log once held.
         held: Index,
     },
-    /// One of the two is from another copy: what is between them is missing.
+    /// The log and the tables come from different copies of the data directory, and the entries
+    /// between them are missing.
     Apart {
         /// The last entry in the tables.
         applied: LogId,
@@ -59,11 +61,11 @@ impl fmt::Display for Misfit {
 }
 
 impl Recovered {
-    /// What counts of the log beside tables that end with `applied`. A member that is `alone` can
-    /// have nothing repaired.
+    /// Reconciles the log with tables whose last entry is `applied`. `alone` means that the member
+    /// has no peers to repair it.
     ///
     /// # Errors
-    /// The member cannot know what it acknowledged, and must not start.
+    /// If the member cannot know what it acknowledged. It must not start then.
     pub fn beside(self, applied: LogId, alone: bool) -> Result<Tail, Misfit> {
         let held = self.held.filter(|held| *held > applied.index);
         if let (Some(held), true) = (held, alone) {
@@ -79,11 +81,12 @@ impl Recovered {
                 superseded: false,
             });
         }
-        // What a majority holds can be in the tables before it is in the log here: a snapshot, or
-        // entries whose damage a checkpoint outlived. Then all that is in the log is older, or was
-        // never committed. But the log is only ever trimmed below what the tables hold. And without
-        // peers they hold nothing that was not in it: if it is not known to have come so far, more
-        // is lost than can be seen.
+        // Committed entries can be in the tables without being in the log: after a snapshot, or if
+        // they were checkpointed and then corrupted. Everything in the log is then older or was
+        // never committed, so it can be discarded. Two cases prove a mismatch instead:
+        // - The log starts after the tables end, although it is only trimmed below a checkpoint.
+        // - Without peers, every entry in the tables came from this log. If the log is not known to
+        //   have reached that index, an unknown amount of it is lost.
         if applied.index < self.start.index || (alone && self.held != Some(applied.index)) {
             return Err(Misfit::Apart { applied });
         }
@@ -97,11 +100,11 @@ impl Recovered {
 }
 
 impl<F: Files> Wal<F> {
-    /// Accepts what was recovered, as far as it is in `tail`. To be called before anyone is told
-    /// what the log holds.
+    /// Resumes the log, and resets it if `tail` is superseded. Call this before reporting the log's
+    /// contents to any peer or client.
     ///
     /// # Errors
-    /// `Full`: can be tried again. All others are final.
+    /// `Full` can be retried. All other errors are fatal.
     pub fn resume_with(&mut self, tail: &Tail) -> Result<(), WalError> {
         self.resume()?;
         if tail.superseded {
@@ -149,7 +152,7 @@ mod tests {
         }
     }
 
-    /// As [`log`], but what it held after that, through `last`, cannot be read.
+    /// Like [`log`], but the following entries through `last` are unreadable.
     fn damaged(indexes: RangeInclusive<u64>, last: u64) -> Recovered {
         let damage = Damage {
             file: "wal.0000000001".to_string(),
@@ -165,7 +168,7 @@ mod tests {
         }
     }
 
-    /// `Ok` with how many entries remain and what is owed, or what is wrong.
+    /// Returns the number of remaining entries and the repair target, or the mismatch.
     fn check(log: &Recovered, applied: LogId, alone: bool) -> Result<(usize, Option<u64>), Misfit> {
         let tail = log.clone().beside(applied, alone)?;
         assert_eq!(tail.superseded, tail.start != log.start);

@@ -17,26 +17,26 @@ use super::segment::{Cut, generation_of, segment_name};
 use crate::ids::{Index, LogId, WriteSeq};
 use crate::protocol::{HardState, Write};
 
-/// Sizes of the log's files; simulations set them down to the least.
+/// The size and number of WAL segments. The simulator may lower them to the minimum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalLimits {
-    /// Bytes of a segment. A larger batch gets a larger segment of its own.
+    /// The segment size in bytes. A larger batch gets a larger segment of its own.
     pub segment_bytes: u64,
-    /// Segments that stand ready beyond the one being written. While they last, a full disk does
-    /// not stop the log.
+    /// How many segments are preallocated ahead of the active one. The log keeps working on a full
+    /// disk until they are used up.
     pub ready_segments: usize,
-    /// Segments no longer needed that are kept to be used again. Beyond: removed.
+    /// How many trimmed segments are kept for recycling. Further ones are removed.
     pub spare_segments: usize,
 }
 
 impl WalLimits {
-    /// The least `segment_bytes`: room for the header, the end, and one empty batch.
+    /// The minimum `segment_bytes`: an opening record, an empty batch and a closing record.
     pub const SEGMENT_BYTES_MIN: u64 = 3 * EMPTY_BYTES as u64;
 
-    /// Asserts that the limits can work.
+    /// Asserts that the limits are usable.
     ///
     /// # Panics
-    /// Where `segment_bytes` is below the least, or not a multiple of 8, or none stands ready.
+    /// If `segment_bytes` is below the minimum or not a multiple of 8, or `ready_segments` is zero.
     pub fn check(&self) {
         assert!(
             self.segment_bytes >= Self::SEGMENT_BYTES_MIN
@@ -58,49 +58,50 @@ impl Default for WalLimits {
     }
 }
 
-/// The log of one member, on disk.
+/// A member's write-ahead log.
 ///
-/// Invariants, once it is resumed: everything up to `position` is durable; what is on disk after it
-/// was never acknowledged and cannot be mistaken for part of the log.
+/// Invariants after it is resumed: everything up to `position` is durable. Any later bytes on disk
+/// were never acknowledged and cannot be mistaken for part of the log.
 #[derive(Debug)]
 pub struct Wal<F> {
     disk: Disk<F>,
     limits: WalLimits,
     pool: Pool,
-    /// Where in the segment being written the log ends; zero before its header is written.
+    /// The end of the log in the active segment. Zero until the opening record is written.
     offset: u64,
     position: Position,
     seals: Seals,
-    /// What is to be done before anything is written. None: the log was resumed.
+    /// Work left by recovery, to be done before the first write. `None` once the log is resumed.
     pending: Option<Pending>,
-    /// The record in the making; kept for its allocation.
+    /// The record being built, kept to reuse its allocation.
     buffer: Vec<u8>,
 }
 
-/// What recovery found and left as it was.
+/// Problems that recovery found and `resume` must fix.
 #[derive(Debug)]
 struct Pending {
-    /// What may not be durable though it was read.
+    /// The last write, which was readable but may not be durable.
     unsure: Unsure,
-    /// There is something after the end that was begun.
+    /// A torn write follows the end of the log.
     torn: bool,
-    /// What comes after the end was durable, and is to be given up.
+    /// Corrupt data follows the end of the log and must be abandoned.
     damaged: bool,
-    /// The list names segments that are not there.
+    /// The list names ready segments that are not intact.
     stale: bool,
 }
 
 impl<F: Files> Wal<F> {
-    /// Makes an empty log. What an earlier call that was cut short left behind is removed. Whoever
-    /// knows the `secret`, which is best random, can write values that pass for records where the
-    /// log is torn.
+    /// Creates an empty log, removing any leftovers of an interrupted earlier call.
+    ///
+    /// `secret` should be random: a client that knows it can write values that recovery would
+    /// mistake for records after a torn write.
     ///
     /// # Errors
-    /// `Exists`; `Full`; `File`.
+    /// `Exists`, `Full` or `File`.
     pub fn create(files: F, limits: WalLimits, secret: u64) -> Result<Self, WalError> {
         limits.check();
         match List::load(&files) {
-            // Where only the list is gone it must not look as if there had never been a log.
+            // A log that has only lost its segment list must not be treated as absent.
             Err(WalError::Missing { .. }) if !was_written(&files)? => {}
             Err(error @ WalError::File { .. }) => return Err(error),
             Ok(_) | Err(_) => return Err(WalError::Exists),
@@ -129,8 +130,8 @@ impl<F: Files> Wal<F> {
     /// that writes.
     ///
     /// # Errors
-    /// `Missing`, `Damaged`, `Version`: the log cannot be trusted, and was not touched. `File`: it
-    /// cannot be read.
+    /// `Missing`, `Damaged` or `Version` if the log cannot be trusted, and `File` on a read error.
+    /// The files are left untouched.
     pub fn recover(files: F, limits: WalLimits) -> Result<(Self, Recovered), WalError> {
         limits.check();
         let Replayed {
@@ -162,11 +163,12 @@ impl<F: Files> Wal<F> {
         Ok((wal, recovered))
     }
 
-    /// Accepts what was recovered: makes durable what was only read, clears what follows the end,
-    /// and gives damage up for good. To be called before anyone is told what the log holds.
+    /// Prepares the recovered log for writing: makes its last write durable, clears a torn write
+    /// and permanently abandons corrupt data. Call this before reporting the log's contents to any
+    /// peer or client.
     ///
     /// # Errors
-    /// `Full`: can be tried again. All others are final.
+    /// `Full` can be retried. All other errors are fatal.
     pub fn resume(&mut self) -> Result<(), WalError> {
         self.disk.check()?;
         let Some(pending) = self.pending.take() else {
@@ -190,8 +192,8 @@ impl<F: Files> Wal<F> {
             if pending.torn {
                 self.clear_the_rest()?;
             }
-            // The end may have been read from memory that a power cut empties. If the process
-            // before this one ended of a failed sync, another sync alone would write nothing.
+            // The last write may exist only in the page cache. If the previous process died of a
+            // failed sync, its pages are marked clean and another sync alone would write nothing.
             if !pending.unsure.bytes.is_empty() {
                 self.write_again(&pending.unsure)?;
             }
@@ -202,29 +204,29 @@ impl<F: Files> Wal<F> {
                 self.pool.store(&mut self.disk)?;
             }
         }
-        // Only now: until the list was stored, what is out of it was the evidence of damage.
+        // Sweep last: until the list is stored, unlisted files are the evidence of corruption.
         self.pool.sweep(&mut self.disk)
     }
 
     /// Makes `write` durable. See [`append_all`](Self::append_all).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for `append_all`.
     pub fn append(&mut self, write: &Write) -> Result<(), WalError> {
         self.append_all(core::slice::from_ref(write))
     }
 
-    /// Makes all of `writes` durable, with one sync if they fit a segment and none of them installs
-    /// a snapshot, which [resets](Self::reset) the log first. Those at or before
-    /// [`persisted`](Self::persisted) are passed over, so a call that ended in `Full` can be
-    /// repeated as it was.
+    /// Makes all `writes` durable. This takes one sync if they fit in a segment and none installs a
+    /// snapshot, which [resets](Self::reset) the log first. Writes at or before
+    /// [`persisted`](Self::persisted) are skipped, so a call that failed with `Full` can be
+    /// repeated unchanged.
     ///
     /// # Errors
-    /// `Full`: whatever is after `persisted` is not on disk, and can be tried again. All others are
-    /// final: it is unknown what is durable.
+    /// After `Full`, the writes after `persisted` are not on disk and can be retried. All other
+    /// errors are fatal, because it is unknown what is durable.
     ///
     /// # Panics
-    /// Where the writes are not dense, or their entries leave a gap.
+    /// If the sequence numbers are not consecutive, or the entries leave a gap.
     pub fn append_all(&mut self, writes: &[Write]) -> Result<(), WalError> {
         self.resume()?;
         let done = self.position.seq;
@@ -245,8 +247,8 @@ impl<F: Files> Wal<F> {
                 }
                 let before = buffer.len();
                 put_entries(&mut buffer, write);
-                // All that is synced at once is one record, or a tear in the middle of it would
-                // look like damage. So it must fit a segment, unless it is a single write.
+                // One sync must write one record, or a torn write could look like corruption. The
+                // record must therefore fit in a segment, unless it holds a single write.
                 if after.seq != self.position.seq && !self.fits_a_segment(buffer.len()) {
                     buffer.truncate(before);
                     break;
@@ -263,10 +265,11 @@ impl<F: Files> Wal<F> {
         Ok(())
     }
 
-    /// Makes sure that segments stand ready. To be called between appends, so that these find them.
+    /// Preallocates segments. Call this between appends, so that appends need not allocate.
     ///
     /// # Errors
-    /// `Full`: the log still works as long as what stands ready lasts. All others are final.
+    /// After `Full`, the log keeps working until the ready segments are used up. All other errors
+    /// are fatal.
     pub fn prepare(&mut self) -> Result<(), WalError> {
         self.resume()?;
         self.pool.prepare(&mut self.disk)
@@ -279,20 +282,21 @@ impl<F: Files> Wal<F> {
         self.pool.next_allocation()
     }
 
-    /// Gives up segments that hold nothing but entries below `below`: they are in a checkpoint.
+    /// Releases the segments whose entries are all below `below`. A durable checkpoint must cover
+    /// those entries.
     ///
     /// # Errors
-    /// `Full`: nothing is changed, and it can be tried again. All others are final.
+    /// `Full` changes nothing and can be retried. All other errors are fatal.
     pub fn trim(&mut self, below: Index) -> Result<(), WalError> {
         self.resume()?;
         self.pool.trim(&mut self.disk, below)
     }
 
-    /// Drops all entries: the log begins anew just after `start`, which is in the tables. Term,
-    /// vote and the count of writes stay.
+    /// Discards all entries and restarts the log after `start`, which must be in the tables. The
+    /// term, vote and write sequence number are kept.
     ///
     /// # Errors
-    /// `Full`: nothing is changed, and it can be tried again. All others are final.
+    /// `Full` changes nothing and can be retried. All other errors are fatal.
     pub fn reset(&mut self, start: LogId) -> Result<(), WalError> {
         self.resume()?;
         let position = Position {
@@ -323,7 +327,7 @@ impl<F: Files> Wal<F> {
         self.position.last
     }
 
-    /// Bytes of all segments the log is in or has ready.
+    /// The total size of the live and preallocated segments.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
         self.pool.listed().map(|listed| listed.bytes).sum()
@@ -334,17 +338,17 @@ impl<F: Files> Wal<F> {
         &self.disk.files
     }
 
-    /// The directory, to be used for other files of the member between calls.
+    /// The directory, for access to the member's other files.
     pub const fn files_mut(&mut self) -> &mut F {
         &mut self.disk.files
     }
 
-    /// The directory, when the log is no longer needed.
+    /// Closes the log and returns its directory.
     pub fn into_files(self) -> F {
         self.disk.files
     }
 
-    /// Writes a padded record to its place and syncs it.
+    /// Appends a padded record and syncs it. A write that changes nothing also seals the log.
     fn write_record(
         &mut self,
         record: &mut [u8],
@@ -385,10 +389,11 @@ impl<F: Files> Wal<F> {
         Ok(())
     }
 
-    /// Closes the segment being written and goes on in the next, which has room for `bytes`.
+    /// Closes the active segment and continues in one with space for a record of `bytes`.
     fn leave(&mut self, bytes: usize) -> Result<(), WalError> {
         self.pool.prepare_one(&mut self.disk, room_for(bytes))?;
-        // The closing is durable before the next segment is used: it would be missed.
+        // Sync the closing record before using the next segment, or it would look like a lost
+        // record.
         let tail = self.pool.tail();
         let name = segment_name(tail.generation);
         let closing = record::empty(Kind::Close, &self.position, tail.generation, self.offset);
@@ -399,16 +404,15 @@ impl<F: Files> Wal<F> {
         Ok(())
     }
 
-    /// Writes a part of the log over itself, and syncs it. It may be the closing of the segment
-    /// before the one being written.
+    /// Rewrites part of the log in place and syncs it. The part may be the closing record of the
+    /// previous segment.
     fn write_again(&mut self, part: &Unsure) -> Result<(), WalError> {
         let name = segment_name(part.generation);
         self.disk.write(&name, part.from, &part.bytes)?;
         self.disk.sync(&name)
     }
 
-    /// Overwrites what follows the end of the log in its segment: what was begun there must never
-    /// come back.
+    /// Zeroes the active segment after the end of the log, so that a torn write can never reappear.
     fn clear_the_rest(&mut self) -> Result<(), WalError> {
         const PIECE_BYTES: u64 = 1 << 20;
         let tail = self.pool.tail();
@@ -423,7 +427,7 @@ impl<F: Files> Wal<F> {
         Ok(())
     }
 
-    /// Whether a record of `bytes` fits what is left of the segment being written, with its end.
+    /// Whether the active segment has space for a record of `bytes` and its closing record.
     fn fits_here(&self, bytes: usize) -> bool {
         let opening = if self.offset == 0 { EMPTY_BYTES } else { 0 };
         self.offset + (opening + bytes + EMPTY_BYTES) as u64 <= self.pool.tail().bytes
@@ -434,7 +438,7 @@ impl<F: Files> Wal<F> {
     }
 }
 
-/// Whether any record of a log is there. A call of `create` that was cut short leaves none.
+/// Whether the directory holds any log record. An interrupted `create` leaves none.
 fn was_written<F: Files>(files: &F) -> Result<bool, WalError> {
     let names = files.list().map_err(|error| WalError::of("", error))?;
     let is_used = |generation| {
@@ -450,7 +454,7 @@ fn was_written<F: Files>(files: &F) -> Result<bool, WalError> {
             .any(is_used))
 }
 
-/// The bytes of a segment that takes a record of `bytes`, its header and its end.
+/// The segment size needed for a record of `bytes` plus the opening and closing records.
 const fn room_for(bytes: usize) -> u64 {
     (bytes.next_multiple_of(frame::ALIGNMENT) + 2 * EMPTY_BYTES) as u64
 }
@@ -461,7 +465,7 @@ fn put_entries(buffer: &mut Vec<u8>, write: &Write) {
     }
 }
 
-/// How things stand after `write`, and the highest index in it.
+/// Advances `after` past `write`, and returns the index of the last entry.
 fn advance(after: &mut Position, write: &Write) -> Index {
     assert_eq!(write.seq, after.seq.next(), "writes are dense");
     assert!(
