@@ -9,36 +9,36 @@ use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 use super::Configuration;
 use crate::ids::{DiskId, NodeId};
 
-/// One of the disks a cluster is founded on.
+/// The identity of an initial member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Founder {
-    /// Its name in `--initial-cluster`; unique there.
+    /// Its unique name in `--initial-cluster`.
     pub name: String,
-    /// Where its peers reach it.
+    /// The URLs at which its peers reach it.
     pub peer_urls: Vec<String>,
-    /// The data directory it was formatted with.
+    /// The ID of its data directory.
     pub disk: DiskId,
-    /// The public half of its identity key (Ed25519).
+    /// Its public Ed25519 key.
     pub key: [u8; 32],
 }
 
-/// What all founders confirmed: who they are. Never changed once born; member ids and the cluster
-/// id are functions of it.
+/// The list of initial members, which all of them confirm during bootstrap. It never changes
+/// afterwards, and the cluster ID and the initial member IDs are derived from it.
 ///
-/// Invariant: founders are in order of their names, which differ.
+/// Invariant: `founders` is sorted by name, and the names are distinct.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BirthRecord {
     /// `--initial-cluster-token`.
     pub token: String,
-    /// The founders.
+    /// The initial members.
     pub founders: Vec<Founder>,
 }
 
 impl BirthRecord {
-    /// The record of `founders`, in any order.
+    /// Creates a record from the initial members, given in any order.
     ///
     /// # Panics
-    /// Where there is none, or two share a name: the caller checks what an operator typed.
+    /// If `founders` is empty or repeats a name. The caller must validate operator input first.
     #[must_use]
     pub fn new(token: String, mut founders: Vec<Founder>) -> Self {
         founders.sort();
@@ -50,32 +50,32 @@ impl BirthRecord {
         Self { token, founders }
     }
 
-    /// Names this record in every message.
+    /// The hash that identifies this record in every peer message.
     #[must_use]
     pub fn hash(&self) -> u128 {
         xxh3_128(&self.encode())
     }
 
-    /// The cluster's id; never zero.
+    /// The cluster ID, which is never zero.
     #[must_use]
     pub fn cluster_id(&self) -> u64 {
         xxh3_64_with_seed(&self.encode(), 0x1d).max(1)
     }
 
-    /// Whether `disk` is one of those the cluster is founded on.
+    /// Whether `disk` belongs to an initial member.
     #[must_use]
     pub fn names(&self, disk: DiskId) -> bool {
         self.founders.iter().any(|founder| founder.disk == disk)
     }
 
-    /// Whether the invariant holds, of a record that a peer sent.
+    /// Checks the invariant on a record received from a peer.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let mut pairs = self.founders.windows(2);
         !self.founders.is_empty() && pairs.all(|pair| pair[0].name < pair[1].name)
     }
 
-    /// The id of the founder on `disk`, if there is one.
+    /// Returns the ID of the initial member with this disk, if any.
     #[must_use]
     pub fn node_of(&self, disk: DiskId) -> Option<NodeId> {
         self.nodes()
@@ -83,7 +83,7 @@ impl BirthRecord {
             .map(|(node, _)| node)
     }
 
-    /// The founder called `node`.
+    /// Returns the initial member with the ID `node`, if any.
     #[must_use]
     pub fn founder(&self, node: NodeId) -> Option<&Founder> {
         self.nodes()
@@ -91,7 +91,7 @@ impl BirthRecord {
             .map(|(_, founder)| founder)
     }
 
-    /// All founders with their ids, in order of their names.
+    /// Iterates over the initial members and their IDs, in name order.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Founder)> {
         let record = self.encode();
         self.founders.iter().zip(1..).map(move |(founder, seat)| {
@@ -102,7 +102,7 @@ impl BirthRecord {
         })
     }
 
-    /// Everyone votes.
+    /// The initial configuration, in which every member votes.
     #[must_use]
     pub fn configuration(&self) -> Configuration {
         Configuration::of(self.nodes().map(|(node, _)| node))

@@ -6,21 +6,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeId;
 
-/// The members in force. While `outgoing` is not empty the configuration is joint: both halves must
-/// agree, each by its own majority (Raft §6).
+/// The voters and learners. While `outgoing` is not empty, the configuration is joint: a decision
+/// needs a majority of both the old and the new voters (Raft §6).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Configuration {
-    /// Those who vote; while joint, the half that stays.
+    /// The voters. In a joint configuration, the new ones.
     pub voters: BTreeSet<NodeId>,
-    /// While joint, the half that goes. Empty otherwise.
+    /// The old voters of a joint configuration. Empty otherwise.
     pub outgoing: BTreeSet<NodeId>,
-    /// Those who receive the log without a vote.
+    /// The members that receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
 }
 
 impl Configuration {
-    /// A simple configuration of `voters`.
+    /// Creates a configuration that is not joint and has no learners.
     #[must_use]
     pub fn of(voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
@@ -29,13 +29,13 @@ impl Configuration {
         }
     }
 
-    /// Whether `node` votes, in either half.
+    /// Whether `node` is an old or a new voter.
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.outgoing.contains(&node)
     }
 
-    /// Everyone the log goes to, each once, in order.
+    /// All voters and learners, in ID order and without duplicates.
     pub fn members(&self) -> impl Iterator<Item = NodeId> {
         let all: BTreeSet<_> = self
             .voters
@@ -47,7 +47,7 @@ impl Configuration {
         all.into_iter()
     }
 
-    /// Whether `node` is a member at all.
+    /// Whether `node` is a voter or a learner.
     #[must_use]
     pub fn contains(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(&node)

@@ -11,41 +11,41 @@ use super::history::{SliceEvents, SliceInfo};
 use super::row::{self, Head, Row, RowKey};
 use crate::ids::LogId;
 
-/// Everything that changed since the last checkpoint. Put into the tables in one step, after the
-/// files of the closed slices, it takes them from the last checkpoint to this one.
+/// Everything that changed since the last checkpoint. The driver first writes the files of the
+/// closed slices, then applies the rows to the tables atomically.
 #[derive(Clone, Debug)]
 pub struct Changes {
-    /// The last entry they contain.
+    /// The last entry that these changes include.
     pub applied: LogId,
-    /// The hash of the state they lead to.
+    /// The state hash after these changes.
     pub hash: u128,
-    /// The rows that changed; `None` is a row that is gone. From cluster format 3 on, a key is
-    /// represented by the event that wrote it, and [`encode`](Self::encode) derives its row.
+    /// The changed rows, with `None` for a deletion. From cluster format 3 on, a key is represented
+    /// by the event that wrote it, and [`encode`](Self::encode) derives its row.
     pub rows: BTreeMap<RowKey, Option<Row>>,
-    /// New rows of history's open slice, in order.
+    /// The new events of the open history slice, in order.
     pub history: Vec<Arc<Event>>,
-    /// Slices closed since the last checkpoint, oldest first: each becomes a file, written and
-    /// synced before the rows, and never changes.
+    /// The slices closed since the last checkpoint, oldest first. Each becomes an immutable file,
+    /// which must be synced before the rows are written.
     pub closed: Vec<ClosedSlice>,
-    /// All slices that are kept, oldest first: the files that must be there. Others can go once the
-    /// rows are durable.
+    /// All retained slices, oldest first. Other slice files can be deleted once the rows are
+    /// durable.
     pub slices: Vec<Arc<SliceInfo>>,
 }
 
-/// A slice of history, whole.
+/// A closed history slice with its events.
 #[derive(Clone, Debug)]
 pub struct ClosedSlice {
-    /// What it is.
+    /// Its metadata.
     pub info: Arc<SliceInfo>,
     /// Its events.
     pub events: SliceEvents,
-    /// So many of its first rows may be in the tables, and are to be removed there.
+    /// How many of its leading events may be in the tables and must be deleted there.
     pub(super) stored: usize,
 }
 
 impl Changes {
-    /// The rows as the tables on disk take them: in order of their keys, without repetition; `None`
-    /// removes. Encoded on demand, off the loop.
+    /// Encodes the rows for the tables, sorted by key and without duplicates. `None` deletes a row.
+    /// Encoding is lazy so that it can run outside the driver's event loop.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> + '_ {
         let encode = |(key, row): (&RowKey, &Option<Row>)| {
             let row = row.as_ref().map(|row| {
@@ -60,8 +60,9 @@ impl Changes {
         };
         let before = self.rows.range(..RowKey::Auth).map(encode);
         let after = self.rows.range(RowKey::Auth..).map(encode);
-        // Events stand between the two. Those that the rows erase were in slices dropped since,
-        // which are older than those closed, and these are older than the open one.
+        // Event rows sort between `before` and `after`. The chain stays sorted because deletions in
+        // `rows` belong to dropped slices, which are older than the closed ones, which in turn are
+        // older than the open one.
         let removed = self
             .closed
             .iter()
@@ -89,7 +90,7 @@ impl Changes {
 }
 
 impl Store {
-    /// Moves out what changed since it was last moved out.
+    /// Takes the changes made since the last call, for a checkpoint.
     #[must_use]
     pub fn take_changes(&mut self) -> Changes {
         assert!(!self.is_mid_entry(), "an entry is partly applied");
@@ -111,7 +112,7 @@ impl Store {
         }
     }
 
-    /// Puts changes back that could not be written. What changed since then is newer and stays.
+    /// Returns the changes of a failed checkpoint to the store. Newer changes take precedence.
     pub fn merge_back(&mut self, changes: Changes) {
         assert!(
             changes.applied <= self.applied,
@@ -122,9 +123,9 @@ impl Store {
         self.ledger.merge_back(changes.rows);
     }
 
-    /// Everything up to `applied` is in the tables, durably: closed slices on disk may leave
-    /// memory, oldest first, until `hot_bytes` of them remain. Changes neither the state nor its
-    /// hash.
+    /// Records that a checkpoint through `applied` is durable. Closed slices that are on disk are
+    /// dropped from memory, oldest first, until at most `hot_bytes` remain. The state and its hash
+    /// do not change.
     pub fn checkpointed(&mut self, applied: LogId, hot_bytes: usize) {
         assert!(
             applied <= self.applied,
@@ -147,7 +148,7 @@ impl Store {
         })
     }
 
-    /// The same hash, computed from every row: for tests. Costs the whole state.
+    /// Recomputes the state hash from every row, in linear time. Meant for tests.
     #[must_use]
     pub fn recompute_hash(&self) -> u128 {
         let mut scratch = Vec::new();
@@ -161,7 +162,7 @@ impl Store {
         hash
     }
 
-    /// Every row as the tables hold it when all is saved: for tests. Costs the whole state.
+    /// Encodes every row as a complete checkpoint would store it, in linear time. Meant for tests.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_ {
         let mut rows: Vec<_> = self
             .rows(self.hash())
@@ -182,7 +183,7 @@ impl Store {
         }
     }
 
-    /// Every row, but for those of closed slices.
+    /// All rows except the events of closed slices.
     fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         let once = [
             (RowKey::Head, Row::Head(Arc::new(self.head(hash)))),

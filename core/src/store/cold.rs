@@ -8,27 +8,27 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::history::{SliceEvents, SliceId};
 use crate::ids::WatchId;
 
-/// Invariant: a slice is either wanted, with a place in `queue`, or one of at most `slots_max`
-/// slots; only slots that nobody reads are given away.
+/// Invariant: a needed slice is either in `queue` or in one of at most `slots_max` slots. Only
+/// slots without readers are evicted.
 #[derive(Clone, Debug)]
 pub(super) struct ColdSlices {
     slots_max: usize,
     slots: BTreeMap<SliceId, Slot>,
     readers: BTreeMap<SliceId, BTreeSet<WatchId>>,
     queue: VecDeque<SliceId>,
-    /// Counts uses, to find the slot that has not been used for longest.
+    /// A use counter, for evicting the least recently used slot.
     uses: u64,
 }
 
 #[derive(Clone, Debug)]
 struct Slot {
-    /// `None` while it is being read.
+    /// `None` while the disk read is in flight.
     events: Option<SliceEvents>,
     used: u64,
 }
 
 impl ColdSlices {
-    /// None yet, and never more than `slots_max`.
+    /// Creates an empty cache for up to `slots_max` slices.
     pub(super) fn new(slots_max: usize) -> Self {
         assert!(slots_max > 0, "nothing could be read");
         Self {
@@ -40,8 +40,8 @@ impl ColdSlices {
         }
     }
 
-    /// The events of a slice, for `watch`; `None` where it has to be read first, for which the
-    /// watch is noted.
+    /// Registers `watch` as a reader of `slice`. Returns the events, or `None` if they must be
+    /// loaded first.
     pub(super) fn read(&mut self, slice: SliceId, watch: WatchId) -> Option<SliceEvents> {
         self.readers.entry(slice).or_default().insert(watch);
         self.uses += 1;
@@ -59,7 +59,7 @@ impl ColdSlices {
         }
     }
 
-    /// `watch` no longer needs this slice.
+    /// Unregisters `watch` as a reader of `slice`.
     pub(super) fn leave(&mut self, slice: SliceId, watch: WatchId) {
         if let Some(readers) = self.readers.get_mut(&slice) {
             readers.remove(&watch);
@@ -70,7 +70,7 @@ impl ColdSlices {
         }
     }
 
-    /// The next slice to ask the driver for, if there is room for one.
+    /// Returns the next slice that the driver should load, if a slot is free or can be evicted.
     pub(super) fn ask(&mut self) -> Option<SliceId> {
         let &slice = self.queue.front()?;
         if self.slots.len() >= self.slots_max {
@@ -86,7 +86,7 @@ impl ColdSlices {
         Some(slice)
     }
 
-    /// A slice was read, or could not be. Returns who waits for it.
+    /// Stores the result of a load, which is `None` on failure. Returns the waiting watches.
     pub(super) fn arrived(
         &mut self,
         slice: SliceId,
@@ -97,18 +97,18 @@ impl ColdSlices {
             (Some(_), None) => {
                 self.slots.remove(&slice);
             }
-            // Nobody asked: an answer from before the store was replaced.
+            // A stale result, requested before a snapshot replaced the store.
             (None, _) => return BTreeSet::new(),
         }
         self.readers.get(&slice).cloned().unwrap_or_default()
     }
 
-    /// How many slices somebody reads or waits for.
+    /// The number of slices that watches are reading or waiting for.
     pub(super) fn needed(&self) -> usize {
         self.readers.len()
     }
 
-    /// Forgets everything, answers still to come included.
+    /// Empties the cache. Results of loads in flight will be ignored.
     pub(super) fn clear(&mut self) {
         let Self {
             slots,

@@ -11,23 +11,24 @@ use crate::ids::{ChangeId, LeaseId};
 use crate::protocol::{Path, Value};
 use crate::time::{ClusterTime, Duration};
 
-/// One change of one key or directory.
+/// A change to one key or directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked")]
 pub struct Event {
-    /// Its place in history.
+    /// Its position in history.
     pub id: ChangeId,
-    /// When, in cluster time: the stamp of its entry.
+    /// The cluster time of its log entry.
     pub at: ClusterTime,
-    /// What was done.
+    /// The kind of change.
     pub action: Action,
-    /// Who sees it.
+    /// Which watches can see it.
     pub audience: Audience,
-    /// The node. In a history row that v2 does not see, it can be any v3 key.
+    /// The node's path. In a history row that v2 does not see, it can be any v3 key.
     pub path: Path,
-    /// What is there now. Of a removal: only `created`, `modified` and `directory` are of interest.
+    /// The node after the change. After a removal, only `created`, `modified` and whether it was a
+    /// directory are meaningful.
     pub node: NodeState,
-    /// What was there before.
+    /// The node before the change, if it existed.
     pub previous: Option<NodeState>,
 }
 
@@ -108,28 +109,28 @@ impl Event {
         u32::try_from(extra + 1).unwrap_or(u32::MAX)
     }
 
-    /// The id of the event that was encoded as `bytes`, without reading the rest.
+    /// Decodes only the ID of an encoded event.
     pub(super) fn id_in(bytes: &[u8]) -> Option<ChangeId> {
         postcard::take_from_bytes(bytes).ok().map(|(id, _)| id)
     }
 }
 
-/// What was done to the node. Variants are only ever appended.
+/// The v2 action of an event. Variant numbers are stored on disk and must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Action {
-    /// Written, whatever was there.
+    /// The node was written unconditionally.
     Set,
-    /// Made where nothing was.
+    /// The node was created.
     Create,
-    /// Changed where it was.
+    /// An existing node was updated.
     Update,
-    /// Changed since it compared equal.
+    /// The key was updated after a successful comparison.
     CompareAndSwap,
-    /// Removed.
+    /// The node was deleted.
     Delete,
-    /// Removed since it compared equal.
+    /// The key was deleted after a successful comparison.
     CompareAndDelete,
-    /// Removed since its time was over.
+    /// The node's TTL expired.
     Expire,
 }
 
@@ -144,30 +145,31 @@ impl Action {
     }
 }
 
-/// Who sees an [`Event`]. Variants are only ever appended.
+/// The visibility of an [`Event`]. Variant numbers are stored on disk and must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Audience {
-    /// An event of the v2 API: takes an index, wakes watchers.
+    /// An ordinary v2 event, which takes an index and is delivered to watches.
     Everyone,
-    /// A refresh: takes an index and a place in v2's window of events, wakes nobody.
+    /// A TTL refresh, which takes an index and a place in v2's event window, but is not delivered
+    /// to watches.
     Nobody,
-    /// The record of what went away with a directory: no v2 event, takes no index; tells which
-    /// watchers inside the directory are concerned.
+    /// The record of a node that was removed with its directory. It is not a v2 event and takes no
+    /// index, but determines which watches inside the directory see the removal.
     Records,
     /// A history row from cluster format 3 on. Responses and watch events never have this audience.
     Versioned(RevisionTag),
 }
 
-/// A key or a directory at one moment.
+/// The state of a key or directory at one point in history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeState {
     /// The value of a key, `None` for a directory. Empty after a removal of a key.
     pub value: Option<Value>,
-    /// The change that brought it into being.
+    /// The change that created the node.
     pub created: ChangeId,
-    /// The last change to it.
+    /// The change that last modified it.
     pub modified: ChangeId,
-    /// How long it shall live.
+    /// Its TTL, if any.
     pub lease: Option<Lease>,
 }
 
@@ -179,19 +181,18 @@ impl NodeState {
     }
 }
 
-/// A limit on how long a node lives.
+/// The TTL of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Its name.
+    /// The lease ID.
     pub id: LeaseId,
-    /// The time granted.
+    /// The granted TTL.
     pub granted: Duration,
-    /// When it is over. A node whose deadline has passed stays until an entry of the log removes
-    /// it.
+    /// The expiry time. A node stays past its deadline until a log entry removes it.
     pub deadline: ClusterTime,
 }
 
-/// One line, the same in traces, golden scripts and logs.
+/// The one-line format used in traces, golden scripts and logs.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.id, self.action, self.path)?;

@@ -26,44 +26,45 @@ use crate::ids::{ChangeId, Index, LogId, Revision};
 use crate::protocol::Settings;
 use crate::time::ClusterTime;
 
-/// No slice is longer, in bytes: only a damaged one says so.
+/// An upper bound on a slice's size. Only corrupt metadata exceeds it.
 const BYTES_MAX: u64 = 1 << 40;
 
-/// So many slices share [`Settings::history_bytes`], at least: the floor moves by whole ones.
+/// The minimum number of slices that [`Settings::history_bytes`] is divided into, because the floor
+/// advances by whole slices.
 const SLICES_MIN: u32 = 8;
 
-/// Names a slice of history: its first change.
+/// Identifies a history slice by its first change.
 pub type SliceId = ChangeId;
 
 /// All events of one slice, in order.
 pub type SliceEvents = Arc<[Arc<Event>]>;
 
-/// A slice that should be on disk cannot be read back.
+/// A history slice could not be read from disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryLost;
 
-/// A closed slice, without its events.
+/// The metadata of a closed slice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SliceInfo {
-    /// Its first change, which names it.
+    /// Its first change, which is also its ID.
     pub id: SliceId,
     /// Its last change.
     pub last: ChangeId,
-    /// The v2 index of its last v2 event; its first one's is `id.index()`.
+    /// The v2 index of its last v2 event. The first one's is `id.index()`.
     pub last_index: Revision,
-    /// How many changes it holds, records included.
+    /// The number of rows, including the records of removed descendants.
     pub rows: u64,
-    /// How long they are in canonical encoding.
+    /// The size of the rows in canonical encoding.
     pub bytes: u64,
-    /// The wrapping sum of what its rows add to the set hash.
+    /// The wrapping sum of its rows' contributions to the state hash.
     pub hash: u128,
     /// The stamp of its last change.
     pub at: ClusterTime,
 }
 
 impl SliceInfo {
-    /// Whether `events` are what was in the slice when it was closed. Costs an encoding of them
-    /// all: for those who read a slice back, not for the loop.
+    /// Verifies `events` against this metadata. It encodes every event, so call it on the thread
+    /// that loads the slice, not in the driver's event loop.
     #[must_use]
     pub fn describes(&self, events: &[Arc<Event>]) -> bool {
         let rows: Vec<_> = events.iter().cloned().map(Row::Event).collect();
@@ -72,13 +73,13 @@ impl SliceInfo {
         sum.is_some_and(|sum| self.adds_up_to(&sum))
     }
 
-    /// Whether a slice with this sum is the one that was closed.
+    /// Whether `sum` matches this metadata.
     #[must_use]
     pub fn adds_up_to(&self, sum: &SliceSum) -> bool {
         sum.ends == Some((self.id, self.last)) && sum.rows == self.rows && sum.hash == self.hash
     }
 
-    /// Whether `events` begin and end as the slice did.
+    /// Cheaply checks that `events` have the expected first ID, last ID and count.
     pub(super) fn frames(&self, events: &[Arc<Event>]) -> bool {
         events.first().map(|event| event.id) == Some(self.id)
             && events.last().map(|event| event.id) == Some(self.last)
@@ -86,7 +87,7 @@ impl SliceInfo {
     }
 }
 
-/// What the rows of a slice add up to: enough to know it by.
+/// A digest of a slice's rows, for verifying them against a `SliceInfo`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SliceSum {
     /// The first change and the last.
@@ -96,8 +97,8 @@ pub struct SliceSum {
 }
 
 impl SliceSum {
-    /// The sum of rows in their canonical encoding; `None` where one does not begin as an event
-    /// does. No more of them is read than their ids: if the hash is right, so is the rest.
+    /// Computes the digest of canonically encoded rows, or returns `None` if one does not start
+    /// with an event ID. Only the IDs are decoded, because the hash verifies the rest.
     #[must_use]
     pub fn of<'a>(records: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let mut scratch = Vec::new();
@@ -114,17 +115,17 @@ impl SliceSum {
     }
 }
 
-/// One v2 event, and the records of what went away with it.
+/// A v2 event, with the records of the descendants that it removed.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
     /// The event.
     pub event: &'a Arc<Event>,
-    /// What was below the node it removed, in order of path.
+    /// The removed descendants, in path order.
     pub gone: &'a [Arc<Event>],
 }
 
-/// The v2 events among `rows`, which begin with the first row of a command. Cheap to go over: a
-/// command's records are skipped, not looked at.
+/// Iterates over the v2 events in `rows`, which must start at a command boundary. Records are
+/// skipped by binary search rather than visited.
 pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
     let (mut rows, mut events, mut records) = (rows, &[][..], &[][..]);
     core::iter::from_fn(move || {
@@ -138,8 +139,8 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
         let (event, others) = events
             .split_first()
             .expect("a command's rows begin with its event");
-        // The records of each event follow those of the one before it. What one event removed, no
-        // later one of the same command did: so a directory's records end where something else is.
+        // Records are grouped in event order. No two events of a command remove the same node, so a
+        // directory's records end at the first path outside it.
         let outside = |row: &Event| row.path.below(&event.path).is_none();
         let gone;
         (gone, records) = records.split_at(first(records, outside));
@@ -148,24 +149,24 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
     })
 }
 
-/// The first place where `predicate` holds, which it does from there on. Looks at the first two
-/// before it searches: most commands have one row.
+/// Returns the first position where the monotonic `predicate` holds. It checks two rows before the
+/// binary search, because most commands have only one.
 fn first(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
     let near = rows.iter().take(2).position(|row| predicate(row));
     near.unwrap_or_else(|| rows.partition_point(|row| !predicate(row)))
 }
 
-/// A closed slice that is still kept.
+/// A retained closed slice.
 #[derive(Clone, Debug)]
 struct Closed {
     info: Arc<SliceInfo>,
     /// The v3 revision at its end; 0 before cluster format 3.
     revision: i64,
-    /// `None`: only on disk.
+    /// `None` if the events are only on disk.
     events: Option<SliceEvents>,
-    /// So many of its first rows may be in the tables on disk, from when it was open.
+    /// How many leading rows may be in the tables from when the slice was open.
     stored: usize,
-    /// The entry that closed it; it is on disk with the checkpoint that contains this.
+    /// The entry that closed the slice. The first checkpoint that includes it writes the file.
     closed_at: Index,
     /// Whether no checkpoint has taken it yet.
     fresh: bool,
@@ -173,7 +174,7 @@ struct Closed {
     durable: bool,
 }
 
-/// The slice that is being written.
+/// The slice that receives new events.
 #[derive(Clone, Debug, Default)]
 struct Open {
     events: Vec<Arc<Event>>,
@@ -185,7 +186,7 @@ struct Open {
     stored: usize,
 }
 
-/// What history knows about an index that it keeps.
+/// Where the event of a retained index is stored.
 #[derive(Debug)]
 pub(super) enum Place<'a> {
     /// In memory: the rows from the command of that index to the end of its slice.
@@ -194,10 +195,13 @@ pub(super) enum Place<'a> {
     Cold(&'a SliceInfo),
 }
 
-/// The change log.
+/// The retained events.
 ///
-/// Invariants: slices follow each other without a gap; every v2 index from the first slice's first
-/// to the store's counter is that of exactly one v2 event; `oldest` never falls.
+/// Invariants:
+/// - Slices are contiguous.
+/// - Every v2 index from the start of the first slice to the store's index has exactly one v2
+///   event.
+/// - `oldest` never decreases.
 #[derive(Clone, Debug)]
 pub(super) struct History {
     closed: VecDeque<Closed>,
@@ -213,7 +217,6 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Nothing happened yet.
     pub(super) fn new() -> Self {
         Self {
             closed: VecDeque::new(),
@@ -226,8 +229,8 @@ impl History {
         }
     }
 
-    /// What was saved: closed slices, all on disk, and the rows of the open one. The caller checks
-    /// them with [`check`](Self::check).
+    /// Rebuilds history from the saved metadata of closed slices and the rows of the open one. The
+    /// caller must [`check`](Self::check) the result.
     pub(super) fn restore(
         ledger: &mut Ledger,
         oldest: Revision,
@@ -259,7 +262,7 @@ impl History {
         history
     }
 
-    /// The invariants of this type that rows from outside could break, at a store's `revision`.
+    /// Checks the invariants that loaded rows could violate. `revision` is the store's v2 index.
     pub(super) fn check(&self, revision: Revision) -> Result<(), &'static str> {
         let above = |row: &Event| row.id.revision > revision;
         if self.open.events.iter().any(|row| above(row)) {
@@ -319,10 +322,10 @@ impl History {
         self.open.events.push(event);
     }
 
-    /// After the entry `at`, which moved the counter over `changes`: closes the open slice if it is
-    /// full, or was open for as long as it may be, and moves the floor. What just happened stays
-    /// for one more entry, whatever the limits say: those who have seen all before it are told of
-    /// it.
+    /// Runs after the entry `at`, which advanced the v2 index over `changes` and the v3 revision
+    /// over `revisions`. Closes the open slice if it is too large or too old, and advances the
+    /// floor. This entry's events are kept until the next entry regardless of the limits, so that
+    /// watches that are caught up receive them.
     pub(super) fn settle(
         &mut self,
         ledger: &mut Ledger,
@@ -336,7 +339,7 @@ impl History {
         let slice_bytes = settings
             .slice_bytes
             .min(settings.history_bytes / u64::from(SLICES_MIN));
-        // Only whole slices are forgotten: in a quiet cluster one would stay open for months.
+        // Only closed slices are dropped, and in an idle cluster one could stay open for months.
         let slice_age = settings.history_age / SLICES_MIN;
         let is_old = |first: &Arc<Event>| clock.since(first.at) > slice_age;
         let is_due = self.open.bytes >= slice_bytes || self.open.events.first().is_some_and(is_old);
@@ -361,7 +364,7 @@ impl History {
         }
     }
 
-    /// Drops all events, because the entry `at` moves the counter over `gap` without any.
+    /// Drops all events, because the entry `at` advances the v2 index over `gap` without any.
     pub(super) fn skip(&mut self, ledger: &mut Ledger, gap: Range<Revision>, at: Index) {
         if !self.open.events.is_empty() {
             self.close(ledger, gap.start, at);
@@ -372,7 +375,7 @@ impl History {
         self.oldest = gap.end.next();
     }
 
-    /// The oldest v2 index that is answered for.
+    /// The floor: the oldest retained v2 index.
     pub(super) fn oldest(&self) -> Revision {
         self.oldest
     }
@@ -389,13 +392,13 @@ impl History {
             .get(self.closed.partition_point(is_gone).checked_sub(1)?)
     }
 
-    /// The first change that is still kept, if any is. Not above the floor, but for an empty log.
+    /// The first stored change, if any. It is never above the floor.
     pub(super) fn first_row(&self) -> Option<ChangeId> {
         let closed = self.closed.front().map(|slice| slice.info.id);
         closed.or_else(|| self.open.events.first().map(|row| row.id))
     }
 
-    /// Where the event of `index` is; `None` for one that has not happened.
+    /// Locates the event of `index`. Returns `None` if there is none to read yet.
     pub(super) fn place(&self, index: Revision) -> Option<Place<'_>> {
         assert!(
             index >= self.oldest,
@@ -415,7 +418,7 @@ impl History {
         from(rows, index).map(Place::Hot)
     }
 
-    /// Everything that the next checkpoint must write: closed slices, and rows of the open one.
+    /// Takes what the next checkpoint must write: newly closed slices and new rows of the open one.
     pub(super) fn take(&mut self) -> (Vec<ClosedSlice>, Vec<Arc<Event>>) {
         let mut closed = Vec::new();
         for slice in self.closed.iter_mut().filter(|slice| slice.fresh) {
@@ -436,7 +439,7 @@ impl History {
         (closed, rows)
     }
 
-    /// Puts back what a failed checkpoint took.
+    /// Restores what `take` returned, after the checkpoint failed.
     pub(super) fn merge_back(&mut self, closed: &[ClosedSlice], rows: &[Arc<Event>]) {
         let taken: BTreeSet<_> = closed.iter().map(|slice| slice.info.id).collect();
         for slice in &mut self.closed {
@@ -448,8 +451,8 @@ impl History {
         }
     }
 
-    /// The checkpoint that contains `applied` is durable: its slices are on disk, and may leave
-    /// memory, oldest first, until `hot_bytes` of closed slices remain.
+    /// Marks the slices of the checkpoint through `applied` as durable, then drops durable slices
+    /// from memory, oldest first, until at most `hot_bytes` remain.
     pub(super) fn checkpointed(&mut self, applied: LogId, hot_bytes: u64) {
         for slice in &mut self.closed {
             slice.durable |= !slice.fresh && slice.closed_at <= applied.index;
@@ -469,7 +472,7 @@ impl History {
         }
     }
 
-    /// The closed slices that are kept, oldest first: what must be on disk.
+    /// The retained closed slices, oldest first, whose files must be kept.
     pub(super) fn slices(&self) -> impl Iterator<Item = &Arc<SliceInfo>> {
         self.closed.iter().map(|slice| &slice.info)
     }
@@ -484,7 +487,7 @@ impl History {
         self.open.bytes
     }
 
-    /// Bytes of history kept, in canonical encoding.
+    /// The size of the retained history in canonical encoding.
     pub(super) fn bytes(&self) -> u64 {
         self.closed_bytes + self.open.bytes
     }
@@ -530,7 +533,7 @@ impl History {
         if let Some((key, row)) = slice.revision_row() {
             ledger.change(key, Some(row), None);
         }
-        // Not yet written as a file, but its rows may be in the tables: nothing else removes them.
+        // The slice has no file yet, but its rows may be in the tables and would otherwise leak.
         if let Some(events) = slice.events.as_ref().filter(|_| !slice.durable) {
             for row in &events[..slice.stored] {
                 ledger.erase(RowKey::Event(row.id));
@@ -544,7 +547,8 @@ impl History {
     }
 }
 
-/// The rows from the command whose event has `index`; `None` where all are older.
+/// Returns the rows from the last command that starts at or before `index`, or `None` if there is
+/// no such command.
 pub(super) fn from(rows: &[Arc<Event>], index: Revision) -> Option<&[Arc<Event>]> {
     // An index is at least its command's revision, and below the next command's.
     let behind = rows.partition_point(|row| row.id.revision <= index);

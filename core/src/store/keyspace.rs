@@ -25,7 +25,8 @@ use crate::protocol::{Path, Refusal, Value};
 /// Bytes counted for each node besides its path and value: about what it costs in memory.
 pub(super) const NODE_OVERHEAD: u64 = 128;
 
-/// The changes that made a node and changed it last, without the padding of two [`ChangeId`]s.
+/// The changes that created and last modified a node, stored without the padding of two
+/// [`ChangeId`]s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changed {
     created: Revision,
@@ -35,7 +36,7 @@ pub struct Changed {
 }
 
 impl Changed {
-    /// Made and changed by these.
+    /// Packs the two change IDs.
     #[must_use]
     pub const fn new(created: ChangeId, modified: ChangeId) -> Self {
         Self {
@@ -46,7 +47,7 @@ impl Changed {
         }
     }
 
-    /// The change that brought the node into being.
+    /// The change that created the node.
     #[must_use]
     pub const fn created(self) -> ChangeId {
         ChangeId {
@@ -55,7 +56,7 @@ impl Changed {
         }
     }
 
-    /// The last change to it.
+    /// The change that last modified the node.
     #[must_use]
     pub const fn modified(self) -> ChangeId {
         ChangeId {
@@ -65,29 +66,29 @@ impl Changed {
     }
 }
 
-/// A key that is there.
+/// The row of a live key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRow {
-    /// When it was made and changed.
+    /// When it was created and last modified.
     pub changed: Changed,
-    /// The number of changes since it was made, from 1.
+    /// The number of writes since its creation, from 1.
     pub version: u64,
-    /// Its lease. Never zero, which costs no room.
+    /// The ID of its v2 TTL. It is never zero, so the `Option` takes no extra space.
     pub lease: Option<NonZeroU64>,
     /// Its value.
     pub value: Value,
 }
 
-/// A directory.
+/// The row of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryRow {
-    /// When it was made and changed.
+    /// When it was created and last modified.
     pub changed: Changed,
-    /// How many keys and directories are directly in it, hidden ones too.
+    /// The number of direct children, including hidden ones.
     pub children: u64,
     /// Its TTL. The value 1 instead marks a parent that v3 created, which goes with its last child.
     pub lease: Option<NonZeroU64>,
-    /// Whether it was asked for, or came as the parent of something.
+    /// False if it was created implicitly, as the parent of another node.
     pub explicit: bool,
 }
 
@@ -100,14 +101,14 @@ impl DirectoryRow {
     }
 }
 
-/// A node as the tables hold it.
+/// A reference to a node in the tables.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Found<'a> {
     Key(&'a Key),
     Directory(&'a DirectoryRow),
 }
 
-/// A node that was taken out of the tables.
+/// A node that was removed from the tables.
 #[derive(Clone, Debug)]
 pub(super) enum Taken {
     Key(Key),
@@ -206,7 +207,7 @@ pub(super) struct Keyspace {
 }
 
 impl Keyspace {
-    /// Nothing but the root.
+    /// Creates a keyspace with only the root directory.
     pub(super) fn new(ledger: &mut Ledger) -> Self {
         let mut keyspace = Self {
             keys: Keys::default(),
@@ -341,7 +342,7 @@ impl Keyspace {
         }
     }
 
-    /// The node at `path`, or the first thing on the way there that stops one.
+    /// Looks up the node at `path`. The error names the first prefix that is missing or is a key.
     pub(super) fn find(&self, path: &Path) -> Result<Found<'_>, Refusal> {
         if let Some(row) = self.directories.get(&**path) {
             return Ok(Found::Directory(row));
@@ -352,7 +353,7 @@ impl Keyspace {
         if parent(path).is_some_and(|parent| self.is_directory(parent)) {
             return Err(Refusal::NotFound(path.clone()));
         }
-        // Which part of the way is missing, from the root down.
+        // Find the first ancestor, from the root down, that is not a directory.
         let ancestors: Vec<_> = path.ancestors().collect();
         for ancestor in ancestors.into_iter().rev() {
             if !self.is_directory(&ancestor) {
@@ -416,7 +417,6 @@ impl Keyspace {
         self.keys.bytes() + self.directories.bytes() + self.leases.bytes()
     }
 
-    /// How many keys are there.
     pub(super) fn key_count(&self) -> usize {
         self.keys.paths.len() + self.keys.others.len()
     }
@@ -448,12 +448,12 @@ impl Keyspace {
         )
     }
 
-    /// Counts a new child in its parent, which is made, with all above it, if it is missing.
+    /// Counts a new child in its parent, creating any missing ancestors.
     fn count_in(&mut self, ledger: &mut Ledger, path: &Path, id: ChangeId, is_transient: bool) {
         for ancestor in path.ancestors() {
             let existing = self.directories.get(&*ancestor);
             let is_new = existing.is_none();
-            // An implied parent: of this very change, and without an event.
+            // An implicit parent belongs to the same change and has no event of its own.
             let mut row = existing.cloned().unwrap_or(DirectoryRow {
                 changed: Changed::new(id, id),
                 children: 0,
@@ -528,7 +528,7 @@ pub(super) fn sorted<R>(mut rows: Vec<(Value, R)>) -> Result<Vec<(Value, R)>, Va
     Ok(rows)
 }
 
-/// The path of the directory in which the clean path `key` is; the root is in none.
+/// Returns the parent of the normalized path `key`, or `None` for the root.
 fn parent(key: &[u8]) -> Option<&[u8]> {
     if key == b"/" {
         return None;

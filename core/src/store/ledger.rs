@@ -1,4 +1,4 @@
-//! Records each row change in the set hash and in the changes for the next checkpoint.
+//! Records each row change in the state hash and in the changes for the next checkpoint.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -7,11 +7,13 @@ use core::mem;
 use super::key::Key;
 use super::row::{Row, RowKey, weigh, weigh_with};
 
-/// The scratch buffer is given back after a row larger than this, in bytes.
+/// The scratch buffer is freed when it grows beyond this many bytes.
 const SCRATCH_MAX: usize = 1 << 16;
 
-/// Invariant: `hash` is the wrapping sum of what every row of every table weighs, the events of
-/// retained history included, whether they are in memory or not.
+/// Tracks the state hash and the rows changed since the last checkpoint.
+///
+/// Invariant: `hash` is the wrapping sum of the hashes of all rows, including retained history
+/// events that are only on disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
     hash: u128,
@@ -22,8 +24,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Records that the row of `key` was `old` and is now `new`. Returns the canonical lengths of
-    /// both in bytes, zero for none.
+    /// Records that the row `key` changed from `old` to `new`. Returns the encoded size of each, or
+    /// zero for `None`.
     pub(super) fn change(&mut self, key: RowKey, old: Option<Row>, new: Option<Row>) -> (u64, u64) {
         assert!(
             old.is_some() || new.is_some(),
@@ -49,12 +51,12 @@ impl Ledger {
         self.bytes = self.bytes.saturating_sub(length);
     }
 
-    /// Has the next checkpoint write a row, without changing the hash.
+    /// Queues a row for the next checkpoint, without changing the hash.
     pub(super) fn save(&mut self, key: RowKey, row: Row) {
         self.rows.insert(key, Some(row));
     }
 
-    /// Records a row that is kept elsewhere: only its hash counts here.
+    /// Adds a row to the hash without queuing it, and returns its encoded size.
     pub(super) fn weigh_in(&mut self, key: &RowKey, row: &Row) -> u64 {
         let (hash, length) = self.weigh(key, row);
         self.hash = self.hash.wrapping_add(hash);
@@ -62,7 +64,7 @@ impl Ledger {
         length
     }
 
-    /// What a row weighs, without recording it.
+    /// Computes a row's hash and encoded size, without recording anything.
     pub(super) fn weigh(&mut self, key: &RowKey, row: &Row) -> (u128, u64) {
         let weight = weigh(key, row, &mut self.scratch);
         if self.scratch.capacity() > SCRATCH_MAX {
@@ -71,17 +73,18 @@ impl Ledger {
         weight
     }
 
-    /// Takes a sum of hashes in, of rows that are kept elsewhere.
+    /// Adds the hash of rows that the caller tracks itself.
     pub(super) fn add(&mut self, hash: u128) {
         self.hash = self.hash.wrapping_add(hash);
     }
 
-    /// Takes a sum of hashes out again.
+    /// Subtracts the hash of rows that the caller tracks itself.
     pub(super) fn subtract(&mut self, hash: u128) {
         self.hash = self.hash.wrapping_sub(hash);
     }
 
-    /// Has the next checkpoint remove a row that no longer counts, if it is there at all.
+    /// Queues a row's deletion for the next checkpoint, without changing the hash. The row need not
+    /// exist on disk.
     pub(super) fn erase(&mut self, key: RowKey) {
         self.rows.insert(key, None);
     }
@@ -95,18 +98,18 @@ impl Ledger {
         self.bytes
     }
 
-    /// Moves out what changed.
+    /// Takes the queued changes.
     pub(super) fn take(&mut self) -> BTreeMap<RowKey, Option<Row>> {
         mem::take(&mut self.rows)
     }
 
-    /// Puts changes back that were taken and not written: those made since then are newer.
+    /// Requeues the changes of a failed checkpoint. Newer changes take precedence.
     pub(super) fn merge_back(&mut self, mut older: BTreeMap<RowKey, Option<Row>>) {
         older.extend(mem::take(&mut self.rows));
         self.rows = older;
     }
 
-    /// Takes a row out of the hash only.
+    /// Subtracts a row from the hash without queuing its deletion, and returns its encoded size.
     pub(super) fn weigh_out(&mut self, key: &RowKey, row: &Row) -> u64 {
         let (hash, length) = self.weigh(key, row);
         self.hash = self.hash.wrapping_sub(hash);

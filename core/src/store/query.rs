@@ -9,59 +9,59 @@ use super::event::{Event, NodeState};
 use crate::ids::Revision;
 use crate::protocol::{Header, Path};
 
-/// A question to the store.
+/// A v2 read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Query {
-    /// What to read.
+    /// The key or directory to read.
     pub path: Path,
-    /// Of a directory: all levels below it rather than its direct children.
+    /// Whether to return all descendants of a directory instead of its direct children.
     pub recursive: bool,
-    /// How fresh the answer must be.
+    /// The required consistency.
     pub consistency: Consistency,
 }
 
-/// How fresh an answer must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum Consistency {
-    /// Not older than the moment the question was asked: ReadIndex (thesis §6.4).
+    /// Reflects every write that completed before the read began. Uses ReadIndex (thesis §6.4).
     Linearizable,
-    /// What this member has applied, once its counter has reached `at_least`.
+    /// Reads this member's applied state, once its v2 index has reached `at_least`.
     Local {
-        /// The least revision; zero answers at once.
+        /// The minimum v2 index. Zero does not wait.
         at_least: Revision,
     },
 }
 
-/// The answer to a question or a command.
+/// The response to a query or command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// Where in the log.
+    /// The point in the log that it reflects.
     pub header: Header,
-    /// What.
+    /// The result.
     pub body: Body,
 }
 
-/// What an answer says.
+/// The result of a query or command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// A change was made.
+    /// A write took effect and produced this event.
     Changed(Arc<Event>),
     /// A command without an event of its own took effect.
     Done,
-    /// What was found.
+    /// The result of a read.
     Found(Tree),
 }
 
-/// A node and what was asked for of what is below it. Hidden nodes are left out, but for the node
-/// asked for itself and what is on the way to it.
+/// A node and its requested descendants. Hidden descendants are omitted, but a hidden node can be
+/// read by its own path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tree {
-    /// Where.
+    /// The node's path.
     pub path: Path,
     /// The node. The root's `created` and `modified` are zero.
     pub node: NodeState,
-    /// Children in order of their names' bytes; empty for a key and for a directory not expanded.
+    /// The children, sorted by name. Empty for a key, and for a directory that was not expanded.
     pub children: Vec<Self>,
 }

@@ -13,50 +13,51 @@ use crate::ids::{Index, Revision};
 use crate::protocol::{ClientRequest, Settings, StoreError, Value};
 use crate::time::{ClusterTime, Duration};
 
-/// The first answer to a request.
+/// The stored response to a request, which is returned again for retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// The entry that was answered; of a text, the last one that asked for it.
+    /// The index of the request's entry. For an opaque ID, that of the latest retry.
     pub at: Index,
-    /// Its stamp.
+    /// That entry's cluster time.
     pub stamp: ClusterTime,
-    /// The store's counter after it.
+    /// The v2 index after the request.
     pub revision: Revision,
-    /// The event it made, if any, or why it was refused.
+    /// The resulting event, if any, or the refusal.
     pub outcome: Result<Option<Arc<Event>>, StoreError>,
 }
 
-/// A session of numbered requests. Outlives its answers, so that what was forgotten is known to be.
+/// A session of numbered requests. It outlives their responses, so that a late retry is refused
+/// instead of executed again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Requests up to here are done for: acknowledged, or their answers forgotten.
+    /// Requests through this number were acknowledged, or their responses were evicted.
     pub dropped: u64,
-    /// The last entry that came from it.
+    /// The index of the session's latest entry.
     pub used: Index,
 }
 
-/// What is known of a request that comes in.
+/// The result of looking up a request ID.
 #[derive(Debug)]
 pub(super) enum Known {
-    /// Nothing: it is to be done, and its answer kept.
+    /// The request is new. Execute it and store its response.
     New,
-    /// It is a retry.
+    /// The request is a retry with this stored response.
     Answered(Arc<Answer>),
-    /// It may have been done and forgotten, or comes too late to be done.
+    /// The request may have been executed and its response evicted, so it must be refused.
     Expired,
 }
 
-/// What names a request, and so its answer: a repetition has the same.
+/// The key of a stored response. A retry has the same key as the original request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestKey {
-    /// Any text.
+    /// An opaque request ID.
     Opaque(Value),
-    /// The session and the number in it.
+    /// A session ID and a sequence number.
     Numbered(u64, u64),
 }
 
 impl RequestKey {
-    /// The name of `request`.
+    /// Returns the key of `request`.
     #[must_use]
     pub fn of(request: &ClientRequest) -> Self {
         match request {
@@ -77,29 +78,30 @@ impl RequestKey {
     }
 }
 
-/// All answers. Those to requests with a text for a name and those to numbered ones have the limits
-/// of [`Settings`] each for themselves: members number what they pass on to each other, and that
-/// must not push out what a client may come back for.
+/// All stored responses. The limits in [`Settings`] apply separately to opaque and numbered
+/// requests: members number the writes that they forward, and those must not evict responses that a
+/// client may still retry.
 ///
-/// To ask for the answer to a text makes it the youngest. So a late copy of a write that members
-/// pass on either finds the answer, or `forgotten` has passed the entry that did it, which came
-/// after the copy's `since`: then it is refused.
+/// Eviction must not let a late duplicate of a forwarded write execute twice. Each lookup of an
+/// opaque ID moves its response to the current entry. The duplicate therefore either finds the
+/// response, or `forgotten` has passed the entry that executed the write. That entry came after the
+/// duplicate's `since`, so the duplicate is refused.
 ///
-/// Invariant: `idle` holds each session, by the entry it was last used with.
+/// Invariant: `idle` holds every session, keyed by the index of its latest entry.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
     opaque: Answers<Value>,
     numbered: Answers<(u64, u64)>,
     sessions: BTreeMap<u64, Session>,
     idle: BTreeMap<Index, u64>,
-    /// The last entry whose answer to a text is forgotten.
+    /// The highest entry index of an evicted response to an opaque ID.
     forgotten: Index,
 }
 
-/// The answers to requests with one kind of names.
+/// The stored responses for one kind of request ID.
 ///
-/// Invariants: `arrivals` holds each answer once, by the entry it came with; `bytes` is the
-/// canonical length of all of them.
+/// Invariants: `arrivals` holds each response once, keyed by its entry index; `bytes` is their
+/// total encoded size.
 #[derive(Clone, Debug)]
 struct Answers<N> {
     named: BTreeMap<N, Arc<Answer>>,
@@ -108,9 +110,8 @@ struct Answers<N> {
 }
 
 impl Requests {
-    /// What is known of `request`, which the entry at `at` carries, stamped `stamp`; answers to a
-    /// text count until they are older than `age`. A numbered one also tells which answers its
-    /// client has.
+    /// Looks up `request`, which is in the entry with index `at` and time `stamp`. Responses to
+    /// opaque IDs are valid up to `age`. A numbered request also acknowledges earlier responses.
     pub(super) fn admit(
         &mut self,
         ledger: &mut Ledger,
@@ -135,7 +136,7 @@ impl Requests {
                 sequence,
                 acked,
             } => {
-                // No client has an answer it has not asked for: a larger `acked` means nothing.
+                // A client cannot have received the response to this request or a later one.
                 let acked = acked.min(sequence.saturating_sub(1));
                 let dropped = self.acknowledge(ledger, client, acked, at);
                 match self.numbered.named.get(&(client, sequence)) {
@@ -157,7 +158,7 @@ impl Requests {
         }
     }
 
-    /// The answer to the text `id`, if one is kept: from now on as if it were given only now.
+    /// Returns the stored response to the opaque `id`, if any, and resets its age.
     fn ask_again(
         &mut self,
         ledger: &mut Ledger,
@@ -167,7 +168,8 @@ impl Requests {
     ) -> Option<Arc<Answer>> {
         let answer = self.opaque.named.get(id)?.clone();
         self.opaque.remove(ledger, id, RowKey::Opaque(id.clone()));
-        // It may be long since an entry came and had it forgotten.
+        // Eviction only runs when entries are applied, so an idle store can hold outdated
+        // responses.
         if stamp.since(answer.stamp) > age {
             self.forget_through(ledger, self.forgotten.max(answer.at));
             return None;
@@ -181,7 +183,7 @@ impl Requests {
         Some(answer)
     }
 
-    /// Keeps the answer to a request that was [`Known::New`].
+    /// Stores the response to a request that was [`Known::New`].
     pub(super) fn keep(&mut self, ledger: &mut Ledger, name: RequestKey, answer: Answer) {
         let answer = Arc::new(answer);
         let row = Row::Answer(answer.clone());
@@ -190,7 +192,7 @@ impl Requests {
         assert!(is_new, "a request was answered before");
     }
 
-    /// Forgets what is over the limits, oldest first, a bounded number at a time.
+    /// Evicts a bounded number of responses that exceed the limits, oldest first.
     pub(super) fn forget(&mut self, ledger: &mut Ledger, settings: &Settings, clock: ClusterTime) {
         let mut forgotten = self.forgotten;
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
@@ -216,7 +218,7 @@ impl Requests {
         }
     }
 
-    /// Notes that answers to texts are forgotten through `last`.
+    /// Records that responses to opaque IDs were evicted through the entry `last`.
     fn forget_through(&mut self, ledger: &mut Ledger, last: Index) {
         if last != self.forgotten {
             let old = core::mem::replace(&mut self.forgotten, last);
@@ -225,7 +227,7 @@ impl Requests {
         }
     }
 
-    /// Puts an answer in its place; `false` where one is there.
+    /// Inserts a response. Returns `false` if it is a duplicate.
     pub(super) fn insert(&mut self, name: RequestKey, answer: Arc<Answer>, bytes: u64) -> bool {
         match name {
             RequestKey::Opaque(id) => self.opaque.insert(id, answer, bytes),
@@ -235,18 +237,18 @@ impl Requests {
         }
     }
 
-    /// Puts a saved session back; `false` where one is there.
+    /// Restores a saved session. Returns `false` if it is a duplicate.
     pub(super) fn restore_session(&mut self, client: u64, session: Session) -> bool {
         let first = self.idle.insert(session.used, client).is_none();
         self.sessions.insert(client, session).is_none() && first
     }
 
-    /// Puts back what was saved of answers that are forgotten; `false` where that was done before.
+    /// Restores the saved eviction mark. Returns `false` if it was already set.
     pub(super) fn restore_forgotten(&mut self, at: Index) -> bool {
         core::mem::replace(&mut self.forgotten, at) == Index::ZERO
     }
 
-    /// How many answers are kept.
+    /// The number of stored responses.
     pub(super) fn len(&self) -> usize {
         self.opaque.named.len() + self.numbered.named.len()
     }
@@ -269,8 +271,8 @@ impl Requests {
         answers.chain(sessions).chain(forgotten)
     }
 
-    /// Notes that the session is in use and has its answers through `acked`. Returns what is
-    /// dropped.
+    /// Marks the session as used and drops its responses through `acked`. Returns the session's new
+    /// `dropped` number.
     fn acknowledge(&mut self, ledger: &mut Ledger, client: u64, acked: u64, used: Index) -> u64 {
         let had = self.numbered.named.range((client, 0)..=(client, acked));
         let had: Vec<u64> = had.map(|(&(_, sequence), _)| sequence).collect();
@@ -329,7 +331,7 @@ impl<N: Ord + Clone> Answers<N> {
         self.named.insert(name, answer).is_none() && first
     }
 
-    /// The oldest, where it has to go.
+    /// Returns the ID of the oldest response, if a limit requires evicting it.
     fn first_over(&self, settings: &Settings, clock: ClusterTime) -> Option<N> {
         let (_, name) = self.arrivals.first_key_value()?;
         let too_old = clock.since(self.named[name].stamp) > settings.request_age;
@@ -338,7 +340,7 @@ impl<N: Ord + Clone> Answers<N> {
         (too_old || too_many || too_much).then(|| name.clone())
     }
 
-    /// Forgets one that is kept, whose row is at `key`. Returns the entry it came with.
+    /// Removes an existing response, whose row is `key`, and returns its entry index.
     fn remove(&mut self, ledger: &mut Ledger, name: &N, key: RowKey) -> Index {
         let answer = self.named.remove(name);
         let answer = answer.expect("an answer that arrived is kept until it is removed");

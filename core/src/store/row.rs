@@ -1,8 +1,8 @@
-//! Table rows, in the form used by the set hash, checkpoints and loading.
+//! Table rows, in the form used by the state hash, checkpoints and loading.
 //!
-//! A row is named by a [`RowKey`], whose encoding is a table's prefix byte and a key in big-endian
-//! order, so that encoded keys sort as the tables do. The prefixes are in every data directory and
-//! never change their meaning.
+//! A [`RowKey`] is encoded as a table's prefix byte followed by a big-endian key, so encoded keys
+//! sort in table order. The prefixes are stored in every data directory and never change their
+//! meaning.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -27,48 +27,48 @@ use crate::time::ClusterTime;
 /// The version of the encoding of rows. A store of another version is refused.
 pub(super) const FORMAT: u16 = 1;
 
-/// Names a row: its table and its key there.
+/// Identifies a row by its table and its key in that table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowKey {
-    /// What there is once: see [`Head`].
+    /// The store header; see [`Head`].
     Head,
     /// The replicated settings.
     Settings,
-    /// Who votes, as of the last entry applied.
+    /// The Raft configuration as of the last applied entry.
     Configuration,
-    /// What a member published of itself.
+    /// The name and client URLs that a member published.
     Member(NodeId),
-    /// Table `cur`: a key that is there.
+    /// Table `cur`: a live key.
     Key(Value),
-    /// Table `cur`: a key that is gone, until history forgets it.
+    /// Table `cur`: a deleted key, kept while its deletion is in history.
     Tombstone(Value),
-    /// Table `dir`.
+    /// Table `dir`: a directory.
     Directory(Value),
-    /// Table `lease`.
+    /// Table `lease`: a v2 TTL.
     Lease(LeaseId),
-    /// Table `req`: the answer to an opaque request id.
+    /// Table `req`: the response to an opaque request ID.
     Opaque(Value),
-    /// Table `req`: the answer to a numbered request, by session and sequence.
+    /// Table `req`: the response to a numbered request, by session and sequence number.
     Numbered(u64, u64),
     /// Table `req`: a session.
     Session(u64),
     /// Table `hist`: a closed slice, whose events are in a file of their own.
     Slice(SliceId),
-    /// Table `hist`: an event of the open slice. What a checkpoint says of those stands between
-    /// the rows before and after them.
+    /// Table `hist`: an event of the open slice. A checkpoint carries these separately, and inserts
+    /// them here in key order.
     Event(ChangeId),
-    /// What there is once of users and roles.
+    /// The global authentication state.
     Auth,
     /// A user, by name.
     User(String),
     /// A role, by name.
     Role(String),
-    /// Table `req`: the last entry whose answer to an opaque request id is forgotten.
+    /// Table `req`: the highest entry index of an evicted response to an opaque request ID.
     Forgotten,
 }
 
 impl RowKey {
-    /// The key as the tables on disk know it.
+    /// Encodes the key for the tables on disk.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -76,7 +76,7 @@ impl RowKey {
         bytes
     }
 
-    /// Reads a key back; `None` where it is none.
+    /// Decodes a key, or returns `None` if it is malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&prefix, key) = bytes.split_first()?;
@@ -152,40 +152,40 @@ fn change_of(bytes: &[u8]) -> Option<ChangeId> {
     })
 }
 
-/// What a row holds. Cheap to clone: whatever is large is shared.
+/// The contents of a row. Cloning is cheap, because large parts are shared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Row {
-    /// Of [`RowKey::Head`].
+    /// The row for [`RowKey::Head`].
     Head(Arc<Head>),
-    /// Of [`RowKey::Settings`].
+    /// The row for [`RowKey::Settings`].
     Settings(Arc<Settings>),
-    /// Of [`RowKey::Configuration`].
+    /// The row for [`RowKey::Configuration`].
     Configuration(Arc<Configuration>),
-    /// Of [`RowKey::Member`].
+    /// The row for [`RowKey::Member`].
     Member(Arc<super::Member>),
-    /// Of [`RowKey::Key`].
+    /// The row for [`RowKey::Key`].
     Key(KeyRow),
-    /// Of [`RowKey::Tombstone`]: the change that removed the key.
+    /// The row for [`RowKey::Tombstone`]: the change that removed the key.
     Tombstone(ChangeId),
-    /// Of [`RowKey::Directory`].
+    /// The row for [`RowKey::Directory`].
     Directory(DirectoryRow),
-    /// Of [`RowKey::Lease`].
+    /// The row for [`RowKey::Lease`].
     Lease(LeaseRow),
-    /// Of [`RowKey::Opaque`] and [`RowKey::Numbered`].
+    /// The row for [`RowKey::Opaque`] and [`RowKey::Numbered`].
     Answer(Arc<Answer>),
-    /// Of [`RowKey::Session`].
+    /// The row for [`RowKey::Session`].
     Session(Session),
-    /// Of [`RowKey::Slice`].
+    /// The row for [`RowKey::Slice`].
     Slice(Arc<SliceInfo>),
-    /// Of [`RowKey::Event`].
+    /// The row for [`RowKey::Event`].
     Event(Arc<Event>),
-    /// Of [`RowKey::Auth`].
+    /// The row for [`RowKey::Auth`].
     Auth(AuthHead),
-    /// Of [`RowKey::User`].
+    /// The row for [`RowKey::User`].
     User(Arc<User>),
-    /// Of [`RowKey::Role`].
+    /// The row for [`RowKey::Role`].
     Role(Arc<Role>),
-    /// Of [`RowKey::Forgotten`].
+    /// The row for [`RowKey::Forgotten`].
     Forgotten(Index),
 }
 
@@ -193,7 +193,7 @@ pub enum Row {
 const _: () = assert!(size_of::<KeyRow>() <= 56 && size_of::<Row>() <= 64);
 
 impl Row {
-    /// The row as the tables on disk hold it.
+    /// Encodes the row for the tables on disk.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -201,8 +201,8 @@ impl Row {
         bytes
     }
 
-    /// Reads back the row of `key`; `None` where the bytes are none, or more than one.
-    /// A key's v3 fields are left out.
+    /// Decodes the row for `key`, or returns `None` if it is malformed or has trailing bytes. A
+    /// key's v3 fields are omitted.
     #[must_use]
     pub fn decode(key: &RowKey, bytes: &[u8]) -> Option<Self> {
         Some(match key {
@@ -249,7 +249,7 @@ impl Row {
     }
 }
 
-/// What there is once. Its own hash is part of the state's, all but the field that holds it.
+/// The store header. The state hash covers all its fields except `hash`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// The version of the encoding of all rows.
@@ -258,18 +258,18 @@ pub struct Head {
     pub applied: LogId,
     /// Cluster time: the stamp of that entry.
     pub clock: ClusterTime,
-    /// The store's counter.
+    /// The v2 index.
     pub revision: Revision,
-    /// The oldest v2 index that history still answers for.
+    /// The oldest v2 index retained in history.
     pub oldest: Revision,
-    /// The state's hash, by which a load is checked. Zero while it is computed.
+    /// The state hash, which is verified on load. It is zero while the hash is being computed.
     pub hash: u128,
 }
 
-/// What one row adds to the set hash, and how long its canonical encoding is. `scratch` saves the
-/// allocation; what is in it does not matter.
+/// Returns a row's contribution to the state hash, and its encoded size. `scratch` is a reusable
+/// buffer whose contents are ignored.
 ///
-/// The length of the key is hashed after it: where a key ends and a row begins must not be a guess.
+/// The key's length is hashed too, so that the boundary between key and row is unambiguous.
 pub(super) fn weigh(key: &RowKey, row: &Row, scratch: &mut Vec<u8>) -> (u128, u64) {
     weigh_with(key, scratch, |bytes| row.encode_into(bytes))
 }
@@ -289,7 +289,7 @@ pub(super) fn weigh_with(
     (xxh3_128(scratch), length)
 }
 
-/// What a row adds that is encoded already.
+/// Returns the hash contribution of a row that is already encoded.
 pub(super) fn weigh_encoded(key: &RowKey, row: &[u8], scratch: &mut Vec<u8>) -> u128 {
     weigh_with(key, scratch, |bytes| bytes.extend_from_slice(row)).0
 }
@@ -298,7 +298,7 @@ pub(super) fn weigh_encoded(key: &RowKey, row: &[u8], scratch: &mut Vec<u8>) -> 
 mod tests {
     use super::*;
 
-    /// The encoding of keys is in every data directory.
+    /// The key encoding is stored in every data directory and must not change.
     #[test]
     fn keys_encode_in_order_and_decode_to_themselves() {
         let id = ChangeId {

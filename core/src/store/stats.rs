@@ -6,9 +6,9 @@ use crate::protocol::{Operation, Scope, When};
 /// Successes and failures of one operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
-    /// Done.
+    /// Operations that took effect.
     pub success: u64,
-    /// Refused.
+    /// Operations that were refused.
     pub fail: u64,
 }
 
@@ -22,12 +22,12 @@ impl Count {
     }
 }
 
-/// The counters of writes. Reads and watchers are counted by who serves them.
+/// The counters of v2 writes. Reads and watches are counted by the code that serves them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     /// `set`.
     pub sets: Count,
-    /// `create`, in-order children among them.
+    /// `create`, including in-order keys.
     pub creates: Count,
     /// `update`.
     pub updates: Count,

@@ -10,18 +10,18 @@ use super::history::{Change, SliceId};
 use crate::ids::{Revision, WatchId};
 use crate::protocol::{EndReason, Path, hidden};
 
-/// Which events a watch wants.
+/// Selects the events of a v2 watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Filter {
-    /// The path watched; nothing need be there.
+    /// The watched path, which need not exist.
     pub path: Path,
-    /// Whether what is below it is watched too, hidden names excepted.
+    /// Whether to include descendants, except hidden ones.
     pub recursive: bool,
 }
 
 impl Filter {
-    /// Whether the watch is to see this change, live or from history.
+    /// Whether the watch receives this change. Live delivery and replay use the same test.
     #[must_use]
     pub fn matches(&self, change: &Change<'_>) -> bool {
         let event = change.event;
@@ -35,48 +35,48 @@ impl Filter {
         if self.recursive && below.is_some_and(|names| !hidden(names)) {
             return true;
         }
-        // What was there and went away with a directory, hidden or not, sees the directory go.
+        // A watch on a removed descendant, hidden or not, receives the directory's removal.
         let own_record = |record: &Arc<Event>| record.path.cmp(&self.path);
         event.action.removes() && change.gone.binary_search_by(own_record).is_ok()
     }
 }
 
-/// What [`Watches`](super::Watches) asks for: the part of [`Output`](crate::Output) that concerns
+/// An output of [`Watches`](super::Watches): the part of [`Output`](crate::Output) that concerns
 /// watches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchOutput {
-    /// A watch has begun.
+    /// A watch was opened.
     Watching {
-        /// Which.
+        /// The watch's ID.
         watch: WatchId,
     },
     /// An event for these watches, each of which had credit for it.
     Notify {
-        /// For whom; not empty.
+        /// The receiving watches. Never empty.
         watches: Vec<WatchId>,
-        /// What happened.
+        /// The event.
         event: Arc<Event>,
     },
-    /// A watch has been told of all that concerns it below `next`.
+    /// A watch has received all matching events below `next`.
     Progress {
-        /// Which.
+        /// The watch's ID.
         watch: WatchId,
-        /// The v2 index to go on from with nothing lost.
+        /// The v2 index from which it can resume without missing events.
         next: Revision,
     },
-    /// A watch is over; nothing follows.
+    /// A watch has ended and gets no further output.
     End {
-        /// Which.
+        /// The watch's ID.
         watch: WatchId,
-        /// Why.
+        /// Why it ended.
         reason: EndReason,
-        /// The v2 index to go on from with nothing lost, where that is still possible.
+        /// The v2 index from which it can resume without missing events, if that is still retained.
         resume: Revision,
     },
-    /// Read this slice of history back, then say
+    /// Load this history slice from disk, then call
     /// [`Watches::history_read`](super::Watches::history_read).
     ReadHistory {
-        /// Which.
+        /// The slice's ID.
         slice: SliceId,
     },
 }

@@ -16,7 +16,7 @@ use crate::protocol::{
 };
 use crate::time::Duration;
 
-/// What a write leaves behind.
+/// The resulting node and event fields of a write.
 struct Written<'a> {
     path: &'a Path,
     /// The value of a key, `None` for a directory.
@@ -38,7 +38,7 @@ impl Store {
             When::Missing => {
                 let value = match &put.content {
                     Content::Value(value) => Some(value.clone()),
-                    // There is nothing to refresh: an ordinary create.
+                    // A missing node cannot be refreshed, so this is an ordinary create.
                     Content::Kept => Some(Value::default()),
                     Content::Directory => None,
                 };
@@ -71,7 +71,7 @@ impl Store {
         self.create(&path, append.value.clone(), append.ttl)
     }
 
-    /// Writes a node whatever was there, unless that is a directory. The node is a new one.
+    /// Creates a node or replaces a key with a new node. Directories cannot be replaced.
     fn set(&mut self, put: &Put) -> Result<Arc<Event>, Refusal> {
         let found = match self.keyspace.find(&put.path) {
             Ok(Found::Directory(_)) => return Err(Refusal::NotAKey(Some(put.path.clone()))),
@@ -96,7 +96,7 @@ impl Store {
         Ok(self.replace(written, previous))
     }
 
-    /// Makes a node where nothing is.
+    /// Creates a node that must not exist yet.
     fn create(
         &mut self,
         path: &Path,
@@ -119,7 +119,7 @@ impl Store {
         Ok(self.replace(written, None))
     }
 
-    /// Changes a node where it is. A directory has nothing to change but its TTL.
+    /// Updates an existing node. For a directory, only the TTL can change.
     fn update(&mut self, put: &Put) -> Result<Arc<Event>, Refusal> {
         match self.keyspace.find(&put.path)? {
             Found::Key(_) => Ok(self.change(put, Action::Update)),
@@ -132,7 +132,7 @@ impl Store {
         }
     }
 
-    /// Changes a key that compares equal.
+    /// Updates a key if `compare` holds.
     fn swap(&mut self, put: &Put, compare: &Compare) -> Result<Arc<Event>, Refusal> {
         match self.keyspace.find(&put.path)? {
             Found::Directory(_) => Err(Refusal::NotAKey(Some(put.path.clone()))),
@@ -143,7 +143,7 @@ impl Store {
         }
     }
 
-    /// A new node at a path where there is nothing, or a key.
+    /// Writes a new node at a path that is unused or holds a key.
     fn replace(&mut self, written: Written<'_>, previous: Option<NodeState>) -> Arc<Event> {
         let (path, id) = (written.path, self.next_change());
         match &previous {
@@ -168,7 +168,7 @@ impl Store {
         self.publish_write(written, id, changed, lease, previous)
     }
 
-    /// New content and TTL for a key.
+    /// Updates the value and TTL of an existing key.
     fn change(&mut self, put: &Put, action: Action) -> Arc<Event> {
         let id = self.next_change();
         let Ok(Found::Key(old)) = self.keyspace.find(&put.path) else {
@@ -181,7 +181,7 @@ impl Store {
         let lease = self.grant(&put.path, put.ttl, changed.created());
         let (value, audience) = match &put.content {
             Content::Value(value) => (value.clone(), Audience::Everyone),
-            // v2 ignores `dir` on a key that is there, and so sets the value it did not give.
+            // v2 ignores `dir` on an existing key, and so sets the value to empty.
             Content::Directory => (Value::default(), Audience::Everyone),
             Content::Kept => (old.value.clone(), Audience::Nobody),
         };
@@ -196,8 +196,8 @@ impl Store {
         self.publish_write(written, id, changed, lease, Some(previous))
     }
 
-    /// A new TTL for a directory. It is shown as changed by this, and stays as it was changed
-    /// before.
+    /// Sets a directory's TTL. The event shows a new modified index, but the stored one is
+    /// unchanged.
     fn renew(&mut self, put: &Put) -> Arc<Event> {
         let id = self.next_change();
         let Ok(Found::Directory(old)) = self.keyspace.find(&put.path) else {
@@ -226,7 +226,7 @@ impl Store {
         self.publish_write(written, id, shown, lease, Some(previous))
     }
 
-    /// Makes the event of a write, and stores the node if it is a key.
+    /// Builds the event of a write, and stores the node if it is a key.
     fn publish_write(
         &mut self,
         written: Written<'_>,
@@ -293,7 +293,7 @@ impl Store {
         self.record_versioned(row);
     }
 
-    /// The change that is being made: the first of the next revision.
+    /// The ID of the change in progress, which takes the next v2 index.
     pub(super) const fn next_change(&self) -> ChangeId {
         ChangeId {
             revision: self.revision.next(),
@@ -301,7 +301,8 @@ impl Store {
         }
     }
 
-    /// Grants a node that `created` made a lease of its own, named by the change being made.
+    /// Creates a private lease, if `ttl` is set, for the node created by `created`. The lease ID is
+    /// derived from the change in progress.
     fn grant(
         &mut self,
         path: &Path,
@@ -327,7 +328,7 @@ impl Store {
     }
 }
 
-/// Whether a key compares equal: both what is given must hold.
+/// Checks a key against `compare`. All conditions that are present must hold.
 pub(super) fn compare_with(row: &Key, compare: &Compare) -> Result<(), Refusal> {
     let found = &row.value;
     let value = compare.value.as_ref().filter(|asked| *asked != found);

@@ -40,7 +40,7 @@ impl Keyspace {
     pub(in crate::store) fn check(&self, revision: i64) -> Result<(), (Value, &'static str)> {
         self.check_v3(revision)?;
         let mut counts: BTreeMap<&[u8], u64> = BTreeMap::new();
-        // Neighbours mostly have one parent, which is looked up once for all of them.
+        // Adjacent nodes usually share a parent, so count them in runs.
         let mut family: (&[u8], u64) = (b"", 0);
         for (key, found) in self.nodes() {
             let broken = |what| Err((key.clone(), what));
