@@ -11,26 +11,27 @@ use crate::protocol::{HardState, Write};
 use crate::raft::{Entries, MessageBody};
 use crate::time::Instant;
 
-/// The disk, as this member knows it.
+/// The state of the disk, as far as this member knows it.
 ///
-/// Invariants: one write is in flight at most; `persisted <= in_flight.through`; the entries
-/// through `persisted` on disk equal the log's.
+/// Invariants:
+/// - At most one write is in flight, and `persisted <= in_flight.through`.
+/// - The entries on disk equal those in the log through `persisted`.
 #[derive(Clone, Debug)]
 pub(super) struct Durability {
     issued: WriteSeq,
     in_flight: Option<InFlight>,
     hard_state: HardState,
     persisted: Index,
-    /// A snapshot took the log's place, and no write has told the disk yet.
+    /// A snapshot that replaced the log in memory, and whose write has not been issued yet.
     install: Option<LogId>,
-    /// Nothing was written since the last seal: the last batch is checkable.
+    /// Whether the last write was a seal, which makes corruption of the last batch detectable.
     sealed: bool,
-    /// What is to be said in this term, and speaks for the hard state.
+    /// Messages of this term that wait for the hard state to become durable.
     messages: VecDeque<HeldMessage>,
 }
 
-/// To whom, in which term, what. The term is the current one, or of a pre-vote and its grant the
-/// one that would be.
+/// The recipient, term and body of a message. The term is the current one, except that a pre-vote
+/// and its grant carry the proposed term.
 type HeldMessage = (NodeId, Term, MessageBody);
 
 #[derive(Clone, Debug)]
@@ -43,7 +44,7 @@ struct InFlight {
 }
 
 impl Durability {
-    /// A disk that holds `hard_state` and the log through `persisted`.
+    /// Starts from a disk that holds `hard_state` and the log through `persisted`.
     pub(super) fn new(issued: WriteSeq, hard_state: HardState, persisted: Index) -> Self {
         Self {
             issued,
@@ -51,14 +52,14 @@ impl Durability {
             hard_state,
             persisted,
             install: None,
-            // A disk that was never written to has no last batch.
+            // An unwritten log has no batch to seal.
             sealed: issued == WriteSeq::ZERO,
             messages: VecDeque::new(),
         }
     }
 
-    /// The next write: `entries` follow what is persisted, or there are none. Where a snapshot is
-    /// to be installed, that comes first and alone.
+    /// Issues the next write. `entries` must directly follow the persisted ones, and must be empty
+    /// if a snapshot is waiting to be installed.
     pub(super) fn begin(&mut self, now: Instant, hard_state: HardState, entries: Entries) -> Write {
         assert!(self.in_flight.is_none(), "two writes in flight");
         assert!(
@@ -90,14 +91,15 @@ impl Durability {
         }
     }
 
-    /// A snapshot as of `last` takes the place of the log, which agreed with it through `agreed` at
-    /// least: what the disk holds beyond that is no longer the log.
+    /// Records that a snapshot through `last` replaced the log. Entries on disk after `agreed` may
+    /// conflict with the snapshot, so they no longer count as persisted.
     pub(super) fn install(&mut self, last: LogId, agreed: Index) {
         self.truncate(agreed.next());
         self.install = Some(last);
     }
 
-    /// The disk is done through `through`. Whether that was the write in flight.
+    /// Records that all writes through `through` are durable. Returns whether that completed the
+    /// write in flight.
     pub(super) fn complete(&mut self, through: WriteSeq) -> bool {
         assert!(
             through <= self.issued,
@@ -117,7 +119,8 @@ impl Durability {
         true
     }
 
-    /// The log was cut before `from`: what the disk holds there is no longer the log.
+    /// Records that the entries from `from` on were truncated, so they no longer count as
+    /// persisted.
     pub(super) fn truncate(&mut self, from: Index) {
         let kept = Index(from.0 - 1);
         self.persisted = self.persisted.min(kept);
@@ -126,7 +129,7 @@ impl Durability {
         }
     }
 
-    /// Keeps a message until the hard state it speaks for is on disk.
+    /// Queues a message until the hard state that it depends on is durable.
     pub(super) fn hold(&mut self, to: NodeId, term: Term, body: MessageBody) {
         if let MessageBody::ProposeRefused { tickets } = &body
             && let Some(waiting) = self.refusal(to, term)
@@ -137,28 +140,29 @@ impl Durability {
         if matches!(body, MessageBody::PreVoteReply { .. })
             && let Some(place) = self.pre_vote_reply(to)
         {
-            // Whoever asks again asks about a later term, and goes on while a disk hangs here.
+            // Keep only the reply for the highest term. A peer keeps sending pre-votes while this
+            // member's disk is stalled.
             if self.messages[place].1 < term {
                 self.messages[place] = (to, term, body);
             }
             return;
         }
         let message = (to, term, body);
-        // An equal one already waiting says it all, so the queue is bounded by what can be said.
+        // Skip duplicates, so that the number of distinct messages bounds the queue.
         if !self.messages.contains(&message) {
             self.messages.push_back(message);
         }
     }
 
-    /// Where the answer to a pre-vote of a peer waits.
+    /// The queue position of the pre-vote reply to `to`, if any.
     fn pre_vote_reply(&self, to: NodeId) -> Option<usize> {
         self.messages.iter().position(|(peer, _, body)| {
             *peer == to && matches!(body, MessageBody::PreVoteReply { .. })
         })
     }
 
-    /// The tickets that a peer is to be told are refused, where that waits already: each of its
-    /// messages may bring more.
+    /// The tickets of the queued `ProposeRefused` to `to`, if any. Further refusals are merged into
+    /// it, because every message from the peer may cause more.
     fn refusal(&mut self, to: NodeId, term: Term) -> Option<&mut Vec<u64>> {
         self.messages.iter_mut().find_map(|(peer, at, body)| {
             let MessageBody::ProposeRefused { tickets } = body else {
@@ -168,12 +172,12 @@ impl Durability {
         })
     }
 
-    /// The term moved on: what waits would speak for another one.
+    /// Discards the queued messages when the term changes.
     pub(super) fn drop_messages(&mut self) {
         self.messages.clear();
     }
 
-    /// The next message that may leave, given the hard state it speaks for.
+    /// Returns the next queued message, if `hard_state` is durable.
     pub(super) fn release(&mut self, hard_state: HardState) -> Option<HeldMessage> {
         if self.holds(hard_state) {
             self.messages.pop_front()
@@ -182,7 +186,7 @@ impl Durability {
         }
     }
 
-    /// How many messages wait.
+    /// The number of queued messages.
     pub(super) fn held(&self) -> usize {
         self.messages.len()
     }
@@ -197,12 +201,12 @@ impl Durability {
         self.in_flight.is_some()
     }
 
-    /// Since when the write in flight has been.
+    /// When the write in flight was issued.
     pub(super) fn writing_since(&self) -> Option<Instant> {
         self.in_flight.as_ref().map(|write| write.since)
     }
 
-    /// Whether a snapshot waits to be told to the disk.
+    /// Whether a snapshot's write has yet to be issued.
     pub(super) fn must_install(&self) -> bool {
         self.install.is_some()
     }
@@ -212,7 +216,7 @@ impl Durability {
         self.sealed
     }
 
-    /// The log is on disk through here.
+    /// The last index that is durable.
     pub(super) fn persisted(&self) -> Index {
         self.persisted
     }

@@ -15,7 +15,7 @@ use crate::raft::{MessageBody, Payload, Raft, RaftOutput};
 use crate::time::{Duration, Instant};
 
 impl Raft {
-    /// Nobody was heard from for a whole timeout, or a campaign came to nothing.
+    /// Handles an election timeout: no leader was heard from, or a campaign was inconclusive.
     pub(super) fn on_election_timeout(&mut self, now: Instant) {
         assert!(!self.is_leader(), "a leader has no election timeout");
         self.arm_election(now);
@@ -26,8 +26,8 @@ impl Raft {
         }
     }
 
-    /// Asks whether a campaign would succeed (thesis §9.6): a member that cannot win disturbs no
-    /// one by trying.
+    /// Starts a pre-vote (thesis §9.6), so that a member that cannot win does not disrupt the
+    /// cluster by raising the term.
     pub(super) fn pre_campaign(&mut self, now: Instant) {
         assert!(self.is_promotable(), "{} may not campaign", self.id);
         let mut tally = Tally::default();
@@ -38,18 +38,19 @@ impl Raft {
         self.count_pre_votes(now);
     }
 
-    /// Would this member vote for `from` in `term`? Promises nothing, changes nothing.
+    /// Tells `from` whether it would get this member's vote in `term`. This is not binding and
+    /// changes no state.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: NodeId, term: Term, last: LogId) {
         if term > self.hard_state.term && self.is_sticky(now) {
             return;
         }
         let granted = term > self.hard_state.term && self.would_vote(last);
-        // A refusal tells the own term, so that one who lags learns of it.
+        // A refusal carries this member's term, so that a peer with an older term catches up.
         let term = if granted { term } else { self.hard_state.term };
         self.hold(from, term, MessageBody::PreVoteReply { granted });
     }
 
-    /// `from` would vote for this member in `term`.
+    /// Handles a granted pre-vote for `term`.
     pub(super) fn on_pre_vote_granted(&mut self, now: Instant, from: NodeId, term: Term) {
         let is_asked = term == self.hard_state.term.next();
         if let (RoleState::PreCandidate(tally), true) = (&mut self.role, is_asked) {
@@ -58,7 +59,7 @@ impl Raft {
         }
     }
 
-    /// `from` would not vote for this member.
+    /// Handles a refused pre-vote.
     pub(super) fn on_pre_vote_refused(&mut self, now: Instant, from: NodeId) {
         if let RoleState::PreCandidate(tally) = &mut self.role {
             tally.record(from, false);
@@ -66,8 +67,8 @@ impl Raft {
         }
     }
 
-    /// Asks for votes in a new term (Raft §5.2). Its own vote counts, and the requests leave, once
-    /// that term and vote are on disk.
+    /// Starts an election in a new term (Raft §5.2). The requests are sent, and this member's own
+    /// vote counts, only once the term and vote are durable.
     pub(super) fn campaign(&mut self, now: Instant, transfer: bool) {
         assert!(self.is_promotable(), "{} may not campaign", self.id);
         assert!(!self.is_leader(), "a leader does not campaign");
@@ -81,7 +82,7 @@ impl Raft {
         self.arm_election(now);
     }
 
-    /// `from` asks for this member's vote in `term`.
+    /// Handles a vote request for `term`.
     pub(super) fn on_vote(
         &mut self,
         now: Instant,
@@ -90,8 +91,8 @@ impl Raft {
         last: LogId,
         transfer: bool,
     ) {
-        // Thesis §4.2.3: with a leader at work, one who campaigns is cut off or removed. Its term
-        // must not depose that leader, unless the leader itself asked for this election.
+        // Thesis §4.2.3: while a leader is active, a candidate must be partitioned or removed. Its
+        // term must not depose the leader, unless the leader requested this election.
         if term > self.hard_state.term && !transfer && self.is_sticky(now) {
             return;
         }
@@ -109,18 +110,18 @@ impl Raft {
         );
     }
 
-    /// `from` voted. Nobody was asked before the own vote was on disk.
+    /// Counts the vote of `from`.
     pub(super) fn on_vote_reply(&mut self, now: Instant, from: NodeId, granted: bool) {
         if !matches!(self.role, RoleState::Candidate(_)) {
             return;
         }
-        // The question leaves only once term and vote are on disk.
+        // Vote requests are only sent once the term and vote are durable.
         if !self.durability.holds(self.hard_state) {
             if granted {
                 let what = "a vote that was never asked for";
                 self.fault(from, PeerFault::Malformed { what });
             }
-            // A refusal may answer the question of an older term.
+            // A refusal may be the reply to a request from an earlier term.
             return;
         }
         if let RoleState::Candidate(tally) = &mut self.role {
@@ -129,7 +130,7 @@ impl Raft {
         }
     }
 
-    /// The candidate's own vote is on disk.
+    /// Counts the candidate's own vote, now that it is durable.
     pub(super) fn on_own_vote_persisted(&mut self, now: Instant) {
         assert_eq!(
             self.hard_state.vote,
@@ -140,8 +141,8 @@ impl Raft {
         self.on_vote_reply(now, id, true);
     }
 
-    /// Steps down a leader that has not heard from a quorum for an election timeout (thesis §6.2):
-    /// its clients shall look for another one.
+    /// Steps down if no quorum has responded for an election timeout (thesis §6.2), so that clients
+    /// look for another leader.
     pub(super) fn on_check_quorum(&mut self, now: Instant) {
         let heard = self.quorum_heard(now);
         let heard = heard.expect("only a leader checks its quorum");
@@ -153,7 +154,7 @@ impl Raft {
         }
     }
 
-    /// When a leader last knew of a whole quorum; `None` of any other member.
+    /// The latest time since which a quorum has responded, or `None` if this member is not leader.
     pub(super) fn quorum_heard(&self, now: Instant) -> Option<Instant> {
         let RoleState::Leader(leadership) = &self.role else {
             return None;
@@ -168,7 +169,7 @@ impl Raft {
         Some(quorum::reached(self.configurations.in_force(), heard))
     }
 
-    /// Follows nobody yet, in `term`: this one, or a later one.
+    /// Becomes a follower without a known leader, in the current term or a later one.
     pub(super) fn become_follower(&mut self, now: Instant, term: Term) {
         assert!(term >= self.hard_state.term, "the term falls to {term}");
         if term > self.hard_state.term {
@@ -189,10 +190,10 @@ impl Raft {
         }
     }
 
-    /// Follows `leader`, which was just heard from in this term.
+    /// Follows `leader`, which has just sent a message in this term.
     ///
     /// # Errors
-    /// `TwoLeaders` where that cannot be.
+    /// `TwoLeaders` if this term already has a different leader.
     pub(super) fn follow(&mut self, now: Instant, leader: NodeId) -> Result<(), PeerFault> {
         match &mut self.role {
             RoleState::Follower(Some(following)) if following.leader == leader => {
@@ -215,7 +216,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Draws the next election timeout: between one and two times the least (Raft §5.2).
+    /// Sets the election timer to a random time between one and two election timeouts (Raft §5.2).
     pub(super) fn arm_election(&mut self, now: Instant) {
         let least = self.config.election_timeout;
         let span = u64::try_from(least.as_nanos()).unwrap_or(u64::MAX);
@@ -235,14 +236,15 @@ impl Raft {
         is_needed && self.held.is_none() && !self.stopping
     }
 
-    /// Whether no one else votes.
+    /// Whether this member alone is a quorum.
     pub(super) fn is_alone(&self) -> bool {
         let mut own = Tally::default();
         own.record(self.id, true);
         own.result(self.configurations.in_force()) == VoteResult::Won
     }
 
-    /// Whether a leader is at work, as far as this member knows (thesis §4.2.3).
+    /// Whether this member believes that a leader is active, and so ignores campaigns (thesis
+    /// §4.2.3).
     fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
             RoleState::Follower(Some(following)) => {
@@ -251,12 +253,12 @@ impl Raft {
             RoleState::Follower(None) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 false
             }
-            // Check-quorum ends this where it is no longer so.
+            // Check-quorum makes a leader that has lost its quorum step down.
             RoleState::Leader(_) => true,
         }
     }
 
-    /// Raft §5.2: one vote a term, and none beside a leader.
+    /// Raft §5.2: vote at most once per term, and not if the term already has a known leader.
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         match self.hard_state.vote {
             Some(vote) => vote == candidate,
@@ -264,8 +266,8 @@ impl Raft {
         }
     }
 
-    /// Raft §5.4.1: only for one whose log holds at least what this one holds. A damaged log holds
-    /// less than this member once vouched for, so it cannot be compared.
+    /// Raft §5.4.1: vote only for a candidate whose log is at least as up to date. A log under
+    /// repair lacks entries that this member acknowledged, so the comparison would be unsafe.
     fn would_vote(&self, last: LogId) -> bool {
         last >= self.log.last() && self.held.is_none()
     }
@@ -277,7 +279,7 @@ impl Raft {
         match tally.result(self.configurations.in_force()) {
             VoteResult::Pending => {}
             VoteResult::Won if self.is_promotable() => self.campaign(now, false),
-            // Won, but the member is shutting down since it asked.
+            // A win is discarded if this member may no longer campaign, as during shutdown.
             VoteResult::Won | VoteResult::Lost => {
                 self.become_follower(now, self.hard_state.term);
             }
@@ -298,8 +300,8 @@ impl Raft {
         }
     }
 
-    /// Leads the current term. An entry of that term comes first: it commits what older terms left
-    /// (Raft §5.4.2, §8).
+    /// Becomes leader, and appends an entry of the new term to commit those of earlier terms (Raft
+    /// §5.4.2, §8).
     fn become_leader(&mut self, now: Instant, tally: &Tally) {
         assert!(
             self.durability.holds(self.hard_state),
@@ -321,7 +323,7 @@ impl Raft {
         });
         self.meet_members(now, last.next());
         if let RoleState::Leader(leadership) = &mut self.role {
-            // Who did not vote may be dead, and is no one to hand over to.
+            // A peer that did not vote may be down, so it must not be chosen for a transfer.
             let silent = leadership.progress.iter_mut();
             let silent = silent.filter(|&(&node, _)| !tally.has(node));
             silent.for_each(|(_, progress)| progress.on_silent());
@@ -338,18 +340,21 @@ impl Raft {
         let entry = self.next_entry(now, self.opening_payload());
         self.lead_entry(now, entry);
         if self.stopping {
-            // It was asked to retire between its campaign and the votes.
+            // Shutdown began during the election.
             self.retire(now);
         }
     }
 
-    /// What a new leader's first entry says. What older terms left, and may not have committed, is
-    /// committed by it at the earliest (Raft §5.4.2): whoever is granted a time to live there will
-    /// not be told before.
+    /// Chooses a new leader's first entry: `Renew` if uncommitted entries grant TTLs, else `Empty`.
     ///
-    /// What is much older than the end of the log was committed long ago, even where this member
-    /// was not told: after a restart it knows of no more than its checkpoint holds. Not so where
-    /// disks hung or were full; whoever is told of such a write only now may find its time over.
+    /// A key must not expire early as counted from the client's response. Uncommitted entries of
+    /// earlier terms commit only with this entry (Raft §5.4.2), so their clients get responses late
+    /// and their TTLs must restart here.
+    ///
+    /// Entries more than two election timeouts older than the last one are assumed to be committed,
+    /// since after a restart the commit index is only that of the checkpoint. The assumption fails
+    /// if disks were stalled or full: such a write may already have expired when its client gets
+    /// the response.
     fn opening_payload(&self) -> Payload {
         let Some(last) = self.log.get(self.log.last().index) else {
             return Payload::Empty;
@@ -366,7 +371,7 @@ impl Raft {
         })
     }
 
-    /// Enters a later term. What waits to be said in the old one is no longer true to say.
+    /// Enters a later term, and drops the queued messages of the old one.
     fn enter_term(&mut self, hard_state: HardState) {
         assert!(hard_state.term > self.hard_state.term, "terms only rise");
         self.hard_state = hard_state;

@@ -10,24 +10,23 @@ use crate::time::ClusterTime;
 
 /// The entries after `start`.
 ///
-/// Invariants: indexes are contiguous from `start`; terms and stamps never fall; `bytes` is the sum
-/// of the entries' weights.
+/// Invariants: indexes are contiguous from `start`; terms and stamps never decrease; `bytes` is the
+/// sum of the entries' weights.
 #[derive(Clone, Debug)]
 pub(super) struct Log {
     start: LogId,
     start_stamp: ClusterTime,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// The batch last cut: the disk and each peer mostly ask for the same one, and share it.
+    /// The most recent batch, cached because the WAL and the peers usually need the same one.
     cut: Entries,
 }
 
-/// How much one batch may hold.
+/// The size limits of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchLimits {
-    /// Bytes; a single larger entry goes alone.
+    /// A larger entry forms its own batch.
     pub(super) bytes_max: usize,
-    /// Entries.
     pub(super) entries_max: usize,
 }
 
@@ -67,7 +66,7 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Removes the entries from `from` on, of which there is at least one.
+    /// Removes the entries from `from` on. There must be at least one.
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.start.index,
@@ -76,11 +75,11 @@ impl Log {
         assert!(from <= self.last().index, "nothing to truncate at {from}");
         let removed = self.entries.drain(self.start.offset(from)..);
         self.bytes -= removed.map(|entry| entry.weight()).sum::<usize>();
-        // A peer that lies may send another entry of the same id.
+        // Invalidate the cache, because a faulty peer may send a different entry with the same ID.
         self.cut = Arc::new([]);
     }
 
-    /// Forgets the first entry, of which there is one.
+    /// Trims the first entry, which must exist.
     pub(super) fn forget_first(&mut self) {
         let entry = self.entries.pop_front().expect("there is an entry");
         self.bytes -= entry.weight();
@@ -91,13 +90,13 @@ impl Log {
         }
     }
 
-    /// A snapshot as of `start` takes the place of all entries.
+    /// Replaces all entries with a snapshot through `start`.
     pub(super) fn restart(&mut self, start: LogId, stamp: ClusterTime) {
         *self = Self::new(start, stamp, Vec::new());
     }
 
-    /// The batch after `after`, as large as the limits and `through` allow; empty where nothing
-    /// follows.
+    /// Returns the largest batch in `(after, through]` that starts right after `after` and fits the
+    /// limits. It is empty only if the range is.
     pub(super) fn slice(&mut self, after: Index, through: Index, limits: BatchLimits) -> Entries {
         assert!(
             after >= self.start.index,
@@ -125,7 +124,7 @@ impl Log {
             .count();
         assert!(fitting > 0, "an empty batch makes no progress");
         let range = begin..begin + fitting;
-        // Ids name entries (Raft §5.3), so equal ends are equal batches.
+        // An ID identifies an entry (Raft §5.3), so batches with equal ends are equal.
         let ends = |batch: &[Entry]| Some((batch.first()?.id, batch.last()?.id));
         if ends(&self.cut) != Some((self.entries[begin].id, self.entries[range.end - 1].id)) {
             self.cut = self.entries.range(range).cloned().collect();
@@ -133,12 +132,12 @@ impl Log {
         self.cut.clone()
     }
 
-    /// The place just before the first entry.
+    /// The ID just before the first entry.
     pub(super) fn start(&self) -> LogId {
         self.start
     }
 
-    /// The first index in memory, or the next one where there is none.
+    /// The first index in memory, or the next index if the log is empty.
     pub(super) fn first(&self) -> Index {
         self.start.index.next()
     }
@@ -189,11 +188,11 @@ impl Log {
         }
     }
 
-    /// The highest place not after `limit` in index or in term; `None` where that is before
-    /// `start`.
+    /// Returns the last entry whose index and term are both at most those of `limit`, or `None` if
+    /// it precedes `start`.
     ///
-    /// Where another log holds `limit`, and nothing of a higher term before it, the two can agree
-    /// no higher than here: one step back per term, not per entry (Raft §5.3, end).
+    /// Another log that contains `limit` cannot match this one between the result and `limit`.
+    /// Backtracking therefore takes one step per term instead of one per entry (Raft §5.3, end).
     pub(super) fn agreement(&self, limit: LogId) -> Option<LogId> {
         if limit.index < self.start.index || limit.term < self.start.term {
             return None;
@@ -210,7 +209,8 @@ impl Log {
         }
     }
 
-    /// Whether the entries in `(after, through]` weigh at most `most`. Looks at no more than that.
+    /// Whether the entries in `(after, through]` weigh at most `most`. It stops scanning at that
+    /// weight.
     pub(super) fn is_light(&self, after: Index, through: Index, most: usize) -> bool {
         let indexes = (after.0 + 1..=through.0).map(Index);
         let entries = indexes.filter_map(|index| self.get(index));
@@ -233,7 +233,7 @@ impl Log {
 }
 
 impl LogId {
-    /// Where the entry `index` stands among those after this one.
+    /// The position of `index` in a list of the entries that follow this ID.
     fn offset(self, index: Index) -> usize {
         assert!(index > self.index, "{index} is not after {self}");
         usize::try_from(index.0 - self.index.0 - 1).expect("as many entries as fit in memory")
@@ -269,8 +269,7 @@ mod tests {
         }
     }
 
-    /// Against a plain vector with everything that ever was, under random appends, truncations and
-    /// trims.
+    /// Compares the log with an untrimmed vector under random appends, truncations and trims.
     #[test]
     fn behaves_like_a_vector() {
         let mut rng = Rng::new(3);

@@ -7,18 +7,17 @@ use crate::ids::Index;
 use crate::membership::{Configuration, Membership};
 use crate::raft::Entry;
 
-/// The configurations of a log: the one before it, and those in it, each in force from its entry on
-/// (Raft §6).
+/// The configuration at the start of the log and all changes in it. Each takes effect when its
+/// entry is appended (Raft §6).
 #[derive(Clone, Debug)]
 pub(super) struct Configurations {
     /// In force at the log's start.
     base: Arc<Membership>,
-    /// By index, rising.
+    /// The changes in the log, in index order.
     in_log: Vec<(Index, Arc<Membership>)>,
 }
 
 impl Configurations {
-    /// No change yet after `base`.
     pub(super) fn new(base: Arc<Membership>) -> Self {
         assert!(
             !base.configuration().voters.is_empty(),
@@ -30,7 +29,7 @@ impl Configurations {
         }
     }
 
-    /// The entry at `index` changes the configuration: in force from now on.
+    /// Puts the membership of the entry at `index` into effect.
     fn append(&mut self, index: Index, membership: Arc<Membership>) {
         assert!(
             !membership.configuration().voters.is_empty(),
@@ -49,13 +48,13 @@ impl Configurations {
         true
     }
 
-    /// The log was cut before `from`: what was in force there is in force again.
+    /// Reverts the changes from `from` on, after the log was truncated.
     pub(super) fn truncate(&mut self, from: Index) {
         let kept = self.in_log.partition_point(|&(index, _)| index < from);
         self.in_log.truncate(kept);
     }
 
-    /// The log now starts at `start`.
+    /// Folds the changes through `start` into `base`, after the log was trimmed.
     pub(super) fn trim(&mut self, start: Index) {
         let trimmed = self.in_log.partition_point(|&(index, _)| index <= start);
         if let Some((_, last)) = self.in_log.drain(..trimmed).next_back() {
@@ -86,7 +85,7 @@ impl Configurations {
         self.in_log[first..].iter().map(|(_, found)| &**found)
     }
 
-    /// Where the one in force was appended; zero where that is before the log.
+    /// The index of the latest change, or zero if it precedes the log.
     pub(super) fn changed(&self) -> Index {
         self.in_log.last().map_or(Index::ZERO, |&(index, _)| index)
     }
@@ -101,7 +100,7 @@ mod tests {
         Arc::new(Membership::anonymous(Configuration::of([NodeId(id)])))
     }
 
-    /// Property R12: in force on append, and again after a truncation, also of two.
+    /// Property R12: the newest configuration in the log is active, also after truncations.
     #[test]
     fn the_last_one_in_the_log_is_in_force() {
         let mut configurations = Configurations::new(of(1));

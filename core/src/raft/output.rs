@@ -7,56 +7,57 @@ use crate::ids::{Index, NodeId, RequestId};
 use crate::protocol::{PeerFault, Write};
 use crate::raft::{Entries, Message};
 
-/// What [`Raft`](crate::raft::Raft) asks for.
+/// An action that [`Raft`](crate::raft::Raft) requests from its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RaftOutput {
-    /// Put this on disk, then call [`Raft::persisted`](crate::raft::Raft::persisted). One at a
-    /// time.
+    /// Make this write durable, then call [`Raft::persisted`](crate::raft::Raft::persisted). At
+    /// most one is outstanding.
     Persist(Write),
-    /// Send this; it may be lost.
+    /// Send a message. It may be lost.
     Send {
-        /// To whom.
+        /// The receiving member.
         to: NodeId,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// These are committed: apply them. In order, each once since the opening's `applied`.
+    /// Apply these committed entries. Every entry after the `applied` position at startup is
+    /// delivered once, in order.
     Commit(Entries),
-    /// The question may be answered by a store that has applied through `index`.
+    /// A linearizable read may be served once the store has applied `index`.
     ReadReady {
-        /// Which.
+        /// The read's ID.
         request: RequestId,
-        /// What was committed when its round began.
+        /// The commit index when its read round began.
         index: Index,
     },
-    /// The question cannot be answered here any more: leadership is lost. It can be asked again.
+    /// A read failed because this member lost leadership. It can be retried.
     ReadLost {
-        /// Which.
+        /// The read's ID.
         request: RequestId,
     },
-    /// Another member would not take these in: they can be passed on again.
+    /// A peer refused these forwarded writes, so they can be forwarded again.
     Refused {
-        /// Which, by the tickets of [`Forwarded`](crate::raft::Forwarded).
+        /// The tickets of the refused [`Forwarded`](crate::raft::Forwarded) writes.
         tickets: Vec<u64>,
     },
-    /// Leadership is lost: what was proposed and has not been committed may or may not come about.
-    /// What is committed by now was given out before.
+    /// This member lost leadership, so its uncommitted proposals may or may not take effect. All
+    /// entries committed until then have already been delivered.
     LostLeadership,
-    /// The peer needs entries that the log no longer holds. Said once, until it has caught up.
+    /// A peer needs entries that were trimmed from the log. Emitted once per snapshot attempt.
     NeedsSnapshot {
-        /// Which.
+        /// The peer.
         to: NodeId,
     },
-    /// An honest peer cannot have done this.
+    /// A peer violated the protocol.
     Fault {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// What.
+        /// The violation.
         fault: PeerFault,
     },
 }
 
-/// What it says, without who says it.
+/// Omits the ID of the member that emitted the output.
 impl fmt::Display for RaftOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

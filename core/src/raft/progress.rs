@@ -4,29 +4,29 @@ use crate::ids::Index;
 use crate::raft::health::Health;
 use crate::time::Instant;
 
-/// One peer, as its leader sees it.
+/// The leader's view of one peer.
 ///
-/// Invariants: `matched < next`, except while the peer is being repaired or needs a snapshot; a
-/// batch in flight ends just before `next`.
+/// Invariants: `matched < next`, except while the peer is under repair or needs a snapshot; a batch
+/// in flight ends just before `next`.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
-    /// The peer's disk is known to agree through here.
+    /// The last index known to be durable on the peer and to match the leader's log.
     matched: Index,
-    /// Where the next append begins.
+    /// The first index of the next append.
     next: Index,
     state: State,
-    /// The last entry of a snapshot that has reached it, until it was sent all that followed.
+    /// The last index of a delivered snapshot, until all later entries have been sent.
     catching_up: Option<Index>,
-    /// The peer lost synced entries: what it has does not count until it is whole.
+    /// The peer lost synced entries, and does not count toward a quorum until it is repaired.
     repairing: bool,
-    /// When it was last heard from, in this term.
+    /// When it last responded in this term.
     heard: Instant,
-    /// The newest round it has answered (thesis §6.4).
+    /// The latest read round that it has acknowledged (thesis §6.4).
     round: u64,
-    /// What the last message to it told of rounds and of commits.
+    /// The read round and commit index last sent to it.
     told_round: u64,
     told_committed: Index,
-    /// A heartbeat is due.
+    /// An append is due as a heartbeat, even without entries.
     ping: bool,
     /// The heartbeat timer has fired, and nothing has been sent since.
     control_ping: bool,
@@ -39,28 +39,28 @@ pub(super) struct Progress {
     pub(super) health: Health,
 }
 
-/// How the peer is sent to. One batch is in flight at a time: what arrives meanwhile is the next.
+/// The replication mode. One batch is in flight at a time, and entries appended meanwhile form the
+/// next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// It is not known where the logs agree: one message, then wait for its answer. If that is
-    /// lost, a heartbeat asks again.
+    /// The point where the logs match is unknown. Send one append and wait for the reply; if it is
+    /// lost, the next heartbeat probes again.
     Probe { sent: bool },
-    /// They agree up to `next`.
+    /// The logs match up to `next`.
     Replicate { in_flight: Option<InFlight> },
-    /// It needs an entry that was trimmed. Asked at each heartbeat whether that still holds: it
-    /// gets a snapshot once it has said so, for one that is down would be sent it in vain.
+    /// The peer needs a trimmed entry. Each heartbeat probes it, and a snapshot is requested only
+    /// after it responds, because the transfer would be wasted on a peer that is down.
     Snapshot(Sending),
 }
 
-/// How a snapshot for the peer stands.
+/// The state of a snapshot transfer to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sending {
-    /// Nobody has been asked for one, or the last attempt failed: asked for when the peer next
-    /// says that it lags.
+    /// Not yet requested, or the last attempt failed. The peer's next rejection triggers a request.
     Due,
-    /// It was asked for.
+    /// Requested from the driver.
     Asked,
-    /// It is on its way: it holds everything through here.
+    /// In transit, with this last index.
     Through(Index),
 }
 
@@ -71,17 +71,17 @@ struct InFlight {
     through: Index,
 }
 
-/// What a message to the peer shall carry.
+/// The kind of append to send next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     /// Entries from `next` on, as many as fit; possibly none.
     Entries,
-    /// None: a heartbeat, a round or a newer commit.
+    /// No entries: it serves as a heartbeat, or announces a read round or commit index.
     Bare,
 }
 
 impl Progress {
-    /// A peer of a new leader, whose log probably equals the leader's up to `next`.
+    /// Starts probing a peer, assuming that its log matches the leader's up to `next`.
     pub(super) fn new(heard: Instant, next: Index) -> Self {
         Self {
             matched: Index::ZERO,
@@ -102,38 +102,39 @@ impl Progress {
         }
     }
 
-    /// The peer answered.
+    /// Records a response from the peer.
     pub(super) fn on_heard(&mut self, now: Instant, round: u64) {
         self.heard = now;
         self.health.on_response(now);
         self.round = self.round.max(round);
     }
 
-    /// It was never heard from in this term.
+    /// Records that the peer has not responded in this term.
     pub(super) fn on_silent(&mut self) {
         self.heard = Instant::default();
     }
 
-    /// The peer's disk agrees through `through`.
+    /// Records that the peer durably holds the leader's entries through `through`.
     pub(super) fn on_matched(&mut self, through: Index) {
         self.repairing = false;
         self.matched = self.matched.max(through);
         self.go_on(through);
     }
 
-    /// The peer's disk agrees through `through`, but it has lost entries beyond: what it once
-    /// acknowledged there is no longer true.
+    /// Records that the peer holds the leader's entries through `through` but lost later ones, so
+    /// its earlier acknowledgements of those no longer hold.
     pub(super) fn on_repairing(&mut self, through: Index) {
         self.repairing = true;
         self.matched = through;
         self.go_on(through);
     }
 
-    /// The peer's log differs at `refused`, and agrees at `agreement` at the highest; `None` is
-    /// before the log's start. Whether a snapshot is to be asked for.
+    /// Handles a rejected append whose previous index was `refused`. The logs match at `agreement`
+    /// at most, where `None` means before the log's start. Returns whether to request a snapshot.
     ///
-    /// Only an answer to what is being asked counts: others are late. One about a place it had once
-    /// acknowledged counts too, since a damaged disk forgets; believing it errs to the safe side.
+    /// Rejections that match no outstanding append are stale and ignored. A rejection of an index
+    /// that the peer once acknowledged is accepted, because corruption can lose entries and
+    /// lowering `matched` is always safe.
     pub(super) fn on_conflict(&mut self, refused: Index, agreement: Option<Index>) -> bool {
         if !self.is_asked(refused) {
             return false;
@@ -151,7 +152,8 @@ impl Progress {
         false
     }
 
-    /// The transport gave up: what was in flight is probably lost. The next heartbeat asks.
+    /// Handles a transport failure, which probably lost the batch in flight. The next heartbeat
+    /// probes the peer.
     pub(super) fn on_unreachable(&mut self) {
         self.probed = Index::ZERO;
         match self.state {
@@ -190,7 +192,7 @@ impl Progress {
         self.told_quorum_full = quorum_full;
     }
 
-    /// The entry at `next` was trimmed.
+    /// Switches to snapshot mode, because the entry at `next` was trimmed.
     pub(super) fn on_trimmed(&mut self) {
         match self.state {
             State::Snapshot(_) => {}
@@ -201,25 +203,25 @@ impl Progress {
         }
     }
 
-    /// It was sent all there is.
+    /// Records that the entire log has been sent.
     pub(super) fn on_sent_all(&mut self) {
         self.catching_up = None;
     }
 
-    /// A snapshot through `last` is on its way.
+    /// Records that a snapshot through `last` is in transit.
     pub(super) fn on_snapshot_started(&mut self, last: Index) {
         if matches!(self.state, State::Snapshot(_)) {
             self.state = State::Snapshot(Sending::Through(last));
         }
     }
 
-    /// The snapshot through `last` has arrived, or has not. `start` is the log's.
+    /// Handles the end of the transfer of a snapshot through `last`. `start` is the log's start.
     pub(super) fn on_snapshot_sent(&mut self, last: Index, delivered: bool, start: Index) {
         if !matches!(self.state, State::Snapshot(_)) {
             return;
         }
         if delivered && last >= start {
-            // Whether it took it shows when it is asked about the entry after it.
+            // A probe for the following entry shows whether the peer installed it.
             self.next = last.next();
             self.state = State::Probe { sent: false };
             self.catching_up = Some(last);
@@ -228,8 +230,8 @@ impl Progress {
         }
     }
 
-    /// Where the peer goes on after a snapshot: through where the one on its way goes, or how far
-    /// it has come since it has it.
+    /// The index after which the log must be retained for this peer's snapshot: the last index of a
+    /// snapshot in transit, or the peer's progress while it catches up after one.
     pub(super) fn sending(&self) -> Option<Index> {
         match self.state {
             State::Snapshot(Sending::Through(last)) => Some(last),
@@ -255,7 +257,7 @@ impl Progress {
         }
     }
 
-    /// Where the message to send begins: the entry before it. `start` is the log's.
+    /// Returns the previous index of the next append. `start` is the log's start.
     pub(super) fn previous(&mut self, start: Index) -> Index {
         if matches!(self.state, State::Snapshot(_)) {
             self.next = start.next();
@@ -268,7 +270,7 @@ impl Progress {
         Index(self.next.0 - 1)
     }
 
-    /// A message with `entries` entries from `next` on was sent.
+    /// Records that an append with `entries` entries from `next` on was sent.
     pub(super) fn on_sent(&mut self, due: Due, entries: u64, committed: Index, round: u64) {
         self.ping = false;
         self.control_ping = false;
@@ -296,7 +298,7 @@ impl Progress {
         }
     }
 
-    /// Through where the peer's disk counts towards a quorum.
+    /// The index that this peer contributes to the commit quorum.
     pub(super) fn counted(&self) -> Index {
         if self.repairing {
             Index::ZERO
@@ -305,12 +307,10 @@ impl Progress {
         }
     }
 
-    /// The peer's disk is known to agree through here.
     pub(super) fn matched(&self) -> Index {
         self.matched
     }
 
-    /// Where the next append begins.
     pub(super) fn next(&self) -> Index {
         self.next
     }
@@ -323,20 +323,18 @@ impl Progress {
         matches!(self.state, State::Snapshot(_))
     }
 
-    /// When it was last heard from.
     pub(super) fn heard(&self) -> Instant {
         self.heard
     }
 
-    /// The newest round it has answered.
     pub(super) fn round(&self) -> u64 {
         self.round
     }
 
-    /// The logs agree through `through`: replicate from there on.
+    /// Continues replication after `through`, where the logs are known to match.
     fn go_on(&mut self, through: Index) {
         if matches!(self.state, State::Snapshot(_)) && through.next() < self.next {
-            // A late answer, from before the log was trimmed: what follows is still missing.
+            // A stale reply from before the log was trimmed. The peer still needs a snapshot.
             return;
         }
         self.next = self.next.max(through.next());
@@ -365,7 +363,7 @@ impl Progress {
         };
     }
 
-    /// Whether a snapshot is to be asked for: unless that was done already.
+    /// Marks a snapshot as requested. Returns `false` if it already was.
     fn ask_for_snapshot(&mut self) -> bool {
         match self.state {
             State::Snapshot(Sending::Asked | Sending::Through(_)) => false,
@@ -376,7 +374,7 @@ impl Progress {
         }
     }
 
-    /// Whether a message in flight may be asking about the entry at `refused`.
+    /// Whether an outstanding append may have `refused` as its previous index.
     fn is_asked(&self, refused: Index) -> bool {
         let bare = refused.next() == self.next;
         match self.state {
@@ -384,7 +382,7 @@ impl Progress {
                 in_flight: Some(batch),
             } => bare || refused == batch.previous,
             State::Probe { .. } | State::Replicate { in_flight: None } => bare,
-            // The log may have been trimmed since it was asked.
+            // The log may have been trimmed since the probe was sent.
             State::Snapshot(_) => refused < self.next,
         }
     }

@@ -6,10 +6,10 @@ use alloc::vec::Vec;
 use crate::ids::NodeId;
 use crate::raft::Configuration;
 
-/// How a vote stands.
+/// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VoteResult {
-    /// Those who have not answered decide it.
+    /// The result depends on voters that have not replied.
     Pending,
     /// A quorum granted it.
     Won,
@@ -17,11 +17,11 @@ pub(super) enum VoteResult {
     Lost,
 }
 
-/// The highest value that a quorum has reached: each half of a joint configuration by a majority of
-/// its own (Raft §6).
+/// Returns the highest value that a quorum has reached. In a joint configuration, that takes a
+/// majority of both the old and the new voters (Raft §6).
 ///
 /// # Panics
-/// Where nobody votes: no such configuration is ever in force.
+/// If there are no voters. Such a configuration never takes effect.
 pub(super) fn reached<T: Copy + Ord>(
     configuration: &Configuration,
     value: impl Fn(NodeId) -> T,
@@ -33,7 +33,7 @@ pub(super) fn reached<T: Copy + Ord>(
     }
 }
 
-/// How a vote stands when `vote` tells what each voter answered.
+/// Evaluates an election. `vote` returns each voter's reply, if any.
 pub(super) fn vote_result(
     configuration: &Configuration,
     vote: impl Fn(NodeId) -> Option<bool>,
@@ -47,14 +47,14 @@ pub(super) fn vote_result(
     }
 }
 
-/// The highest value that more than half of `voters` have reached; `None` where there are none.
+/// The highest value that more than half of `voters` have reached, or `None` without voters.
 fn majority_reached<T: Copy + Ord>(
     voters: &BTreeSet<NodeId>,
     value: impl Fn(NodeId) -> T,
 ) -> Option<T> {
     let mut values: Vec<T> = voters.iter().map(|&voter| value(voter)).collect();
     values.sort_unstable();
-    // Of 4 sorted upwards, the second is reached by three: an even half is no majority.
+    // Take the lower median: of four sorted values, three reach the second.
     values.get(values.len().checked_sub(1)? / 2).copied()
 }
 
@@ -77,7 +77,7 @@ mod tests {
         }
     }
 
-    /// By the definition: more than half of each half that is there.
+    /// The definition of a quorum: a majority of each non-empty voter set.
     fn is_quorum(configuration: &Configuration, has: impl Fn(NodeId) -> bool) -> bool {
         [&configuration.voters, &configuration.outgoing]
             .into_iter()

@@ -9,38 +9,37 @@ use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 use crate::raft::{MessageBody, Raft, RaftOutput, quorum};
 
-/// Who asked a question.
+/// The origin of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asker {
     /// This member.
     Own(RequestId),
-    /// Another one: its name for the question.
+    /// A peer, with the nonce of its request.
     Peer(NodeId, u64),
 }
 
-/// The questions of one leadership. A round asks all peers whether this member still leads; one
-/// round serves every question that waits when it begins, and the next begins when it is done.
+/// The leader's pending reads. A read round confirms with a quorum that this member still leads.
+/// Each round serves all reads that were waiting when it began, and rounds do not overlap.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reads {
-    /// Came after the round in flight began, so only a later one can vouch for them. A peer waits
-    /// with one question at most: it asks for all its clients at once.
+    /// Reads that arrived after the current round began, so they need a later one. Each peer has at
+    /// most one here, because it batches the reads of its clients.
     waiting: Vec<Asker>,
     in_flight: Option<Round>,
-    /// The newest round; 0 is before the first.
+    /// The number of the latest round, or 0 before the first.
     round: u64,
 }
 
-/// What a finished round allows.
+/// A read round and the reads that it serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Round {
-    /// A store that has applied through here may answer.
+    /// The read index, which the store must have applied before it serves them.
     pub(super) index: Index,
-    /// Who asked.
     pub(super) askers: Vec<Asker>,
 }
 
 impl Reads {
-    /// A question came. A peer that asks again has given up what it asked before.
+    /// Queues a read. A peer's new request replaces its waiting one, which it has abandoned.
     pub(super) fn push(&mut self, asker: Asker) {
         if let Asker::Peer(node, _) = asker {
             let is_same = |other: &Asker| matches!(other, Asker::Peer(peer, _) if *peer == node);
@@ -49,8 +48,9 @@ impl Reads {
         self.waiting.push(asker);
     }
 
-    /// Begins a round for what waits, if none is in flight. `committed` is from before the first
-    /// message of the round, and after the questions came. Whether it did.
+    /// Starts a round if reads are waiting and none is in flight, and returns whether it did. For
+    /// linearizability, `committed` must be read after the reads arrived and before the round's
+    /// first message is sent.
     pub(super) fn maybe_begin(&mut self, committed: Index) -> bool {
         if self.is_asking() || self.waiting.is_empty() {
             return false;
@@ -64,7 +64,7 @@ impl Reads {
         true
     }
 
-    /// A quorum has answered through `round`.
+    /// Returns the round in flight if it is complete, given that a quorum acknowledged `round`.
     pub(super) fn finish(&mut self, round: u64) -> Option<Round> {
         assert!(round <= self.round, "round {round} never began");
         if round < self.round {
@@ -74,8 +74,8 @@ impl Reads {
         }
     }
 
-    /// Leadership is lost: nothing here will be answered. The questions of this member itself;
-    /// peers see that the term has changed.
+    /// Returns this member's own pending reads after leadership is lost. Peers retry theirs when
+    /// they see the leader change.
     pub(super) fn into_requests(self) -> impl Iterator<Item = RequestId> {
         let asked = self.in_flight.into_iter().flat_map(|round| round.askers);
         asked.chain(self.waiting).filter_map(|asker| match asker {
@@ -89,17 +89,17 @@ impl Reads {
         self.in_flight.is_some()
     }
 
-    /// The newest round.
+    /// The number of the latest round.
     pub(super) fn round(&self) -> u64 {
         self.round
     }
 
-    /// How many questions are open.
+    /// The number of pending reads.
     pub(super) fn len(&self) -> usize {
         self.askers().count()
     }
 
-    /// How many of them this member asked itself.
+    /// The number of pending reads from this member itself.
     pub(super) fn own(&self) -> usize {
         let own = |asker: &&Asker| matches!(asker, Asker::Own(_));
         self.askers().filter(own).count()
@@ -112,8 +112,8 @@ impl Reads {
 }
 
 impl Raft {
-    /// Begins a round for the questions that wait. Not before the leader has committed an entry of
-    /// its own term: until then it may not know all that is committed (thesis §6.4, step 1).
+    /// Starts a round for the waiting reads. The leader must first commit an entry of its own term,
+    /// because its commit index may be stale until then (thesis §6.4, step 1).
     pub(super) fn maybe_begin_round(&mut self) {
         let may_begin = self.has_committed_in_term();
         if let RoleState::Leader(leadership) = &mut self.role
@@ -124,7 +124,7 @@ impl Raft {
         }
     }
 
-    /// Answers the questions of the round in flight once a quorum has answered it.
+    /// Responds to the reads of the current round once a quorum has acknowledged it.
     pub(super) fn maybe_finish_round(&mut self) {
         let RoleState::Leader(leadership) = &mut self.role else {
             return;
@@ -155,12 +155,14 @@ impl Raft {
         }
     }
 
-    /// A peer asks for its clients. Who does not lead, or will not for long, does not answer: the
-    /// peer learns of the next leader, and asks that one.
+    /// Handles a peer's ReadIndex request. A member that is not leader, or is stopping, ignores it,
+    /// and the peer retries with the next leader.
     ///
-    /// Whoever asks in this term had not voted in a later one when it asked, which was after its
-    /// clients did. Where it is a quorum together with this member, nobody else can have been
-    /// elected before that: the question itself is the round.
+    /// A read is only linearizable if no newer leader existed when it began. The request shows that
+    /// the peer was still in this term after its clients' reads began. If the peer and this member
+    /// form a quorum, no other leader can have been elected by then, so the request itself confirms
+    /// leadership and no round is needed. `counts` is false if the peer may have lost a vote to
+    /// corruption.
     pub(super) fn on_read_index(&mut self, from: NodeId, nonce: u64, counts: bool) {
         let is_round = counts && self.has_committed_in_term() && {
             let agrees = |node| node == self.id || node == from;
@@ -178,7 +180,7 @@ impl Raft {
         }
     }
 
-    /// The leader answers what this member asked.
+    /// Handles the leader's reply to this member's ReadIndex request.
     pub(super) fn on_read_index_reply(&mut self, from: NodeId, nonce: u64, index: Index) {
         if self.leader() == Some(from) {
             let request = RequestId(nonce);

@@ -10,23 +10,23 @@ use crate::raft::role::{Answer, RoleState};
 use crate::raft::{Configuration, Raft};
 use crate::time::{ClusterTime, Instant};
 
-/// What Raft must know of a snapshot that was received.
+/// The metadata that Raft needs from a received snapshot.
 #[derive(Clone, Debug)]
 pub struct SnapshotHead {
     /// The last entry it contains.
     pub last: LogId,
     /// The stamp of that entry.
     pub stamp: ClusterTime,
-    /// Who votes, as of that entry.
+    /// The configuration as of that entry.
     pub configuration: Configuration,
 }
 
 impl Raft {
-    /// Puts a snapshot in the place of the log, if that helps: whether it did. What a snapshot
-    /// holds is committed, whoever sent it and in whatever term.
+    /// Replaces the log with a snapshot if the member needs it, and returns whether it did. A
+    /// snapshot holds only committed entries, so its sender and term do not matter.
     ///
-    /// The caller's state is that of the snapshot from now on; the disk is told by the next write
-    /// ([`Write::install`](crate::Write::install)).
+    /// After `true`, the caller must switch to the snapshot's state. The next write makes that
+    /// durable; see [`Write::install`](crate::Write::install).
     pub fn install(&mut self, now: Instant, head: SnapshotHead) -> bool {
         let membership = Arc::new(Membership::anonymous(head.configuration));
         self.install_with(now, head.last, head.stamp, membership)
@@ -44,8 +44,8 @@ impl Raft {
             return false;
         }
         if self.log.id_at(last.index) == Some(last) {
-            // Raft figure 13, step 6: the log has all of it, and more. It only was not known to be
-            // committed.
+            // Raft figure 13, step 6: the log already holds the snapshot's entries and possibly
+            // later ones. Keep it, and only advance the commit index.
             self.commit_to(last.index);
             return false;
         }
@@ -64,14 +64,14 @@ impl Raft {
         self.trimming.needless_below = last.index.next();
         match &mut self.role {
             RoleState::Follower(Some(following)) => {
-                // What is committed is in every leader's log (Raft §5.4).
+                // Every leader's log contains all committed entries (Raft §5.4).
                 following.matched = last.index;
                 following.acknowledged = following.acknowledged.min(self.durability.persisted());
-                // It was of another log.
+                // A pending rejection refers to the replaced log.
                 following.answer = following.answer.filter(|answer| *answer == Answer::Matched);
             }
             RoleState::Follower(None) => {}
-            // It asked for votes with another log.
+            // Its vote requests described the replaced log.
             RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.become_follower(now, self.hard_state.term);
             }
@@ -81,13 +81,14 @@ impl Raft {
         true
     }
 
-    /// Whether a snapshot was installed that the disk does not know yet.
+    /// Whether an installed snapshot is not yet durable.
     #[must_use]
     pub fn is_installing(&self) -> bool {
         self.durability.must_install() || self.durability.persisted() < self.log.start().index
     }
 
-    /// A snapshot through `last` is on its way to `to`: what follows it stays in the log.
+    /// Records that a snapshot through `last` is in transit to `to`, so that later entries are
+    /// retained in the log.
     pub fn snapshot_started(&mut self, to: NodeId, last: LogId) {
         if let RoleState::Leader(leadership) = &mut self.role
             && let Some(progress) = leadership.progress.get_mut(&to)
@@ -96,7 +97,8 @@ impl Raft {
         }
     }
 
-    /// The snapshot through `last` has reached `to`, or has not: then another is asked for.
+    /// Reports the end of a snapshot transfer to `to`. If it was not `delivered`, Raft requests
+    /// another when the peer next responds.
     pub fn snapshot_sent(&mut self, to: NodeId, last: LogId, delivered: bool) {
         let start = self.log.start().index;
         if let RoleState::Leader(leadership) = &mut self.role

@@ -9,87 +9,88 @@ use crate::raft::role::RoleState;
 use crate::raft::{Configuration, Entry, Raft};
 use crate::time::{ClusterTime, Duration, Instant};
 
-/// A replica at one moment: for operators, metrics and the simulator's checks. Reading it changes
-/// nothing.
+/// A replica's state at one moment, for operators, metrics and the simulator's checkers. Reading it
+/// has no side effects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Who.
+    /// The member's ID.
     pub id: NodeId,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// Who got its vote in the term.
+    /// The candidate that it voted for in this term.
     pub vote: Option<NodeId>,
-    /// What it is.
+    /// Its Raft role.
     pub role: Role,
-    /// Whom it follows; itself, if it leads.
+    /// The leader, if known. This may be the member itself.
     pub leader: Option<NodeId>,
     /// The last entry of its log.
     pub last: LogId,
-    /// The last entry that is on its disk.
+    /// The last durable log index.
     pub persisted: Index,
-    /// The last entry it knows to be committed.
+    /// The commit index.
     pub committed: Index,
-    /// The last entry its store has applied.
+    /// The last entry applied to the store.
     pub applied: LogId,
-    /// The last entry that is in its tables, durably.
+    /// The last entry in a durable checkpoint.
     pub checkpointed: LogId,
-    /// The first entry of its log in memory.
+    /// The first log index held in memory.
     pub first: Index,
-    /// Who votes, by its log.
+    /// The latest configuration in the log.
     pub configuration: Configuration,
-    /// Of a leader: how far each peer's disk is known to agree.
+    /// On a leader, the last index known to be durable on each peer.
     pub matched: BTreeMap<NodeId, Index>,
-    /// The store's counter.
+    /// The v2 index.
     pub revision: Revision,
     /// Cluster time in the store.
     pub clock: ClusterTime,
-    /// The set hash of the store: equal on all replicas at one applied index.
+    /// The state hash, which is equal on all replicas at the same applied index.
     pub state_hash: u128,
-    /// Proposals, questions and watches that are open.
+    /// The numbers of pending writes, pending reads and open watches.
     pub pending: (usize, usize, usize),
-    /// After damage: it neither votes nor counts until its log is on disk through here.
+    /// After corruption, the index that the log must durably reach before the member votes or
+    /// counts toward a quorum again.
     pub repairing: Option<Index>,
 }
 
-/// What a member is (Raft figure 4; thesis §9.6 for the second).
+/// A member's Raft role (Raft figure 4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether a campaign would succeed.
+    /// Runs a pre-vote, to check whether it could win an election (thesis §9.6).
     PreCandidate,
-    /// Asks for votes.
+    /// Runs an election.
     Candidate,
-    /// Leads.
+    /// Accepts writes and replicates the log.
     Leader,
 }
 
 impl Raft {
-    /// Who this is.
+    /// This member's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// Term and vote, as they stand; the disk may be behind.
+    /// The current term and vote, which may not be durable yet.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// What it is.
+    /// The current role.
     #[must_use]
     pub fn role(&self) -> Role {
         self.role.role()
     }
 
-    /// Whether it leads, as far as it knows.
+    /// Whether this member believes that it is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.role() == Role::Leader
     }
 
-    /// Whom it follows; itself, if it leads.
+    /// The leader, if known. This may be the member itself.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         match &self.role {
@@ -99,9 +100,9 @@ impl Raft {
         }
     }
 
-    /// How long ago this member last heard from its leader or, if it leads, from a quorum: so old
-    /// may be what it has applied, besides what is still on its way. `None` where that has not
-    /// happened since it started.
+    /// The time since this member last heard from its leader or, as leader, from a quorum. It
+    /// bounds how stale the applied state is, apart from entries still in transit. `None` if there
+    /// has been no such contact since startup.
     #[must_use]
     pub fn age(&self, now: Instant) -> Option<Duration> {
         let heard = self.quorum_heard(now).or(self.heard);
@@ -114,7 +115,7 @@ impl Raft {
         self.log.last()
     }
 
-    /// The place just before the first entry in memory: what is on disk up to here may go, too.
+    /// The ID just before the first entry in memory. The WAL can be trimmed through it too.
     #[must_use]
     pub fn log_start(&self) -> LogId {
         self.log.start()
@@ -132,27 +133,27 @@ impl Raft {
         self.log.bytes()
     }
 
-    /// The last entry that is on its disk.
+    /// The last durable log index.
     #[must_use]
     pub fn persisted_index(&self) -> Index {
         self.durability.persisted()
     }
 
-    /// The last entry it knows to be committed.
+    /// The commit index.
     #[must_use]
     pub fn committed(&self) -> Index {
         self.committed
     }
 
-    /// Who votes, by its log.
+    /// The latest configuration in the log, committed or not.
     #[must_use]
     pub fn configuration(&self) -> &Configuration {
         self.configurations.in_force()
     }
 
-    /// Of a leader: the peers that a snapshot is on its way to, and the last entry in each; and
-    /// those that have one and are yet to be sent what followed, with how far they have come.
-    /// Empty otherwise.
+    /// On a leader, the peers that need the log after a snapshot: those with a transfer in
+    /// progress, with its last index, and those catching up after one, with their progress. Empty
+    /// on other members.
     #[must_use]
     pub fn sending(&self) -> BTreeMap<NodeId, Index> {
         match &self.role {
@@ -168,7 +169,7 @@ impl Raft {
         }
     }
 
-    /// Of a leader: how far each peer's disk is known to agree. Empty otherwise.
+    /// On a leader, the last index known to be durable on each peer. Empty on other members.
     #[must_use]
     pub fn matched(&self) -> BTreeMap<NodeId, Index> {
         match &self.role {
@@ -184,13 +185,14 @@ impl Raft {
         }
     }
 
-    /// After damage: it neither votes nor counts until its log is on disk through here.
+    /// After corruption, the index that the log must durably reach before the member votes or
+    /// counts toward a quorum again.
     #[must_use]
     pub fn repairing(&self) -> Option<Index> {
         self.held
     }
 
-    /// Of a leader: the weight of the entries that are not committed.
+    /// On a leader, the weight of the uncommitted entries. Zero on other members.
     #[must_use]
     pub fn uncommitted_bytes(&self) -> usize {
         match &self.role {
@@ -199,13 +201,13 @@ impl Raft {
         }
     }
 
-    /// How many messages wait for the disk.
+    /// The number of messages that wait for the hard state to become durable.
     #[must_use]
     pub fn held_messages(&self) -> usize {
         self.durability.held()
     }
 
-    /// How many questions wait for a round.
+    /// The number of reads that wait for a read round.
     #[must_use]
     pub fn reads(&self) -> usize {
         match &self.role {
@@ -215,7 +217,7 @@ impl Raft {
     }
 }
 
-/// The head of every line of a trace: who in which term, as what, and how far.
+/// The prefix of a trace line: ID, term, role, and the commit, applied and persisted indexes.
 impl fmt::Display for Raft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -231,7 +233,7 @@ impl fmt::Display for Raft {
     }
 }
 
-/// One glyph.
+/// A single letter.
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

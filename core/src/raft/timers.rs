@@ -2,17 +2,17 @@
 
 use crate::time::Instant;
 
-/// What can come due.
+/// Raft's timers, in the order in which they are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Timer {
-    /// Of a leader: a quorum must have been heard from by now (thesis §6.2). First in the table, so
-    /// that a leader that slept steps down before it says anything.
+    /// The leader must have heard from a quorum by now (thesis §6.2). It is handled first, so that
+    /// a leader that was paused steps down before it sends anything.
     CheckQuorum,
-    /// Nobody leads: ask whether a campaign would succeed (Raft §5.2).
+    /// No leader was heard from, so start a pre-vote (Raft §5.2).
     Election,
-    /// Of a leader: tell everyone.
+    /// The leader sends heartbeats.
     Heartbeat,
-    /// Of a leader: the transfer took too long, or it is time to try another (thesis §3.10).
+    /// A leadership transfer timed out, or the next attempt is due (thesis §3.10).
     Transfer,
     /// The log is idle: seal its last batch.
     Seal,
@@ -28,7 +28,7 @@ impl Timer {
     ];
 }
 
-/// When each timer comes due, if it is set.
+/// The deadline of each timer that is set.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Timers {
     due: [Option<Instant>; Timer::ALL.len()],
@@ -47,7 +47,7 @@ impl Timers {
         self.due[timer as usize].is_some()
     }
 
-    /// Whether `timer` was due, which clears it.
+    /// Clears `timer` if it is due, and returns whether it was.
     pub(super) fn expire(&mut self, timer: Timer, now: Instant) -> bool {
         let due = self.due[timer as usize].is_some_and(|at| at <= now);
         if due {

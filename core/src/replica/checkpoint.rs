@@ -8,18 +8,18 @@ use crate::time::{Duration, Instant};
 /// toward it, since only a checkpoint frees the log and the rows of deleted keys.
 const PRESSURE_DIVISOR: u64 = 4;
 
-/// At most one checkpoint is in flight. The next is due when enough log has been applied since it
-/// was taken, or when the first change after it has grown old.
+/// Decides when to checkpoint. At most one checkpoint is in flight. The next is due when enough
+/// bytes were applied since the last one began, or the oldest unsaved change is too old.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
     bytes_max: usize,
     interval: Duration,
     in_flight: Option<InFlight>,
-    /// Applied bytes that no checkpoint holds.
+    /// Bytes applied since the last checkpoint began.
     bytes: usize,
-    /// When the first change came that no checkpoint holds.
+    /// When the first of those was applied.
     changed_at: Option<Instant>,
-    /// A failed checkpoint is not tried again at once.
+    /// The end of the backoff after a failed checkpoint.
     not_before: Instant,
     failures: u32,
     /// Live bytes deleted since the last checkpoint began.
@@ -53,12 +53,12 @@ impl Schedule {
         self.is_under_pressure = is_short;
     }
 
-    /// An entry has shrunk the live data by `bytes`.
+    /// Records that an entry shrank the live data by `bytes`.
     pub(super) const fn freed(&mut self, bytes: u64) {
         self.freed = self.freed.saturating_add(bytes);
     }
 
-    /// An entry of `bytes` has been applied.
+    /// Records that an entry of `bytes` was applied.
     pub(super) fn applied(&mut self, now: Instant, bytes: usize) {
         self.bytes = self.bytes.saturating_add(bytes);
         self.changed_at.get_or_insert(now);
@@ -81,7 +81,7 @@ impl Schedule {
         Some(due.max(self.not_before))
     }
 
-    /// A checkpoint of everything applied through `applied` has been handed out.
+    /// Records that a checkpoint through `applied` was handed to the driver.
     pub(super) fn begin(&mut self, applied: LogId) {
         assert!(self.in_flight.is_none(), "two checkpoints in flight");
         self.freed = 0;
@@ -93,15 +93,15 @@ impl Schedule {
         });
     }
 
-    /// It is durable.
+    /// Records that the checkpoint in flight is durable.
     pub(super) fn succeeded(&mut self, applied: LogId) {
         let done = self.in_flight.take().map(|taken| taken.applied);
         assert_eq!(done, Some(applied), "a checkpoint nobody asked for");
         self.failures = 0;
     }
 
-    /// It failed, and its changes are back: as due as they were. Tried again after a second, then
-    /// more and more slowly.
+    /// Records that the checkpoint failed and its changes are unsaved again. It is retried with
+    /// exponential backoff from one second.
     pub(super) fn failed(&mut self, now: Instant) {
         let taken = self
             .in_flight
@@ -113,7 +113,7 @@ impl Schedule {
         self.not_before = now + Duration::from_secs(1 << (self.failures - 1));
     }
 
-    /// A snapshot took the place of all that was applied.
+    /// Records that a snapshot replaced all applied state.
     pub(super) fn superseded(&mut self) {
         assert!(self.in_flight.is_none(), "superseded in flight");
         self.bytes = 0;
@@ -135,7 +135,7 @@ impl Schedule {
         self.failures > 0
     }
 
-    /// Whether something is applied that no checkpoint holds.
+    /// Whether entries were applied since the last checkpoint began.
     pub(super) const fn is_behind(&self) -> bool {
         self.changed_at.is_some()
     }

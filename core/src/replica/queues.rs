@@ -3,41 +3,42 @@
 use super::Replica;
 use crate::ids::LogId;
 
-/// How much waits in a member at one moment, beside the limits of [`Config`](crate::Config): for
-/// the simulator's checks (properties B1, B4). Reading it changes nothing and walks nothing.
+/// A member's queue sizes at one moment. The simulator compares them with the limits in
+/// [`Config`](crate::Config), to check that queues are bounded (property B1) and that only excess
+/// requests are refused (B4). Reading them is cheap and has no side effects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queues {
-    /// Writes without an answer, passed on or in the log: at most `proposals_max`.
+    /// Pending writes, whether forwarded or in the log. At most `proposals_max`.
     pub writes: usize,
-    /// The weight of those of them that are passed on. Above `uncommitted_bytes_max` only by a
-    /// single write, or by what was in the log until a snapshot hid what became of it.
+    /// The weight of the forwarded writes. It exceeds `uncommitted_bytes_max` only by a single
+    /// write, or by writes that were in the log until a snapshot hid their outcome.
     pub forwarded_bytes: usize,
-    /// Questions without an answer: at most `reads_max`.
+    /// Pending reads. At most `reads_max`.
     pub reads: usize,
-    /// Open watches: at most `watches_max`.
+    /// Open watches. At most `watches_max`.
     pub watches: usize,
-    /// Those of them that are not answered yet.
+    /// Open watches whose request has no reply yet.
     pub unanswered: usize,
-    /// Paths at which some wait for what comes: never more than there are watches.
+    /// Paths with a watch that waits for live events. At most the number of watches.
     pub watched_paths: usize,
-    /// Slices of history on disk that watches wait for. Some are being read, while there are any.
+    /// History slices on disk that watches need. While there are any, some are being read.
     pub slices: usize,
-    /// Of a leader: the weight of its log that is not committed. Above `uncommitted_bytes_max` only
-    /// by what it came to lead with, or by a single entry.
+    /// On a leader, the weight of the uncommitted entries. It exceeds `uncommitted_bytes_max` only
+    /// by entries inherited from earlier terms, or by a single entry.
     pub uncommitted_bytes: usize,
-    /// Messages that wait for the disk: some for each peer.
+    /// Messages that wait for the hard state to become durable; a few per peer.
     pub held: usize,
 }
 
 impl Replica {
-    /// The first entry, by term and index, that the answer to a write waits for. A leader of a
-    /// later term may have replaced it meanwhile.
+    /// The lowest entry, by term and then index, that a pending write waits for. A later leader may
+    /// have overwritten it.
     #[must_use]
     pub fn first_awaited(&self) -> Option<LogId> {
         self.requests.first()
     }
 
-    /// How much waits.
+    /// Returns the current queue sizes.
     #[must_use]
     pub fn queues(&self) -> Queues {
         Queues {

@@ -11,24 +11,24 @@ use crate::store::Command;
 /// An index that is never applied, under which parked reads wait.
 const PARKED: Index = Index(u64::MAX);
 
-/// A write that this member put into its log as leader.
+/// A write that this member appended to its log as leader.
 #[derive(Clone, Debug)]
 pub(super) struct Proposal {
     pub(super) request: RequestId,
     pub(super) command: Arc<Command>,
 }
 
-/// Proposals by the entry they became, questions by what they wait for.
+/// Pending proposals, keyed by their entry, and pending reads, keyed by what they wait for.
 ///
-/// Invariants: a request is in one place only, and leaves it with its answer; `places` holds each
-/// proposal, `awaited` each question.
+/// Invariants: a request is in only one queue, and leaves it when it gets its reply; `places`
+/// indexes every proposal and `awaited` every read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
     proposals: BTreeMap<LogId, Proposal>,
     places: BTreeMap<RequestId, LogId>,
-    /// Waiting for an index to be applied.
+    /// Reads that wait for a log index to be applied.
     indexes: BTreeMap<(Index, RequestId), Read>,
-    /// Waiting for the store's counter.
+    /// Reads that wait for a v2 index.
     revisions: BTreeMap<(Revision, RequestId), Read>,
     awaited: BTreeMap<RequestId, Awaited>,
     /// The quota that each unanswered write has reserved, and the sum.
@@ -36,7 +36,7 @@ pub(super) struct Requests {
     reserved_bytes: u64,
 }
 
-/// What a question waits for.
+/// What a read waits for.
 #[derive(Clone, Copy, Debug)]
 enum Awaited {
     Index(Index),
@@ -52,17 +52,17 @@ impl Requests {
         assert_eq!(proposals, places, "each proposal has a place");
     }
 
-    /// The proposal that became this entry, if it was made here.
+    /// Removes and returns the proposal for the committed entry `at`, if this member made it.
     pub(super) fn committed(&mut self, at: LogId) -> Option<Proposal> {
         let proposal = self.proposals.remove(&at)?;
         self.places.remove(&proposal.request);
         Some(proposal)
     }
 
-    /// Those that can never be committed, now that `at` is: another entry has their place, or one
-    /// of a later term stands before it (Raft §5.3, Log Matching: terms never fall along a log).
+    /// Removes and returns the proposals that can never commit now that `at` has: those at the same
+    /// index, and those of earlier terms, because terms never decrease along a log (Raft §5.3).
     ///
-    /// To be called after [`committed`](Self::committed).
+    /// Call this after [`committed`](Self::committed).
     pub(super) fn superseded(&mut self, at: LogId) -> Vec<Proposal> {
         let ends = (
             self.proposals.first_key_value(),
@@ -71,7 +71,7 @@ impl Requests {
         let (Some((first, _)), Some((last, _))) = ends else {
             return Vec::new();
         };
-        // By far most often all are of this term, and follow.
+        // Fast path: all proposals are of this term and come after `at`.
         if first.term == at.term && last.term == at.term && first.index > at.index {
             return Vec::new();
         }
@@ -81,26 +81,26 @@ impl Requests {
         self.take(&gone)
     }
 
-    /// The first entry that somebody waits for: the lowest term, and in it the lowest index.
+    /// The lowest entry, by term and then index, that has a pending proposal.
     pub(super) fn first(&self) -> Option<LogId> {
         self.proposals.first_key_value().map(|(place, _)| *place)
     }
 
-    /// Those through `at`, whose fate a snapshot hides.
+    /// Removes and returns the proposals through `at`, whose outcome a snapshot has made unknown.
     pub(super) fn hidden(&mut self, at: Index) -> Vec<Proposal> {
         let places = self.proposals.keys();
         let hidden: Vec<LogId> = places.filter(|place| place.index <= at).copied().collect();
         self.take(&hidden)
     }
 
-    /// All of them: what becomes of these will not be known here.
+    /// Removes all proposals, whose outcomes this member will not learn.
     pub(super) fn drop_proposals(&mut self) -> Vec<RequestId> {
         self.places.clear();
         let proposals = core::mem::take(&mut self.proposals).into_values();
         proposals.map(|proposal| proposal.request).collect()
     }
 
-    /// Waits for `index` to be applied.
+    /// Holds a read until the log index `at` is applied.
     pub(super) fn wait_for_index(&mut self, at: Index, request: RequestId, read: Read) {
         self.indexes.insert((at, request), read);
         self.awaited.insert(request, Awaited::Index(at));
@@ -126,13 +126,13 @@ impl Requests {
         self.awaited.insert(request, Awaited::Revision(at));
     }
 
-    /// Nobody waits for the answer to this proposal any more. Whether it was here.
+    /// Removes a proposal, and returns whether it was pending.
     pub(super) fn cancel_proposal(&mut self, request: RequestId) -> bool {
         let place = self.places.remove(&request);
         place.is_some_and(|place| self.proposals.remove(&place).is_some())
     }
 
-    /// Nobody waits for the answer to this question any more. Whether it was here.
+    /// Removes a read, and returns whether it was pending.
     pub(super) fn cancel_question(&mut self, request: RequestId) -> bool {
         let read = match self.awaited.remove(&request) {
             Some(Awaited::Index(at)) => self.indexes.remove(&(at, request)),
@@ -142,7 +142,7 @@ impl Requests {
         read.is_some()
     }
 
-    /// A question that can be answered now.
+    /// Removes and returns a read that can be served now, if any.
     pub(super) fn answerable(
         &mut self,
         applied: Index,
@@ -167,7 +167,7 @@ impl Requests {
         None
     }
 
-    /// Everything that still waits for an answer to a question.
+    /// Removes all pending reads.
     pub(super) fn drop_questions(&mut self) -> Vec<RequestId> {
         self.awaited.clear();
         let indexes = core::mem::take(&mut self.indexes).into_keys();
@@ -227,7 +227,7 @@ mod tests {
         }
     }
 
-    /// Requests 1, 2, … at these places.
+    /// Creates requests 1, 2, … as proposals at these entries.
     fn requests(places: &[LogId]) -> Requests {
         let mut requests = Requests::default();
         let command = Arc::new(Command {

@@ -7,14 +7,15 @@ use super::reads::Read;
 use crate::ids::{NodeId, RequestId, Term};
 use crate::time::{Duration, Instant};
 
-/// The linearizable questions of this member's clients. All that wait are asked as one, and asked
-/// again, under the same name, until a leader answers: it only has to lead after they came.
+/// The linearizable reads of this member's clients. All waiting reads share one ReadIndex request,
+/// which is resent with the same nonce until a leader replies. Any leader's reply is valid, because
+/// it confirms leadership at a time after the reads arrived.
 #[derive(Clone, Debug)]
 pub(super) struct Rounds {
     waiting: BTreeMap<RequestId, Read>,
     asked: Option<Asked>,
-    /// The name of the last one. Begins at random, so that no answer to an earlier process of this
-    /// member is taken for one to this.
+    /// The nonce of the last request. It starts at a random value, so that a reply to an earlier
+    /// process of this member is not mistaken for one to this process.
     nonce: u64,
     patience: Duration,
 }
@@ -23,15 +24,14 @@ pub(super) struct Rounds {
 struct Asked {
     nonce: u64,
     questions: BTreeMap<RequestId, Read>,
-    /// Who was asked.
+    /// The term and leader that the request was last sent to.
     told: Option<(Term, NodeId)>,
-    /// When to ask again.
+    /// When to resend it.
     due: Instant,
 }
 
 impl Rounds {
-    /// None yet. `nonce` is drawn at random; a leader that says nothing is asked again after
-    /// `patience`.
+    /// `nonce` must be random. A request without a reply is resent after `patience`.
     pub(super) fn new(nonce: u64, patience: Duration) -> Self {
         Self {
             waiting: BTreeMap::new(),
@@ -46,7 +46,7 @@ impl Rounds {
         assert_eq!(before, None, "request {request} asked twice");
     }
 
-    /// What to ask this leader now, if anything.
+    /// Returns the nonce of the request to send to `leader` now, if any.
     pub(super) fn next(&mut self, now: Instant, leader: (Term, NodeId)) -> Option<u64> {
         if self.asked.is_none() && !self.waiting.is_empty() {
             self.nonce = self.nonce.wrapping_add(1);
@@ -66,34 +66,34 @@ impl Rounds {
         Some(asked.nonce)
     }
 
-    /// The leader would not hear of it now.
+    /// Postpones the retry until `due`, because the leader refused the request.
     pub(super) fn refused(&mut self, due: Instant) {
         if let Some(asked) = &mut self.asked {
             asked.due = due;
         }
     }
 
-    /// Whoever was asked may never answer.
+    /// Makes the request due immediately, because it or its reply may have been lost.
     pub(super) fn hurry(&mut self) {
         if let Some(asked) = &mut self.asked {
             asked.told = None;
         }
     }
 
-    /// A leader has vouched for what was asked as `nonce`: these, which are then no longer here.
+    /// Removes and returns the reads of the request `nonce`, which a leader has confirmed.
     pub(super) fn done(&mut self, nonce: u64) -> BTreeMap<RequestId, Read> {
         let asked = self.asked.take_if(|asked| asked.nonce == nonce);
         asked.map(|asked| asked.questions).unwrap_or_default()
     }
 
-    /// Nobody waits for the answer any more. Whether it was here.
+    /// Removes a read, and returns whether it was pending.
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
         let asked = self.asked.as_mut();
         let was_asked = asked.is_some_and(|asked| asked.questions.remove(&request).is_some());
         was_asked || self.waiting.remove(&request).is_some()
     }
 
-    /// When to ask again, or at once where nobody was asked.
+    /// When to send next. An unsent request is due immediately.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match &self.asked {
             Some(Asked {
@@ -105,7 +105,7 @@ impl Rounds {
         }
     }
 
-    /// All of them, which are then no longer here.
+    /// Removes all pending reads.
     pub(super) fn take(&mut self) -> impl Iterator<Item = RequestId> + use<> {
         let asked = self.asked.take().map(|asked| asked.questions);
         let asked = asked.unwrap_or_default().into_keys();

@@ -25,7 +25,8 @@ impl Replica {
         self.drop_arrived();
     }
 
-    /// While stopping: takes in nothing more once all writes are answered, or patience is over.
+    /// During shutdown, closes the replica once all writes have replies or the drain timeout has
+    /// passed.
     pub(super) fn maybe_close(&mut self, now: Instant) {
         let Some(until) = self.drain_until else {
             return;
@@ -53,14 +54,14 @@ impl Replica {
         }
     }
 
-    /// Whether this member is stopping and takes in nothing more.
+    /// Whether shutdown has drained the writes, so that the member accepts no further work.
     #[must_use]
     pub const fn is_closed(&self) -> bool {
         self.stopping && self.drain_until.is_none()
     }
 
-    /// After [`Input::Shutdown`](super::Input::Shutdown): whether everything begun is finished. A
-    /// checkpoint that fails is not waited for: the log has what it would hold.
+    /// After [`Input::Shutdown`](super::Input::Shutdown), whether all outstanding work is done. It
+    /// does not wait for a failing checkpoint, because the log holds the same changes.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.stopping
