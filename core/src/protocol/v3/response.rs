@@ -51,7 +51,7 @@ pub enum Reply {
         /// The attached keys in order, if requested.
         keys: Vec<Value>,
     },
-    /// For `Leases`, in ascending order.
+    /// For `Leases`, starting with the lease that expires first.
     Leases(Vec<i64>),
     /// For `HashKv`.
     Hash {
