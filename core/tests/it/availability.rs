@@ -44,7 +44,7 @@ fn without_a_quorum_of_free_disks_only_new_data_is_refused() {
         cluster
             .write(leader, set("/ttl", Some(Duration::from_secs(4))))
             .unwrap();
-        // Accepted before the leader knows, so everything else is queued behind it.
+        // Accepted before the leader learns of the full disks, so later entries queue behind it.
         let accepted = cluster.begin_write(leader, set("/early", None));
         for &place in full {
             cluster.step(ids[place], Input::DiskFull(true));

@@ -1,4 +1,4 @@
-//! Birth under every order of events that a small cluster can have, and under random ones.
+//! Bootstrap under all event orders of a small cluster, and under random ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
@@ -12,18 +12,18 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::Xxh3;
 
-/// Some members, their disks, and everything that was ever sent between them: it may arrive at any
-/// time, in any order, again, or never.
+/// The members, their disks, and every message ever sent. A message may arrive at any time,
+/// repeatedly or never.
 #[derive(Clone)]
 struct World {
     members: Vec<Member>,
-    /// By digest.
+    /// Keyed by digest.
     sent: BTreeMap<u64, Rc<Letter>>,
     wipes_left: u32,
     crashes_left: u32,
-    /// How often a member challenges its peers in one life.
+    /// Maximum challenges that a member sends between restarts.
     challenges_max: u64,
-    /// Answers and writes arrive at once: fewer orders, for larger clusters.
+    /// Handshakes and writes complete immediately, which shrinks the search for larger clusters.
     is_prompt: bool,
     /// Every record that was ever on a disk.
     confirmable: BTreeSet<(DiskId, u128)>,
@@ -35,12 +35,12 @@ struct Member {
     founder: Founder,
     disk: BirthState,
     writing: Option<BirthState>,
-    /// Challenges answered, whose answers are on their way.
+    /// Handshake responses in transit.
     handshakes: Vec<(u64, Founder)>,
     challenges: u64,
     /// The disk each peer last proved to have.
     met: BTreeMap<String, DiskId>,
-    /// It serves, with this record.
+    /// The record with which it finished bootstrap.
     born: Option<BirthRecord>,
     errors: BTreeSet<BirthError>,
 }
@@ -56,9 +56,9 @@ struct Letter {
 /// What can happen next.
 #[derive(Clone)]
 enum Event {
-    /// One challenges another, which answers.
+    /// The first member challenges the second, which responds.
     Challenge(usize, usize),
-    /// An answer arrives: of those on their way, this one.
+    /// A member receives its nth handshake response in transit.
     Answer(usize, usize),
     Arrive(Rc<Letter>),
     Persist(usize),
@@ -99,12 +99,12 @@ impl World {
         world
     }
 
-    /// Everything that can happen next and may matter.
+    /// All relevant events that can happen next.
     fn events(&self) -> Vec<Event> {
         let mut events = Vec::new();
         for (place, member) in self.members.iter().enumerate() {
             for (other, peer) in self.members.iter().enumerate() {
-                // Two on their way are enough to arrive in the wrong order; a third tells no more.
+                // Two responses in transit suffice to test reordering.
                 let answers = member.handshakes.iter();
                 let on_their_way = answers.filter(|(_, founder)| founder.name == peer.founder.name);
                 let is_new = !member
@@ -135,7 +135,7 @@ impl World {
         events
     }
 
-    /// Whether it is a letter that changes nothing: most do, and this is cheap to see.
+    /// Whether `event` delivers a message that changes nothing. Most do, and this check is cheap.
     fn is_idle(&self, event: &Event) -> bool {
         let Event::Arrive(letter) = event else {
             return false;
@@ -146,7 +146,7 @@ impl World {
         digest(birth) == digest(&next)
     }
 
-    /// Whether `other` proved its present disk to `place` already.
+    /// Whether `other` has already proved its current disk to `place`.
     fn is_met(&self, place: usize, other: usize) -> bool {
         let peer = &self.members[other].founder;
         self.members[place].met.get(&peer.name) == Some(&peer.disk)
@@ -259,8 +259,8 @@ impl World {
         }
     }
 
-    /// No two serve different clusters that share a disk, and nobody serves one that some disk has
-    /// not confirmed.
+    /// Asserts that no two different clusters share a disk, and that every disk in a cluster's
+    /// record has confirmed it.
     fn check(&self) {
         let born: Vec<_> = self
             .members
@@ -283,7 +283,7 @@ impl World {
         }
     }
 
-    /// Names the state: equal ones have the same future.
+    /// Hashes the state. States with equal digests behave the same.
     fn digest(&self) -> u64 {
         let left = (self.wipes_left, self.crashes_left);
         let sent: Vec<_> = self.sent.keys().collect();
@@ -337,7 +337,7 @@ fn start(own: &Founder, listed: &BTreeSet<String>, state: BirthState) -> Birth {
     )
 }
 
-/// Searches all orders of events, or that many states picked anywhere among them; returns how many.
+/// Explores all event orders, or `states_max` random states. Returns the number visited.
 fn search(start: World, states_max: usize) -> usize {
     let mut rng = Rng::new(1);
     let mut seen = BTreeSet::new();
@@ -373,7 +373,7 @@ fn three_members_are_safe_in_many_orders() {
     assert!(search(world, 8_000) >= 8_000);
 }
 
-/// Any events, wipes among them; then whatever can still happen happens.
+/// Runs random events including wipes, then runs without faults until the cluster settles.
 fn random(seed: u64, size: usize, wipes: u32) -> World {
     let mut rng = Rng::new(seed);
     let mut world = World::new(size, wipes, 2, u64::MAX);
@@ -391,7 +391,7 @@ fn random(seed: u64, size: usize, wipes: u32) -> World {
 
 fn pick(world: &mut World, rng: &mut Rng) {
     let mut events = world.events();
-    // What is told again and again must not drown the rest.
+    // Keep repeated messages from crowding out the other events.
     let kind = rng.below(4);
     let is_letter = |event: &Event| matches!(event, Event::Arrive(_));
     if events.iter().any(|event| !is_letter(event)) && kind > 0 {
@@ -406,8 +406,8 @@ fn pick(world: &mut World, rng: &mut Rng) {
     }
 }
 
-/// All are born with one record; but after a wipe that came too late, the wiped are told so, and
-/// the others are born without them.
+/// All members finish with the same record. If a disk was wiped too late, that member gets an error
+/// and the others finish without it.
 #[test]
 fn everyone_is_born_or_told_why_not() {
     let mut too_late = 0;

@@ -1,7 +1,8 @@
-//! Clusters under random schedules: messages lost, doubled and out of order, crashes, disks that
-//! forget, clocks that differ. Safety is checked after every step, progress after all is healed.
+//! Raft clusters under random schedules, with lost, duplicated and reordered messages, crashes,
+//! corruption and clock offsets. Safety is checked after every step, and liveness once all faults
+//! have ended.
 //!
-//! A failing run prints its seed; `CHAOS_SEED=n cargo test -p quorate-core chaos` plays that one.
+//! A failing run prints its seed. Replay it with `CHAOS_SEED=n cargo test -p quorate-core chaos`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
@@ -34,21 +35,21 @@ struct Chaos {
     /// How far each member's clock is ahead, in nanoseconds.
     ahead: BTreeMap<NodeId, u64>,
     requests: u64,
-    /// Of whom each open question was asked, and the least index it may be answered at.
+    /// For each pending read, the member that received it and the lowest valid read index.
     asked: BTreeMap<RequestId, (NodeId, Index)>,
     history: History,
 }
 
-/// What was ever seen, for what must hold over the whole run.
+/// Observations for the properties that span the whole run.
 #[derive(Default)]
 struct History {
     /// Raft §5.2, Election Safety.
     leaders: BTreeMap<Term, NodeId>,
     /// Each entry with the id of the one before it: Log Matching.
     entries: BTreeMap<LogId, (LogId, Entry)>,
-    /// What was committed: State Machine Safety.
+    /// The committed entries, for State Machine Safety.
     ledger: BTreeMap<Index, Entry>,
-    /// Who ever had what on disk.
+    /// Every entry that was ever durable, per member.
     durable: BTreeSet<(NodeId, LogId)>,
     /// The vote each member gave in each term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
@@ -66,7 +67,7 @@ impl Chaos {
             ..Config::default()
         };
         let cluster = Cluster::with(config, 1 + rng.below(5), rng.below(2));
-        // Clocks have origins of their own; all are behind the true time by less than a day.
+        // Each clock has its own origin, less than a day from true time.
         let ahead = cluster
             .nodes()
             .into_iter()
@@ -96,7 +97,7 @@ impl Chaos {
         self.heal();
     }
 
-    /// One thing happens to one member, or to a message.
+    /// Performs one random event on a member or a message.
     fn step(&mut self) {
         let node = self.any_node();
         let now = self.clock(node);
@@ -154,13 +155,13 @@ impl Chaos {
         }
     }
 
-    /// A message in flight arrives, twice, late or never.
+    /// Delivers, duplicates, delays or drops a message in flight.
     fn deliver(&mut self) {
         let count = self.cluster.network.len();
         if count == 0 {
             return;
         }
-        // Mostly one of the first, so that conversations get somewhere.
+        // Prefer the oldest messages, so that the protocol makes progress.
         let reach = if self.rng.below(4) == 0 {
             count
         } else {
@@ -189,7 +190,7 @@ impl Chaos {
         done
     }
 
-    /// Time goes on; what is due fires, sooner or later.
+    /// Advances time and fires the due timers, possibly late.
     fn pass(&mut self) {
         let millis = if self.rng.below(30) == 0 { 900 } else { 30 };
         let span = Duration::from_millis(self.rng.below(millis));
@@ -206,7 +207,7 @@ impl Chaos {
         is_running && self.at(now, |cluster| cluster.propose(node.0)).is_ok()
     }
 
-    /// A question must see what anybody was told before it was asked.
+    /// Starts a read, which must reflect everything committed before it.
     fn read(&mut self, node: NodeId) {
         self.requests += 1;
         let (request, floor) = (RequestId(self.requests), self.last_committed());
@@ -221,7 +222,7 @@ impl Chaos {
             self.cluster.crash(node);
             self.asked.retain(|_, (asked, _)| *asked != node);
         } else {
-            // Another origin, as after a reboot.
+            // Give the clock a new origin, as a reboot would.
             self.ahead.insert(node, self.rng.below(1 << 46));
             let now = self.clock(node);
             self.at(now, |cluster| cluster.restart(node));
@@ -229,8 +230,8 @@ impl Chaos {
         }
     }
 
-    /// A member that is down loses the end of its log, and knows. One at a time: of every committed
-    /// entry the others keep what a quorum needs.
+    /// Makes a stopped member detectably lose the end of its log. Only one member is corrupt at a
+    /// time, so every committed entry survives on the others.
     fn damage(&mut self, node: NodeId) {
         let is_whole = |node: &NodeId| self.cluster.members[node].disk.held.is_none();
         let are_whole = self.cluster.nodes().iter().all(is_whole);
@@ -254,7 +255,7 @@ impl Chaos {
         !outputs.is_empty()
     }
 
-    /// All run, all hear each other, and nothing is lost: everyone must agree, and go on.
+    /// Ends all faults, and checks that the members converge and make progress.
     fn heal(&mut self) {
         self.cluster.cut.clear();
         self.cluster.network.clear();
@@ -274,7 +275,7 @@ impl Chaos {
             .find(|node| self.cluster.raft(node.0).is_leader());
         let leader = leader.expect("a leader ten election timeouts after all was healed");
         let term = self.cluster.raft(leader.0).hard_state().term;
-        // A damaged member is whole again when the log is as long as its own had been.
+        // A member's repair ends when the log is as long as its own had been.
         let members = self.cluster.members.values();
         let held = members.filter_map(|member| member.disk.held).max();
         while {
@@ -296,7 +297,7 @@ impl Chaos {
         for node in nodes {
             let raft = self.cluster.raft(node.0);
             if raft.last() < start {
-                // Its log was lost when the leader thought it had no more use for the entries.
+                // It needs entries that the leader has trimmed, and this test sends no snapshots.
                 continue;
             }
             assert_eq!(
@@ -308,7 +309,7 @@ impl Chaos {
         }
     }
 
-    /// Everything happens as soon as it can.
+    /// Runs for `span` without any delays.
     fn go_on(&mut self, span: Duration) {
         let end = self.cluster.now + span;
         while self.cluster.now < end {
@@ -334,7 +335,8 @@ impl Chaos {
         }
     }
 
-    /// What must hold of what a member says, when it says it (properties R2, R3, R8, R10, R17).
+    /// Checks an output: votes and terms are durable before they are sent (R2, R3), commits and
+    /// acknowledgements describe durable state (R8, R10), and reads are linearizable (R17).
     fn check_output(&mut self, node: NodeId, output: &RaftOutput) {
         match output {
             RaftOutput::Send { message, .. } => self.check_message(node, message),
@@ -446,7 +448,7 @@ impl Chaos {
         );
     }
 
-    /// What must hold between any two steps (Raft figure 3).
+    /// Checks the invariants that hold between steps (Raft figure 3).
     fn check(&mut self) {
         let true_time = ClusterTime(self.cluster.now.0);
         for (&node, member) in &self.cluster.members {
@@ -515,7 +517,7 @@ impl Chaos {
         Instant(self.cluster.now.0 + self.ahead[&node])
     }
 
-    /// Does something by another clock than the true one.
+    /// Runs `act` with the cluster's time set to a member's local clock.
     fn at<T>(&mut self, clock: Instant, act: impl FnOnce(&mut Cluster) -> T) -> T {
         let now = std::mem::replace(&mut self.cluster.now, clock);
         let result = act(&mut self.cluster);

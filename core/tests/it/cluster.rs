@@ -13,7 +13,7 @@ use quorate_core::{
     Config, DiskId, HardState, Index, LogId, NodeId, RequestError, RequestId, Term, Write, WriteSeq,
 };
 
-/// The hash of the birth record of every cluster here.
+/// The bootstrap record hash of every test cluster.
 pub(crate) const BIRTH: u128 = 0xb127;
 
 /// What survives a crash.
@@ -22,7 +22,7 @@ pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
     pub(crate) seq: WriteSeq,
-    /// After damage: what the log had held.
+    /// After corruption, the highest index that the log once held.
     pub(crate) held: Option<Index>,
 }
 
@@ -53,19 +53,19 @@ impl Disk {
     }
 }
 
-/// A member: its memory, if it runs, and its disk.
+/// A member's disk, and its Raft state while it runs.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) raft: Option<Raft>,
     pub(crate) disk: Disk,
-    /// Asked for, not yet on disk.
+    /// Writes that were issued but are not yet durable.
     pub(crate) writing: VecDeque<Write>,
-    /// Given out as committed since it was started.
+    /// The entries delivered as committed since its last start.
     pub(crate) committed: Vec<Entry>,
     starts: u64,
 }
 
-/// A message on its way.
+/// A message in transit.
 #[derive(Clone, Debug)]
 pub(crate) struct Flight {
     pub(crate) from: NodeId,
@@ -73,14 +73,13 @@ pub(crate) struct Flight {
     pub(crate) message: Message,
 }
 
-/// The cluster.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) config: Config,
     pub(crate) configuration: Configuration,
     pub(crate) members: BTreeMap<NodeId, Member>,
     pub(crate) network: VecDeque<Flight>,
-    /// Who neither hears nor is heard.
+    /// Members that are isolated in both directions.
     pub(crate) cut: BTreeSet<NodeId>,
     pub(crate) now: Instant,
 }
@@ -167,7 +166,7 @@ impl Cluster {
         self.members.keys().copied().collect()
     }
 
-    /// Polls `node` until it has nothing to say; its messages are on their way, its writes wait.
+    /// Drains the outputs of `node`, queuing its messages and writes.
     pub(crate) fn poll(&mut self, node: NodeId) -> Vec<RaftOutput> {
         let now = self.now;
         let member = self.members.get_mut(&node).expect("a member");
@@ -214,7 +213,7 @@ impl Cluster {
         all
     }
 
-    /// What `node` asked for last reaches its disk. Whether there was anything.
+    /// Completes the pending write of `node`, and returns whether there was one.
     pub(crate) fn persist(&mut self, node: NodeId) -> bool {
         let now = self.now;
         let member = self.members.get_mut(&node).expect("a member");
@@ -322,7 +321,7 @@ impl Cluster {
     pub(crate) fn propose(&mut self, node: u64) -> Result<LogId, RequestError> {
         let now = self.now;
         let raft = self.raft_mut(NodeId(node)).expect("runs");
-        // The least that a client can ask for.
+        // The smallest client command.
         let command = Command {
             client: None,
             admitted: None,
@@ -341,7 +340,7 @@ impl Cluster {
             .read_index(RequestId(request))
     }
 
-    /// A message that a test makes up arrives.
+    /// Delivers a message that the test has constructed.
     pub(crate) fn inject(&mut self, from: u64, to: u64, term: u64, body: MessageBody) {
         let message = message(from, to, term, body);
         self.arrive(Flight {
@@ -400,7 +399,7 @@ pub(crate) fn entry(index: u64, term: u64) -> Entry {
     }
 }
 
-/// A disk whose log has entries of `terms`, seen in `term`.
+/// A disk at `term` whose log entries have the given `terms`.
 pub(crate) fn disk(term: u64, terms: &[u64]) -> Disk {
     let entries = terms
         .iter()

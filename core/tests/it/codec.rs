@@ -1,4 +1,4 @@
-//! The wire format: every variant's bytes held still, and nothing arbitrary bytes can do.
+//! The wire format: golden bytes for every variant, and robustness against arbitrary input.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -406,8 +406,8 @@ fn append(payload: Payload) -> Message {
     })
 }
 
-/// These bytes are on disks and between members of two versions. A difference here is a new
-/// [`VERSION`](quorate_core::codec::VERSION), or a mistake.
+/// These bytes are stored on disk and exchanged between versions. Any change needs a new
+/// [`VERSION`](quorate_core::codec::VERSION).
 #[test]
 fn the_bytes_stay_what_they_are() {
     let mut text = String::new();
@@ -512,7 +512,7 @@ fn a_frame_says_what_it_is_and_how_long() {
     assert_eq!(frame_bytes(&[2]), Err(DecodeError::Version { found: 2 }));
 }
 
-/// Entries that leave a gap, or whose terms fall, never reach Raft.
+/// Entries with a gap or with decreasing terms never reach Raft.
 #[test]
 fn entries_that_do_not_follow_are_malformed() {
     let entries = |ids: &[LogId]| {
@@ -581,7 +581,7 @@ proptest! {
         let _ = decode_message(&bytes);
     }
 
-    /// As bytes from a peer with a bug: the checksum is right, the content is not.
+    /// Simulates a faulty peer: the checksum is valid, but the body is not.
     #[test]
     fn arbitrary_bodies_never_panic(seed: u64, at: usize, with: Vec<u8>, one: bool) {
         let message = if one {
@@ -602,7 +602,7 @@ proptest! {
     }
 }
 
-/// The checksum once more, bit by bit: CRC-32C as in RFC 3720.
+/// An independent, bitwise CRC-32C (RFC 3720).
 fn crc(frame: &[u8]) -> u32 {
     let covered = frame[..6].iter().chain(&frame[HEADER_BYTES..]);
     !covered.fold(u32::MAX, |sum, &byte| {

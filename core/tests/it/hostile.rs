@@ -1,5 +1,5 @@
-//! A member among peers that say anything: it may accuse them, it may be led astray, but it never
-//! panics and never breaks what it promised its own disk.
+//! One member receives arbitrary messages. It may report faults or be misled, but must never panic
+//! or contradict its own durable state.
 
 use quorate_core::raft::{AppendOutcome, Configuration, Entry, MessageBody, Payload};
 use quorate_core::rng::Rng;
@@ -51,7 +51,7 @@ fn step(cluster: &mut Cluster, rng: &mut Rng) {
             raft.unreachable(NodeId(2));
         }
         _ => {
-            // Mostly of the present term, or it would mostly be ignored.
+            // Prefer the current term, because messages of older terms are ignored.
             let term = (own + rng.below(3)).saturating_sub(rng.below(2));
             let term = if rng.below(500) == 0 {
                 u64::MAX - rng.below(2)

@@ -1,4 +1,5 @@
-//! Golden scripts, the paper, the store against its model, damage, and the rules of the project.
+//! Core's integration tests: golden scripts, the Raft paper, model comparisons, corruption, and
+//! repository rules.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,9 +1,8 @@
-//! The reference model: what the store means, written to be read rather than to be fast.
+//! The reference model of the store, written for clarity rather than speed.
 //!
-//! It shares no code with the store, only the words (commands, events, trees, refusals), and keeps
-//! everything: a plain tree of nodes, the list of all events, the list of all answers. What depends
-//! on the length of encodings is not in it: history limited by bytes or age, answers limited by
-//! bytes. The simulator uses this file too.
+//! It shares only data types with the store, and keeps everything in a plain tree and in lists of
+//! all events and responses. It omits the limits that depend on encoded sizes: history by bytes or
+//! age, and responses by bytes. The simulator uses this file too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use quorate_core::store::{
 };
 use quorate_core::{ChangeId, ClusterTime, LeaseId, Revision};
 
-/// The answer to a command: its event if it makes one, the counter after it, whether it is a retry.
+/// A command's response: its event if any, the v2 index after it, and whether it was a retry.
 pub(crate) type Answer = Result<(Option<Event>, Revision, bool), StoreError>;
 
 #[derive(Clone, Debug)]
@@ -25,15 +24,15 @@ pub(crate) struct Model {
     clock: ClusterTime,
     settings: Settings,
     oldest: u64,
-    /// The counter before the last entry.
+    /// The v2 index before the last entry.
     before: u64,
-    /// Every v2 event ever, that of index i at i - 1.
+    /// All v2 events. Index i is at position i - 1.
     happened: Vec<Happened>,
-    /// Every answer kept, oldest first.
+    /// The stored responses, oldest first.
     answers: Vec<Kept>,
-    /// The last entry whose answer to a text is forgotten.
+    /// The highest entry index of an evicted response to an opaque ID.
     forgotten: u64,
-    /// Of each session, up to where it is done for.
+    /// For each session, the last number that was acknowledged or evicted.
     dropped: BTreeMap<u64, u64>,
     entries: u64,
     auth: Auth,
@@ -72,7 +71,7 @@ struct Happened {
 #[derive(Clone, Debug)]
 struct Kept {
     request: ClientRequest,
-    /// The entry it came with.
+    /// The index of its entry.
     at: u64,
     stamp: ClusterTime,
     answer: Answer,
@@ -111,7 +110,7 @@ impl Node {
         matches!(self.inside, Inside::Children(_))
     }
 
-    /// Itself and all below it.
+    /// Visits this node and its descendants.
     fn walk(&self, path: &Path, visit: &mut impl FnMut(&Path, &Self)) {
         visit(path, self);
         if let Inside::Children(children) = &self.inside {
@@ -218,7 +217,7 @@ impl Model {
         Revision(self.counter)
     }
 
-    /// The oldest index kept, as far as a limit by count says.
+    /// The oldest index that the count limit retains.
     pub(crate) fn oldest(&self) -> Revision {
         Revision(self.oldest)
     }
@@ -238,7 +237,7 @@ impl Model {
             acked,
         } = request
         {
-            // Nobody has the answer to what he is only asking for now.
+            // A client cannot have received the response to this request or a later one.
             let acked = acked.min(sequence.saturating_sub(1));
             self.answers.retain(|kept| match kept.request {
                 ClientRequest::Numbered {
@@ -251,7 +250,7 @@ impl Model {
             let dropped = self.dropped.entry(client).or_default();
             *dropped = acked.max(*dropped);
         }
-        // A text may come again after a long time in which nothing had its answer forgotten.
+        // In an idle store, an outdated response to an opaque ID may not have been evicted yet.
         let (clock, age) = (self.clock, self.settings.request_age);
         let is_over = |kept: &Kept| {
             !is_numbered(request) && same(&kept.request, request) && clock.since(kept.stamp) > age
@@ -263,7 +262,7 @@ impl Model {
         if let Some(place) = answers.position(|kept| same(&kept.request, request)) {
             let answer = self.answers[place].answer.clone();
             if !is_numbered(request) {
-                // From now on it is kept as if it had come only now.
+                // A retry resets the response's age.
                 self.answers.remove(place);
                 self.keep(request, answer.clone());
             }
@@ -476,7 +475,7 @@ impl Model {
         self.happen(id, action, Audience::Everyone, path, state, previous, gone)
     }
 
-    /// Of all nodes whose time is over: the one that was due first.
+    /// The overdue node with the earliest deadline.
     fn next_due(&self, until: ClusterTime) -> Option<Path> {
         let mut due = Vec::new();
         self.root.walk(&Path::root(), &mut |path, node| {
@@ -514,7 +513,7 @@ impl Model {
         }
     }
 
-    /// After each entry: what is over a limit goes, oldest first.
+    /// Enforces the limits after each entry, evicting the oldest items first.
     fn forget(&mut self) {
         for numbered in [false, true] {
             self.forget_answers(numbered);
@@ -549,7 +548,7 @@ impl Model {
         node
     }
 
-    /// Puts a node at a path, with the directories on the way.
+    /// Inserts a node, creating its missing ancestors.
     fn place(&mut self, path: &Path, new: Node, id: ChangeId) {
         let parent = path.parent().expect("the root stays");
         let mut node = &mut self.root;
@@ -687,7 +686,7 @@ fn show(path: &Path, node: &Node, expand: bool, recursive: bool) -> Tree {
             children.push(show(&path.child(name), child, recursive, recursive));
         }
     }
-    // As paths compare, which is how their last names do.
+    // For siblings, path order equals name order.
     children.sort_by(|one, other| one.path.cmp(&other.path));
     Tree {
         path: path.clone(),

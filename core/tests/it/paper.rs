@@ -21,7 +21,7 @@ fn has_fault(outputs: &[RaftOutput]) -> bool {
         .any(|output| matches!(output, RaftOutput::Fault { .. }))
 }
 
-/// One member with a log of `terms`, in `term`; the other two are made up by the test.
+/// One member at `term` with a log of `terms`. The test plays the other two.
 fn one_of_three(term: u64, terms: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(3, 0);
     cluster.members.clear();
@@ -128,7 +128,7 @@ fn s5_2_a_vote_is_given_once_a_term() {
         cluster.sent(1, 3),
         [MessageBody::VoteReply { granted: false }]
     );
-    // Asked again, it says the same again.
+    // A repeated request gets the same reply.
     cluster.inject(2, 1, 2, vote(id(1, 1)));
     cluster.poll_all();
     assert_eq!(
@@ -349,7 +349,7 @@ fn s5_3_what_a_leader_sent_it_cannot_take_back() {
 
 #[test]
 fn s5_3_a_follower_commits_no_further_than_it_is_known_to_match() {
-    // Entries 2 and 3 may be another leader's leavings: this one speaks of 1 only.
+    // Entries 2 and 3 may be stale ones from another leader. This append confirms only entry 1.
     let mut cluster = one_of_three(3, &[1, 1, 2]);
     cluster.inject(2, 1, 3, append(id(1, 1), &[], 3));
     assert_eq!(cluster.raft(1).committed(), Index(1));
@@ -490,7 +490,7 @@ fn s5_4_2_old_term_commits_only_with_a_current_entry() {
     cluster.persist(NodeId(1));
     cluster.inject(2, 1, 4, matched(2));
     assert_eq!(cluster.raft(1).committed(), Index(0));
-    // With the entry of its own term all before it are.
+    // Committing an entry of its own term commits all earlier ones.
     cluster.inject(2, 1, 4, matched(3));
     assert_eq!(cluster.raft(1).committed(), Index(3));
     cluster.poll(NodeId(1));
@@ -564,7 +564,7 @@ fn s6_one_change_at_a_time_and_none_before_the_leader_has_committed() {
     let raft = cluster.raft_mut(NodeId(1)).expect("runs");
     assert_eq!(raft.propose(now, change.clone()), Ok(id(3, 4)));
     assert_eq!(raft.propose(now, change), Err(RequestError::Busy));
-    // n3 is no member any more: it is told nothing, and its word does not count.
+    // n3 is no longer a member, so it gets no messages and its replies do not count.
     cluster.network.clear();
     cluster.poll_all();
     assert_eq!(cluster.sent(1, 3), []);
@@ -636,7 +636,7 @@ fn thesis_4_2_3_who_hears_a_leader_does_not_hear_a_candidate() {
     cluster.poll_all();
     assert_eq!(cluster.sent(1, 3), []);
     assert_eq!(cluster.raft(1).hard_state().term, Term(3));
-    // After the least election timeout it may be that the leader is gone.
+    // After the minimum election timeout, the leader may be gone.
     cluster.pass(cluster.config.election_timeout);
     cluster.inject(3, 1, 4, vote(id(1, 1)));
     cluster.settle();
@@ -772,7 +772,7 @@ fn thesis_10_2_1_a_leader_writes_while_it_sends_and_counts_itself_only_then() {
     assert_eq!(cluster.raft(1).persisted_index(), Index(1));
 }
 
-/// The questions that may be answered, and from which index on.
+/// The reads that are ready, with their read indexes.
 fn ready(outputs: &[RaftOutput]) -> Vec<(RequestId, Index)> {
     let mut ready = Vec::new();
     for output in outputs {
@@ -942,7 +942,7 @@ fn design_6_a_round_heard_under_repair_waits_for_no_disk_afterwards() {
         committed: Index::ZERO,
         round: 1,
     };
-    // What makes it whole is of the leader before, so this one is not told of it.
+    // The previous leader's entries complete the repair, so the new leader is not told of it.
     cluster.inject(2, 1, 4, append(id(1, 1), &[entry(2, 4), entry(3, 4)], 0));
     cluster.inject(3, 1, 5, round_1(&[]));
     cluster.settle();
@@ -983,7 +983,7 @@ fn ttl_contract_stamps_grow_from_the_last_entry_of_the_own_log() {
     );
     cluster.settle();
     cluster.pass(hour);
-    // That entry goes, and its stamp with it, and the hour that was counted from it.
+    // Truncating that entry also discards its stamp and the hour counted from it.
     cluster.inject(3, 1, 4, append(id(1, 1), &[entry(2, 4)], 0));
     assert_eq!(cluster.raft(1).cluster_time(cluster.now), ClusterTime(2));
     cluster.pass(hour);
@@ -993,7 +993,7 @@ fn ttl_contract_stamps_grow_from_the_last_entry_of_the_own_log() {
         estimate < 2 + hour && estimate > hour - hour / 1000,
         "what is certain of an hour"
     );
-    // After a restart nobody knows how long it was down.
+    // After a restart the downtime is unknown, so it does not count.
     cluster.settle();
     cluster.crash(NodeId(1));
     cluster.restart(NodeId(1));
@@ -1015,7 +1015,7 @@ fn ttl_contract_a_leader_stamps_what_it_appends() {
     }
 }
 
-/// What a member knows grows old from the last word of its leader on, or of its quorum.
+/// A member's age counts from its last contact with the leader or, for a leader, with a quorum.
 #[test]
 fn s6_4_a_local_read_knows_its_age() {
     let mut cluster = Cluster::new(3, 0);
@@ -1029,7 +1029,7 @@ fn s6_4_a_local_read_knows_its_age() {
     for node in 1..=3 {
         assert_eq!(cluster.raft(node).age(cluster.now), Some(span), "n{node}");
     }
-    // One follower is a quorum beside the leader.
+    // The leader and one follower are a quorum.
     cluster.cut.insert(NodeId(3));
     cluster.run(Duration::from_secs(30));
     let young = cluster.config.heartbeat_interval;
@@ -1041,7 +1041,7 @@ fn s6_4_a_local_read_knows_its_age() {
     }
     let old = Some(span + Duration::from_secs(30));
     assert_eq!(cluster.raft(3).age(cluster.now), old);
-    // A leader that steps down was heard by nobody in the meantime.
+    // Stepping down does not reset a leader's age.
     cluster.cut.insert(NodeId(2));
     cluster.run(Duration::from_secs(30));
     assert!(!cluster.raft(1).is_leader());

@@ -1,4 +1,4 @@
-//! One replica among three, in a conversation with its disk and with peers that the test plays.
+//! One replica of three, with the test playing its disk and its peers.
 
 use quorate_core::raft::{AppendOutcome, Entry, Forwarded, Message, MessageBody, Payload};
 use quorate_core::store::{Command, Content, Filter, Operation, Path, Put, Store, When};
@@ -8,7 +8,7 @@ use quorate_core::{
     WriteSeq,
 };
 
-/// A member and the world around it.
+/// A replica and its test environment.
 pub(crate) struct World {
     pub(crate) birth: BirthRecord,
     pub(crate) replica: Replica,
@@ -19,7 +19,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Member 0 of `members`, as `open` leaves its disk.
+    /// Opens member 0 of `members`. `open` may adjust its recovered state.
     pub(crate) fn open(members: u8, open: impl FnOnce(&mut Opening)) -> Self {
         let founders = (0..members).map(|number| Founder {
             name: format!("n{number}"),
@@ -55,7 +55,7 @@ impl World {
         Self::leader_of(3)
     }
 
-    /// The same, of so many.
+    /// Like `leader`, in a cluster of `members`.
     pub(crate) fn leader_of(members: u8) -> Self {
         let mut world = Self::open(members, |_| {});
         world.poll();
@@ -68,7 +68,7 @@ impl World {
         world
     }
 
-    /// Waits for the longest of election timeouts; these members let this one lead `term`.
+    /// Waits out the longest election timeout, then has `voters` elect this member for `term`.
     pub(crate) fn elect(&mut self, voters: &[u8], term: u64) {
         self.now = self.now + 2 * Config::default().election_timeout;
         for body in [
@@ -102,7 +102,7 @@ impl World {
         self.replica.step(self.now, input);
     }
 
-    /// A message of member `from`.
+    /// Delivers a message from member `from`.
     pub(crate) fn receive(&mut self, from: u8, term: u64, body: MessageBody) {
         let message = Message {
             birth: self.birth.hash(),
@@ -120,7 +120,7 @@ impl World {
         self.step(Input::Propose { request, command });
     }
 
-    /// Until it has nothing more to say.
+    /// Drains the replica's outputs.
     pub(crate) fn poll(&mut self) {
         while let Some(output) = self.replica.poll(self.now) {
             if let (Output::Persist(write), true) = (&output, self.disk) {
@@ -153,7 +153,7 @@ impl World {
         })
     }
 
-    /// The requests of clients in the last message that passed some on.
+    /// The writes in the last `Propose` message.
     pub(crate) fn passed_on(&self) -> Vec<Forwarded> {
         let requests = self.sent().filter_map(|message| {
             let MessageBody::Propose { requests } = &message.body else {
@@ -219,7 +219,7 @@ pub(crate) fn append(previous: LogId, entries: Vec<Entry>, committed: u64) -> Me
     }
 }
 
-/// The log on disk begins where a segment does, which is below what the tables hold.
+/// The WAL is trimmed by whole segments, so it usually starts before the checkpoint.
 #[test]
 fn a_log_may_begin_below_what_the_tables_hold() {
     let world = World::open(3, |opening| {
@@ -238,8 +238,8 @@ fn a_log_may_begin_below_what_the_tables_hold() {
     assert_eq!(status.clock, ClusterTime(3 << 40));
 }
 
-/// A checkpoint can be durable before the term of its last entry is: everything may be applied as
-/// soon as a majority holds it.
+/// A checkpoint can be durable before the term of its last entry is, because an entry may be
+/// applied as soon as a majority holds it.
 #[test]
 fn the_tables_may_know_a_later_term_than_the_log() {
     let mut world = World::open(3, |opening| {
@@ -272,7 +272,7 @@ fn what_takes_the_place_of_a_proposal_does_not_answer_it() {
     assert_eq!(world.passed_on().len(), 1, "it goes to the next leader");
 }
 
-/// What was committed before leadership went is answered, however late that is polled.
+/// A write that committed before leadership was lost gets its reply, however late the poll.
 #[test]
 fn what_was_committed_before_leadership_was_lost_is_answered() {
     let mut world = World::leader();
@@ -288,8 +288,8 @@ fn what_was_committed_before_leadership_was_lost_is_answered() {
     assert_eq!(world.passed_on().len(), 1);
 }
 
-/// What a dead leader left is told to nobody before the next one commits it, and so counts from
-/// there.
+/// An uncommitted write of a dead leader gets no response until the next leader commits it, so its
+/// TTL counts from then.
 #[test]
 fn a_new_leader_grants_anew_what_it_may_be_the_first_to_commit() {
     let ttl = Duration::from_secs(60);
@@ -324,7 +324,7 @@ fn a_new_leader_grants_anew_what_it_may_be_the_first_to_commit() {
     assert!(left("/told") < ttl && left("/long-ago") < ttl);
 }
 
-/// An `Expire` that was proposed for another node comes after it in the log.
+/// An `Expire` entry for another node follows the write in the log.
 #[test]
 fn what_is_not_answered_yet_is_not_due() {
     let mut world = World::leader();
@@ -336,7 +336,7 @@ fn what_is_not_answered_yet_is_not_due() {
     world.now = at(500);
     world.propose(2, set("/new", Some(Duration::from_millis(400))));
     world.poll();
-    // A heartbeat is answered, but what is new is not on that disk yet.
+    // The peer replies to a heartbeat, but has not yet synced the new entry.
     world.matched(1, 1, 2);
     world.now = at(1100);
     world.poll();
@@ -399,7 +399,8 @@ fn a_stopping_member_does_not_campaign_on_votes_it_asked_for_before() {
     assert_eq!(world.replica.status().term, Term::ZERO);
 }
 
-/// Votes for a campaign that began before: it leads nobody for longer than it takes to hand over.
+/// Votes arrive for a campaign that began before shutdown. The member leads only until it has
+/// transferred leadership.
 #[test]
 fn who_is_elected_while_it_stops_hands_over() {
     let mut world = World::open(3, |_| {});
@@ -411,7 +412,7 @@ fn who_is_elected_while_it_stops_hands_over() {
     world.receive(1, 1, MessageBody::VoteReply { granted: true });
     world.poll();
     assert!(world.replica.raft().is_leader() && !world.replica.is_finished());
-    // To the one that voted: the other may be dead.
+    // The target is the member that voted, because the other may be down.
     world.matched(1, 1, 1);
     let told = |message: &Message| message.body == MessageBody::TimeoutNow;
     assert_eq!(world.sent().filter(|message| told(message)).count(), 1);
@@ -465,7 +466,7 @@ fn a_stopping_follower_comes_to_rest_under_load() {
     assert!(world.replica.is_finished());
 }
 
-/// What finds no room was told to nobody, and room may never come.
+/// The unwritten entries were never acknowledged, and the disk may stay full indefinitely.
 #[test]
 fn a_stopping_member_does_not_wait_for_room() {
     let mut world = World::open(3, |_| {});
@@ -505,8 +506,8 @@ fn a_full_follower_whose_write_does_not_fit_refuses_waiting_reads() {
     }
 }
 
-/// No honest peer answers what has not left yet; a majority of others must not make a leader of one
-/// whose own term may be forgotten.
+/// A correct peer cannot reply to a request that was not sent yet. Such votes must not elect a
+/// member whose term is not durable.
 #[test]
 fn votes_for_a_question_not_yet_asked_do_not_count() {
     let mut world = World::open(3, |_| {});
@@ -522,8 +523,8 @@ fn votes_for_a_question_not_yet_asked_do_not_count() {
     assert_eq!(world.faults(), 2);
 }
 
-/// Who refused a question of an older term says so in its own, later term: that is no lie, and not
-/// its answer to the question of this term.
+/// A peer refuses a request of an older term with its own, later term. That is neither a protocol
+/// violation nor its reply to this term's request.
 #[test]
 fn a_refusal_of_an_older_question_is_no_fault() {
     let mut world = World::open(3, |_| {});
@@ -546,7 +547,7 @@ fn a_refusal_of_an_older_question_is_no_fault() {
     assert_eq!((world.faults(), status.leader), (0, Some(status.id)));
 }
 
-/// Whoever followed it would have no terms left to elect in, and would tell all others.
+/// Adopting the term would leave none for further elections, and would spread it to all peers.
 #[test]
 fn a_term_far_beyond_all_others_is_not_followed() {
     let mut world = World::open(3, |_| {});
@@ -560,7 +561,7 @@ fn a_term_far_beyond_all_others_is_not_followed() {
     assert_eq!(world.replica.status().term, Term(1 << 32), "it may be true");
 }
 
-/// Its refusal may arrive when that leader leads again, with a shorter log.
+/// The refusal may arrive after that member has become leader again, with a shorter log.
 #[test]
 fn an_old_leader_is_refused_at_a_place_that_any_leader_has() {
     let mut world = World::open(3, |opening| opening.hard_state.term = Term(7));

@@ -1,4 +1,4 @@
-//! What the replica adds to Raft and the store: answers, expiry, checkpoints, an orderly end.
+//! What the replica adds to Raft and the store: replies, expiry, checkpoints and shutdown.
 
 mod policy;
 
@@ -13,11 +13,11 @@ use quorate_core::{
     Opening, Output, Replica, RequestError, RequestId, Revision, WatchId, WriteSeq,
 };
 
-/// One member, with a disk and tables that do at once what they are asked.
+/// A single member whose writes and checkpoints complete immediately.
 struct Solo {
     replica: Replica,
     now: Instant,
-    /// What the disk and the tables do not do by themselves.
+    /// If set, the test must complete writes and checkpoints itself.
     manual: bool,
     answers: BTreeMap<RequestId, Result<Body, RequestError>>,
     events: Vec<(WatchId, Revision)>,
@@ -25,7 +25,7 @@ struct Solo {
     writes: Vec<WriteSeq>,
     checkpoints: Vec<Changes>,
     trimmed: Option<Index>,
-    /// How often it had more to do than it did at once.
+    /// How often the replica deferred work to another step.
     turns: u64,
 }
 
@@ -34,7 +34,7 @@ impl Solo {
         Self::opened(config, Store::new())
     }
 
-    /// It starts with these tables, and a log that begins after them.
+    /// Starts with `store` and an empty log after it.
     fn opened(config: Config, store: Store) -> Self {
         let founder = Founder {
             name: "solo".into(),
@@ -317,7 +317,7 @@ fn what_a_new_leader_grants_waits_only_for_what_is_due_before_it() {
     assert_eq!(solo.replica.store().key_count(), 1, "with all after it");
 }
 
-/// Whoever starts goes on from the last stamp in the log.
+/// After a restart, cluster time resumes from the last stamp in the log.
 #[test]
 fn a_restart_gives_nothing_back_of_a_quiet_time() {
     let mut before = Solo::new(Config::default());
@@ -341,7 +341,7 @@ fn a_restart_gives_nothing_back_of_a_quiet_time() {
     assert_eq!(solo.replica.store().key_count(), 1);
 }
 
-/// There is room for what the cluster itself adds to the log.
+/// The cluster's own entries are written even to a full disk.
 #[test]
 fn time_goes_on_where_the_disk_is_full() {
     let mut solo = Solo::new(Config::default());
@@ -395,7 +395,7 @@ fn a_checkpoint_comes_by_bytes_and_the_log_is_trimmed_below_it() {
     assert_eq!(solo.replica.status().checkpointed, last);
 }
 
-/// All at once it would keep a member from everything else for long.
+/// Trimming everything at once would block the member for too long.
 #[test]
 fn what_a_checkpoint_makes_needless_is_forgotten_in_steps() {
     let mut solo = Solo::new(Config {
@@ -414,7 +414,7 @@ fn what_a_checkpoint_makes_needless_is_forgotten_in_steps() {
     assert_eq!(solo.trimmed, Some(last.index.next()));
 }
 
-/// However much comes meanwhile: otherwise log and memory would grow for as long as it goes on.
+/// Trimming must outpace any write rate, or the log and memory would grow without bound.
 #[test]
 fn a_busy_member_forgets_more_than_comes() {
     let mut solo = Solo::new(Config {
@@ -507,7 +507,7 @@ fn who_waits_for_a_quiet_key_reads_nothing_of_what_happened_elsewhere() {
         path: Path::root().child(b"quiet"),
         recursive: false,
     };
-    // To read history back from disk is more than this member can.
+    // This harness panics if the replica reads history from disk.
     solo.step(Input::Watch {
         watch: WatchId(1),
         filter,
@@ -581,7 +581,7 @@ fn shutting_down_refuses_the_new_and_finishes_the_old() {
     assert!(solo.replica.is_finished());
 }
 
-/// A driver has forgotten a watch that it gave up, refused or not: its name may be in use again.
+/// A driver forgets a watch that it has closed, even a refused one, and may reuse its ID.
 #[test]
 fn a_watcher_that_left_before_a_stopping_member_refused_it_is_told_nothing() {
     let mut solo = Solo::new(Config::default());

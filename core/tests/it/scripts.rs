@@ -1,6 +1,6 @@
-//! Golden scripts: conversations between Rafts in text. A file of
-//! `testdata/raft` is a list of blocks: commands, a line `---`, and what they led to.
-//! `UPDATE_EXPECT=1 cargo test -p quorate-core` writes what they lead to now.
+//! Golden scripts of Raft scenarios. Each file in `testdata/raft` is a list of blocks: commands, a
+//! line `---`, and their expected output. `UPDATE_EXPECT=1 cargo test -p quorate-core` rewrites the
+//! output.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -58,7 +58,7 @@ fn first_difference(expected: &str, played: &str) -> String {
     }
 }
 
-/// The script with the results it leads to now.
+/// Runs a script and returns it with the actual output.
 fn play(text: &str) -> String {
     let mut cluster = Cluster::new(1, 0);
     let mut played = String::new();
@@ -79,13 +79,13 @@ fn play(text: &str) -> String {
     played
 }
 
-/// Performs one command and tells what it led to.
+/// Runs one command and appends its output to `result`.
 fn perform(cluster: &mut Cluster, command: &str, result: &mut String) {
     let words: Vec<_> = command.split_whitespace().collect();
     let mut outputs = Vec::new();
     match words[..] {
         ["cluster", ref options @ ..] => *cluster = make(options),
-        // All is delivered and written at once, and nothing is told.
+        // Delivers and persists everything immediately, without printing.
         ["quietly", "settle"] => drop(cluster.settle()),
         ["quietly", "elect", node] => cluster.elect(number(node)),
         ["quietly", "run", millis] => drop(cluster.run(Duration::from_millis(number(millis)))),
@@ -111,7 +111,7 @@ fn perform(cluster: &mut Cluster, command: &str, result: &mut String) {
             }
         }
         ["propose", node] => propose(cluster, node, result),
-        // So many before the next poll.
+        // Several proposals without a poll in between.
         ["propose", node, times] => {
             (0..number(times)).for_each(|_| propose(cluster, node, result));
         }
@@ -187,7 +187,7 @@ fn propose(cluster: &mut Cluster, node: &str, result: &mut String) {
     }
 }
 
-/// The log on disk is lost after `after`, and the member knows how far it had gone.
+/// Makes the member detectably lose its log after `after`.
 fn damage(cluster: &mut Cluster, node: &str, after: Index) {
     let disk = &mut cluster.members.get_mut(&id(node)).expect("a member").disk;
     disk.held = Some(disk.last().index);

@@ -1,4 +1,4 @@
-//! Snapshots, seen by one member: as the leader of one that lags, and as that one.
+//! Snapshots as seen by one member, either the leader or the lagging follower.
 
 use quorate_core::raft::{AppendOutcome, Entry, MessageBody, Payload};
 use quorate_core::store::{Content, Filter, Operation, Path, Store};
@@ -9,7 +9,7 @@ use quorate_core::{
 
 use crate::peers::{World, append, entry, id, set};
 
-/// The store of a leader that has applied so many entries of term 1.
+/// The store of a leader that has applied `entries` commands of term 1.
 fn store(entries: u64) -> Box<Store> {
     let mut store = Store::new();
     for index in 1..=entries {
@@ -144,7 +144,7 @@ fn a_snapshot_that_is_not_ahead_is_dropped() {
     assert_eq!(world.writes().count(), 0);
 }
 
-/// Raft figure 13, step 6: the log has it all, it only was not known to be committed.
+/// Raft figure 13, step 6: the log holds all its entries, but did not know them to be committed.
 #[test]
 fn a_snapshot_that_the_log_contains_commits_it() {
     let mut world = follower();
@@ -158,7 +158,7 @@ fn a_snapshot_that_the_log_contains_commits_it() {
     assert_eq!(dropped(&world), [id(6, 1)]);
 }
 
-/// What this member had of another leader, and nobody committed, goes.
+/// Uncommitted entries from another leader are discarded.
 #[test]
 fn a_snapshot_replaces_what_contradicts_it() {
     let mut world = World::open(3, |_| {});
@@ -174,7 +174,7 @@ fn a_snapshot_replaces_what_contradicts_it() {
     assert_eq!(status.persisted, Index(9));
 }
 
-/// The tables on disk are one or the other.
+/// The tables on disk must not mix the checkpoint and the snapshot.
 #[test]
 fn a_snapshot_waits_for_the_checkpoint_in_flight() {
     let mut world = follower();
@@ -194,7 +194,7 @@ fn a_snapshot_waits_for_the_checkpoint_in_flight() {
     assert_eq!(world.replica.status().applied, id(9, 1));
 }
 
-/// Property W10: a watch goes on with what the snapshot's history holds for it.
+/// Property W10: after a snapshot, a watch continues from the snapshot's history.
 #[test]
 fn watches_go_on_with_the_history_of_the_snapshot() {
     let mut world = follower();
@@ -223,7 +223,7 @@ fn watches_go_on_with_the_history_of_the_snapshot() {
     assert_eq!(events.collect::<Vec<_>>(), expected);
 }
 
-/// And it is told where that does not reach back far enough.
+/// The watch ends explicitly if the snapshot's history does not reach back far enough.
 #[test]
 fn a_watch_that_the_snapshot_has_no_history_for_is_ended() {
     use quorate_core::store::{Command, Operation, Settings};
@@ -270,7 +270,7 @@ fn a_watch_that_the_snapshot_has_no_history_for_is_ended() {
     assert_eq!(ended, Some((EndReason::Cleared { oldest }, Revision(3))));
 }
 
-/// What a deposed leader proposed may be in the snapshot, or never have been done.
+/// A deposed leader cannot tell whether its proposal is in the snapshot.
 #[test]
 fn a_snapshot_hides_the_fate_of_a_proposal() {
     let mut world = World::leader();
@@ -284,8 +284,8 @@ fn a_snapshot_hides_the_fate_of_a_proposal() {
     assert_eq!(replies, [(RequestId(1), Err(&RequestError::Dropped))]);
 }
 
-/// One with an id is passed on again, but it may be in the snapshot: whoever gives up waiting for
-/// it is not told that it was not done.
+/// A proposal with a request ID is forwarded again. It may be in the snapshot, so a client that
+/// stops waiting must get an unknown outcome.
 #[test]
 fn a_snapshot_hides_the_fate_of_a_proposal_with_an_id() {
     use quorate_core::store::{ClientRequest, Command};
@@ -300,7 +300,7 @@ fn a_snapshot_hides_the_fate_of_a_proposal_with_an_id() {
         };
         world.propose(1, command);
         world.poll();
-        // Nobody leads whom it could be passed on to.
+        // There is no leader to forward it to.
         world.receive(2, 2, MessageBody::PreVoteReply { granted: false });
         world.poll();
         world.step(Input::SnapshotReceived { store: store(8) });
@@ -336,7 +336,7 @@ fn leader_of_a_laggard() -> (World, NodeId) {
     (world, laggard)
 }
 
-/// Member 2 says how far it has come.
+/// Member 2 reports how far its log reaches.
 fn lag(world: &mut World) {
     let outcome = AppendOutcome::Conflict {
         refused: Index(50),
@@ -418,7 +418,7 @@ fn after_a_snapshot_the_log_goes_on() {
     assert_eq!(snapshots_sent(&world), 0);
 }
 
-/// Appends half as much again as the log may hold for those who lag, with member 1.
+/// Commits, with member 1, one and a half times the log that is retained for lagging peers.
 fn grow(world: &mut World) {
     let mut command = set("/a", None);
     let Operation::Put(put) = &mut command.operation else {
@@ -432,7 +432,7 @@ fn grow(world: &mut World) {
     }
 }
 
-/// With a quick log a snapshot takes longer than it takes to fill what those who lag may keep.
+/// Under heavy writes, a snapshot transfer outlasts the log normally retained for lagging peers.
 #[test]
 fn what_followed_a_snapshot_stays_until_it_was_sent() {
     let (mut world, to) = leader_of_a_laggard();
@@ -471,7 +471,7 @@ fn what_followed_a_snapshot_stays_until_it_was_sent() {
     assert!(world.replica.status().first > first, "it has all of it");
 }
 
-/// Where an answer takes longer than a heartbeat, and each heartbeat finds the log trimmed.
+/// Replies take longer than a heartbeat interval, and the log is trimmed between heartbeats.
 #[test]
 fn a_laggard_may_answer_what_was_asked_before_the_log_was_trimmed() {
     let (mut world, to) = leader_of_a_laggard();

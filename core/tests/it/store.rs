@@ -1,6 +1,6 @@
-//! Golden scripts of the store: `testdata/store/*.txt`. What stands above `---` is done, what
-//! stands below it is what came of it; `UPDATE_EXPECT=1 cargo test` writes it anew, and the diff is
-//! reviewed. Each command is one entry of the log; `sleep` moves cluster time before the next one.
+//! Golden scripts of the store, in `testdata/store/*.txt`. Commands stand above `---` and their
+//! expected output below it. `UPDATE_EXPECT=1 cargo test` rewrites the output; review the diff.
+//! Each command is one log entry, and `sleep` advances cluster time before the next one.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ macro_rules! scripts {
             check(stringify!($name));
         })*
 
-        /// A script that no test plays proves nothing.
+        /// Fails if a script file has no test.
         #[test]
         fn every_script_is_played() {
             let mut found: Vec<_> = fs::read_dir(folder())
@@ -140,7 +140,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// `id=text`, `id=text since=index` where members pass it on, or `id=client:sequence:acked`.
+    /// `id=text`, `id=text since=index` for a forwarded write, or `id=client:sequence:acked`.
     fn client(&self) -> Option<ClientRequest> {
         let text = self.options.get("id")?;
         if let Some(since) = self.number("since") {
@@ -272,7 +272,7 @@ impl Player {
             "progress" => self.watches.progress(&self.store, watch(line.operands[0])),
             "unwatch" => self.watches.unwatch(watch(line.operands[0])),
             "checkpoint" => self.checkpoint(&mut out),
-            // The disk forgets its slices.
+            // Deletes all slices from the disk.
             "lose" => self.disk.clear(),
             "history" => {
                 let (store, bytes) = (&self.store, self.store.history_bytes());
@@ -318,7 +318,7 @@ impl Player {
         }
     }
 
-    /// Everything goes to disk, and closed slices leave memory.
+    /// Writes a checkpoint and drops the closed slices from memory.
     fn checkpoint(&mut self, out: &mut String) {
         let changes = self.store.take_changes();
         for slice in &changes.closed {

@@ -1,6 +1,6 @@
-//! The store against the reference model, on random entries: answers, events, reads, expiry, the
-//! history window, watches over a hub that lags, reads slices back and is moved to reloaded stores;
-//! and after every entry the hash against its own slow recomputation.
+//! Compares the store with the reference model on random entries: responses, events, reads, expiry
+//! and the history window. Watches lag, read slices from disk and survive reloads. After every
+//! entry, the incremental hash is checked against a full recomputation.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -19,7 +19,7 @@ use quorate_core::{
 
 use crate::model::Model;
 
-/// Events looked at in one poll; low, so that watches take turns.
+/// Events scanned per poll. It is low so that watches take turns.
 const SCAN_MAX: usize = 3;
 const COLD_MAX: usize = 2;
 const WATCHES_MAX: usize = 6;
@@ -27,27 +27,28 @@ const WATCHES_MAX: usize = 6;
 #[derive(Clone, Debug)]
 enum Step {
     Apply(Command),
-    /// The same, admitted under the users and roles there are, or those before the first change.
+    /// Applies a command authorized under either the current or the initial users and roles.
     Admitted(bool, Command),
-    /// So many at most, and so many nanoseconds before the stamp.
+    /// The expiry limit, and how many nanoseconds `until` precedes the stamp.
     Expire(u32, u64),
     Skip,
     Get(Path, bool),
-    /// Begins so far back from now, or ahead of it where negative.
+    /// Opens a watch this many indexes in the past, or in the future if negative.
     Open(Filter, Option<i64>, u32),
     Credit(usize, u32),
     Progress(usize),
     Unwatch(usize),
     /// Begins a checkpoint, unless one is in flight.
     Take,
-    /// Ends it. `written` and `told`: it may be on disk and yet come back as failed.
+    /// Ends the checkpoint. It can be `written` to disk and yet not be reported (`told`) as
+    /// successful.
     Settle {
         written: bool,
         told: bool,
     },
-    /// Goes on from what is on disk.
+    /// Reloads the store from disk.
     Reload,
-    /// A slice cannot be read.
+    /// Makes slice reads fail.
     Lose,
 }
 
@@ -205,7 +206,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a watch was told, against what it should have been.
+/// A watch's parameters and the events that it has received.
 struct Watched {
     filter: Filter,
     since: Revision,
@@ -213,7 +214,7 @@ struct Watched {
     got: Vec<Event>,
 }
 
-/// A member's store and hub, its disk, and the model.
+/// A member's store, watches and disk, and the model.
 struct World {
     store: Store,
     watches: Watches,
@@ -373,7 +374,7 @@ impl World {
         }
     }
 
-    /// A restart with nothing lost: what is in no checkpoint would come again from the log.
+    /// Restarts without losing anything, as if the log were replayed after the checkpoint.
     fn reload(&mut self) {
         self.settle(false, false);
         self.take();
@@ -411,7 +412,7 @@ impl World {
         );
     }
 
-    /// Does what the hub asks until it wants nothing more.
+    /// Handles the watches' outputs until they are idle.
     fn drain(&mut self) {
         loop {
             match self.watches.poll(&self.store) {
@@ -428,7 +429,7 @@ impl World {
         }
         for (watch, watched) in &self.watched {
             let all = self.expected(watched, Revision(u64::MAX));
-            // Who has credit left was told everything.
+            // A watch with credit left must have received everything.
             assert!(
                 watched.credit == 0 || watched.got.len() == all.len(),
                 "{watch} missed some"
@@ -487,7 +488,7 @@ impl World {
         }
     }
 
-    /// What the model says that a watch is to be told, below `end`.
+    /// The events below `end` that the model expects a watch to receive.
     fn expected(&self, watched: &Watched, end: Revision) -> Vec<Event> {
         let Filter { path, recursive } = &watched.filter;
         let mut all = self.model.watch(path, *recursive, watched.since);

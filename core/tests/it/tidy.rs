@@ -1,4 +1,4 @@
-//! Rules of the project that no compiler knows.
+//! Repository rules that the compiler does not check.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -93,7 +93,7 @@ fn nothing_is_left_for_later() {
 fn core_is_without_the_standard_library() {
     let core = root().join("core/src");
     for (path, text) in sources().filter(|(path, _)| path.starts_with(&core)) {
-        // Tests of a file come last in it, and may use what they like.
+        // Unit tests come last in a file and may use `std`.
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         for line in code
             .lines()

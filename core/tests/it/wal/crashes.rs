@@ -1,8 +1,8 @@
-//! Power cuts at any call, and disks without room.
+//! Power loss at any file operation, and full disks.
 
 use super::*;
 
-/// D3–D5, D11, D13: power cuts at any call, with any part of what was not synced kept.
+/// Power loss at any call, keeping any part of the unsynced data (faults D3–D5, D11, D13).
 #[test]
 fn a_crash_costs_nothing_that_was_acknowledged() {
     let mut crashes = [0; 2];
@@ -18,7 +18,7 @@ fn a_crash_costs_nothing_that_was_acknowledged() {
             is_made |= made;
             let context = format!("seed {seed}, round {round}");
             if is_made && rng.below(3) == 0 {
-                // Only the process is gone, and the next one sees what was never synced.
+                // Only the process dies, so the next one can read unsynced data.
                 files.fail_after(None);
                 let (mut wal, _) = Wal::recover(&mut files, TINY).unwrap();
                 wal.resume().unwrap();
@@ -50,8 +50,8 @@ fn a_crash_costs_nothing_that_was_acknowledged() {
     assert!(crashes.iter().all(|&count| count > 20), "{crashes:?}");
 }
 
-/// Works until the disk is gone. `model` is what was acknowledged; `allowed` is what may be found:
-/// that, and what was under way. Returns whether there is a log for certain.
+/// Runs random operations until the disk fails. `model` is the acknowledged state, and `allowed`
+/// adds the states of operations in flight. Returns whether the log certainly exists.
 fn work(
     files: &mut MemoryFiles,
     rng: &mut Rng,
@@ -97,7 +97,7 @@ fn work(
                 *allowed = vec![model.clone()];
             }
             Err(WalError::File { .. }) => {
-                // D11: it must not be tried again.
+                // A failed write or sync must not be retried (fault D11).
                 assert_eq!(wal.append(&model.seal()), Err(WalError::Failed));
                 return true;
             }
@@ -106,7 +106,7 @@ fn work(
     }
 }
 
-/// D12: no room is said before anything of the write is on disk, and heals.
+/// Fault D12: a full disk is reported before any of the write is on disk, and is recoverable.
 #[test]
 fn a_full_disk_loses_nothing_and_heals() {
     for seed in 0..20 {
@@ -144,7 +144,7 @@ fn a_full_disk_loses_nothing_and_heals() {
     }
 }
 
-/// Room for a new list is made from segments kept to be used again.
+/// Spare segments are deleted to make space for the new segment list.
 #[test]
 fn trimming_works_on_a_full_disk() {
     let (mut wal, states) = written(5, 40, false);
@@ -159,8 +159,8 @@ fn trimming_works_on_a_full_disk() {
     assert!(states.last().unwrap().matches(&recovered));
 }
 
-/// What closes a segment is durable before the next one is used: without it a power cut could hide
-/// that the next one is gone.
+/// The closing record is durable before the next segment is used. Otherwise a power loss could hide
+/// that the next segment is missing.
 #[test]
 fn a_used_segment_is_missed_after_a_power_cut_too() {
     for seed in 50..70 {
@@ -176,8 +176,8 @@ fn a_used_segment_is_missed_after_a_power_cut_too() {
     }
 }
 
-/// What a start accepts is durable, also what closes the segment before the last one: a power cut
-/// that takes all it can takes none of it.
+/// Everything that recovery accepts is durable, including the previous segment's closing record, so
+/// even a worst-case power loss keeps it.
 #[test]
 fn after_a_start_a_power_cut_takes_nothing() {
     let mut closed = 0;
@@ -194,7 +194,7 @@ fn after_a_start_a_power_cut_takes_nothing() {
                     break;
                 }
             }
-            // The process is gone, the memory of its files is not.
+            // The process dies, but the page cache survives.
             let mut files = wal.into_files();
             files.fail_after(None);
             let (mut wal, _) = Wal::recover(files, TINY).unwrap();
@@ -214,8 +214,8 @@ fn after_a_start_a_power_cut_takes_nothing() {
     assert!(closed > 0, "no segment was ever closed");
 }
 
-/// D11: after a failed sync the next process finds the last write in memory, which may give it up
-/// as soon as it was read: from then on there is what the platters hold.
+/// Fault D11: after a failed sync, the next process reads the last write from the page cache, which
+/// may then drop it and expose the old contents of the disk.
 #[test]
 fn what_memory_forgets_once_it_was_read_is_written_again() {
     for seed in 200..260 {
@@ -238,12 +238,12 @@ fn what_memory_forgets_once_it_was_read_is_written_again() {
     }
 }
 
-/// Until damage is given up for good its evidence stays: a crash on the way hides nothing.
+/// The evidence of corruption stays until it is durably recorded, so a crash cannot hide it.
 #[test]
 fn a_crash_while_damage_is_given_up_hides_nothing() {
     let mut resumed = 0;
     for seed in 70..78 {
-        // Not at rest: all that shows the damage is in the segments that will be given up.
+        // Without a seal, the only evidence is in the segments that will be abandoned.
         let (wal, states) = written(seed, 10, false);
         for changes in 0..24 {
             let mut files = wal.files().clone();
@@ -263,7 +263,7 @@ fn a_crash_while_damage_is_given_up_hides_nothing() {
     assert!(resumed > 0, "it never came to an end");
 }
 
-/// What was begun and given up is gone from the disk before anything new is written.
+/// A torn write is erased before anything new is written.
 #[test]
 fn a_torn_tail_is_cleared() {
     let (wal, _) = written(80, 10, false);
@@ -296,7 +296,7 @@ fn a_torn_tail_is_cleared() {
     );
 }
 
-/// The seal before the last one stays: a seal that is torn takes none with it.
+/// The previous seal is kept, so that a torn seal loses nothing else.
 #[test]
 fn seals_are_written_in_turn() {
     let (files, states) = sealed(90, 3, false);
@@ -316,7 +316,7 @@ fn seals_are_written_in_turn() {
     }
 }
 
-/// Wherever exactly the room ends: nothing is lost, and it goes on when there is more.
+/// Wherever the space runs out, nothing is lost and writing resumes once there is more.
 #[test]
 fn full_at_any_byte_heals() {
     for slack in (0..1400).step_by(24) {

@@ -1,15 +1,15 @@
-//! Damage: bytes that flip, sectors that are gone, files that are cut, swapped or never written.
+//! Corruption: flipped bits, bad sectors, and truncated, misdirected or lost writes.
 
 use super::*;
 
-/// All of them, but few of the zeros around the seals.
+/// All offsets in a file, except most of the padding around the seals.
 fn offsets(files: &MemoryFiles, name: &str) -> Vec<usize> {
     let all = 0..files.bytes(name).len();
     let dense = |offset: &usize| name != "wal.seals" || offset % 4096 < 80 || offset % 256 < 2;
     all.filter(dense).collect()
 }
 
-/// D6: one byte, anywhere. Of a log at rest nothing is ever lost without a word.
+/// Bit rot (fault D6) in any byte. A sealed log never loses data silently.
 #[test]
 fn every_flipped_byte_is_harmless_or_seen() {
     for (seed, trim) in [(1, false), (2, true), (3, false)] {
@@ -34,7 +34,7 @@ fn every_flipped_byte_is_harmless_or_seen() {
     }
 }
 
-/// D6 before the seal: the last batch may look like the torn tail, and nothing before it.
+/// Bit rot (fault D6) in an unsealed log. Only the last batch can be mistaken for a torn write.
 #[test]
 fn a_flipped_byte_before_the_seal_costs_at_most_the_last_batch() {
     let (wal, states) = written(4, 8, false);
@@ -53,7 +53,7 @@ fn a_flipped_byte_before_the_seal_costs_at_most_the_last_batch() {
     assert!(lost > 0, "nothing was lost: the test is blind");
 }
 
-/// As [`check`], where the last batch, which is at most two writes, may be gone.
+/// Like [`check`], but allows losing the last batch, which has at most two writes.
 fn check_unsealed(files: &MemoryFiles, states: &[Model], context: &str) -> Verdict {
     let verdict = check(files, states, context);
     if verdict == Verdict::Lost {
@@ -68,7 +68,7 @@ fn check_unsealed(files: &MemoryFiles, states: &[Model], context: &str) -> Verdi
     verdict
 }
 
-/// D7, D10: runs of sectors zeroed or unreadable, also the last ones.
+/// Runs of zeroed (fault D7) or unreadable (D10) sectors, including the last ones.
 #[test]
 fn zeroed_and_unreadable_sectors_are_harmless_or_seen() {
     for seed in 10..14 {
@@ -94,7 +94,7 @@ fn zeroed_and_unreadable_sectors_are_harmless_or_seen() {
     }
 }
 
-/// D10 before the seal: what cannot be read is not taken for what was never written.
+/// A read error (fault D10) in an unsealed log must not be mistaken for unwritten space.
 #[test]
 fn an_unreadable_sector_is_no_torn_tail() {
     for seed in 50..100 {
@@ -118,8 +118,8 @@ fn an_unreadable_sector_is_no_torn_tail() {
     }
 }
 
-/// D10: nobody knows what is in a place that cannot be read, and it may be read again one day. So a
-/// segment that stands ready with one is replaced before the log gets there.
+/// An unreadable sector (fault D10) has unknown contents and may become readable again, so a
+/// preallocated segment with one is replaced before the log reaches it.
 #[test]
 fn a_ready_segment_that_cannot_be_read_is_replaced() {
     let (wal, states) = written(1, 1, false);
@@ -133,9 +133,9 @@ fn a_ready_segment_that_cannot_be_read_is_replaced() {
     assert_eq!(reopen(wal).1, recovered);
 }
 
-/// D10: a file with a place that cannot be read is not used again, or a log that happened to end
-/// there could not be told from one that is lost. Not even by a start after one that was cut short
-/// when it had given the damage up.
+/// A file with an unreadable sector (fault D10) is never recycled, because a log that ended there
+/// could not be told from one that lost records. This holds even if the start that abandoned the
+/// file was interrupted.
 #[test]
 fn what_was_damaged_is_not_used_again() {
     let mut damaged = 0;
@@ -143,7 +143,7 @@ fn what_was_damaged_is_not_used_again() {
         let (wal, states) = written(seed, count, false);
         let mut files = wal.into_files();
         files.set_unreadable("wal.0000000001", 128..256);
-        // The last batch was there, or something follows.
+        // Recovery refuses the log if the unreadable range may hide its end.
         let Ok((mut wal, _)) = Wal::recover(files, TINY) else {
             continue;
         };
@@ -205,7 +205,7 @@ fn a_file_that_is_cut_or_gone_is_harmless_or_missed() {
     }
 }
 
-/// D8: a whole file, or a piece of one, in another's place.
+/// Misdirected writes (fault D8): a file, or part of one, overwrites another.
 #[test]
 fn what_is_in_the_wrong_place_does_not_count() {
     let (files, states) = sealed(30, 12, false);
@@ -227,8 +227,8 @@ fn what_is_in_the_wrong_place_does_not_count() {
     }
 }
 
-/// D9: a write that was acknowledged and never came to the disk, whichever it was. At the end of a
-/// log that does not rest it cannot be seen.
+/// Any one acknowledged write never reaches the disk (fault D9). That is detected unless it was the
+/// last write of an unsealed log.
 #[test]
 fn a_lost_write_is_seen_where_anything_follows() {
     for seed in 40..60 {
@@ -280,11 +280,11 @@ fn append(wal: &mut Wal<MemoryFiles>, states: &mut Vec<Model>, term: u64, indice
     states.push(model);
 }
 
-/// The log may begin after an entry that a later one superseded, and that one be lost: the newest
-/// write names it, and nothing that is here came after it.
+/// The log starts after an entry that a lost write overwrote. The newest record names the
+/// replacement, so none of the remaining entries can follow it.
 #[test]
 fn a_lost_write_below_the_start_takes_all_entries_with_it() {
-    // What is below 5 is in the tables. They may be ahead of the log, which then ends at 3.
+    // Entries below 5 are in the tables, which may be ahead of a log that ends at 3.
     for last in [3, 4] {
         let (mut wal, mut states) = (create(), vec![Model::default()]);
         append(&mut wal, &mut states, 1, 1..5);
@@ -312,12 +312,12 @@ fn a_lost_write_below_the_start_takes_all_entries_with_it() {
     }
 }
 
-/// What is to be repaired stays so where there is more damage, before the place that was given up,
-/// and not where it was repaired.
+/// Further corruption before the abandoned position keeps a pending repair, but does not revive a
+/// completed one.
 #[test]
 fn a_debt_outlives_more_damage() {
     let (mut wal, mut states) = (create(), vec![Model::default()]);
-    // Longer once than it was when damage struck.
+    // The log was once longer than when it is corrupted.
     append(&mut wal, &mut states, 1, 1..4);
     append(&mut wal, &mut states, 2, 0..0);
     append(&mut wal, &mut states, 3, 2..3);
@@ -346,7 +346,7 @@ fn a_debt_outlives_more_damage() {
             assert_eq!(after.hard_state.term, Term(5), "{context}");
             damaged += usize::from(after.damage.is_some());
         }
-        // The leader has what was there before it was superseded.
+        // The leader has the entries from before they were overwritten.
         let whole = &states[1];
         repair(&mut wal, &before, whole, "whole");
         for &second in &places {
@@ -361,8 +361,8 @@ fn a_debt_outlives_more_damage() {
     assert!(damaged > 0, "no damage was added");
 }
 
-/// D6 twice: a log that goes on after damage and comes to rest is damaged again. Nothing that was
-/// written since is lost without a word, and what is to be repaired stays so.
+/// Bit rot (fault D6) twice: a log continues after corruption, is sealed and is corrupted again. No
+/// later write is lost silently, and a pending repair stays pending.
 #[test]
 fn damage_after_damage_is_harmless_or_seen() {
     let mut owed = 0;
@@ -412,7 +412,7 @@ fn damage_after_damage_is_harmless_or_seen() {
     assert!(owed > 0, "no damage met a debt: the test is blind");
 }
 
-/// Some of the places where there is something in the files of a log.
+/// A sample of the used offsets in the log's files.
 fn places(files: &MemoryFiles) -> Vec<(String, usize)> {
     const PLACE_BYTES: usize = 24;
     let mut places = Vec::new();
@@ -431,7 +431,7 @@ fn places(files: &MemoryFiles) -> Vec<(String, usize)> {
     places
 }
 
-/// What opens and closes a segment says nothing that is not elsewhere too.
+/// Opening and closing records are redundant.
 #[test]
 fn a_damaged_opening_or_closing_costs_nothing() {
     for seed in 100..110 {

@@ -1,4 +1,4 @@
-//! The log on disk against a model of it, on a disk with bad habits (faults D1–D14).
+//! Compares the WAL with a model, under disk faults (D1–D14).
 
 mod crashes;
 mod damage;
@@ -20,7 +20,7 @@ const TINY: WalLimits = WalLimits {
     spare_segments: 1,
 };
 
-/// What the log must say: the obvious way.
+/// A simple model of the log's contents.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     start: LogId,
@@ -44,14 +44,14 @@ impl Model {
         }
     }
 
-    /// Whether `recovered` is this, but for entries that may be trimmed away.
+    /// Whether `recovered` equals this model, apart from trimmed entries.
     fn matches(&self, recovered: &Recovered) -> bool {
         recovered.hard_state == self.hard_state
             && recovered.persisted == self.seq
             && self.after(recovered.start) == Some(&recovered.entries)
     }
 
-    /// Whether the log in `recovered` is the beginning of this one.
+    /// Whether the log in `recovered` is a prefix of this one.
     fn begins_with(&self, recovered: &Recovered) -> bool {
         let after = self.after(recovered.start);
         after.is_some_and(|entries| entries.starts_with(&recovered.entries))
@@ -163,7 +163,8 @@ fn reopen(wal: Wal<MemoryFiles>) -> (Wal<MemoryFiles>, Recovered) {
     Wal::recover(wal.into_files(), TINY).unwrap()
 }
 
-/// A log of `count` batches, and what it said after each write, from none.
+/// Writes `count` batches. Returns the log and its state after each write, starting with the empty
+/// one.
 fn written(seed: u64, count: u64, trim: bool) -> (Wal<MemoryFiles>, Vec<Model>) {
     let mut rng = Rng::new(seed);
     let mut wal = create();
@@ -185,7 +186,7 @@ fn written(seed: u64, count: u64, trim: bool) -> (Wal<MemoryFiles>, Vec<Model>) 
     (wal, states)
 }
 
-/// As [`written`], come to rest.
+/// Like [`written`], followed by a seal.
 fn sealed(seed: u64, count: u64, trim: bool) -> (MemoryFiles, Vec<Model>) {
     let (mut wal, mut states) = written(seed, count, trim);
     let mut model = states.last().unwrap().clone();
@@ -196,7 +197,7 @@ fn sealed(seed: u64, count: u64, trim: bool) -> (MemoryFiles, Vec<Model>) {
     (wal.into_files(), states)
 }
 
-/// What became of a log that was tampered with.
+/// The result of recovering a corrupted log.
 #[derive(Debug, PartialEq)]
 enum Verdict {
     Whole,
@@ -205,7 +206,7 @@ enum Verdict {
     Lost,
 }
 
-/// Recovers the log in `files`, which should say `states`, and goes on with it: never wrong.
+/// Recovers the log in `files`, checks it against its past `states`, and continues writing it.
 fn check(files: &MemoryFiles, states: &[Model], context: &str) -> Verdict {
     let last = states.last().unwrap();
     let (mut wal, recovered) = match Wal::recover(files.clone(), TINY) {
@@ -237,7 +238,7 @@ fn check(files: &MemoryFiles, states: &[Model], context: &str) -> Verdict {
         };
     };
 
-    // Of term, vote and the count of writes nothing is lost.
+    // The term, vote and write sequence number must survive.
     assert_eq!(recovered.hard_state, last.hard_state, "{context}");
     assert_eq!(recovered.persisted, last.seq, "{context}");
     assert_eq!(damage.held, last.last().index, "{context}");
@@ -276,7 +277,7 @@ fn check(files: &MemoryFiles, states: &[Model], context: &str) -> Verdict {
     Verdict::Damaged
 }
 
-/// As a leader does: everything from where the logs agree.
+/// Repairs the log as a leader would, by appending everything after the last matching entry.
 fn repair(wal: &mut Wal<MemoryFiles>, recovered: &Recovered, whole: &Model, context: &str) {
     let mut ids = recovered.entries.iter().rev().map(|entry| entry.id);
     let agreed = ids.find(|&id| whole.after(id).is_some());
@@ -295,7 +296,7 @@ fn repair(wal: &mut Wal<MemoryFiles>, recovered: &Recovered, whole: &Model, cont
     }
 }
 
-/// What was recovered can be written on to, and nothing that was given up comes back.
+/// Checks that the recovered log accepts writes, and that abandoned data never reappears.
 fn go_on(mut wal: Wal<MemoryFiles>, mut model: Model, context: &str) {
     let mut rng = Rng::new(1);
     for round in 0..3 {
@@ -360,7 +361,7 @@ fn what_was_written_is_read() {
     }
 }
 
-/// One batch, one sync: what is appended together, and what has a segment of its own.
+/// A batch takes one sync, however many writes it holds.
 #[test]
 fn an_append_costs_one_sync() {
     let mut wal = Wal::create(MemoryFiles::new(), WalLimits::default(), 0).unwrap();
@@ -420,7 +421,7 @@ fn a_batch_larger_than_a_segment_gets_one_of_its_own() {
     );
 }
 
-/// These bytes are on disks. A difference here is a new version of the format, or a mistake.
+/// These bytes are stored on disk. Any change needs a new format version.
 #[test]
 fn the_format_stays_what_it_is() {
     let mut wal = create();
