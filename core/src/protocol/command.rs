@@ -15,22 +15,22 @@ use super::value::Value;
 use crate::ids::{Index, NodeId, Revision};
 use crate::time::Duration;
 
-/// One request for a change, as it stands in the log.
+/// A write request, as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Command {
-    /// The client's own id of this request, with which a retry finds the first answer.
+    /// The request ID, by which a retry finds the stored response.
     pub client: Option<ClientRequest>,
     /// The [version](crate::store::Auth::changed) of the users and roles that authorized it. If the
     /// version differs when it is applied, it is refused, unless it is a retry with a stored
     /// response. `None` skips the check.
     pub admitted: Option<Index>,
-    /// What to do.
+    /// The change to make.
     pub operation: Operation,
 }
 
 impl Command {
-    /// The time to live of what it writes, if it has one.
+    /// The TTL that the command grants, if any.
     #[must_use]
     pub const fn granted(&self) -> Option<Duration> {
         match &self.operation {
@@ -49,7 +49,7 @@ impl Command {
         }
     }
 
-    /// About how many bytes it takes, in memory and on its way.
+    /// The approximate size in bytes, in memory and on the wire.
     #[must_use]
     pub fn weight(&self) -> usize {
         let client = match &self.client {
@@ -98,8 +98,8 @@ impl Command {
     }
 }
 
-/// A command as it is written. Variants are only ever appended: the first two are, byte for byte,
-/// what commands were before users and roles.
+/// The encoded form of a command. Variants are only appended. The first two match, byte for byte,
+/// the encoding of commands without an `admitted` field.
 #[derive(Serialize, Deserialize)]
 enum Written<C, O> {
     Plain(O),
@@ -133,27 +133,29 @@ impl<'de> Deserialize<'de> for Command {
     }
 }
 
-/// How a client names a request so that a retry is not a second request.
+/// A request ID, which makes retries idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum ClientRequest {
-    /// Any text, kept for a time. At most [`ClientRequest::OPAQUE_BYTES_MAX`] bytes.
+    /// An arbitrary ID of at most [`ClientRequest::OPAQUE_BYTES_MAX`] bytes. Its response is stored
+    /// for a limited time.
     Opaque(Value),
     /// A numbered request of a session.
     Numbered {
-        /// The session.
+        /// The session ID.
         client: u64,
-        /// Rises by one with each new request of the session.
+        /// Increases by one with each new request of the session.
         sequence: u64,
-        /// The client has the answers up to here: they need not be kept. Below `sequence`.
+        /// The client has received all responses through this number, so they can be dropped. It is
+        /// below `sequence`.
         acked: u64,
     },
-    /// The text of a client, on a write that members pass on, and may pass on again. Not done where
-    /// it may have been done, and the answer is forgotten.
+    /// An opaque ID on a forwarded write, which members may resend. The write is refused if it
+    /// might already have been executed and its response evicted.
     Passed {
-        /// The text.
+        /// The client's opaque ID.
         id: Value,
-        /// This attempt began after this entry: nothing of it stands before.
+        /// This attempt began after this log index, so no copy of it is at or before the index.
         since: Index,
     },
 }
@@ -163,22 +165,22 @@ impl ClientRequest {
     pub const OPAQUE_BYTES_MAX: usize = 64;
 }
 
-/// A change to make. Variants are only ever appended: their numbers are in every log.
+/// A change to the store. Variant numbers are stored in the log, so variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 // `arbitrary` skips the newer variants, so that the saved fuzz corpora keep their meaning.
 pub enum Operation {
-    /// Write a key or a directory.
+    /// Writes a key or a directory.
     Put(Put),
-    /// Make a child of a directory, named by its index (v2's POST).
+    /// Creates an in-order child of a directory (v2's POST).
     Append(Append),
-    /// Remove a key or a directory.
+    /// Deletes a key or a directory.
     Delete(Delete),
-    /// Change the replicated settings.
+    /// Changes the replicated settings.
     Configure(Settings),
-    /// Make known under which name and client URLs a member serves.
+    /// Publishes a member's name and client URLs.
     Publish(Publish),
-    /// Change users and roles: all of it or nothing.
+    /// Changes users and roles atomically.
     Authorize(Vec<AuthEdit>),
     /// A v3 write. Needs cluster format 3.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
@@ -236,22 +238,22 @@ impl GuardedWrite {
     }
 }
 
-/// Write a key or a directory. Missing parent directories are made, unless [`When`] needs the node
-/// itself to exist.
+/// Writes a key or a directory. Missing parent directories are created, unless [`When`] requires
+/// the node to exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Put {
-    /// What to write.
+    /// The node's path.
     pub path: Path,
-    /// What it shall be.
+    /// The new contents.
     pub content: Content,
-    /// On which condition.
+    /// The precondition.
     pub when: When,
-    /// How long it shall live; `None` is for ever, and so takes an earlier limit away.
+    /// The new TTL. `None` makes the node permanent, removing any earlier TTL.
     pub ttl: Option<Duration>,
 }
 
-/// What a [`Put`] leaves at its path.
+/// The contents that a [`Put`] writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum Content {
@@ -259,53 +261,53 @@ pub enum Content {
     Value(Value),
     /// A directory.
     Directory,
-    /// What is there, with a new TTL and without waking a watcher (v2's `refresh`).
+    /// Keeps the contents and only sets the TTL, without notifying watches (v2's `refresh`).
     Kept,
 }
 
-/// The condition of a [`Put`], which also names the action of its event.
+/// The precondition of a [`Put`], which also determines the action of its event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum When {
-    /// Always: `set`. Renews the node's creation.
+    /// Unconditional (`set`). Resets the node's created index.
     Always,
-    /// If nothing is there: `create`.
+    /// The node must not exist (`create`).
     Missing,
-    /// If something is there: `update`. Keeps the node's creation.
+    /// The node must exist (`update`). Keeps its created index.
     Exists,
-    /// If a key is there that compares equal: `compareAndSwap`.
+    /// A key must exist and match the comparison (`compareAndSwap`).
     Matches(Compare),
 }
 
-/// What a key is compared with; both parts must hold where both are given.
+/// The expected state of a key. Every field that is set must match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Compare {
-    /// Its value.
+    /// The expected value.
     pub value: Option<Value>,
-    /// Its v2 `modifiedIndex`.
+    /// The expected v2 `modifiedIndex`.
     pub modified: Option<Revision>,
 }
 
-/// Make a child of `directory`, named by the index of this change in 20 decimal digits.
+/// Creates a child of `directory`, named after the v2 index of this change in 20 decimal digits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Append {
-    /// Where; made if missing.
+    /// The parent directory, which is created if it is missing.
     pub directory: Path,
     /// The value of a key, or `None` for a directory.
     pub value: Option<Value>,
-    /// How long it shall live.
+    /// The child's TTL.
     pub ttl: Option<Duration>,
 }
 
-/// Remove a key or a directory.
+/// Deletes a key or a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Delete {
-    /// What to remove.
+    /// The node's path.
     pub path: Path,
-    /// How far it may go, or on which condition.
+    /// The kinds of node that may be deleted, or the precondition.
     pub scope: Scope,
 }
 
@@ -317,44 +319,44 @@ pub enum Scope {
     Key,
     /// A key, or a directory without children (v2's `dir`).
     EmptyDirectory,
-    /// A key, or a directory and all in it (v2's `recursive`).
+    /// A key, or a directory with its descendants (v2's `recursive`).
     Tree,
-    /// A key that compares equal: `compareAndDelete`.
+    /// A key that matches the comparison (`compareAndDelete`).
     Matches(Compare),
 }
 
-/// The replicated settings: limits that move the history floor or forget requests must be equal on
-/// all replicas, so they are in the log.
+/// The replicated settings. Limits on history and stored responses affect the replicated state, so
+/// they must be equal on all members and are set through the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Settings {
-    /// How long a change stays in history, in cluster time. The floor moves by whole slices.
+    /// How long events are retained, in cluster time. History is dropped in whole slices.
     pub history_age: Duration,
-    /// Bytes of history kept, in canonical encoding. The floor moves by whole slices.
+    /// Maximum bytes of history, in canonical encoding. History is dropped in whole slices.
     pub history_bytes: u64,
-    /// v2 events kept, refreshes and expiries counted; zero is no limit by count.
+    /// Maximum v2 events retained, including refreshes and expiries. Zero means no limit.
     pub history_events: u64,
-    /// Canonical bytes after which a slice of history is closed, at the latest.
+    /// The size, in canonical encoding, at which a history slice is closed at the latest.
     pub slice_bytes: u64,
-    /// How long an answer is kept for a retry, in cluster time.
+    /// How long a response is stored for retries, in cluster time.
     pub request_age: Duration,
-    /// How many answers are kept, and as many more to numbered requests. Reached: the oldest is
-    /// forgotten.
+    /// Maximum stored responses, counted separately for opaque and numbered requests. The oldest
+    /// are evicted first.
     pub requests_max: u64,
-    /// Bytes of answers kept, and as many more of those to numbered requests. Reached: the oldest
-    /// is forgotten.
+    /// Maximum bytes of stored responses, counted separately for opaque and numbered requests. The
+    /// oldest are evicted first.
     pub request_bytes_max: u64,
 }
 
 impl Settings {
-    /// Answers forgotten with one entry, so that many due at once do not stall it: a limit may be
-    /// exceeded until as many entries have followed as this goes into the excess.
+    /// Maximum responses of each kind that one entry evicts, so that a large eviction does not
+    /// stall it. A limit can therefore be exceeded until enough entries have followed.
     pub const FORGOTTEN_PER_ENTRY_MAX: usize = 256;
-    /// Tombstones that leave the tables with one entry, once history has forgotten them: what a
-    /// slice forgets at once is spread over many entries.
+    /// Maximum tombstones that one entry deletes. This spreads the work for a dropped history slice
+    /// over many entries.
     pub const TOMBSTONES_RETIRED_MAX: usize = 256;
-    /// Sessions of numbered requests that are remembered. Reached: the one idle for longest is
-    /// forgotten, and its numbers would be new ones.
+    /// Maximum sessions of numbered requests. The least recently used one is evicted, after which
+    /// its sequence numbers would count as new.
     pub const SESSIONS_MAX: usize = 1 << 18;
 }
 
@@ -372,15 +374,15 @@ impl Default for Settings {
     }
 }
 
-/// What a member tells of itself once it serves.
+/// The attributes that a member publishes once it serves clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Publish {
-    /// Which member.
+    /// The member's ID.
     pub member: NodeId,
     /// Its name.
     pub name: String,
-    /// Where clients reach it.
+    /// Its client URLs.
     pub client_urls: Vec<String>,
 }
 

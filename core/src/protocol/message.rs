@@ -10,95 +10,99 @@ use crate::ids::{DiskId, Index, LogId, Term};
 use crate::membership::{ClusterFormat, MembershipMessage};
 use crate::protocol::{Command, Entries, Entry, Payload};
 
-/// What travels between members. Dropped on receipt unless the birth record and both disks are the
-/// ones the receiver knows: a wiped disk is another member.
+/// A message between members. The receiver drops it unless the bootstrap record and both disk IDs
+/// are the ones it knows, so that a member with a wiped disk cannot act under its old identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Message {
-    /// The hash of the birth record of the sender's cluster.
+    /// The hash of the sender's bootstrap record.
     pub birth: u128,
     /// The sender's disk.
     pub from_disk: DiskId,
     /// The receiver's disk, as the sender knows it.
     pub to_disk: DiskId,
-    /// The sender's term; of a pre-vote and its grant: the term it would be (thesis §9.6).
+    /// The sender's term. A pre-vote and its grant carry the proposed term instead (thesis §9.6).
     pub term: Term,
-    /// What it says.
+    /// The contents.
     pub body: MessageBody,
 }
 
-/// What a [`Message`] says. Variants are only ever appended: members of two versions meet.
+/// The contents of a [`Message`]. Variant numbers must not change, because members of different
+/// versions exchange them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum MessageBody {
-    /// «Would you vote for me?» (thesis §9.6). Changes nothing at the receiver.
+    /// Asks whether the receiver would vote for the sender (thesis §9.6). It changes no state
+    /// there.
     PreVote {
         /// The last entry of the sender's log.
         last: LogId,
     },
-    /// The answer to [`PreVote`](Self::PreVote).
+    /// The reply to [`PreVote`](Self::PreVote).
     PreVoteReply {
-        /// Whether it would.
+        /// Whether the sender would grant its vote.
         granted: bool,
     },
-    /// «Vote for me» (Raft §5.2).
+    /// Requests the receiver's vote (Raft §5.2).
     Vote {
         /// The last entry of the candidate's log (Raft §5.4.1).
         last: LogId,
-        /// The old leader asked for this election: leader stickiness does not apply (thesis §3.10).
+        /// Whether the old leader requested this election. If so, the receiver may vote even though
+        /// it has recently heard from a leader (thesis §3.10).
         transfer: bool,
     },
-    /// The answer to [`Vote`](Self::Vote). Leaves only once the vote is on disk.
+    /// The reply to [`Vote`](Self::Vote), sent only once the vote is durable.
     VoteReply {
-        /// Whether it did.
+        /// Whether the vote was granted.
         granted: bool,
     },
     /// Entries to append (Raft §5.3); without entries, a heartbeat or a probe.
     Append {
         /// The entry just before `entries`.
         previous: LogId,
-        /// What to append; may be empty.
+        /// The entries to append, possibly none.
         entries: Entries,
-        /// What the leader knows to be committed.
+        /// The leader's commit index.
         committed: Index,
-        /// The newest ReadIndex round this message serves (thesis §6.4); rises within a term.
+        /// The latest ReadIndex round (thesis §6.4). It never decreases within a term.
         round: u64,
     },
-    /// The answer to [`Append`](Self::Append).
+    /// The reply to [`Append`](Self::Append).
     AppendReply {
-        /// What became of it.
+        /// The result.
         outcome: AppendOutcome,
-        /// The round of the append answered. The answer may leave before the disk is done; only
-        /// `outcome` speaks of what is durable.
+        /// The ReadIndex round that the follower confirms. The reply may be sent before the entries
+        /// are synced; only `outcome` describes durable state.
         round: u64,
     },
     /// The leader asks the receiver to campaign at once (thesis §3.10).
     TimeoutNow,
-    /// A member passes on what its clients ask for. It may arrive twice: the commands carry the ids
-    /// that make a repetition harmless.
+    /// Forwards clients' writes to the leader. Duplicates are harmless, because each command has a
+    /// request ID.
     Propose {
-        /// What, oldest first.
+        /// The writes, oldest first.
         requests: Vec<Forwarded>,
     },
-    /// The receiver of [`Propose`](Self::Propose) has not put these into its log: they may be
-    /// passed on again.
+    /// The receiver of [`Propose`](Self::Propose) did not append these writes, so they may be
+    /// forwarded again.
     ProposeRefused {
-        /// Which.
+        /// The tickets of the refused writes.
         tickets: Vec<u64>,
     },
-    /// A member asks its leader from which index on it may answer questions (thesis §6.4).
+    /// Requests a read index from the leader, for linearizable reads on the sender (thesis §6.4).
     ReadIndex {
-        /// Names the question: unlike any that this member asked before, also before a restart.
+        /// Identifies the request. The sender never reuses it, even across restarts.
         nonce: u64,
-        /// Whether the sender counts: it remembers all its votes, and so vouches that it has not
-        /// voted in a later term when it asked.
+        /// Whether this request counts toward the quorum that confirms the leader. That requires
+        /// the sender to remember all its votes, so that it cannot have voted in a later term.
         counts: bool,
     },
-    /// The answer to [`ReadIndex`](Self::ReadIndex): the sender still led after it came.
+    /// The reply to [`ReadIndex`](Self::ReadIndex), sent once leadership is confirmed for the
+    /// request.
     ReadIndexReply {
-        /// Which question.
+        /// The request's nonce.
         nonce: u64,
-        /// From here on.
+        /// The index that the requester must apply before it serves the reads.
         index: Index,
     },
     /// Asserts leadership without referring to the log, so it may overtake appends. Needs cluster
@@ -135,49 +139,49 @@ impl MessageBody {
     }
 }
 
-/// A request of a client that another member is to put into the log.
+/// A client's write, forwarded to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Forwarded {
-    /// Names it between the two members.
+    /// Identifies the write in a refusal.
     pub ticket: u64,
-    /// What. Carries a request id.
+    /// The command, which must have a request ID.
     pub command: Arc<Command>,
 }
 
-/// What became of an append at a follower. Variants are only ever appended.
+/// A follower's result for an append. Variant numbers must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum AppendOutcome {
-    /// The follower's log equals the leader's through here, and is on its disk.
+    /// The follower's log matches the leader's and is durable through an index.
     Matched {
-        /// Through here.
+        /// The last matching, durable index.
         through: Index,
     },
-    /// The follower has no entry like `previous` (Raft §5.3).
+    /// The follower's log does not contain `previous` (Raft §5.3).
     Conflict {
-        /// The `previous` that was refused: an answer to an older probe is told apart by it.
+        /// The index of the rejected `previous`, by which the leader recognizes stale replies.
         refused: Index,
-        /// The highest place where the logs may still agree.
+        /// The last entry at which the logs may still match.
         hint: LogId,
     },
-    /// As `Matched`, from a member that lost synced entries and is being repaired: it goes on from
-    /// here, but does not count towards a quorum until its log is whole.
+    /// Like `Matched`, from a member that lost synced entries. Replication continues from this
+    /// index, but the member does not count toward a quorum until it is repaired.
     Repairing {
-        /// Through here.
+        /// The last matching, durable index.
         through: Index,
     },
 }
 
 impl Message {
-    /// Terms, indexes and rounds above this come from no honest member, and would leave no room to
-    /// count on.
+    /// The maximum term, index or round. No correct member sends a larger one, and accepting it
+    /// would risk overflow.
     pub const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-    /// Whether the message contradicts itself, whoever receives it.
+    /// Checks that the message is self-consistent, regardless of the receiver's state.
     ///
     /// # Errors
-    /// How.
+    /// A description of the inconsistency.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.term.0 == 0 || self.term.0 > Self::NUMBER_MAX {
             return Err("a term out of range");
@@ -185,7 +189,7 @@ impl Message {
         match &self.body {
             MessageBody::PreVote { last } | MessageBody::Vote { last, .. } => {
                 check_id(*last)?;
-                // Of a pre-vote too: the term it would be is above that of any entry.
+                // This also holds for a pre-vote, whose proposed term is above that of any entry.
                 if last.term >= self.term {
                     return Err("a candidate's log is not older than its term");
                 }
@@ -273,7 +277,7 @@ fn check_id(id: LogId) -> Result<(), &'static str> {
     }
 }
 
-/// The order of entries that [`Entries`] promises, after `previous`.
+/// Checks that `entries` follow `previous` in the order that [`Entries`] requires.
 fn check_entries(previous: LogId, entries: &[Entry]) -> Result<(), &'static str> {
     check_id(previous)?;
     let mut last = previous;

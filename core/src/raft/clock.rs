@@ -3,22 +3,22 @@
 use crate::raft::{Entry, Payload, Raft};
 use crate::time::{ClusterTime, Duration, Instant, certain, until_certain};
 
-/// Where this member's estimate of cluster time hangs: the last entry of its own log, and when that
-/// arrived here. After a truncation or a restart: the stamp of what remains, and that moment.
+/// The base of this member's estimate of cluster time: the stamp of its last log entry, and the
+/// local time at which that entry arrived. A truncation or restart resets it to the last remaining
+/// entry and the current time.
 ///
-/// Not the highest stamp ever seen: an entry that was truncated may be stamped far ahead of one
-/// that takes its place, and would expire a key early (TTLs in docs/guarantees.md).
+/// Using the highest stamp ever seen could expire keys early: a truncated entry may be stamped far
+/// later than the entry that replaces it. See TTLs in docs/guarantees.md.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Anchor {
-    /// The stamp.
     pub(super) stamp: ClusterTime,
-    /// When it was last certain.
+    /// A local time by which cluster time had certainly reached `stamp`.
     pub(super) at: Instant,
 }
 
 impl Anchor {
-    /// The estimate: it never runs ahead of true time, since the anchor's entry was stamped before
-    /// it arrived, and of the time since then only what every clock agrees on is counted.
+    /// Estimates cluster time. The estimate never runs ahead of real time, because the entry was
+    /// stamped before it arrived and the elapsed time is discounted for clock rate error.
     pub(super) fn estimate(&self, now: Instant) -> ClusterTime {
         self.stamp + certain(now.since(self.at))
     }

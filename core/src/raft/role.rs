@@ -10,38 +10,37 @@ use crate::raft::quorum::{VoteResult, vote_result};
 use crate::raft::read::Reads;
 use crate::time::Instant;
 
-/// The role, and what belongs to it (Raft figure 4; thesis §9.6).
+/// A role and its state (Raft figure 4; thesis §9.6).
 #[derive(Clone, Debug)]
 pub(super) enum RoleState {
-    /// Follows, or waits for a leader.
+    /// `None` while no leader is known.
     Follower(Option<Following>),
-    /// Asks whether a campaign would succeed.
+    /// Runs a pre-vote.
     PreCandidate(Tally),
-    /// Asks for votes. Its own is among them once that is on disk.
+    /// Runs an election. Its own vote counts once it is durable.
     Candidate(Tally),
-    /// Leads.
     Leader(Leadership),
 }
 
 /// A follower's view of its leader, in this term.
 #[derive(Clone, Debug)]
 pub(super) struct Following {
-    /// Whom.
     pub(super) leader: NodeId,
     /// When it was last heard from.
     pub(super) heard: Instant,
     /// The highest commit index that the leader has reported.
     pub(super) committed: Index,
-    /// The log is known to equal the leader's through here. Never cut in this term.
+    /// The log is known to match the leader's through this index, so it is never truncated below
+    /// that in this term.
     pub(super) matched: Index,
-    /// What is on disk through here needs no word of its own: it was there when this began, or the
-    /// leader was told.
+    /// The last durable index that needs no unprompted acknowledgement, because it was already
+    /// acknowledged or was durable before this leader was known.
     pub(super) acknowledged: Index,
-    /// The newest round heard of.
+    /// The latest read round received.
     pub(super) round: u64,
-    /// The newest round that the leader was told of: none while the log is under repair.
+    /// The latest read round confirmed to the leader. Zero while the log is under repair.
     pub(super) vouched: u64,
-    /// What the last append asks to be answered, if that is not yet done.
+    /// The pending reply to the last append.
     pub(super) answer: Option<Answer>,
     pub(super) heartbeat_reply_due: bool,
     /// When the leader's report of a quorum without disk space expires.
@@ -54,34 +53,34 @@ pub(super) struct Following {
     pub(super) lag: Option<(Index, Instant)>,
 }
 
-/// An answer that is due.
+/// A pending reply to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// The logs agree; through where on disk is looked up when it leaves.
+    /// The logs match. The acknowledged index is determined when the reply is sent.
     Matched,
-    /// They do not.
+    /// The logs conflict.
     Conflict {
-        /// At this place.
+        /// The previous index of the rejected append.
         refused: Index,
-        /// They may, here.
+        /// The last entry at which the logs may match.
         hint: LogId,
     },
 }
 
-/// The answers to a campaign.
+/// The replies received in a pre-vote or an election.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally(BTreeMap<NodeId, bool>);
 
-/// What a leader keeps.
+/// The leader's state.
 #[derive(Clone, Debug)]
 pub(super) struct Leadership {
-    /// Every other member.
+    /// The replication progress of each peer.
     pub(super) progress: BTreeMap<NodeId, Progress>,
-    /// The questions that wait for a round.
+    /// The reads that wait for a read round.
     pub(super) reads: Reads,
     /// The transfer under way (thesis §3.10).
     pub(super) transfer: Option<Transfer>,
-    /// Whom the lead was offered last; this member itself at first.
+    /// The target of the last transfer; initially this member.
     pub(super) offered: NodeId,
     /// The weight of the entries not yet committed.
     pub(super) uncommitted_bytes: usize,
@@ -89,17 +88,15 @@ pub(super) struct Leadership {
     pub(super) quorum_full: bool,
 }
 
-/// Leadership on its way to another member.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    /// To whom.
     pub(super) to: NodeId,
-    /// Whether it was told to campaign.
+    /// Whether `TimeoutNow` was sent to the target.
     pub(super) told: bool,
 }
 
 impl RoleState {
-    /// The role alone.
     pub(super) fn role(&self) -> Role {
         match self {
             Self::Follower(_) => Role::Follower,
@@ -111,7 +108,8 @@ impl RoleState {
 }
 
 impl Following {
-    /// Begins to follow. What is committed here is in every leader's log (Raft §5.4).
+    /// Starts with `matched` at the commit index, because every leader's log contains all committed
+    /// entries (Raft §5.4).
     pub(super) fn new(leader: NodeId, now: Instant, committed: Index, persisted: Index) -> Self {
         Self {
             leader,
@@ -132,17 +130,17 @@ impl Following {
 }
 
 impl Tally {
-    /// `node` answered. A vote once given stands; a refusal may have been of an older question.
+    /// Records a reply. A grant is final, because a refusal may be a stale reply to an earlier
+    /// request.
     pub(super) fn record(&mut self, node: NodeId, granted: bool) {
         *self.0.entry(node).or_default() |= granted;
     }
 
-    /// Whether `node` voted for the campaign.
+    /// Whether `node` granted its vote.
     pub(super) fn has(&self, node: NodeId) -> bool {
         self.0.get(&node) == Some(&true)
     }
 
-    /// How the vote stands.
     pub(super) fn result(&self, configuration: &Configuration) -> VoteResult {
         vote_result(configuration, |node| self.0.get(&node).copied())
     }

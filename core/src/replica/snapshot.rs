@@ -11,8 +11,7 @@ use crate::store::Store;
 use crate::time::Instant;
 
 impl Replica {
-    /// Keeps a snapshot until it can be installed. One at a time: a newer one takes the place of
-    /// one that waits.
+    /// Keeps a snapshot until it can be installed, replacing any that is already waiting.
     pub(super) fn on_snapshot(&mut self, store: Box<Store>) {
         self.drop_arrived();
         self.arrived = Some(store);
@@ -21,7 +20,7 @@ impl Replica {
         }
     }
 
-    /// The snapshot that waits is of no use.
+    /// Discards the waiting snapshot, if any.
     pub(super) fn drop_arrived(&mut self) {
         if let Some(store) = self.arrived.take() {
             let last = store.applied();
@@ -29,8 +28,8 @@ impl Replica {
         }
     }
 
-    /// Installs the snapshot that waits, once no checkpoint is in flight: whether there was one.
-    /// The tables on disk are one or the other, never a mixture.
+    /// Installs or drops the waiting snapshot, and returns whether there was one. It waits for a
+    /// checkpoint in flight, so that the tables on disk never mix the two states.
     pub(super) fn maybe_install(&mut self, now: Instant) -> bool {
         if self.schedule.in_flight() || self.raft.is_installing() {
             return false;
@@ -54,14 +53,16 @@ impl Replica {
         self.watches.replaced(&self.store);
         self.on_membership_applied(now);
         for Proposal { request, command } in self.requests.hidden(last.index) {
-            // One with an id finds its answer in the snapshot, if it has one there. What was
-            // proposed is not applied: it stands after all that is.
+            // The snapshot hides whether these proposals committed. One with a request ID can be
+            // retried safely, because the snapshot has its response if it was applied. It was
+            // appended after `before`, since it had not been applied here.
             match command.client {
                 Some(_) => self.forwards.add(request, command, Fate::Unknown, before),
                 None => self.reply(request, Err(RequestError::Dropped)),
             }
         }
-        // What is of an older term cannot follow the snapshot; it may be long until an entry tells.
+        // Proposals of earlier terms cannot follow the snapshot. Retry them now, because the next
+        // entry, which would reveal that, may be a long time away.
         for Proposal { request, command } in self.requests.superseded(last) {
             self.propose_anew(request, command, before);
         }

@@ -17,14 +17,14 @@ use crate::ids::{ChangeId, LeaseId};
 use crate::protocol::Path;
 use crate::time::{ClusterTime, Duration};
 
-/// One lease.
+/// The row of a v2 TTL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRow {
-    /// The time granted.
+    /// The granted TTL.
     pub granted: Duration,
-    /// When it is over.
+    /// The expiry time.
     pub deadline: ClusterTime,
-    /// The node that it limits.
+    /// The node that it belongs to.
     pub path: Path,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// Limits the life of the node at `path`, which `created` made.
+    /// Adds the lease of the node at `row.path`, which was created by the change `created`.
     pub(super) fn attach(
         &mut self,
         ledger: &mut Ledger,
@@ -99,7 +99,7 @@ impl Leases {
         assert!(self.restore(id, row, created), "lease {id} is in use");
     }
 
-    /// Frees the node, which `created` made.
+    /// Removes the lease of the node that was created by the change `created`.
     pub(super) fn detach(&mut self, ledger: &mut Ledger, id: LeaseId, created: ChangeId) {
         let row = self
             .rows
@@ -110,7 +110,7 @@ impl Leases {
         ledger.change(RowKey::Lease(id), Some(Row::Lease(row)), None);
     }
 
-    /// Lets what was granted at `since` or later last as long as if it were granted at `now`.
+    /// Restarts, from `now`, the TTLs that were granted at or after `since`.
     pub(super) fn grant_anew(
         &mut self,
         ledger: &mut Ledger,
@@ -137,7 +137,7 @@ impl Leases {
         }
     }
 
-    /// Puts a saved row back; `false` where one is there.
+    /// Restores a saved row. Returns `false` if it is a duplicate.
     pub(super) fn restore(&mut self, id: LeaseId, row: LeaseRow, created: ChangeId) -> bool {
         let due = (row.deadline, created, row.path.clone(), id);
         let first = self.due.insert(due);
@@ -195,7 +195,7 @@ impl Leases {
         None
     }
 
-    /// The deadlines from `since` on and whose they are, in the order in which nodes go.
+    /// The deadlines from `since` on with their leases, in expiry order.
     pub(super) fn due_from(
         &self,
         since: ClusterTime,
@@ -210,7 +210,6 @@ impl Leases {
         self.rows.get(&id).map_or(Duration::ZERO, |row| row.granted)
     }
 
-    /// How many there are.
     pub(super) fn len(&self) -> usize {
         self.rows.len()
     }

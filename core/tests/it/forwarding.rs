@@ -1,4 +1,4 @@
-//! What a member that does not lead does for its clients.
+//! How a follower forwards its clients' writes and reads to the leader.
 
 use quorate_core::raft::{AppendOutcome, Entry, Forwarded, MessageBody, Payload};
 use quorate_core::store::{ClientRequest, Command, Consistency, Path, Query};
@@ -19,7 +19,7 @@ fn follower_of_seed(seed: u64) -> World {
     world
 }
 
-/// The entry that such a request becomes.
+/// The log entry for a forwarded request.
 fn entry_of(request: &Forwarded, index: u64, term: u64) -> Entry {
     Entry {
         id: id(index, term),
@@ -38,7 +38,7 @@ fn read(world: &mut World, request: u64) {
     world.step(Input::Read { request, query });
 }
 
-/// The name of the last question to the leader, and how often there was one.
+/// The nonce of the last ReadIndex request, and the number of such requests.
 fn asked(world: &World) -> (Option<u64>, usize) {
     let nonces = world.sent().filter_map(|message| {
         let MessageBody::ReadIndex { nonce, .. } = message.body else {
@@ -75,7 +75,7 @@ fn a_follower_passes_a_write_on_and_answers_when_it_is_applied() {
     assert_eq!(world.replica.status().pending.0, 0);
 }
 
-/// The second attempt finds the answer to the first one.
+/// The second attempt finds the stored response to the first.
 #[test]
 fn a_write_passed_on_to_two_leaders_is_done_once() {
     let mut world = follower();
@@ -83,7 +83,7 @@ fn a_write_passed_on_to_two_leaders_is_done_once() {
     world.poll();
     let first = world.passed_on();
     world.outputs.clear();
-    // At once, though the first one might still be given time.
+    // The write is resent immediately, without waiting for the first attempt's timeout.
     world.receive(2, 2, append(id(1, 1), vec![entry(2, 2)], 2));
     world.poll();
     let second = world.passed_on();
@@ -152,7 +152,7 @@ fn who_loses_patience_learns_whether_it_may_have_been_done() {
     assert_eq!(outcomes(&world), [(1, not_done), (2, unknown)]);
 }
 
-/// Nothing of a term is said before the disk holds the term (property R3).
+/// No message is sent in a term before that term is durable (property R3).
 #[test]
 fn nothing_is_passed_on_in_a_term_that_may_be_forgotten() {
     let mut world = follower();
@@ -168,7 +168,7 @@ fn nothing_is_passed_on_in_a_term_that_may_be_forgotten() {
     assert_eq!((world.passed_on().len(), asked(&world).1), (1, 1));
 }
 
-/// Whoever forwarded it may have become leader meanwhile.
+/// A member may become leader while it holds a write for forwarding.
 #[test]
 fn a_new_leader_proposes_what_it_would_have_passed_on() {
     let mut world = World::open(3, |_| {});
@@ -208,7 +208,7 @@ fn a_leader_takes_what_is_passed_on_and_refuses_what_it_cannot_take() {
     assert_eq!(world.replica.status().last, id(2, 1));
 }
 
-/// Two attempts of a write without an id would be two writes.
+/// Without a request ID, a retry would execute the write twice.
 #[test]
 fn a_forwarded_write_without_an_id_is_a_fault() {
     let mut world = World::leader();
@@ -250,7 +250,7 @@ fn a_follower_answers_from_the_index_its_leader_vouched_for() {
     assert_ne!(next.0, Some(nonce));
 }
 
-/// What the process before was told, or did, must not be taken for this one's.
+/// Replies to an earlier process, and its writes, must not be mistaken for this one's.
 #[test]
 fn each_process_of_a_member_names_what_it_asks_for_otherwise() {
     let names = |seed| {
@@ -267,7 +267,7 @@ fn each_process_of_a_member_names_what_it_asks_for_otherwise() {
     assert_ne!(first.1, second.1);
 }
 
-/// Its client knows of no id, and of no earlier attempt: the outcome is unknown to it.
+/// The client knows nothing of the member's ID or its retries, so it gets an unknown outcome.
 #[test]
 fn an_own_id_that_has_expired_is_an_unknown_outcome() {
     let mut world = follower();
@@ -296,7 +296,7 @@ fn an_own_id_that_has_expired_is_an_unknown_outcome() {
     assert_eq!(outcomes(&world), [(1, Err(RequestError::Dropped))]);
 }
 
-/// A question outlives the leader it was put to.
+/// A pending read survives a leader change.
 #[test]
 fn a_question_is_put_to_the_next_leader() {
     let mut world = World::leader();
@@ -311,14 +311,14 @@ fn a_question_is_put_to_the_next_leader() {
     assert_eq!(outcomes(&world), [(1, Ok(()))]);
 }
 
-/// Member `from` asks for its clients, and says whether it remembers all its votes.
+/// Delivers a ReadIndex request from member `from`.
 fn ask(world: &mut World, from: u8, counts: bool) {
     let nonce = 77;
     world.receive(from, 1, MessageBody::ReadIndex { nonce, counts });
     world.poll();
 }
 
-/// What the leader answered first.
+/// The leader's first ReadIndex reply.
 fn answer(world: &World) -> Option<(u64, Index)> {
     let mut answers = world.sent().filter_map(|message| {
         let MessageBody::ReadIndexReply { nonce, index } = message.body else {
@@ -329,7 +329,7 @@ fn answer(world: &World) -> Option<(u64, Index)> {
     answers.next()
 }
 
-/// Of three members the two of them are a quorum; of four they are not.
+/// The requester and the leader are a quorum of three members, but not of four.
 #[test]
 fn a_question_is_a_round_where_who_asks_makes_a_quorum_with_its_leader() {
     let mut world = World::leader();
@@ -347,7 +347,7 @@ fn a_question_is_a_round_where_who_asks_makes_a_quorum_with_its_leader() {
     assert_eq!(answer(&world), Some((77, Index(1))));
 }
 
-/// It may not know yet all that leaders before it have committed.
+/// Until then, the leader may not know all that its predecessors committed.
 #[test]
 fn a_question_is_no_round_before_the_leader_has_committed_in_its_term() {
     let mut world = World::open(3, |_| {});
@@ -371,7 +371,7 @@ fn a_leader_vouches_for_a_peer_that_does_not_count_only_after_a_round() {
     assert_eq!(answer(&world), Some((77, Index(1))));
 }
 
-/// Who stops first finishes what others do for it, but not for ever.
+/// A stopping member waits for its forwarded writes, up to a deadline.
 #[test]
 fn a_stopping_follower_waits_for_what_it_passed_on() {
     let mut world = follower();
@@ -402,7 +402,7 @@ fn a_stopping_follower_waits_for_what_it_passed_on() {
     assert!(world.replica.is_finished());
 }
 
-/// A leader whose own disk hangs commits through the others, and so had better not lead.
+/// A leader with a stalled disk commits only through its peers, so it should step aside.
 #[test]
 fn a_leader_whose_disk_hangs_hands_over() {
     let mut world = World::leader();
@@ -431,8 +431,8 @@ fn a_leader_whose_disk_hangs_hands_over() {
     assert!(told(&world));
 }
 
-/// A leader dies before it answers, the next one answers an election later and dies too: the log
-/// says so, and whoever leads then ends the key no sooner than its client may expect.
+/// A leader dies before it responds. Its successor responds one election later and dies too. The
+/// log records that delay, so the third leader does not expire the key early.
 #[test]
 fn a_time_to_live_counts_from_the_answer_of_a_leader_that_is_gone() {
     const TTL: Duration = Duration::from_secs(10);
@@ -473,7 +473,7 @@ fn a_time_to_live_counts_from_the_answer_of_a_leader_that_is_gone() {
     assert!(lived <= TTL + stopped + longer, "it lived {lived:?}");
 }
 
-/// Who is asked to stop between its campaign and the votes leads for no longer than it must.
+/// A member that begins shutdown during its election transfers leadership as soon as it wins.
 #[test]
 fn who_is_elected_while_it_stops_hands_over() {
     let mut world = World::open(3, |_| {});
@@ -490,7 +490,7 @@ fn who_is_elected_while_it_stops_hands_over() {
     assert!(bodies.any(|body| *body == MessageBody::TimeoutNow));
 }
 
-/// Neither is it in a log, nor can it get into one.
+/// The write is in no log and cannot enter one, so it is safe to refuse.
 #[test]
 fn a_write_that_waits_for_the_next_leader_learns_that_there_is_no_room() {
     let mut world = World::leader();
