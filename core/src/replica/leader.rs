@@ -38,7 +38,7 @@ impl Replica {
         if self.raft.refuses_new_data() && payload.is_refused_when_full() {
             return self.reply(request, Err(RequestError::DiskFull));
         }
-        // Whoever takes over from this leader shall have it.
+        // Leadership is moving, so queue the write for the next leader.
         if self.raft.is_handing_over() || self.raft.is_leaving() {
             return self.forward(request, command);
         }
@@ -49,7 +49,7 @@ impl Replica {
         }
     }
 
-    /// Another member has to put this into the log, if there is room for it to wait here.
+    /// Queues a write for forwarding, or refuses it if the queue is full.
     fn forward(&mut self, request: RequestId, command: Arc<Command>) {
         let bytes = self.forwards.bytes();
         if bytes > 0 && bytes + command.weight() > self.config.uncommitted_bytes_max {
@@ -60,8 +60,8 @@ impl Replica {
         }
     }
 
-    /// This can no longer be committed where it stood in the log, which was after `since`: it is
-    /// proposed again, by whoever leads now.
+    /// Queues a write for the current leader again, because its entry, which came after `since`,
+    /// can no longer commit.
     pub(super) fn propose_anew(&mut self, request: RequestId, command: Arc<Command>, since: Index) {
         if self.is_closed() {
             self.reply(request, Err(RequestError::Stopping));
@@ -70,8 +70,8 @@ impl Replica {
         }
     }
 
-    /// Passes writes on to the leader; where that is this member by now, proposes them itself.
-    /// Whether there were any.
+    /// Forwards due writes to the leader, or proposes them if this member has become leader.
+    /// Returns whether there were any.
     pub(super) fn pass_on(&mut self, now: Instant) -> bool {
         let Some(leader) = self.leader_to_tell() else {
             return false;
@@ -102,8 +102,7 @@ impl Replica {
         true
     }
 
-    /// Asks the leader from where on the questions that wait may be answered. Whether there was
-    /// something to ask.
+    /// Requests a read index for the waiting reads, and returns whether a request was due.
     pub(super) fn ask_leader(&mut self, now: Instant) -> bool {
         let Some(leader) = self.leader_to_ask() else {
             return false;
@@ -131,7 +130,7 @@ impl Replica {
         true
     }
 
-    /// The leader, if it can be asked now: perhaps this member itself.
+    /// The leader and its term, if it can be sent requests now. It may be this member.
     pub(super) fn leader_to_ask(&self) -> Option<(Term, NodeId)> {
         let leader = match self.raft.is_leader() {
             true => Some(self.raft.id()),
@@ -140,7 +139,8 @@ impl Replica {
         leader.map(|leader| (self.raft.hard_state().term, leader))
     }
 
-    /// The leader, if it can be given writes now: not one that hands over.
+    /// Like `leader_to_ask`, but for writes, which this member does not propose while it is giving
+    /// up leadership.
     pub(super) fn leader_to_tell(&self) -> Option<(Term, NodeId)> {
         self.leader_to_ask()
             .filter(|_| !self.raft.is_handing_over() && !self.raft.is_leaving())
@@ -154,7 +154,7 @@ impl Replica {
         });
     }
 
-    /// Answers those who waited for the first entry with this request id.
+    /// Replies to the forwarded writes that wait for the first entry with this request ID.
     pub(super) fn reply_forwarded(
         &mut self,
         now: Instant,
@@ -165,9 +165,10 @@ impl Replica {
         let is_of_client = self.forwards.is_of_client(id);
         for request in self.forwards.applied(id) {
             if is_expired && !is_of_client {
-                // Nothing that its client said expires. Either one of several attempts came too
-                // late, and what became of the others is forgotten; or this member was so far
-                // behind that nobody remembers whether there were others.
+                // The client has no session that could expire, so report an unknown outcome. Either
+                // this copy of the write came too late and the results of the others were evicted,
+                // or this member lagged so far that the store cannot tell whether there were
+                // others.
                 self.reply(request, Err(RequestError::Dropped));
             } else {
                 self.reply_applied(now, request, result.clone());

@@ -25,14 +25,14 @@ use crate::protocol::{AuthEdit, Grant, Role, User};
 use permissions::Coverage;
 use v3_state::V3State;
 
-/// What is about to be done to a key.
+/// A v2 access to be authorized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access<'a> {
-    /// The key as it was spelled.
+    /// The key as the client spelled it.
     pub key: &'a [u8],
-    /// Whether it may be changed.
+    /// Whether it is a write.
     pub write: bool,
-    /// Whether all below it is meant.
+    /// Whether it includes all descendants.
     pub recursive: bool,
 }
 
@@ -62,7 +62,7 @@ pub struct Auth {
     coverage: BTreeMap<String, Arc<Coverage>>,
 }
 
-/// What there is once.
+/// The global authentication state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthHead {
     /// See [`Auth::is_enabled`].
@@ -72,20 +72,20 @@ pub struct AuthHead {
 }
 
 impl Auth {
-    /// The user who may do everything, and the role that allows it. The role needs no row.
+    /// The name of the superuser, and of the role with all permissions. The role needs no row.
     pub const ROOT: &str = "root";
-    /// The role of who gives no name.
+    /// The role of requests without credentials.
     pub const GUEST: &str = "guest";
-    /// The longest name, in bytes: it is a key in the tables.
+    /// The maximum length of a user or role name in bytes, since names are table keys.
     pub const NAME_BYTES_MAX: usize = 1024;
 
-    /// Whether users and roles count; otherwise everybody may do everything.
+    /// Whether authentication is enabled. If not, every request is allowed.
     #[must_use]
     pub const fn is_enabled(&self) -> bool {
         self.head.enabled
     }
 
-    /// The last entry that changed any of this; zero before the first.
+    /// The version of this state: the index of the last entry that changed it, or zero.
     #[must_use]
     pub const fn changed(&self) -> Index {
         self.head.changed
@@ -103,7 +103,7 @@ impl Auth {
         &self.roles
     }
 
-    /// Whether this user may do everything.
+    /// Whether this user has all permissions.
     #[must_use]
     pub fn is_root(&self, name: &str) -> bool {
         let user = self.users.get(name);
@@ -193,7 +193,7 @@ impl Auth {
         }
     }
 
-    /// Every row: none before the first change.
+    /// All rows. There are none before the first change.
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> + '_ {
         let head = (self.head != AuthHead::default()).then_some(self.head);
         let head = head.map(|head| (RowKey::Auth, Row::Auth(head)));

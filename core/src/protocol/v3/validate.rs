@@ -1,4 +1,4 @@
-//! What can be told from a request alone: whether it is valid, what it may change, and its size.
+//! Stateless analysis of v3 requests: their validity, effects and size.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
