@@ -28,7 +28,7 @@ pub use sender::{SendStep, Sender};
 use crate::ids::LogId;
 use crate::store::{SliceId, Value};
 
-/// What a snapshot is. Two with equal headers are equal.
+/// Describes a snapshot. Snapshots with equal headers have equal contents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct SnapshotHeader {
@@ -44,108 +44,109 @@ pub struct SnapshotHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct SliceFile {
-    /// Which slice.
+    /// The slice's ID.
     pub id: SliceId,
-    /// Its length in bytes; `None` where the sender has lost it, as somebody there has decided.
+    /// The file size, or `None` if the sender runs without this slice because it was marked as
+    /// lost.
     pub bytes: Option<u64>,
 }
 
-/// What the sender says.
+/// A frame from the sender of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum SnapshotFrame {
-    /// First of all.
+    /// The first frame.
     Header(SnapshotHeader),
-    /// The next piece of a slice's file.
+    /// The next chunk of a slice's file.
     Slice {
-        /// Which of the header's.
+        /// The slice's position in the header's list.
         place: u32,
-        /// Where in the file it begins.
+        /// The chunk's offset in the file.
         offset: u64,
-        /// What it is.
+        /// The chunk's contents.
         bytes: Value,
     },
     /// The next rows, ascending by key.
     Rows(Vec<(Value, Value)>),
-    /// That was all.
+    /// The last frame.
     End {
-        /// How many rows there are in all.
+        /// The total number of rows.
         rows: u64,
     },
 }
 
-/// What the receiver says.
+/// A frame from the receiver of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum SnapshotReply {
-    /// Go on from here.
+    /// Tells the sender where to start or resume.
     From {
-        /// Here.
+        /// The first part that the receiver needs.
         cursor: Cursor,
-        /// Slices that need not be sent: the receiver has them. Places in the header, ascending.
+        /// The slices that the receiver already has, as ascending positions in the header's list.
         have: Vec<u32>,
     },
-    /// It is whole and verified; whether it is installed shows in what the receiver says as a
-    /// member.
+    /// The snapshot is complete and verified. The receiver's later Raft replies show whether it was
+    /// installed.
     Received,
-    /// It cannot be taken.
+    /// The receiver refuses the snapshot.
     Refused(SnapshotRefusal),
 }
 
-/// Why a snapshot is not taken.
+/// Why a snapshot was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum SnapshotRefusal {
-    /// Another one is on its way already.
+    /// Another transfer is in progress.
     Busy,
-    /// It did not follow the rules, or what arrived is not what the header promised.
+    /// The frames violated the protocol, or the data does not match the header.
     Damaged,
     /// The receiver's disk is full, or failed.
     Disk,
 }
 
-/// How far a snapshot has arrived.
+/// The next part of a snapshot that the receiver needs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum Cursor {
-    /// The next byte is this one of this slice's file.
+    /// A byte of a slice's file.
     Slice {
-        /// Which of the header's.
+        /// The slice's position in the header's list.
         place: u32,
-        /// Where.
+        /// The offset in the file.
         offset: u64,
     },
-    /// The next row is the first one after this key.
+    /// A table row.
     Rows {
-        /// The last key that arrived; `None` is before the first.
+        /// The last key received, or `None` before the first.
         after: Option<Value>,
-        /// How many rows arrived.
+        /// The number of rows received.
         count: u64,
     },
-    /// Everything is here.
+    /// The transfer is complete.
     End,
 }
 
-/// What to do with the frame that was accepted.
+/// What the receiver must do with an accepted frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
     /// Append these bytes to the slice's file.
     Slice {
-        /// Which slice.
+        /// The slice's ID.
         id: SliceId,
-        /// What.
+        /// The bytes to append.
         bytes: Value,
-        /// Whether that completes it.
+        /// Whether they complete the file.
         is_last: bool,
     },
     /// Put these rows into the tables.
     Rows(Vec<(Value, Value)>),
-    /// Verify it, and load it.
+    /// Verify and load the snapshot.
     End,
 }
 
 impl SnapshotFrame {
-    /// About how many bytes of files or rows go into one frame. A single larger row goes alone.
+    /// The approximate payload size of a frame. A larger row gets a frame of its own.
     pub const BYTES: usize = 256 << 10;
 }
 
@@ -153,7 +154,9 @@ impl SnapshotHeader {
     /// The most slices that a snapshot may list: far more than any history has.
     pub const SLICES_MAX: usize = 1 << 16;
 
-    /// The place of the first slice from `place` on that is to be sent, or the first row.
+    /// Returns a cursor at the first slice from position `place` on that must be sent, or at the
+    /// first row if there is none. `have` lists the slices that the receiver has, in ascending
+    /// order.
     #[must_use]
     pub fn next(&self, place: u32, have: &[u32]) -> Cursor {
         let from = usize::try_from(place).unwrap_or(usize::MAX);
@@ -171,9 +174,9 @@ impl SnapshotHeader {
     }
 }
 
-/// A snapshot as it arrives: accepts what comes next, and nothing else.
+/// Tracks an incoming snapshot, and accepts frames only in order.
 ///
-/// Invariant: everything before `cursor` was accepted once.
+/// Invariant: everything before `cursor` was accepted exactly once.
 #[derive(Clone, Debug)]
 pub struct Assembly {
     header: SnapshotHeader,
@@ -182,10 +185,11 @@ pub struct Assembly {
 }
 
 impl Assembly {
-    /// The beginning of the snapshot `header`, of whose slices those at `have` are here already.
+    /// Starts receiving the snapshot `header`. `have` lists the positions of the slices that are
+    /// already present.
     ///
     /// # Errors
-    /// How the header contradicts itself.
+    /// Describes why the header is invalid.
     pub fn new(header: SnapshotHeader, mut have: Vec<u32>) -> Result<Self, &'static str> {
         if header.slices.len() > SnapshotHeader::SLICES_MAX {
             return Err("too many history slices");
@@ -206,13 +210,13 @@ impl Assembly {
         })
     }
 
-    /// What it is.
+    /// The snapshot's header.
     #[must_use]
     pub const fn header(&self) -> &SnapshotHeader {
         &self.header
     }
 
-    /// Where the sender is to go on.
+    /// The reply that tells the sender where to continue.
     #[must_use]
     pub fn resume(&self) -> SnapshotReply {
         SnapshotReply::From {
@@ -221,10 +225,10 @@ impl Assembly {
         }
     }
 
-    /// Takes the next frame in.
+    /// Accepts the next frame.
     ///
     /// # Errors
-    /// How it is not what comes next; nothing was accepted then.
+    /// Describes why the frame is invalid or out of order. The cursor does not move in that case.
     pub fn accept(&mut self, frame: SnapshotFrame) -> Result<Part, &'static str> {
         match frame {
             SnapshotFrame::Header(_) => Err("a second header"),
@@ -341,7 +345,7 @@ mod tests {
         for (at, frame) in frames.iter().enumerate() {
             for (other, wrong) in frames.iter().enumerate() {
                 if other != at {
-                    // Rows later than the next ones look like them; the set hash tells.
+                    // A skipped rows frame cannot be detected here, only by the state hash.
                     let skips = matches!((frame, wrong), (SnapshotFrame::Rows(_), _))
                         && matches!(wrong, SnapshotFrame::Rows(_));
                     let mut copy = assembly.clone();
