@@ -5,20 +5,20 @@ use crate::raft::Raft;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 
-/// How the log is being forgotten.
+/// The state of incremental log trimming.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trimming {
-    /// The caller needs nothing below.
+    /// A durable checkpoint covers the entries below this index.
     pub(super) needless_below: Index,
-    /// The end of the log when some of it was forgotten last.
+    /// The last log index at the previous trimming step.
     last: Index,
-    /// There is more to forget.
+    /// Whether more entries remain to be trimmed.
     is_under_way: bool,
 }
 
 impl Raft {
-    /// The caller needs nothing of the log below `below`: it is in a durable checkpoint. What peers
-    /// may still need stays, up to `Config::log_bytes_max`.
+    /// Allows trimming the entries below `below`, which a durable checkpoint covers. Entries that
+    /// peers may still need are kept, up to `Config::log_bytes_max`.
     pub fn trim(&mut self, below: Index) {
         self.trimming.needless_below = self.trimming.needless_below.max(below);
         self.maybe_trim();
@@ -41,25 +41,26 @@ impl Raft {
         }
     }
 
-    /// Whether there is more to forget: when there is time for that, [`trim`](Self::trim) goes on.
+    /// Whether more entries remain to be trimmed. Call [`trim`](Self::trim) again to continue.
     #[must_use]
     pub const fn is_trimming(&self) -> bool {
         self.trimming.is_under_way
     }
 
-    /// Forgets some of what nobody needs, and beyond the limit of what only peers need.
+    /// Trims a bounded number of checkpointed entries. Those that peers may need are trimmed only
+    /// while the log exceeds its size limit.
     pub(super) fn maybe_trim(&mut self) {
         let unapplied = self.applied.index.next();
         let unwritten = self.durability.persisted().next();
         let own = self.trimming.needless_below.min(unapplied).min(unwritten);
         let wanted = self.wanted_by_peers();
-        // A snapshot on its way is worth more log than a peer that may need one: without what
-        // follows it, until that has arrived too, it would be sent in vain.
+        // Keep more log during a snapshot transfer, which is wasted if the entries after the
+        // snapshot are trimmed before the peer has received them.
         let bytes_max = match self.is_sending_snapshot() {
             true => self.config.log_bytes_max.saturating_mul(2),
             false => self.config.log_bytes_max,
         };
-        // More than has come meanwhile, so that it ends.
+        // Trim faster than entries are appended, so that trimming finishes.
         let last = self.log.last().index;
         let news = match self.trimming.is_under_way {
             true => last.0.saturating_sub(self.trimming.last.0),
@@ -78,7 +79,7 @@ impl Raft {
         self.configurations.trim(self.log.start().index);
     }
 
-    /// Whether a snapshot is on its way, or was, whose next entry is in the log.
+    /// Whether a peer is receiving or catching up from a snapshot whose next entry is retained.
     fn is_sending_snapshot(&self) -> bool {
         let start = self.log.start().index;
         match &self.role {

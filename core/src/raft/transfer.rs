@@ -1,4 +1,5 @@
-//! Leadership transfer (thesis §3.10), also where the leader shuts down or its disk is full.
+//! Leadership transfer (thesis §3.10), on request or when the leader shuts down or its disk fails
+//! to keep up.
 
 use core::cmp::Reverse;
 
@@ -10,9 +11,9 @@ use crate::raft::{MessageBody, Raft};
 use crate::time::Instant;
 
 impl Raft {
-    /// Hands leadership to `to` once it has caught up; given up after an election timeout, and
-    /// meanwhile proposals are `Busy`. Nothing happens where this member does not lead, `to` is no
-    /// other voter, or a transfer is under way.
+    /// Transfers leadership to `to` once it has caught up. Proposals fail with `Busy` meanwhile,
+    /// and the attempt is abandoned after an election timeout. Does nothing unless this member is
+    /// the leader, `to` is another voter and no transfer is in progress.
     pub fn transfer(&mut self, now: Instant, to: NodeId) {
         let is_voter = self.configurations.in_force().is_voter(to);
         let RoleState::Leader(leadership) = &mut self.role else {
@@ -27,9 +28,9 @@ impl Raft {
             .set(Timer::Transfer, now + self.config.election_timeout);
     }
 
-    /// Whether there is no room for more log. A leader hands over and takes nothing from clients; a
-    /// follower writes a limited amount of their data and then stops acknowledging. Both resume as
-    /// soon as there is space.
+    /// Reports whether the disk has no space for more log. While it is full, a leader refuses new
+    /// data and transfers leadership, and a follower writes a limited amount of client data and
+    /// then stops acknowledging. Both resume as soon as there is space.
     pub fn disk_full(&mut self, now: Instant, is_full: bool) {
         let was_full = core::mem::replace(&mut self.disk_full, is_full);
         if is_full != was_full {
@@ -41,21 +42,22 @@ impl Raft {
         }
     }
 
-    /// Leads no more, and takes no proposals: a leader hands over. Goes on following.
+    /// Begins shutdown: refuses proposals, transfers leadership and stops campaigning. The member
+    /// continues as a follower.
     pub fn retire(&mut self, now: Instant) {
         self.stopping = true;
         self.hand_over(now);
     }
 
-    /// Takes in nothing new. A leader hands over; the log is sealed.
+    /// Continues shutdown: also stops accepting entries, and seals the log.
     pub fn shutdown(&mut self, now: Instant) {
         self.closed = true;
         self.retire(now);
     }
 
-    /// Whether a shutdown has nothing left to wait for: leadership is handed over, or nobody took
-    /// it, and everything is on disk and sealed, or finds no room there. That may take until
-    /// somebody makes some, and nobody was told of it.
+    /// Whether shutdown has nothing left to wait for: no leadership transfer is in progress, and
+    /// the log is durable and sealed. A full disk is not waited for, since it may stay full
+    /// indefinitely and the unwritten entries were never acknowledged.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let is_written = self.durability.holds(self.hard_state)
@@ -65,7 +67,7 @@ impl Raft {
         !self.is_handing_over() && (is_written || self.disk_full)
     }
 
-    /// The transport gave up on `peer` for now: what was in flight to it is probably lost.
+    /// Reports that the transport failed to reach `peer`, so messages in flight are probably lost.
     pub fn unreachable(&mut self, peer: NodeId) {
         if let RoleState::Leader(leadership) = &mut self.role
             && let Some(progress) = leadership.progress.get_mut(&peer)
@@ -74,8 +76,8 @@ impl Raft {
         }
     }
 
-    /// Hands over where the disk has not ended a write for an election timeout: what is committed
-    /// by the others alone, the others can better lead.
+    /// Transfers leadership if a write has been in flight for an election timeout. The peers are
+    /// then committing without this disk, so one of them makes a better leader.
     pub(super) fn maybe_hand_over_stalled(&mut self, now: Instant) {
         let since = self.durability.writing_since();
         if since.is_some_and(|since| now.since(since) >= self.config.election_timeout) {
@@ -83,7 +85,7 @@ impl Raft {
         }
     }
 
-    /// Whether leadership is on its way to another member.
+    /// Whether this leader is transferring leadership.
     #[must_use]
     pub fn is_handing_over(&self) -> bool {
         match &self.role {
@@ -92,11 +94,11 @@ impl Raft {
         }
     }
 
-    /// The leader asks this member to campaign at once.
+    /// Handles the leader's request to campaign immediately.
     pub(super) fn on_timeout_now(&mut self, now: Instant, from: NodeId) {
         let is_from_leader = match &self.role {
             RoleState::Follower(Some(following)) => following.leader == from,
-            // Its appends may be behind this message.
+            // This message may overtake the leader's first append.
             RoleState::Follower(None) | RoleState::PreCandidate(_) => true,
             RoleState::Candidate(_) => return,
             RoleState::Leader(_) => false,
@@ -110,7 +112,7 @@ impl Raft {
         }
     }
 
-    /// Tells the target to campaign, once, when it holds the whole log.
+    /// Sends `TimeoutNow` to the transfer's target, once, when it has the entire log.
     pub(super) fn poll_timeout_now(&mut self) -> Option<(NodeId, MessageBody)> {
         let last = self.log.last().index;
         let RoleState::Leader(leadership) = &mut self.role else {
@@ -127,8 +129,8 @@ impl Raft {
         Some((transfer.to, MessageBody::TimeoutNow))
     }
 
-    /// The target did not take over in time: this member goes on leading, unless it is stopping and
-    /// would keep the others from electing one that does more.
+    /// Handles a failed transfer, or retries one on a full disk. The member stays leader unless it
+    /// is stopping or stuck, where it would keep the others from electing a working leader.
     pub(super) fn on_transfer_timeout(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &mut self.role else {
             unreachable!("only a leader hands over");
@@ -137,10 +139,10 @@ impl Raft {
         if self.stopping && was_tried {
             self.become_follower(now, self.hard_state.term);
         } else if self.disk_full && was_tried && self.is_stuck() {
-            // In the next term they take it.
+            // In the next term, full disks accept these entries as leftovers.
             self.become_follower(now, self.hard_state.term);
         } else if self.disk_full && was_tried {
-            // In between it says that there is no room: perhaps there is none anywhere.
+            // Pause so that clients get `DiskFull` instead of `Busy`: all disks may be full.
             self.timers
                 .set(Timer::Transfer, now + self.config.election_timeout);
         } else if self.disk_full {
@@ -148,9 +150,9 @@ impl Raft {
         }
     }
 
-    /// Whether something that clients asked for in this term is not committed, and little enough
-    /// for full disks to take it as what an older term left: all that the cluster adds to the log
-    /// waits behind it, where no other member has room either.
+    /// Whether uncommitted client writes block the log, and are small enough that full disks would
+    /// accept them as leftovers of an earlier term. If no quorum has space, the cluster's own
+    /// entries wait behind them until the term changes.
     fn is_stuck(&self) -> bool {
         let last = self.log.last().index;
         let mut rest = (self.committed.0 + 1..=last.0).filter_map(|at| self.log.get(Index(at)));
@@ -160,9 +162,9 @@ impl Raft {
                 .is_light(self.committed, last, self.thresholds.leftover_bytes_max)
     }
 
-    /// Begins a transfer to the voter that is best prepared, if this member leads. With a full disk
-    /// it will be tried again. Of equals it is the next one by number, so that each is asked in
-    /// turn: the others may have no room either, and pass the lead on.
+    /// If this member is leader, starts a transfer to the most up-to-date active voter. On a full
+    /// disk, the attempt is repeated. Ties rotate by ID so that every voter gets a turn, because a
+    /// target whose disk is also full transfers leadership again.
     fn hand_over(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &self.role else {
             return;
@@ -178,7 +180,7 @@ impl Raft {
                     && now.since(progress.heard()) < self.config.election_timeout
             })
             .max_by_key(|(node, progress)| {
-                // Whoever was asked last comes last.
+                // Rotate, so that the previous target comes last.
                 let steps = node.0.wrapping_sub(leadership.offered.0).wrapping_sub(1);
                 (progress.counted(), Reverse(steps))
             });

@@ -10,12 +10,12 @@ use crate::store::Store;
 use crate::thresholds::Thresholds;
 use crate::time::{ClusterTime, Duration, Instant};
 
-/// The most election timeouts by which a node outlives its deadline so that nobody sees it end
-/// early. A leader that commits nothing for longer leads no more, unless it is alone.
+/// The maximum grace period after a deadline, in election timeouts. A leader that commits nothing
+/// for longer has lost leadership, unless it is the only voter.
 const HELD_TIMEOUTS_MAX: u32 = 2;
 
-/// The log rests for so many times as long as it takes to seal it, before it tells the time again:
-/// what is never sealed cannot be checked.
+/// The minimum interval between entries that only advance time, as a multiple of `seal_after`. The
+/// log must get idle enough to be sealed, or corruption of its end would go undetected.
 const SEALS_BETWEEN: u32 = 4;
 
 /// How often an idle leader appends an entry while anything has a TTL.
@@ -24,42 +24,46 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
     config.election_timeout.max(sealing)
 }
 
-/// Paces `Expire` entries: one in flight, and no more than one in each interval, so that deadlines
-/// due together share an entry. What one entry leaves over goes into the next without waiting.
+/// Decides when the leader proposes `Expire` entries, and how far they may expire.
 ///
-/// Whoever starts goes on from the last stamp that it finds. So while anything has a time to live,
-/// the log tells the time at least once in an election timeout: no start takes back more of it.
+/// One entry is in flight at a time, and at most one is proposed per interval, so that nearby
+/// deadlines share it. After a full batch, the next follows immediately.
 ///
-/// A deadline counts from the stamp of the write that set it, its client from the answer. That is
-/// later by a sync of the disk, so nothing goes before its deadline has been over for as long as
-/// the slowest of such answers took. Where a disk or a peer hung in between, what is due then is
-/// held back for as long, and what is due after it waits with it, for nodes go in order.
+/// Cluster time resumes from the last entry after a restart. While any TTL exists, an idle leader
+/// therefore appends an empty entry about once per election timeout, which bounds how much a
+/// restart extends TTLs.
 ///
-/// A new leader does not know how late others answered. What may not have been answered at all
-/// counts from its own first entry ([`Payload::Renew`](crate::raft::Payload::Renew)). All that it
-/// finds stays an election timeout longer, which is more than a healthy leader takes for an answer,
-/// or for as long as that entry took, which answers what others left. What it grants itself only
-/// waits for those of them that are due before.
+/// A key must not expire early as seen by its client, who counts the TTL from the response. The
+/// deadline counts from the write's stamp, which is earlier by the commit delay. Three grace
+/// periods cover that difference:
+/// - *Slack*: every node outlives its deadline by the longest normal commit delay seen.
+/// - *Holds*: after an unusually slow commit, as when a disk or peer stalled, nodes due at that
+///   write's deadline are held back by its delay. Later deadlines wait too, because nodes expire in
+///   order.
+/// - *Inherited slack*: a new leader cannot know how late its predecessors responded. Writes that
+///   may have had no response restart at its first entry
+///   ([`Payload::Renew`](crate::raft::Payload::Renew)). All inherited nodes get an extra election
+///   timeout, which exceeds a healthy leader's commit delay, or more if that first entry was slow.
+///   The leader's own TTLs wait only for inherited ones that are due earlier.
 #[derive(Clone, Debug)]
 pub(super) struct Expiry {
     interval: Duration,
-    /// So long after the last stamp the log tells the time.
+    /// How long after the last stamp an empty entry is appended to advance cluster time.
     told_after: Duration,
     limit_max: u32,
-    /// The last entry that was proposed: in flight while it stands in the log and is not applied.
+    /// The last proposed entry. It is in flight while it is in the log and not yet applied.
     proposed: Option<LogId>,
     not_before: Instant,
     slack: Duration,
-    /// What is due at this moment, or later, does not go before that one. Moments are rounded down
-    /// to intervals.
+    /// Maps a deadline, rounded down to the interval, to the time before which neither it nor any
+    /// later deadline may expire.
     holds: BTreeMap<ClusterTime, ClusterTime>,
     pub(super) holds_max: usize,
     held_max: Duration,
-    /// What is due through here stays so much longer, if anything does: it was answered late, and
-    /// there was no room for a hold.
+    /// Deadlines through this one get `late_slack`, because a slow write found `holds` full.
     late: Option<ClusterTime>,
     late_slack: Duration,
-    /// Leases through this one were granted by others, and last so much longer.
+    /// Leases through this ID were granted by earlier leaders and get `inherited_slack`.
     inherited: LeaseId,
     inherited_slack: Duration,
     /// v3 leases last renewed by this time are inherited too.
@@ -106,9 +110,9 @@ impl Expiry {
         raft.limit_clock(now, has_ttls(store).then_some(limit));
     }
 
-    /// When an entry should be proposed; `None` while nothing has a time to live. To be asked again
-    /// then: more may be held back. Not before the leader's first entry is applied, which grants
-    /// anew what others left.
+    /// When to propose the next entry, or `None` if no TTL exists. The caller must check again at
+    /// that time, because new holds can postpone it. Nothing is due before the leader's first entry
+    /// is applied, because that entry may restart inherited TTLs.
     pub(super) fn deadline(&self, raft: &Raft, store: &Store) -> Option<Instant> {
         let leads = raft.is_leader() && store.applied().term == raft.hard_state().term;
         if !leads || self.in_flight(raft, store) {
@@ -121,7 +125,8 @@ impl Expiry {
         Some(raft.reaches(due).max(self.not_before))
     }
 
-    /// The entry to propose now; `None` where all that is due is held back, and the time was told.
+    /// The entry to propose now, or `None` if all due nodes are held back and cluster time was
+    /// advanced recently.
     pub(super) fn entry(&self, now: Instant, raft: &Raft, store: &Store) -> Option<Payload> {
         let (next, ..) = self.due_from(store, ClusterTime::ZERO).next()?;
         if self.outages.is_suspected(now) {
@@ -129,7 +134,8 @@ impl Expiry {
         }
         let now = raft.cluster_time(now);
         let horizon = self.horizon(now, next);
-        // What stands in the log before the entry is not answered yet, and applied before it.
+        // Unapplied writes have had no response yet, but are applied before this entry. It must not
+        // expire their nodes.
         let granted = raft.first_to_end_after(store.applied().index);
         let until = granted.map_or(horizon, |granted| horizon.min(before(granted)));
         let until = self.before_inherited(now, until, store);
@@ -170,8 +176,8 @@ impl Expiry {
         })
     }
 
-    /// When the first of all nodes, due at `next` by `lease`, may go, as far as the first hold
-    /// tells.
+    /// When the earliest deadline `next`, which belongs to `lease`, may expire. Only the first hold
+    /// is considered.
     fn goes(&self, next: ClusterTime, lease: LeaseId) -> ClusterTime {
         let first = self.holds.first_key_value();
         let held = first.filter(|&(&from, _)| from <= next);
@@ -183,16 +189,16 @@ impl Expiry {
         held.map_or(goes, |(_, &until)| goes.max(until))
     }
 
-    /// The last deadline of which nodes may go at `now`, when holds that are over are forgotten and
-    /// the first deadline of all is `next`.
+    /// The latest deadline that may expire at `now`, where `next` is the earliest one. Finished
+    /// holds must have been removed by `forget`.
     fn horizon(&self, now: ClusterTime, next: ClusterTime) -> ClusterTime {
         let first = self.holds.first_key_value();
         let free = first.map_or(now, |(&from, _)| before(from));
         free.min(now - self.slack(next))
     }
 
-    /// `until`, or before the first node that others granted and that may not go at `now`: nodes go
-    /// in order.
+    /// Lowers `until` to just before the first inherited deadline that is still in its grace
+    /// period, because nodes expire in order.
     fn before_inherited(&self, now: ClusterTime, until: ClusterTime, store: &Store) -> ClusterTime {
         let held = now - self.inherited_slack + Duration::from_nanos(1);
         let mut due = self
@@ -223,8 +229,8 @@ impl Expiry {
         until
     }
 
-    /// How long all nodes outlive their deadlines while the first of these is `next`: nodes go in
-    /// order, so what waits for it waits as long.
+    /// The grace period for all nodes while `next` is the earliest deadline. Nodes expire in order,
+    /// so later ones are delayed with it.
     fn slack(&self, next: ClusterTime) -> Duration {
         match self.late {
             Some(last) if next <= last => self.slack.max(self.late_slack),
@@ -232,14 +238,14 @@ impl Expiry {
         }
     }
 
-    /// The first entry of this leader is applied; whom it answers will know so long after it was
-    /// stamped. What there is, through the lease `last`, was granted by others.
+    /// Records that this leader's first entry was applied, and that the leases through `last` are
+    /// inherited. Clients of the writes that it commits get their responses `after` its stamp.
     pub(super) fn inherits(&mut self, last: LeaseId, after: Duration) {
         self.inherited = last;
         self.inherited_slack = after.clamp(self.held_max / HELD_TIMEOUTS_MAX, self.held_max);
     }
 
-    /// A write that made something due at `deadline` is answered so long after it was stamped.
+    /// Records that a write with this `deadline` gets its response `after` its stamp.
     pub(super) fn answered(&mut self, deadline: ClusterTime, after: Duration) {
         let after = after.min(self.held_max);
         if after <= self.interval {
@@ -257,7 +263,7 @@ impl Expiry {
         *until = (*until).max(deadline + after);
     }
 
-    /// Forgets what is held back no longer. To be called before the others are asked.
+    /// Removes finished holds. Call this before `deadline` and `entry`.
     pub(super) fn forget(&mut self, now: ClusterTime) {
         while let Some(first) = self.holds.first_entry()
             && *first.get() <= now
@@ -266,8 +272,8 @@ impl Expiry {
         }
     }
 
-    /// Whether an entry may still be applied. One that went with the leadership will not be, and
-    /// nothing needs to be forgotten for that.
+    /// Whether the last proposed entry may still be applied. One that a later leader overwrote is
+    /// detected here, so losing leadership needs no cleanup.
     fn in_flight(&self, raft: &Raft, store: &Store) -> bool {
         self.proposed.is_some_and(|id| {
             let is_ahead = id.index > store.applied().index;
@@ -275,19 +281,19 @@ impl Expiry {
         })
     }
 
-    /// An entry has been proposed.
+    /// Records a proposed entry.
     pub(super) fn proposed(&mut self, now: Instant, id: LogId) {
         self.proposed = Some(id);
         self.not_before = now + self.interval;
     }
 
-    /// The proposal was refused: not before an interval has passed.
+    /// Postpones the next attempt by one interval, after Raft refused a proposal.
     pub(super) fn refused(&mut self, now: Instant) {
         self.not_before = now + self.interval;
     }
 
-    /// An entry that `expired` so many nodes has been applied, ours or another leader's. Where that
-    /// is the most there may be, more may be due already.
+    /// Records that an entry of any leader expired `expired` nodes. After a full batch, more may be
+    /// due immediately.
     pub(super) fn applied(&mut self, now: Instant, expired: u32) {
         if expired == self.limit_max {
             self.not_before = now;

@@ -14,32 +14,33 @@ use crate::store::{ClientRequest, Command, RequestKey};
 use crate::thresholds::Thresholds;
 use crate::time::{Duration, Instant};
 
-/// So often the pause between two attempts doubles. Seldom: a client waits for a few election
-/// timeouts, and what was lost on the way is to be tried again within them.
+/// How often the retry interval doubles. It is kept low because a client waits only a few election
+/// timeouts, and a lost write must be resent within that time.
 const DOUBLINGS_MAX: u32 = 1;
 
-/// When to pass on again what need not be.
+/// The due time of a write that needs no retry.
 const NEVER: Instant = Instant(u64::MAX);
 
-/// The writes of this member's clients that it does not lead.
+/// The writes of this member's clients that are being forwarded to the leader.
 ///
-/// Invariants: `open`, `due` and `awaited` hold the same requests; `bytes` is their weight; `own`
-/// holds the sequences of those that this member named itself.
+/// Invariants: `open`, `due` and `awaited` hold the same requests; `bytes` is their total weight;
+/// `own` holds the sequence numbers that this member assigned to them.
 #[derive(Clone, Debug)]
 pub(super) struct Forwards {
-    /// Names this process to the store: no other process has the same.
+    /// This process's unique session ID in the store.
     client: u64,
     sequence: u64,
     own: BTreeSet<u64>,
     open: BTreeMap<RequestId, Open>,
-    /// When each is to be passed on, or again.
+    /// When each write is to be sent or resent.
     due: BTreeSet<(Instant, RequestId)>,
-    /// Who waits for which id. A client may have repeated a request at this same member.
+    /// The pending requests for each request ID. There can be several if a client retries at this
+    /// member.
     awaited: BTreeMap<RequestKey, BTreeSet<RequestId>>,
     bytes: usize,
-    /// Whom they were passed on to.
+    /// The term and leader to which writes were last sent.
     leader: Option<(Term, NodeId)>,
-    /// The least time before one is passed on again to the same leader.
+    /// The minimum time before a write is resent to the same leader.
     patience: Duration,
     pub(super) bytes_per_timeout: usize,
 }
@@ -53,17 +54,17 @@ struct Open {
     fate: Fate,
 }
 
-/// What may have become of a write that has no answer yet.
+/// What is known about the outcome of a pending write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It is in no log, or where it can never be committed.
+    /// It is in no log, or only at positions that can never commit.
     NotDone,
     /// It may be in the log.
     Unknown,
 }
 
 impl Forwards {
-    /// None yet. `client` is drawn at random.
+    /// `client` must be random.
     pub(super) fn new(config: &Config, client: u64) -> Self {
         Self {
             client,
@@ -79,8 +80,8 @@ impl Forwards {
         }
     }
 
-    /// Takes in a write of this fate so far, of which nothing stands in the log through `since`.
-    /// One without an id gets one of this process, and has not been done.
+    /// Queues a write that is not in the log at or before `since`. A write without a request ID
+    /// gets one from this process's session, and its `fate` must be `NotDone`.
     pub(super) fn add(
         &mut self,
         request: RequestId,
@@ -110,8 +111,7 @@ impl Forwards {
         assert!(before.is_none(), "request {request} came twice");
     }
 
-    /// Whether some are to be passed on to this leader now. What the one before was given time for
-    /// is due at once.
+    /// Whether any write is due to be sent to `leader`. A change of leader makes all of them due.
     pub(super) fn are_due(&mut self, now: Instant, leader: (Term, NodeId)) -> bool {
         if self.leader != Some(leader) {
             self.leader = Some(leader);
@@ -120,8 +120,8 @@ impl Forwards {
         self.deadline().is_some_and(|due| due <= now)
     }
 
-    /// The next batch of those that [are due](Self::are_due), oldest first: at most `bytes_max`,
-    /// and one in any case.
+    /// Takes the next batch of writes that [are due](Self::are_due), oldest first, and schedules
+    /// their retries. Only a single write may exceed `bytes_max`.
     pub(super) fn next(
         &mut self,
         now: Instant,
@@ -153,27 +153,28 @@ impl Forwards {
         batch
     }
 
-    /// It is in a log, or on its way there.
+    /// Records that the write was sent, so it may be in a log.
     pub(super) fn told(&mut self, request: RequestId) {
         if let Some(open) = self.open.get_mut(&request) {
             open.fate = Fate::Unknown;
         }
     }
 
-    /// It is in the log of this member, which leads: it stays there for as long as that is so.
+    /// Records that this member appended the write as leader. It needs no retry until the leader
+    /// changes.
     pub(super) fn proposed(&mut self, request: RequestId) {
         self.told(request);
         self.schedule(request, NEVER);
     }
 
-    /// The leader would not take it: to be passed on again at `due`.
+    /// Schedules a retry at `due`, because the leader refused the write.
     pub(super) fn refused(&mut self, request: RequestId, due: Instant) {
         if self.open.contains_key(&request) {
             self.schedule(request, due);
         }
     }
 
-    /// The leader may never have got what was passed on to it: all of it again.
+    /// Makes all writes due immediately, because the leader may not have received them.
     pub(super) fn hurry(&mut self) {
         let requests: Vec<_> = self.due.iter().map(|&(_, request)| request).collect();
         for request in requests {
@@ -181,7 +182,7 @@ impl Forwards {
         }
     }
 
-    /// An entry with this id was applied: who waited for that.
+    /// Removes and returns the requests that wait for `id`, whose entry was just applied.
     pub(super) fn applied(&mut self, id: &ClientRequest) -> BTreeSet<RequestId> {
         if self.awaited.is_empty() {
             return BTreeSet::new();
@@ -193,12 +194,13 @@ impl Forwards {
         requests
     }
 
-    /// Whether a client that waits here gave that id itself, and so can be told that it expired.
+    /// Whether `id` is a numbered ID from a client's own session. Only then does `Expired` mean
+    /// something to the client.
     pub(super) fn is_of_client(&self, id: &ClientRequest) -> bool {
         matches!(id, ClientRequest::Numbered { client, .. } if *client != self.client)
     }
 
-    /// Nobody waits for it any more; `None` where it is not here.
+    /// Removes a write and returns what is known of its outcome, or `None` if it is not pending.
     pub(super) fn cancel(&mut self, request: RequestId) -> Option<Fate> {
         let open = self.forget(request)?;
         if let Some(requests) = self.awaited.get_mut(&open.key) {
@@ -210,18 +212,18 @@ impl Forwards {
         Some(open.fate)
     }
 
-    /// Forgets one that was not done, and says whether it was one.
+    /// Removes a write only if it certainly had no effect, and returns whether it did.
     pub(super) fn give_up(&mut self, request: RequestId) -> bool {
         let open = self.open.get(&request);
         open.is_some_and(|open| open.fate == Fate::NotDone) && self.cancel(request).is_some()
     }
 
-    /// All of them, oldest first.
+    /// All pending writes, oldest first.
     pub(super) fn requests(&self) -> Vec<RequestId> {
         self.open.keys().copied().collect()
     }
 
-    /// When the next one is to be passed on.
+    /// When the next write is due to be sent.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let next = self.due.first().map(|&(due, _)| due);
         next.filter(|&due| due < NEVER)
@@ -231,12 +233,13 @@ impl Forwards {
         self.open.len()
     }
 
-    /// What they weigh, in bytes.
+    /// The total weight of the pending writes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The write with a request id under which it is done once, however late it is repeated.
+    /// Gives the command a request ID under which it executes at most once, however late a
+    /// duplicate arrives.
     fn named(&mut self, command: Arc<Command>, since: Index) -> Arc<Command> {
         let client = match &command.client {
             None => self.number(),
@@ -253,11 +256,12 @@ impl Forwards {
         })
     }
 
-    /// The next id of this process.
+    /// Allocates the next request ID of this process's session.
     fn number(&mut self) -> ClientRequest {
         self.sequence += 1;
         self.own.insert(self.sequence);
-        // Everything below the oldest open one is answered: the store need not keep it.
+        // Acknowledge all requests below the oldest pending one, so the store drops their
+        // responses.
         let oldest = self.own.first().expect("just inserted");
         ClientRequest::Numbered {
             client: self.client,

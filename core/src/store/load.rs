@@ -1,4 +1,4 @@
-//! Rebuilds a store from saved rows, verifying the set hash and that the tables are consistent.
+//! Rebuilds a store from saved rows, verifying the state hash and that the tables are consistent.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -28,44 +28,44 @@ use crate::protocol::Value;
 use crate::store::SystemTable;
 use crate::thresholds::Thresholds;
 
-/// Counters beyond this are damage: no store gets there, and they could overflow.
+/// A larger counter indicates corruption: no store reaches it, and it could overflow.
 const COUNTER_MAX: u64 = 1 << 62;
 
-/// What is wrong with a row where another is there, or should be.
+/// The error text for a repeated or misplaced row.
 const TWICE: &str = "duplicate row, or row does not match its key";
 
-/// Why saved rows are no store. Whoever reads the tables must stop: nothing here heals.
+/// Why saved rows do not form a valid store. None of these errors is recoverable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoadError {
-    /// No row has this key.
+    /// A row key is malformed or unknown.
     Key {
         /// The key, escaped.
         key: String,
     },
-    /// The row of this key cannot be read.
+    /// A row is malformed.
     Row {
         /// The key, escaped.
         key: String,
     },
-    /// There is no head row: nothing was ever saved here, or not all of it is here.
+    /// The head row is missing, so the tables are empty or incomplete.
     NoHead,
-    /// Another version wrote this.
+    /// The rows have an unsupported format version.
     Format {
-        /// Which.
+        /// The version in the head row.
         found: u16,
     },
-    /// Rows are missing, too many, or changed.
+    /// The state hash does not match, so rows are missing, extra or altered.
     Hash {
         /// The hash that was saved.
         expected: u128,
-        /// The hash of what is here.
+        /// The hash of the loaded rows.
         found: u128,
     },
-    /// The rows are those that were saved, and contradict each other.
+    /// The rows contradict each other.
     Inconsistent {
-        /// Where: a key, escaped, or a table.
+        /// The escaped key or the table concerned.
         at: String,
-        /// How.
+        /// A description of the inconsistency.
         what: &'static str,
     },
 }
@@ -96,11 +96,11 @@ impl fmt::Display for LoadError {
 impl core::error::Error for LoadError {}
 
 impl Store {
-    /// The store that these rows were saved from: pairs of key and row as [`Changes::encode`] makes
-    /// them, each key once, in any order. Closed slices of history stay on disk.
+    /// Rebuilds a store from encoded keys and rows, as [`Changes::encode`] produces them. Each key
+    /// must occur once, in any order. Closed history slices are not loaded.
     ///
     /// # Errors
-    /// [`LoadError`], which names the first row that is wrong.
+    /// A [`LoadError`] for the first problem found.
     ///
     /// [`Changes::encode`]: super::Changes::encode
     pub fn load<K: AsRef<[u8]>, V: AsRef<[u8]>>(
@@ -285,7 +285,7 @@ impl Saved {
             stats: StoreStats::default(),
             lease_stats: super::LeaseStats::default(),
         };
-        // Before anything is looked at closely: damage shows here.
+        // Verify the hash first, so that corruption is not reported as an inconsistency.
         if store.hash() != head.hash {
             return Err(LoadError::Hash {
                 expected: head.hash,
@@ -314,7 +314,7 @@ impl Saved {
 }
 
 impl Store {
-    /// Puts saved leases back. Each must be that of the node it names, and each node's be there.
+    /// Restores saved leases, and checks that they correspond one to one to nodes with a TTL.
     fn attach(&mut self, leases: Vec<(LeaseId, LeaseRow)>) -> Result<(), LoadError> {
         let mut attached = 0_usize;
         for (id, row) in leases {

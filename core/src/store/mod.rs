@@ -11,11 +11,11 @@
 //!
 //! `row` defines the tables' rows; `ledger`, `changes` and `load` save and restore them.
 //!
-//! Every entry of the log goes through [`Store::apply`], [`Store::expire`],
-//! [`Store::reconfigure`], [`Store::grant_anew`] or [`Store::skip`], in order. What they do is a
-//! function of the entries alone: two stores that applied the same ones have the same
-//! [`Store::hash`]. Every change of a row passes the ledger, which keeps that hash and what the
-//! next checkpoint must write.
+//! Every log entry goes through [`Store::apply`], [`Store::expire`], [`Store::reconfigure`],
+//! [`Store::set_membership`], [`Store::grant_anew`] or [`Store::skip`], in order. The result
+//! depends only on the entries, so two stores that applied the same ones have the same
+//! [`Store::hash`]. Every row change goes through `ledger`, which maintains that hash and the
+//! changes for the next checkpoint.
 
 mod advance;
 mod auth;
@@ -94,34 +94,36 @@ use ledger::Ledger;
 use request::{Known, Requests};
 use tombstones::Tombstones;
 
-/// What came of a command that was not refused.
+/// The result of a command that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The v2 event it made, if it makes any: the answer to its client.
+    /// The resulting v2 event, if any, which is the response to the client.
     pub event: Option<Arc<Event>>,
-    /// The store's counter after it.
+    /// The v2 index after the command.
     pub revision: Revision,
-    /// Whether it is the retry of an earlier request: this is the first answer, and nothing
-    /// changed but how long that is kept.
+    /// Whether the command was a retry. If so, this is the stored response, and only its retention
+    /// time changed.
     pub replay: bool,
 }
 
-/// A member, as it published itself.
+/// The attributes that a member has published.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name.
     pub name: String,
-    /// Where clients reach it.
+    /// Its client URLs.
     pub client_urls: Vec<String>,
 }
 
 /// The replicated state.
 ///
-/// Invariants: entries are applied in order, each once; the clock never falls; the counter moves by
-/// one for each v2 event, or by [`Operation::advance_index`]; each node with a lease has it in the
-/// table, and the other way round; a refused command changes no table but `req`.
+/// Invariants:
+/// - Entries are applied in order, each once, and the clock never decreases.
+/// - The v2 index advances by one per v2 event, or by [`Operation::advance_index`].
+/// - Every node with a TTL has its lease in the table, and vice versa.
+/// - A refused command changes no table except `req`.
 ///
-/// A clone is a state of its own; what is large and never changes is shared.
+/// A clone is independent, but shares large immutable data.
 #[derive(Clone, Debug)]
 pub struct Store {
     keyspace: Keyspace,
@@ -141,7 +143,7 @@ pub struct Store {
     applied: LogId,
     clock: ClusterTime,
     revision: Revision,
-    /// The counter before the last entry.
+    /// The v2 index before the last entry.
     before: Revision,
     stats: StoreStats,
     lease_stats: LeaseStats,
@@ -154,7 +156,7 @@ impl Default for Store {
 }
 
 impl Store {
-    /// Before the first entry: the root and default settings.
+    /// Creates an empty store, with the root directory and default settings.
     #[must_use]
     pub fn new() -> Self {
         let mut ledger = Ledger::default();
@@ -188,13 +190,14 @@ impl Store {
         }
     }
 
-    /// Applies a command, or finds the answer that it had before.
+    /// Applies a command, or returns its stored response if it is a retry.
     ///
     /// # Errors
-    /// A refusal, which the client acts on. It too is an answer that a retry gets again.
+    /// The store's refusal. Like a success, it is stored and returned again for retries.
     ///
     /// # Panics
-    /// Like all that apply entries: where `id` is not the next one, or `stamp` before the last.
+    /// If `id` is not the next entry, or `stamp` is before the last one. The same holds for all
+    /// methods that apply entries.
     pub fn apply(
         &mut self,
         id: LogId,
@@ -211,9 +214,11 @@ impl Store {
         result
     }
 
-    /// Removes what was due by `until`, and by `stamp`: at most `limit` nodes, each with all that
-    /// is in it, in order of (deadline, creation, path). v3 leases follow. Returns the count; zero
-    /// is not an error: what was due when the entry was proposed may be refreshed or gone by now.
+    /// Applies an expiry entry. Removes up to `limit` nodes that were due by both `until` and
+    /// `stamp`, with their descendants, ordered by deadline, creation and path. v3 leases follow.
+    ///
+    /// Returns the number expired. Zero is normal, because nodes may have been refreshed or deleted
+    /// since the entry was proposed.
     pub fn expire(&mut self, id: LogId, stamp: ClusterTime, limit: u32, until: ClusterTime) -> u32 {
         self.begin(id, stamp);
         let expired = self.expire_due(until.min(stamp), limit);
@@ -222,7 +227,7 @@ impl Store {
         expired
     }
 
-    /// Notes who votes as of this entry.
+    /// Applies a configuration entry.
     pub fn reconfigure(
         &mut self,
         id: LogId,
@@ -234,8 +239,8 @@ impl Store {
         self.finish();
     }
 
-    /// Counts the time to live of what was granted since then from this entry: a new leader's first
-    /// one, which is the first that can commit it.
+    /// Applies a `Renew` entry, which restarts the TTLs granted at or after `since`. It is a new
+    /// leader's first entry, and so the earliest that can commit those grants.
     pub fn grant_anew(&mut self, id: LogId, stamp: ClusterTime, since: ClusterTime) {
         self.begin(id, stamp);
         self.leases
@@ -246,13 +251,14 @@ impl Store {
         self.finish();
     }
 
-    /// Passes over an entry that asks nothing of the store: time passes all the same.
+    /// Applies an empty entry, which only advances cluster time.
     pub fn skip(&mut self, id: LogId, stamp: ClusterTime) {
         self.begin(id, stamp);
         self.finish();
     }
 
-    /// Takes a state in its own place, as of a snapshot. What was counted here stays counted.
+    /// Replaces this store with the state from a snapshot. Member-local state, such as statistics
+    /// and history evictions, is kept.
     pub fn install(&mut self, mut state: Self) {
         state.backlog.step = self.backlog.step;
         state.history_evicted(self.history.evicted);
@@ -264,14 +270,14 @@ impl Store {
         };
     }
 
-    /// When the next node is due.
+    /// The earliest deadline of a v2 TTL.
     #[must_use]
     pub fn next_deadline(&self) -> Option<ClusterTime> {
         let next = self.due_from(ClusterTime::ZERO).next();
         next.map(|(deadline, _)| deadline)
     }
 
-    /// When nodes are due, from `since` on, and by which lease, in the order in which they go.
+    /// The deadlines of v2 TTLs from `since` on, with their leases, in expiry order.
     pub fn due_from(&self, since: ClusterTime) -> impl Iterator<Item = (ClusterTime, LeaseId)> {
         self.leases.due_from(since)
     }
@@ -281,13 +287,13 @@ impl Store {
         self.leases.granted(id)
     }
 
-    /// The last lease that a node can have by now: those to come have higher ids.
+    /// An upper bound on the IDs of existing v2 TTLs. Later ones get higher IDs.
     #[must_use]
     pub const fn last_lease(&self) -> LeaseId {
         LeaseId(LeaseId::PRIVATE.0 | self.revision.0)
     }
 
-    /// The counter: the v2 index of the last event.
+    /// The v2 index of the last event.
     #[must_use]
     pub const fn revision(&self) -> Revision {
         self.revision
@@ -311,25 +317,25 @@ impl Store {
         &self.settings
     }
 
-    /// Who votes, as of the last entry; nobody before the first configuration of the log.
+    /// The configuration as of the last entry. Empty until the log contains one.
     #[must_use]
     pub fn configuration(&self) -> &Arc<Configuration> {
         &self.configuration
     }
 
-    /// The members that published themselves.
+    /// The attributes that members have published.
     #[must_use]
     pub const fn members(&self) -> &BTreeMap<NodeId, Arc<Member>> {
         &self.members
     }
 
-    /// Users and roles. A change makes a new one.
+    /// Users and roles. A clone of the `Arc` is unaffected by later changes.
     #[must_use]
     pub const fn auth(&self) -> &Arc<Auth> {
         &self.auth
     }
 
-    /// The oldest v2 index that history answers for; one past the counter if there is none.
+    /// The oldest v2 index in history, or the next index if history is empty.
     #[must_use]
     pub fn oldest(&self) -> Revision {
         self.history.oldest()
@@ -349,30 +355,30 @@ impl Store {
         }
     }
 
-    /// The closed slices of history that are kept, oldest first.
+    /// The retained closed history slices, oldest first.
     pub fn slices(&self) -> impl Iterator<Item = &Arc<SliceInfo>> {
         self.history.slices()
     }
 
-    /// Bytes of history kept, in canonical encoding.
+    /// The size of the retained history in canonical encoding.
     #[must_use]
     pub fn history_bytes(&self) -> u64 {
         self.history.bytes()
     }
 
-    /// How many keys there are.
+    /// The number of keys.
     #[must_use]
     pub fn key_count(&self) -> usize {
         self.keyspace.key_count()
     }
 
-    /// How many nodes have a TTL.
+    /// The number of nodes with a v2 TTL.
     #[must_use]
     pub fn lease_count(&self) -> usize {
         self.leases.len()
     }
 
-    /// How many answers are kept for retries.
+    /// The number of responses stored for retries.
     #[must_use]
     pub fn answer_count(&self) -> usize {
         self.requests.len()
@@ -439,7 +445,8 @@ impl Store {
                 if let Err(error) = &outcome
                     && error.reason == Refusal::AuthChanged
                 {
-                    // Nothing was looked at yet: the same request comes again, newly admitted.
+                    // Do not store this refusal: the request is reauthorized and retried with the
+                    // same ID.
                     return Err(error.clone());
                 }
                 let answer = Answer {

@@ -17,7 +17,7 @@ use crate::ids::{ChangeId, LeaseId, Revision};
 use crate::protocol::{Delete, Path, Refusal, Scope};
 use crate::time::ClusterTime;
 
-/// A node that was taken out of the keyspace, and whose event is still to be made.
+/// A node that was removed from the keyspace, and whose event has yet to be built.
 pub(super) struct Removed {
     path: Path,
     node: NodeState,
@@ -70,8 +70,8 @@ impl Store {
                 < step
     }
 
-    /// Removes up to `limit` nodes that are due. A directory takes what is in it along, due or not,
-    /// so that nothing of it is due afterwards (property T10).
+    /// Removes up to `limit` nodes that are due. A directory takes all its descendants with it, due
+    /// or not, so that it produces a single event (property T10).
     pub(super) fn remove_due(&mut self, until: ClusterTime, limit: u32) -> u32 {
         let mut tops = Vec::new();
         let mut removed = 0;

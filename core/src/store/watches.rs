@@ -25,17 +25,17 @@ use crate::ids::{Revision, WatchId};
 use crate::protocol::{EndReason, Path};
 use ranges::{Ranges, position};
 
-/// Where a watch stands.
+/// The delivery state of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// It has seen everything: `next` may be far behind, but there was nothing for it since, or
-    /// ahead, for one that begins in the future.
+    /// Caught up, and receiving events as they happen. `next` may lag if no event has matched
+    /// since, or be ahead if the watch starts at a future index.
     Live,
-    /// Without credit.
+    /// Out of credit.
     Idle,
-    /// There is history it has not seen.
+    /// Scanning history to catch up.
     Lagging,
-    /// The history it has to see is on disk.
+    /// Waiting for a history slice to be read from disk.
     Waiting,
 }
 
@@ -76,7 +76,7 @@ struct Cursor {
     /// Negative after an event that cost more than was left.
     credit: i64,
     state: State,
-    /// The cold slice it is at.
+    /// The slice on disk that it is reading or waiting for.
     slice: Option<SliceId>,
 }
 
@@ -89,9 +89,11 @@ struct Listeners {
 
 /// All watches of one member.
 ///
-/// Invariants: `live` holds exactly the watches that are `State::Live`, `lagging` those that are
-/// `State::Lagging`; nobody live or lagging is without credit; `seen` is the last index that was
-/// offered to live watches.
+/// Invariants:
+/// - `live` holds exactly the v2 watches in `State::Live`, and `lagging` all watches in
+///   `State::Lagging`.
+/// - Live and lagging watches have credit.
+/// - `seen` is the last v2 index offered to live watches.
 #[derive(Clone, Debug)]
 pub struct Watches {
     watches_max: usize,
@@ -101,7 +103,7 @@ pub struct Watches {
     cursors: BTreeMap<WatchId, Cursor>,
     live: BTreeMap<Path, Listeners>,
     lagging: BTreeSet<WatchId>,
-    /// Who scanned last: the next one's turn comes after it.
+    /// The watch that scanned last, for round-robin order.
     turn: WatchId,
     cold: ColdSlices,
     seen: Revision,
@@ -109,15 +111,16 @@ pub struct Watches {
     has_unoffered: bool,
     ranges: Ranges,
     ready: VecDeque<WatchOutput>,
-    /// Who left while there was something in `ready`, perhaps for them.
+    /// Watches that were closed while `ready` may still hold output for them.
     gone: BTreeSet<WatchId>,
-    /// Nobody is let in any more.
+    /// The member is shutting down and refuses new watches.
     stopping: bool,
 }
 
 impl Watches {
-    /// None yet, over `store`. At most `watches_max` at a time; a poll looks at no more than about
-    /// `scan_max` events for those that lag; at most `cold_max` slices read from disk are held.
+    /// Creates an empty set of watches on `store`. At most `watches_max` may be open, one poll
+    /// scans about `scan_max` events for lagging watches, and at most `cold_max` slices from disk
+    /// are cached.
     #[must_use]
     pub fn new(watches_max: usize, scan_max: usize, cold_max: usize, store: &Store) -> Self {
         assert!(scan_max > 0, "watches that lag would never catch up");
@@ -139,8 +142,8 @@ impl Watches {
         }
     }
 
-    /// Begins a watch at the v2 index `since`, or after now; an index in the future is waited for.
-    /// Answered by [`WatchOutput::Watching`] or [`WatchOutput::End`].
+    /// Opens a v2 watch at the index `since`, which may be in the future, or at the next index.
+    /// [`WatchOutput::Watching`] or [`WatchOutput::End`] follows.
     pub fn open(
         &mut self,
         store: &Store,
@@ -173,8 +176,8 @@ impl Watches {
             return;
         }
         self.ready.push_back(WatchOutput::Watching { watch });
-        // A key that was last changed before shows that nothing has happened there since: whoever
-        // asks again and again for a quiet one need not read all that happened elsewhere.
+        // If the key has not changed since `next`, history holds nothing for this watch. Skipping
+        // the scan keeps repeated long polls on an idle key cheap.
         let changed = store.key_changed(&filter.path);
         let next = match changed.is_some_and(|changed| changed < next) {
             true => next.max(self.seen.next()),
@@ -191,7 +194,7 @@ impl Watches {
         self.resume(watch);
     }
 
-    /// So many more events may leave for this watch. Unknown ones are ignored: it may have ended.
+    /// Grants a watch more credit. An unknown ID is ignored, because the watch may have ended.
     pub fn credit(&mut self, store: &Store, watch: WatchId, events: u32) {
         self.applied(store);
         if let Some(cursor) = self.cursors.get_mut(&watch) {
@@ -202,8 +205,9 @@ impl Watches {
         }
     }
 
-    /// Says how far a watch is, by [`WatchOutput::Progress`]: whoever comes back after a long
-    /// silence needs no history of it then. Unknown ones are ignored: it may have ended.
+    /// Requests a progress notification ([`WatchOutput::Progress`] for a v2 watch), so that an idle
+    /// watch can later resume without old history. An unknown ID is ignored, because the watch may
+    /// have ended.
     pub fn progress(&mut self, store: &Store, watch: WatchId) {
         self.applied(store);
         if let Some(cursor) = self.cursors.get(&watch) {
@@ -220,7 +224,7 @@ impl Watches {
         }
     }
 
-    /// A watcher is gone: nothing more is said of it. Unknown ones are ignored.
+    /// Closes a watch and suppresses its pending output. An unknown ID is ignored.
     pub fn unwatch(&mut self, watch: WatchId) {
         self.remove(watch);
         if !self.ready.is_empty() {
@@ -228,8 +232,8 @@ impl Watches {
         }
     }
 
-    /// Offers what the store did since the last call to the live watches. To be called after each
-    /// entry that was applied: history that has left memory cannot be offered, only scanned.
+    /// Offers the store's new events to the live watches. Call this after each applied entry:
+    /// events that have left memory can only be reached by scanning history.
     pub fn applied(&mut self, store: &Store) {
         self.offer_revisions(store);
         self.has_unoffered = false;
@@ -262,8 +266,8 @@ impl Watches {
         }
     }
 
-    /// Another state took the store's place, a snapshot for example: every watch has to look for
-    /// itself what the history of that one holds for it.
+    /// Handles a replacement of the store, as by a snapshot. Every watch must scan the new store's
+    /// history from its cursor.
     pub fn replaced(&mut self, store: &Store) {
         self.cold.clear();
         self.rescan(store);
@@ -295,7 +299,7 @@ impl Watches {
         }
     }
 
-    /// A slice that was asked for is here, or is lost.
+    /// Completes a `ReadHistory` output with the slice's events or an error.
     pub fn history_read(
         &mut self,
         store: &Store,
@@ -305,7 +309,7 @@ impl Watches {
         let events = events.ok();
         let lost = events.is_none();
         for watch in self.cold.arrived(slice, events) {
-            // A slice that history dropped meanwhile is not lost: its readers fell behind.
+            // If retention dropped the slice meanwhile, its readers end as cleared instead.
             let cursor = &self.cursors[&watch];
             if lost && cursor.next >= cursor.filter.floor(store) {
                 self.end(watch, EndReason::HistoryLost);
@@ -330,8 +334,8 @@ impl Watches {
         self.stopping = false;
     }
 
-    /// The next thing to say. `None` is not yet the end while [`has_work`](Self::has_work): then a
-    /// chunk of history was scanned and held nothing for the watch whose turn it was.
+    /// Returns the next output. `None` can mean that one chunk of history held no matching event,
+    /// so poll again while [`has_work`](Self::has_work) is true.
     pub fn poll(&mut self, store: &Store) -> Option<WatchOutput> {
         self.applied(store);
         if self.ready.is_empty() {
@@ -347,7 +351,7 @@ impl Watches {
         Some(WatchOutput::ReadHistory { slice })
     }
 
-    /// Whether somebody is left to be told this. Takes out who is gone.
+    /// Removes closed watches from `output`, and returns whether it still has a recipient.
     fn is_awaited(&self, output: &mut WatchOutput) -> bool {
         if self.gone.is_empty() {
             return true;
@@ -364,7 +368,7 @@ impl Watches {
         }
     }
 
-    /// Whether polling again would get on with something.
+    /// Whether another poll would make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.ready.is_empty()
@@ -373,32 +377,32 @@ impl Watches {
             || !self.ranges.ready.is_empty()
     }
 
-    /// Whether this watch has seen all there is, and has credit for what comes.
+    /// Whether this watch is caught up and has credit.
     #[must_use]
     pub fn is_live(&self, watch: WatchId) -> bool {
         let cursor = self.cursors.get(&watch);
         cursor.is_some_and(|cursor| cursor.state == State::Live)
     }
 
-    /// How many slices of history on disk some wait for, or read.
+    /// The number of history slices on disk that watches are reading or waiting for.
     #[must_use]
     pub fn slices_needed(&self) -> usize {
         self.cold.needed()
     }
 
-    /// At how many paths there are some that wait for what comes.
+    /// The number of paths with a live v2 watch.
     #[must_use]
     pub fn live_paths(&self) -> usize {
         self.live.len()
     }
 
-    /// How many are open.
+    /// The number of open watches.
     #[must_use]
     pub fn len(&self) -> usize {
         self.cursors.len()
     }
 
-    /// Whether none is open.
+    /// Whether no watch is open.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.cursors.is_empty()
@@ -421,7 +425,8 @@ impl Watches {
         }
     }
 
-    /// The live watches that a change may concern, each once: a superset, which the filter decides.
+    /// The live watches that may match a change, without duplicates. The caller applies their
+    /// filters.
     fn candidates(&self, change: &Change<'_>) -> Vec<WatchId> {
         let mut found = Vec::new();
         let path = &change.event.path;
@@ -442,8 +447,8 @@ impl Watches {
         found
     }
 
-    /// Has those that lag look at history: about `scan_max` events, or until there is something to
-    /// say.
+    /// Lets lagging watches take turns scanning history, until there is output or about `scan_max`
+    /// events were visited.
     fn scan(&mut self, store: &Store) {
         let mut budget = self.scan_max;
         while budget > 0 && self.ready.is_empty() {
@@ -458,8 +463,8 @@ impl Watches {
         }
     }
 
-    /// One turn of one watch: as far as the budget, its credit, and its slice go. Returns how many
-    /// events it looked at.
+    /// Scans history for one watch, until the budget, its credit or its slice ends. Returns the
+    /// number of events visited.
     fn scan_one(&mut self, store: &Store, watch: WatchId, budget: usize) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("who lags has a cursor");
         let oldest = cursor.filter.floor(store);
@@ -538,7 +543,7 @@ impl Watches {
         }
     }
 
-    /// Decides how a watch goes on from its cursor.
+    /// Sets a watch's state from its credit and position.
     fn resume(&mut self, watch: WatchId) {
         let cursor = &self.cursors[&watch];
         let state = match cursor.credit {
@@ -581,13 +586,13 @@ impl Watches {
     /// The first index that a watch has not been offered.
     fn owed(&self, cursor: &Cursor) -> Revision {
         match cursor.state {
-            // It has seen everything, whatever its cursor says.
+            // A live watch is caught up, even if its cursor lags.
             State::Live => cursor.next.max(self.seen_by(cursor).next()),
             State::Idle | State::Lagging | State::Waiting => cursor.next,
         }
     }
 
-    /// Forgets a watch. What is ready for it will still be told.
+    /// Removes a watch. Its pending output is still delivered.
     fn remove(&mut self, watch: WatchId) {
         self.settle(watch, State::Idle);
         if let Some(Target::Range { stream, .. }) = self.cursors.remove(&watch).map(|it| it.filter)
@@ -596,7 +601,7 @@ impl Watches {
         }
     }
 
-    /// Puts a watch where one in this state belongs. Unknown ones are ignored.
+    /// Moves a watch to `state` and updates the indexes. An unknown ID is ignored.
     fn settle(&mut self, watch: WatchId, state: State) {
         let Some(cursor) = self.cursors.get_mut(&watch) else {
             return;
