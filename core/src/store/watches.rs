@@ -319,7 +319,7 @@ impl Watches {
         }
     }
 
-    /// Ends all watches, and refuses those to come: the member shuts down or steps aside.
+    /// Ends all watches and refuses new ones, when the member shuts down or steps aside.
     pub fn stop(&mut self, store: &Store) {
         self.stopping = true;
         self.applied(store);
