@@ -2,10 +2,10 @@
 
 use super::{Verdict, ensure};
 
-/// Two runs of one seed had these hashes.
+/// Compares the trace hashes of two runs of one seed.
 ///
 /// # Errors
-/// X1.
+/// Fails with X1 if they differ.
 pub fn equal(first: u128, second: u128) -> Verdict {
     ensure(first == second, "X1", &[], || {
         format!("two runs of one seed have the hashes {first:032x} and {second:032x}")

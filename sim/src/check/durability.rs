@@ -11,21 +11,21 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The durable part of one node: what a recovery would find after a power cut that loses all it
-/// may.
+/// A node's durable state: what recovery would find if a power cut lost every unsynced write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Image {
     hard_state: HardState,
     /// The entry before the first one held.
     pub(super) start: LogId,
     terms: Vec<Term>,
-    /// It once held the log through here, and damage took some of that: until it is back, the node
-    /// neither votes nor acknowledges.
+    /// The log lost entries through this index to corruption. Until they are repaired, the node
+    /// must neither vote nor acknowledge.
     owes: Option<Index>,
 }
 
 impl Image {
-    /// What a recovery found; `applied` is in the tables, and with it a term.
+    /// Builds the image that recovery found. `applied` is the last entry in the tables, and its
+    /// term is a lower bound for the node's term.
     #[must_use]
     pub fn recovered(
         hard_state: HardState,
@@ -49,20 +49,20 @@ impl Image {
         }
     }
 
-    /// The same, of a member that knows that it lost what it had held through `held`.
+    /// Marks the image as needing repair through `held`, if its log ends before that.
     #[must_use]
     pub fn owing(self, held: Option<Index>) -> Self {
         let owes = held.filter(|&held| held > self.last().index);
         Self { owes, ..self }
     }
 
-    /// Through where it has to be repaired before it may vote or acknowledge.
+    /// The index through which the log needs repair before the node may vote or acknowledge.
     #[must_use]
     pub const fn owes(&self) -> Option<Index> {
         self.owes
     }
 
-    /// The sync that covers `write` has completed.
+    /// Records that `write` has been synced.
     pub fn written(&mut self, write: &Write) {
         self.hard_state = write.hard_state;
         if let Some(install) = write.install {
@@ -79,8 +79,8 @@ impl Image {
         self.owes = self.owes.filter(|&owes| owes > last);
     }
 
-    /// A snapshot as of `last` is the tables from now on, and the log begins anew after it unless
-    /// it holds that: so a recovery would have it, whether the log was told or not.
+    /// Records that a snapshot through `last` replaced the tables. Unless the log contains `last`,
+    /// recovery restarts the log after it, whether or not the WAL recorded the installation.
     pub fn switched(&mut self, last: LogId) {
         if self.term_at(last.index) != Some(last.term) && self.start != last {
             self.start = last;
@@ -121,8 +121,8 @@ impl Image {
         self.terms.get(usize::try_from(after).ok()?).copied()
     }
 
-    /// Whether the log through `id` is held: by Log Matching, whether `id` is. What is before the
-    /// start is in the tables.
+    /// Whether the log through `id` is durable. By Log Matching, it is enough to check `id`.
+    /// Entries before the log's start are in the tables.
     #[must_use]
     pub fn holds(&self, id: LogId) -> bool {
         id.index <= self.start.index || self.term_at(id.index) == Some(id.term)
@@ -136,7 +136,7 @@ pub struct Durability {
 }
 
 impl Durability {
-    /// Empty disks.
+    /// Creates empty images for `seats` nodes.
     #[must_use]
     pub fn new(seats: usize) -> Self {
         Self {
@@ -150,20 +150,20 @@ impl Durability {
         &self.images[seat]
     }
 
-    /// What is on the disk of `seat`, to change it.
+    /// Mutable access to the image of `seat`.
     pub fn image_mut(&mut self, seat: usize) -> &mut Image {
         &mut self.images[seat]
     }
 
-    /// A recovery of `seat` found this; `handed` is what its disk would hold if everything handed
-    /// to it had become durable.
+    /// Checks the image that recovery `found` for `seat`. `handed` is the image that would result
+    /// if every submitted write had become durable.
     ///
     /// # Errors
-    /// R11: something is gone that was durable.
+    /// Fails with R11 if durable state was lost.
     pub fn comes_back(&mut self, seat: usize, found: Image, handed: &Image) -> Verdict {
         let before = std::mem::replace(&mut self.images[seat], found);
         if let Some(owes) = before.owes {
-            // Damage that was seen once is not forgotten.
+            // A pending repair must survive a restart.
             let found = &self.images[seat];
             let known = found.owes.is_some_and(|owed| owed >= owes);
             ensure(known || found.last().index >= owes, "R11", &[seat], || {
@@ -177,8 +177,8 @@ impl Durability {
             format!("n{seat} had persisted {had:?} but recovers {has:?}")
         })?;
         let last = before.last();
-        // A write that was not acknowledged may have replaced the end of the log, and so may the
-        // tables: they can hold what was committed before it was on this disk.
+        // An unacknowledged write may have replaced the log's tail. So may the tables, which can
+        // hold committed entries that never reached this node's WAL.
         let tables = found.start;
         let replaced = before
             .term_at(tables.index)
@@ -195,10 +195,11 @@ impl Durability {
         )
     }
 
-    /// `id` is newly committed, as `seat` says; `leads_in` is its term if it leads.
+    /// Checks that `seat` may commit `id`. `leads_in` is its term if it is the leader.
     ///
     /// # Errors
-    /// R8: it is not on the disks of a majority, or a leader counted an entry of an older term.
+    /// Fails with R8 if the entry is not durable on a majority, or if a leader committed an entry
+    /// of an older term by counting replicas.
     pub fn commits(&self, seat: usize, id: LogId, leads_in: Option<Term>) -> Verdict {
         self.commits_with(seat, id, leads_in, &|seats| {
             2 * seats.len() > self.images.len()
@@ -222,7 +223,8 @@ impl Durability {
         )?;
         let holding: Vec<_> = (0..self.images.len())
             .filter(|&holder| {
-                // One that lost it helps nobody to lead without it.
+                // A node that lost the entry still counts: it cannot vote until repaired, so it
+                // cannot help elect a leader that lacks the entry.
                 let image = &self.images[holder];
                 image.holds(id) || image.owes.is_some_and(|owes| owes >= id.index)
             })
@@ -232,10 +234,10 @@ impl Durability {
         })
     }
 
-    /// `seat` says what [`vouches`] for it.
+    /// Checks that `seat` may send a message for which [`vouches`] is true.
     ///
     /// # Errors
-    /// R10: damage took what it had vouched for, and that is not back.
+    /// Fails with R10 if its log still needs repair.
     pub fn vouches(&self, seat: usize) -> Verdict {
         let owes = self.images[seat].owes;
         ensure(owes.is_none(), "R10", &[seat], || {
@@ -244,10 +246,11 @@ impl Durability {
         })
     }
 
-    /// `seat` acknowledges the leader's log through `through`, which is `id` in the log in memory.
+    /// Checks an acknowledgement by `seat` of the log through `through`. `id` is its in-memory
+    /// entry at that index.
     ///
     /// # Errors
-    /// R10: its disk does not hold it.
+    /// Fails with R10 if the entry is not durable.
     pub fn acknowledges(&self, seat: usize, through: Index, id: Option<LogId>) -> Verdict {
         let holds = through == Index::ZERO || id.is_some_and(|id| self.images[seat].holds(id));
         ensure(holds, "R10", &[seat], || {
@@ -256,12 +259,12 @@ impl Durability {
         })
     }
 
-    /// `seat`, whose log ends at `last`, asks `to` to take the lead.
+    /// Checks a leadership transfer from `seat`, whose log ends at `last`, to `to`.
     ///
     /// # Errors
-    /// M8: that one lacks some of the log, and had not acknowledged it before damage took it. It
-    /// could depose the leader and not be elected. One whose log is of a later term follows another
-    /// leader already, and heeds this one no more.
+    /// Fails with M8 if the target lacks entries, since it could depose the leader and then lose
+    /// the election. Two targets are exempt: one that lost entries to corruption, which it may have
+    /// acknowledged, and one whose log has a later term, which ignores this leader.
     pub fn hands_over(&self, seat: usize, to: usize, last: LogId) -> Verdict {
         let image = &self.images[to];
         let is_later = image.last().term > last.term;
@@ -273,8 +276,8 @@ impl Durability {
     }
 }
 
-/// Whether who says this vouches: that it votes, that it holds entries and counts, or that nobody
-/// later leads as far as it knows. One that lost some of its log must not, until that is back.
+/// Whether the message counts towards a quorum: a vote, an acknowledgement of entries or a
+/// confirmation of leadership. A node must not send these while its log needs repair.
 #[must_use]
 pub const fn vouches(body: &MessageBody) -> bool {
     match body {
@@ -296,11 +299,10 @@ pub const fn vouches(body: &MessageBody) -> bool {
     }
 }
 
-/// After a power cut: whoever a majority of the recovered logs could elect must hold all that was
-/// acknowledged.
+/// Checks that after a power cut, every electable node holds all acknowledged entries.
 ///
 /// # Errors
-/// R11.
+/// Fails with R11 if a majority could elect a node that lacks `acknowledged`.
 pub fn survives(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
     survives_with(recovered, acknowledged, |_, seats| {
         2 * seats.len() > recovered.len()
@@ -332,11 +334,11 @@ pub(super) fn survives_with(
     Ok(())
 }
 
-/// After a power cut `seat` cannot read all of the last record that was durable in its log. It
-/// starts, with the log `found`; without that it would have had `whole`.
+/// Checks a recovery in which `seat` could not read its last durable record. It recovered `found`,
+/// and would have recovered `whole` without the fault.
 ///
 /// # Errors
-/// R11: it takes for torn what it may have acknowledged, and has forgotten it.
+/// Fails with R11 if it discarded a possibly acknowledged record as a torn write.
 pub fn misses_its_end(seat: usize, found: &Image, whole: &Image) -> Verdict {
     let is_aware = found.owes.is_some();
     ensure(found == whole || is_aware, "R11", &[seat], || {
@@ -344,10 +346,10 @@ pub fn misses_its_end(seat: usize, found: &Image, whole: &Image) -> Verdict {
     })
 }
 
-/// `seat` has nothing left to write, and a power cut could still change this on its disk.
+/// Checks that an idle `seat` has synced everything. `volatile` describes any unsynced change.
 ///
 /// # Errors
-/// R10: it relies on that.
+/// Fails with R10 if a power cut could still change its disk.
 pub fn all_synced(seat: usize, volatile: Option<String>) -> Verdict {
     ensure(volatile.is_none(), "R10", &[seat], || {
         format!("n{seat} is idle but never synced {volatile:?}")
@@ -368,7 +370,7 @@ fn claims_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     };
     let raft = sent.replica.raft();
     let id = raft.entry(through).map(|entry| entry.id);
-    // What a snapshot that is being installed replaces was committed.
+    // Entries covered by a snapshot are committed, so the ledger has their IDs.
     let known = checks.ledger.get(through).map(|entry| entry.id);
     let known = known.filter(|_| through <= raft.log_start().index);
     checks.durability.acknowledges(seat, through, id.or(known))

@@ -16,16 +16,16 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// Who led, who voted for whom, over the whole run, dead nodes included.
+/// The leaders and votes of the whole run, including those of crashed nodes.
 #[derive(Clone, Debug)]
 pub struct Election {
     leaders: BTreeMap<Term, usize>,
     votes: BTreeMap<(usize, Term), NodeId>,
-    /// Per node: the highest term it has promised something in.
+    /// Per node: the highest term in which it voted or acknowledged entries.
     promised: Vec<Term>,
     /// Per node: the term it was last seen in.
     terms: Vec<Term>,
-    /// Per node: who would vote for it, in the last term that it asked about.
+    /// Per node: the term of its latest pre-vote, and the peers that granted it.
     grants: Vec<(Term, BTreeSet<NodeId>)>,
     /// The last log entry of each candidate during its campaign.
     candidates: BTreeMap<(Term, NodeId), LogId>,
@@ -33,29 +33,29 @@ pub struct Election {
     ballots: Vec<HardState>,
 }
 
-/// What a message of an older term must leave alone (R16).
+/// The state that a message from an older term must not change (R16).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Untouched {
     /// Term and vote.
     pub hard_state: HardState,
-    /// What the node is.
+    /// The node's role.
     pub role: Role,
-    /// Whom it follows.
+    /// The leader that it knows.
     pub leader: Option<NodeId>,
-    /// Its log's end.
+    /// Its last log entry.
     pub last: LogId,
-    /// What it knows to be committed.
+    /// Its commit index.
     pub committed: Index,
-    /// Of a leader: how far it knows its peers to be.
+    /// On a leader: each peer's match index.
     pub matched: BTreeMap<NodeId, Index>,
-    /// Questions it is to vouch for, and what its own clients wait for.
+    /// The numbers of reads awaiting leadership confirmation and of pending client requests.
     pub pending: (usize, usize, usize),
     /// When its next timer is due.
     pub deadline: Option<Instant>,
 }
 
-/// The term in which the sender of `message` is. Questions about a term that would be do not tell,
-/// and who has a leader does not hear who campaigns (thesis §4.2.3, §9.6).
+/// The term that the receiver of `message` must adopt, or zero if none. Pre-votes carry a
+/// hypothetical term, and a node with a live leader ignores vote requests (thesis §4.2.3, §9.6).
 #[must_use]
 pub const fn told(message: &Message) -> Term {
     match message.body {
@@ -78,7 +78,7 @@ pub const fn told(message: &Message) -> Term {
 }
 
 impl Election {
-    /// Nothing has happened among `seats` nodes.
+    /// Creates an empty history for `seats` nodes.
     #[must_use]
     pub fn new(seats: usize) -> Self {
         Self {
@@ -92,10 +92,10 @@ impl Election {
         }
     }
 
-    /// `seat` was seen leading in `term`.
+    /// Records that `seat` leads in `term`.
     ///
     /// # Errors
-    /// R1.
+    /// Fails with R1 if the term already has another leader.
     pub fn leads(&mut self, seat: usize, term: Term) -> Verdict {
         let leader = *self.leaders.entry(term).or_insert(seat);
         ensure(leader == seat, "R1", &[leader, seat], || {
@@ -103,16 +103,17 @@ impl Election {
         })
     }
 
-    /// Who led in `term`.
+    /// The leader of `term`, if it had one.
     #[must_use]
     pub fn leader(&self, term: Term) -> Option<usize> {
         self.leaders.get(&term).copied()
     }
 
-    /// A vote of `seat` for `candidate` reaches the network; a candidacy is a vote for oneself.
+    /// Records that `seat` sends a vote for `candidate`. A vote request counts as a vote for
+    /// itself.
     ///
     /// # Errors
-    /// R2: it voted otherwise in this term, or the vote is not what its disk holds.
+    /// Fails with R2 if it voted for another node in this term, or the vote is not durable.
     pub fn votes(
         &mut self,
         seat: usize,
@@ -128,7 +129,7 @@ impl Election {
             term,
             vote: Some(candidate),
         };
-        // A later term on the disk holds no vote of this one, and none is ever asked for again.
+        // A later durable term is also safe: the node can never vote in this term again.
         ensure(
             durable == held || durable.term > term,
             "R2",
@@ -137,10 +138,10 @@ impl Election {
         )
     }
 
-    /// A promise of `seat` in `term` reaches the network: a vote, or an acknowledgement of entries.
+    /// Records that `seat` sends a vote or an acknowledgement of entries in `term`.
     ///
     /// # Errors
-    /// R3: its disk would take it back to an earlier term.
+    /// Fails with R3 if the term is not durable yet.
     pub fn promises(&mut self, seat: usize, term: Term, durable: Term) -> Verdict {
         self.promised[seat] = self.promised[seat].max(term);
         ensure(durable >= term, "R3", &[seat], || {
@@ -148,10 +149,10 @@ impl Election {
         })
     }
 
-    /// `seat` is seen in `term`.
+    /// Records the current term of `seat`.
     ///
     /// # Errors
-    /// R3: it was in a later one.
+    /// Fails with R3 if the term decreased.
     pub fn term(&mut self, seat: usize, term: Term) -> Verdict {
         let before = std::mem::replace(&mut self.terms[seat], term);
         ensure(term >= before, "R3", &[seat], || {
@@ -159,16 +160,16 @@ impl Election {
         })
     }
 
-    /// P8: `seat` is put back on an older disk, which knows nothing of its later terms.
+    /// Records that `seat` was restored from an older disk image (P8) and forgot its later terms.
     pub(super) fn rolls_back(&mut self, seat: usize) {
         self.promised[seat] = Term::ZERO;
     }
 
-    /// `seat` starts again with what its disk holds: it may have forgotten terms in which it made
-    /// no promise, and no others.
+    /// Records that `seat` restarts in `term`. It may only forget terms in which it neither voted
+    /// nor acknowledged entries.
     ///
     /// # Errors
-    /// R3.
+    /// Fails with R3 if it forgot any other term.
     pub fn restarted(&mut self, seat: usize, term: Term) -> Verdict {
         self.terms[seat] = term;
         let promised = self.promised[seat];
@@ -177,17 +178,17 @@ impl Election {
         })
     }
 
-    /// `seat` campaigns in `term`, and was asked to stop in `stops_in`, or not.
+    /// Checks a campaign by `seat` in `term`. `stops_in` is the term in which its shutdown began.
     ///
     /// # Errors
-    /// M8: it wants to lead, and is about to leave.
+    /// Fails with M8 if it starts a campaign while shutting down.
     pub fn campaigns(seat: usize, term: Term, stops_in: Option<Term>) -> Verdict {
         ensure(stops_in.is_none_or(|at| term <= at), "M8", &[seat], || {
             format!("n{seat} campaigns in term {term} while shutting down")
         })
     }
 
-    /// `from` would vote for `seat` in `term`.
+    /// Records that `from` granted `seat` a pre-vote for `term`.
     pub fn grants(&mut self, seat: usize, term: Term, from: NodeId) {
         let (of, grants) = &mut self.grants[seat];
         if *of < term {
@@ -198,10 +199,10 @@ impl Election {
         }
     }
 
-    /// `seat` asks for votes in `term`, and no leader has asked it to.
+    /// Checks a vote request by `seat` in `term` that is not part of a leadership transfer.
     ///
     /// # Errors
-    /// V2: it has not been told that it could win (thesis §9.6).
+    /// Fails with V2 if it has not won the pre-vote (thesis §9.6).
     pub fn asks(&self, seat: usize, term: Term) -> Verdict {
         self.asks_with(seat, term, |grants| grants.len() + 1 > self.terms.len() / 2)
     }
@@ -216,20 +217,21 @@ impl Election {
         })
     }
 
-    /// `seat` has absorbed a message of the term `told`, and is in `term`.
+    /// Checks that `seat` is in `term` after handling a message of term `told`.
     ///
     /// # Errors
-    /// R3: a later one is news to it, and it does not heed that (Raft §5.1).
+    /// Fails with R3 if it did not adopt a later term (Raft §5.1).
     pub fn learns(seat: usize, told: Term, term: Term) -> Verdict {
         ensure(told <= term, "R3", &[seat], || {
             format!("n{seat} received term {told} but stays in {term}")
         })
     }
 
-    /// A message of an older term, or a campaign beside its leader, was absorbed by `seat`.
+    /// Checks that `seat` ignored a message from an older term, or a vote request that arrived
+    /// while it had a leader.
     ///
     /// # Errors
-    /// R16: it changed something.
+    /// Fails with R16 if its state changed.
     pub fn ignored(seat: usize, before: &Untouched, after: &Untouched) -> Verdict {
         ensure(before == after, "R16", &[seat], || {
             format!("a message that n{seat} must ignore changed it from {before:?} to {after:?}")

@@ -21,25 +21,27 @@ pub(super) const RULES: Rules = Rules {
 /// All events of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Events {
-    /// By v2 index: which replica showed it first, and what it showed.
+    /// By v2 index: the first replica to produce the event, and the event.
     first: BTreeMap<u64, (usize, Arc<Event>)>,
 }
 
 impl Events {
-    /// The event of `index`, as whoever applied it first made it.
+    /// The event at `index`, as the first replica to apply it produced it.
     #[must_use]
     pub fn get(&self, index: u64) -> Option<&Event> {
         self.first.get(&index).map(|(_, event)| &**event)
     }
 
-    /// `seat` has applied what takes `index`, and this is there.
+    /// Checks the event that `seat` produced at v2 index `index`.
     ///
     /// # Errors
-    /// E3: nothing is there, or something else than on another replica. L8: a name in order is not
-    /// that of its index, with which it would rise and never come again. T7: something expired
-    /// before what was due earlier. T10: something expired that had
-    /// gone with its directory. T6: something expired though it was granted more time. E5: the
-    /// model says otherwise.
+    /// Fails with:
+    /// - E3 if the event is missing or differs from another replica's.
+    /// - L8 if an in-order key is not named after its index, which keeps names unique and rising.
+    /// - T7 if a key expired before one with an earlier deadline.
+    /// - T10 if a key expired that was already removed with its directory.
+    /// - T6 if a key expired although its TTL was refreshed.
+    /// - E5 if the event differs from the model's in another way.
     pub fn shows(
         &mut self,
         seat: usize,
@@ -96,18 +98,18 @@ impl Events {
         Ok(())
     }
 
-    /// `seat` counts to `counter`, and this is what it has after that.
+    /// Checks that `seat` has no event `after` its current v2 index, `counter`.
     ///
     /// # Errors
-    /// E3: an event that is not counted.
+    /// Fails with E3 if it has one.
     pub fn ends(seat: usize, counter: u64, after: Option<&Arc<Event>>) -> Verdict {
         ensure(after.is_none(), "E3", &[seat], || {
             format!("n{seat} is at v2 index {counter} but has the later event {after:?}")
         })
     }
 
-    /// What expires with one entry has an order: deadline, creation, path; and what went with its
-    /// directory is gone.
+    /// Checks that the expirations of one entry are ordered by deadline, creation index and path,
+    /// and that none is for a key already removed with its directory.
     fn in_order(&self, seat: usize, index: u64, event: &Event) -> Verdict {
         let with_it = self.first.range(event.id.revision.0..index);
         for (_, (_, earlier)) in with_it.rev() {
@@ -129,17 +131,17 @@ impl Events {
     }
 }
 
-/// `directory` has expired at `seat`, and this was in it and is still there.
+/// Checks that an expired `directory` is gone at `seat`. `left` is any surviving descendant.
 ///
 /// # Errors
-/// T10.
+/// Fails with T10 if there is one.
 pub fn gone_with(seat: usize, directory: &Path, left: Option<&Path>) -> Verdict {
     ensure(left.is_none(), "T10", &[seat], || {
         format!("{directory} has expired at n{seat}, and {left:?} is still there")
     })
 }
 
-/// What is wrong with an expiry that the model does not know.
+/// Returns the ID of the property violated by an expiry that the model does not have.
 fn what_expired(event: &Event, ledger: &Ledger, model: &Model) -> &'static str {
     let expires = |payload: &Payload| matches!(payload, Payload::Expire { .. });
     let mut entries = ledger.iter();
@@ -152,7 +154,7 @@ fn what_expired(event: &Event, ledger: &Ledger, model: &Model) -> &'static str {
         None if went_with_directory(event, model) => "T10",
         None => "E5",
         Some(node) => match node.lease {
-            // Due: another was due before it.
+            // The key was due, but another key was due earlier.
             Some(lease) if lease.deadline <= event.at => "T7",
             Some(_) | None if had_deadline(event.at, &event.path, model) => "T6",
             Some(_) | None => "E5",
@@ -160,7 +162,7 @@ fn what_expired(event: &Event, ledger: &Ledger, model: &Model) -> &'static str {
     }
 }
 
-/// Whether the node last went with a directory that expired.
+/// Whether the node was last removed by the expiry of a parent directory.
 fn went_with_directory(event: &Event, model: &Model) -> bool {
     let mut changes = model.changes().iter().rev();
     let last = changes.find(|change| {
@@ -170,7 +172,7 @@ fn went_with_directory(event: &Event, model: &Model) -> bool {
     last.is_some_and(|last| last.action == Action::Expire && last.path != event.path)
 }
 
-/// Whether the node once was to go by `now`.
+/// Whether any version of the node had a deadline at or before `now`.
 fn had_deadline(now: ClusterTime, path: &Path, model: &Model) -> bool {
     let mut versions = model.versions(path);
     versions.any(|node| node.lease.is_some_and(|lease| lease.deadline <= now))
@@ -193,7 +195,7 @@ fn events_are_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     if apply.origin != Origin::Log {
         return Ok(());
     }
-    // What is below the floor already was applied and dropped in one step.
+    // Events below the history's floor were applied and evicted in the same step.
     let first = before.next().max(store.oldest());
     for index in first.0..=counter.0 {
         let event = store.event(Revision(index)).map(Event::to_v2);
@@ -225,7 +227,7 @@ mod tests {
     use crate::check::ledger::Committed;
     use crate::env::clock::Time;
 
-    /// A ledger, what the model makes of it, and what a replica says it made.
+    /// Test fixture: a ledger, its model, and the events that replicas reported.
     #[derive(Default)]
     struct Story {
         ledger: Ledger,
@@ -280,7 +282,7 @@ mod tests {
             self.commits(stamp, Payload::Expire { limit, until });
         }
 
-        /// As the model has it.
+        /// The event that the model expects at `index`.
         fn right(&self, index: u64) -> Event {
             let change = &self.model.changes()[place(index - 1)];
             let stamp = self.ledger.get(change.by).expect("it made this").stamp;
@@ -395,7 +397,7 @@ mod tests {
         story.sets(5, "/a", 10);
         story.puts(6, "/a", Content::Kept, 90);
         story.expires(20, 9);
-        // The refresh is silent, and an event of its own all the same.
+        // A refresh is hidden from watchers but is still an event.
         let mut refresh = story.right(2);
         refresh.audience = Audience::Nobody;
         story.shows_right(1..=1);

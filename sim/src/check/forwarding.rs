@@ -21,11 +21,11 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// Numbered sessions from here on are drawn by members; those of clients are small.
+/// The lowest session ID that members generate. Clients use smaller ones.
 pub const DRAWN: u64 = 1 << 32;
 
-/// The name that a member gave to a command: its session, the number in it, and through which
-/// number it wants no answers.
+/// The request ID that a member assigned to a command: session, sequence number, and the sequence
+/// number through which responses are released.
 #[must_use]
 pub fn drawn(command: &Command) -> Option<(u64, u64, u64)> {
     match command.client {
@@ -43,39 +43,39 @@ pub fn drawn(command: &Command) -> Option<(u64, u64, u64)> {
     }
 }
 
-/// Under which names members wait for answers.
+/// Tracks the forwarded writes for which members await responses.
 #[derive(Clone, Debug, Default)]
 pub struct Forwarding {
-    /// Of what was passed on and is not answered: the member and its request, by session and
-    /// number.
+    /// Unanswered forwarded writes by session and sequence number, with their member and request.
     open: BTreeMap<(u64, u64), (usize, RequestId)>,
-    /// The last number that was passed on in each session, and how many in a row want answers that
-    /// are there.
+    /// Per session: the last sequence number forwarded, and how many consecutive writes failed to
+    /// release responses that had already arrived.
     last: BTreeMap<u64, (u64, u32)>,
-    /// When something was last passed on, by member and request, in which term, and how often in a
-    /// row it was too early.
+    /// By member and request: the term and time of the last send, and the number of consecutive
+    /// early resends.
     sent: BTreeMap<(usize, u64), (Term, Time, u32)>,
-    /// The last term in which a member has passed on anything.
+    /// Per member: the last term in which it forwarded a write.
     asked: BTreeMap<usize, Term>,
-    /// Since when a member has known a leader, and not passed on to it what it has.
+    /// Per member: since when it has known a term's leader without forwarding its pending writes.
     silent: BTreeMap<usize, (Term, Time)>,
 }
 
-/// So many numbers in a row may want answers that are there: they were given before those came, and
-/// waited to be passed on.
+/// Limit on consecutive writes that fail to release received responses. Some are legitimate: they
+/// got their IDs before the responses arrived, and then waited in the queue.
 const OUTDATED_MAX: u32 = 200;
 
-/// So many answers that are there may be wanted still.
+/// How many received responses a member may leave unreleased.
 const WANTED_MAX: u64 = 32;
 
-/// So often in a row something may be passed on again before its time.
+/// Limit on consecutive early resends of one write.
 const EARLY_MAX: u32 = 3;
 
 impl Forwarding {
-    /// `seat` passes these on: for the first time, or again.
+    /// Records that `seat` forwards or resends `requests`.
     ///
     /// # Errors
-    /// L4: it wants no answer to what it waits for. B4: it has long had the answers that it wants.
+    /// Fails with L4 if it releases a response that it still awaits, and with B4 if it keeps
+    /// failing to release responses that it has received.
     pub fn passes_on(&mut self, seat: usize, requests: &[Forwarded]) -> Verdict {
         for Forwarded { ticket, command } in requests {
             if let Some((session, number, acked)) = drawn(command) {
@@ -106,11 +106,11 @@ impl Forwarding {
         Ok(())
     }
 
-    /// `seat` passes these on in `term`, which takes it to its leader; it may repeat them after
-    /// `pause`, and now and then before, when it learns that they may be lost.
+    /// Checks the pacing of writes that `seat` forwards in `term`. It may resend after `pause`, and
+    /// occasionally sooner when it learns that a write may be lost.
     ///
     /// # Errors
-    /// B5: it repeats them again and again.
+    /// Fails with B5 if it keeps resending early.
     pub fn repeats(
         &mut self,
         now: Time,
@@ -135,15 +135,15 @@ impl Forwarding {
         Ok(())
     }
 
-    /// `seat` was told that its leader is out of reach: it may repeat everything.
+    /// Records that `seat` lost its connection to the leader, so it may resend everything.
     pub fn forgets(&mut self, seat: usize) {
         self.sent.retain(|&(of, _), _| of != seat);
     }
 
-    /// `seat` has nothing left to do, follows a leader in `term`, and has something to pass on.
+    /// Checks an idle `seat` that knows the leader of `term` and has writes to forward.
     ///
     /// # Errors
-    /// V3: it has not passed on anything since, and has had more than `patience` to do so.
+    /// Fails with V3 if it forwards nothing in that term for longer than `patience`.
     pub fn has_asked(&mut self, now: Time, seat: usize, term: Term, patience: Duration) -> Verdict {
         if self.asked.get(&seat) == Some(&term) {
             return Ok(());
@@ -157,10 +157,10 @@ impl Forwarding {
         })
     }
 
-    /// An entry is committed, whoever put it into the log.
+    /// Checks a committed entry, regardless of which member proposed it.
     ///
     /// # Errors
-    /// L4: it makes the store forget what a member waits for.
+    /// Fails with L4 if it releases a cached response that a member still awaits.
     pub fn commits(&self, payload: &Payload) -> Verdict {
         match payload {
             Payload::Command(command) => self.acknowledges(command),
@@ -172,13 +172,13 @@ impl Forwarding {
         }
     }
 
-    /// `seat` answers a request.
+    /// Records that `seat` responded to `request`.
     pub fn replies(&mut self, seat: usize, request: RequestId) {
         self.open.retain(|_, waits| *waits != (seat, request));
         self.sent.remove(&(seat, request.0));
     }
 
-    /// A process of `seat` begins: what an earlier one waited for nobody does.
+    /// Records a restart of `seat`, which drops the previous process's pending writes.
     pub fn starts(&mut self, seat: usize) {
         self.open.retain(|_, (waits, _)| *waits != seat);
         self.forgets(seat);
@@ -190,7 +190,7 @@ impl Forwarding {
         let Some((session, number, acked)) = drawn(command) else {
             return Ok(());
         };
-        // As a client, it cannot have the answer to what it asks only now: the store takes it so.
+        // Like the store, do not let a request release its own response or later ones.
         let acked = acked.min(number.saturating_sub(1));
         let mut through = self.open.range((session, 0)..=(session, acked));
         let Some(((_, waiting), (seat, request))) = through.next() else {

@@ -3,30 +3,30 @@
 use super::election::Untouched;
 use super::{Verdict, ensure};
 
-/// A bit of a message from `from` to `to` was flipped; the codec refuses it, or does not.
+/// Checks that the codec rejected a message from `from` to `to` with a flipped bit.
 ///
 /// # Errors
-/// N13: it takes it for a message.
+/// Fails with N13 if the corrupt frame was accepted.
 pub fn message(from: usize, to: usize, is_refused: bool) -> Verdict {
     ensure(is_refused, "N13", &[from, to], || {
         format!("a flipped bit in a message from n{from} to n{to} went undetected")
     })
 }
 
-/// `seat` has found a snapshot to be whole; it `is_what_was_sent`, or not.
+/// Checks a snapshot that `seat` accepted as intact.
 ///
 /// # Errors
-/// D14: it is not.
+/// Fails with D14 if it differs from the one that was sent.
 pub fn snapshot(seat: usize, is_what_was_sent: bool) -> Verdict {
     ensure(is_what_was_sent, "D14", &[seat], || {
         format!("n{seat} accepts a corrupt snapshot")
     })
 }
 
-/// A message of another cluster, or from or to a disk that was replaced, was absorbed by `seat`.
+/// Checks that `seat` ignored a message from another cluster, or from or to a replaced disk.
 ///
 /// # Errors
-/// P7: something is not what it was `before`.
+/// Fails with P7 if its state changed.
 pub fn stranger(seat: usize, before: &Untouched, after: &Untouched) -> Verdict {
     ensure(before == after, "P7", &[seat], || {
         format!("an unknown peer changed n{seat} from {before:?} to {after:?}")

@@ -8,26 +8,26 @@ use quorate_core::{Instant, Term};
 use super::{Verdict, ensure};
 use crate::env::clock::Time;
 
-/// A leadership.
+/// One member's period as leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lead {
-    /// Whose.
+    /// The leader's node index.
     pub seat: usize,
-    /// In which term.
+    /// The term in which it leads.
     pub term: Term,
-    /// It was seen to lead, and to be awake, since then.
+    /// Since when it has been leading without being paused.
     pub since: Time,
 }
 
-/// `lead` holds at `now`; its member last `heard` from each member at these times, from itself now.
-/// `unit` is the longest election timeout, E.
+/// Checks that a leader still has contact with a quorum. `heard` holds the time it last heard from
+/// each member, and `now` for itself. `unit` is the longest election timeout, E.
 ///
 /// # Errors
-/// V8: it has heard from no quorum for 2 E.
+/// Fails with V8 if it has not heard from a quorum for 2 E.
 pub fn deposed(now: Time, lead: Lead, heard: &[Time], unit: Duration) -> Verdict {
     let mut newest = heard.to_vec();
     newest.sort_unstable_by(|one, other| other.cmp(one));
-    // The majority's slowest.
+    // The oldest contact within the most recently heard majority.
     let quorum = newest[heard.len() / 2];
     let since = lead.since.max(quorum);
     ensure(now.since(since) <= unit * 2, "V8", &[lead.seat], || {
@@ -38,11 +38,11 @@ pub fn deposed(now: Time, lead: Lead, heard: &[Time], unit: Duration) -> Verdict
     })
 }
 
-/// `lead` holds at `now`, though one write `hangs` since then, or the disk is full; others were
-/// kept from leading until `disturbed`.
+/// Checks that a leader with an unusable disk steps down. `hangs` is when the disk stalled or
+/// filled up. Until `disturbed`, faults kept the other members from taking over.
 ///
 /// # Errors
-/// V8: a disk was of no use for an election timeout, and 2 E later nobody else leads.
+/// Fails with V8 if it still leads 2 E after its disk has been unusable for one election timeout.
 pub fn stalled(
     now: Time,
     lead: Lead,
@@ -62,12 +62,12 @@ pub fn stalled(
     })
 }
 
-/// `seat` says that what it knows is of this `age`; it last heard of anybody so long ago.
+/// Checks the staleness `age` that `seat` reports after `silence` without any peer contact.
 ///
 /// # Errors
-/// L6: it is older than that.
+/// Fails with L6 if it understates its staleness.
 pub fn aged(seat: usize, age: Duration, silence: Duration) -> Verdict {
-    // Clocks are coarse, and slow.
+    // Allow for coarse and slow clocks.
     let least = silence - silence / 100;
     ensure(
         age + Duration::from_millis(50) >= least,
@@ -77,21 +77,21 @@ pub fn aged(seat: usize, age: Duration, silence: Duration) -> Verdict {
     )
 }
 
-/// `seat` last heard of its leader or, where it leads, of a quorum at `now`, as it says; `before`
-/// is what the same process said earlier.
+/// Compares two reports by one process of its last contact with the leader or, if it is the leader,
+/// with a quorum.
 ///
 /// # Errors
-/// L6: it has forgotten something.
+/// Fails with L6 if the time moved backwards.
 pub fn remembers(seat: usize, before: Option<Instant>, now: Option<Instant>) -> Verdict {
     ensure(now >= before, "L6", &[seat], || {
         format!("the last leader contact of n{seat} moved back from {before:?} to {now:?}")
     })
 }
 
-/// All is well, and `seat` says that what it knows is of this `age`.
+/// Checks the staleness `age` that `seat` reports in a healthy cluster.
 ///
 /// # Errors
-/// V3: that is more than an election timeout, `unit`.
+/// Fails with V3 if it is unknown or exceeds the election timeout, `unit`.
 pub fn fresh(seat: usize, age: Option<Duration>, unit: Duration) -> Verdict {
     ensure(age.is_some_and(|age| age <= unit), "V3", &[seat], || {
         format!("n{seat} reports staleness {age:?} in a healthy cluster")

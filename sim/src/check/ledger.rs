@@ -8,13 +8,13 @@ use crate::env::clock::Time;
 /// A committed entry, with what only the simulator knows about it.
 #[derive(Clone, Debug)]
 pub struct Committed {
-    /// Where it stands.
+    /// The entry's term and index.
     pub id: LogId,
     /// The hash of all entries through this one.
     pub chain: u128,
-    /// What its leader stamped it with.
+    /// The cluster time that its leader assigned.
     pub stamp: ClusterTime,
-    /// What it says.
+    /// The entry's content.
     pub payload: Payload,
     /// The true time at which its leader appended it.
     pub stamped: Time,
@@ -25,7 +25,7 @@ pub struct Committed {
 }
 
 impl Committed {
-    /// What is in the logs.
+    /// The entry as it appears in the logs.
     #[must_use]
     pub fn entry(&self) -> Entry {
         Entry {
@@ -36,7 +36,7 @@ impl Committed {
     }
 }
 
-/// All committed entries: index 1 first, nothing missing, nothing ever changed.
+/// All committed entries from index 1 on, without gaps. Append-only.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     entries: Vec<Committed>,
@@ -46,7 +46,7 @@ impl Ledger {
     /// Appends the next entry.
     ///
     /// # Panics
-    /// Where it is not the next one: the caller walks the log in order.
+    /// Panics if the entry would leave a gap or repeat an index.
     pub fn push(&mut self, entry: Committed) {
         assert_eq!(entry.id.index, self.last().next(), "a gap in the ledger");
         self.entries.push(entry);
@@ -65,7 +65,7 @@ impl Ledger {
         self.entries.get(place)
     }
 
-    /// The hash of all entries through `index`; that of no entry is zero.
+    /// The hash of all entries through `index`, or zero for the empty log.
     #[must_use]
     pub fn chain(&self, index: Index) -> Option<u128> {
         if index == Index::ZERO {
@@ -74,7 +74,7 @@ impl Ledger {
         self.get(index).map(|entry| entry.chain)
     }
 
-    /// The last entry that was committed before `term`: what its leader must hold (Raft §5.4).
+    /// The last index committed before `term`, which that term's leader must hold (Raft §5.4).
     #[must_use]
     pub fn last_before(&self, term: Term) -> Index {
         let after = self

@@ -26,12 +26,12 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// What a client asks for.
+/// A client request.
 #[derive(Clone, Debug)]
 pub enum Asked {
     /// A v2 write, or any v3 call.
     Write(Arc<Command>),
-    /// An answer.
+    /// A v2 read.
     Read(Query),
 }
 
@@ -39,24 +39,24 @@ pub enum Asked {
 #[derive(Clone, Debug, Default)]
 pub struct Witness {
     open: BTreeMap<u64, Open>,
-    /// The highest index shown to a client by a write or a linearizable read that has returned.
+    /// The highest index that a completed write or linearizable read has shown to a client.
     shown: Index,
     /// The last entry whose effect was acknowledged to a client.
     acknowledged: Index,
-    /// Which operation claimed which entry as its own.
+    /// The operation to which each entry was attributed.
     claims: BTreeMap<Index, u64>,
-    /// How often each command was handed in, refused, done, and too late to be done.
+    /// Per command: how often it was submitted, refused, applied and expired.
     counts: BTreeMap<Vec<u8>, Counts>,
-    /// The command of each handing in.
+    /// The encoded command of each submission.
     handed: Vec<Vec<u8>>,
-    /// The ids that members gave to commands which were done: session and number.
+    /// Member-assigned request IDs (session and sequence number) of applied commands.
     given: BTreeSet<(u64, u64)>,
 }
 
 #[derive(Clone, Debug)]
 struct Open {
     asked: Asked,
-    /// All that had been shown when it was asked.
+    /// The highest index visible to any client when the operation began.
     floor: Index,
 }
 
@@ -65,18 +65,18 @@ struct Counts {
     handed_in: u64,
     refused: u64,
     done: u64,
-    /// Copies that members passed on, and that came too late.
+    /// Forwarded copies that committed after their request ID had expired.
     expired: u64,
 }
 
 impl Witness {
-    /// A client begins `operation`.
+    /// Records the invocation of `operation`.
     pub fn asks(&mut self, operation: u64, asked: Asked) {
         let floor = self.shown;
         self.open.insert(operation, Open { asked, floor });
     }
 
-    /// The command is handed to a node: for the first time, or once more. Returns a number for it.
+    /// Records a submission of `command` to a node, retries included, and returns its number.
     pub fn hands_in(&mut self, command: &Command) -> u64 {
         let key = encoded(command);
         self.counts.entry(key.clone()).or_default().handed_in += 1;
@@ -84,10 +84,10 @@ impl Witness {
         self.handed.len() as u64 - 1
     }
 
-    /// A node says that it has not done and will not do what was handed in to it.
+    /// Records that a node definitively refused submission `handed`.
     ///
     /// # Errors
-    /// L5: it has.
+    /// Fails with L5 if the command was applied nevertheless.
     pub fn refuses(&mut self, handed: u64) -> Verdict {
         let key = &self.handed[place(handed)];
         let command: Command = postcard::from_bytes(key).expect("it was a command");
@@ -96,11 +96,11 @@ impl Witness {
         balanced(&command, *counts)
     }
 
-    /// A node says that it does not know what became of what was handed in to it, though its caller
-    /// still waits and no snapshot hides it.
+    /// Checks a report of an unknown outcome for submission `handed`, made although the client is
+    /// still waiting and no snapshot hides the result.
     ///
     /// # Errors
-    /// L5: no copy of it came too late that members passed on.
+    /// Fails with L5 unless a forwarded copy committed after its request ID had expired.
     pub fn drops(&self, seat: usize, handed: u64) -> Verdict {
         let key = &self.handed[place(handed)];
         let counts = self.counts[key];
@@ -110,7 +110,7 @@ impl Witness {
         })
     }
 
-    /// Whether what was handed in had a request id of its client's.
+    /// Whether submission `handed` carried a client-assigned request ID.
     #[must_use]
     pub fn is_named(&self, handed: u64) -> bool {
         let command = postcard::from_bytes(&self.handed[place(handed)]);
@@ -118,7 +118,7 @@ impl Witness {
         command.client.is_some()
     }
 
-    /// An entry is committed, and comes too late for its name: a member may have given that.
+    /// Records an entry that committed after its request ID expired, if a member forwarded it.
     pub fn expires(&mut self, payload: &Payload) {
         if let Payload::Command(command) = payload
             && as_asked(command) != **command
@@ -128,12 +128,12 @@ impl Witness {
         }
     }
 
-    /// An entry is committed; `done` where it did what it says, or was refused by the store: where
-    /// it was no repetition.
+    /// Records a committed entry. `done` is true if the store executed it, even with an error, and
+    /// false if it was a duplicate.
     ///
     /// # Errors
-    /// L5: a command nobody asked for, or that was refused, or done more than once. L4: an id that
-    /// a member gave was done twice.
+    /// Fails with L5 if the command was never requested, was refused, or was applied too often, and
+    /// with L4 if a member-assigned request ID was applied twice.
     pub fn commits(&mut self, payload: &Payload, done: bool) -> Verdict {
         let Payload::Command(command) = payload else {
             return Ok(());
@@ -153,13 +153,17 @@ impl Witness {
         balanced(&asked, counts)
     }
 
-    /// The operation is answered, by `seat`.
+    /// Checks the response of `seat` to `operation`.
     ///
     /// # Errors
-    /// L3: not what the ledger says, or against the order of real time. L4: a retry that is
-    /// answered otherwise than at first. L7: an error that is not true. L1, L2: an answer about a
-    /// key or a directory that is not true. L5: an id is said to have expired that the client never
-    /// gave. R17: a read that is too old. L6: a stale read that is not of the ledger.
+    /// Fails with:
+    /// - L1 or L2 for a wrong result about a key or a directory.
+    /// - L3 if the response contradicts the ledger or real-time order.
+    /// - L4 if a retry gets a different response than the first attempt.
+    /// - L5 if a request without a sequence number is rejected as expired.
+    /// - L6 if a local read does not match the ledger.
+    /// - L7 for a wrong error.
+    /// - R17 if a linearizable read is stale.
     pub fn answers(
         &mut self,
         operation: u64,
@@ -188,10 +192,10 @@ impl Witness {
         Ok(())
     }
 
-    /// A try of the operation is answered whose client has gone on. It must be as true as any.
+    /// Checks the response to an attempt that the client has abandoned. It must still be correct.
     ///
     /// # Errors
-    /// As for [`answers`](Self::answers), but for the order of real time.
+    /// Fails like [`answers`](Self::answers), except that real-time order is not checked.
     pub fn overhears(
         &mut self,
         operation: u64,
@@ -213,7 +217,7 @@ impl Witness {
         Ok(())
     }
 
-    /// Whether an answer is what the ledger says: at which index, if it says anything.
+    /// Checks a response against the ledger, and returns its log index if it has one.
     fn holds(
         &mut self,
         operation: u64,
@@ -228,7 +232,7 @@ impl Witness {
         let (header, outcome) = match result {
             Ok(response) => (response.header, Ok(&response.body)),
             Err(RequestError::Store { header, error }) => (*header, Err(error)),
-            // Not done, or nobody knows: the counts see to it.
+            // Refused, or unknown outcome: the submission counts check these.
             Err(
                 RequestError::NotLeader { .. }
                 | RequestError::Busy
@@ -267,7 +271,7 @@ impl Witness {
         Ok(Some(index))
     }
 
-    /// The operation is over for the client, answered or not.
+    /// Records that the client finished `operation`, with or without a response.
     pub fn closes(&mut self, operation: u64) {
         self.open.remove(&operation);
     }
@@ -322,7 +326,7 @@ impl Witness {
             }
             (Some(_) | None, _) => false,
         };
-        // A retry with an id of its own is answered with the first answer.
+        // A retry with a client-assigned ID must get the original response.
         let id = if !model.is_done(index) {
             "L4"
         } else if outcome.is_err() {
@@ -341,8 +345,8 @@ impl Witness {
     }
 }
 
-/// A command may be done as often as it was handed in and not refused, however often members pass
-/// it on. One with an id, too: the store may have forgotten that when it is handed in again.
+/// Checks that a command is applied at most once per accepted submission, however often members
+/// forward it. A request ID does not lower the bound, as the store may evict it before a retry.
 fn balanced(command: &Command, counts: Counts) -> Verdict {
     let open = counts.handed_in - counts.refused;
     ensure(counts.done <= open, "L5", &[], || {
@@ -350,7 +354,7 @@ fn balanced(command: &Command, counts: Counts) -> Verdict {
     })
 }
 
-/// Whether it makes, fills or empties a directory, and not only sets a key.
+/// Whether the operation creates, appends to or deletes a directory.
 const fn concerns_directory(operation: &Operation) -> bool {
     match operation {
         Operation::Put(put) => matches!(put.content, Content::Directory),
@@ -364,7 +368,7 @@ const fn concerns_directory(operation: &Operation) -> bool {
     }
 }
 
-/// What the client handed in: a member that passes it on may have named it.
+/// The command as the client submitted it, without any ID that a forwarding member added.
 fn as_asked(command: &Command) -> Command {
     let client = match &command.client {
         Some(ClientRequest::Passed { id, .. }) => Some(ClientRequest::Opaque(id.clone())),
@@ -419,7 +423,7 @@ fn read(
     })
 }
 
-/// Whether a member says by this that it has not done and will not do what it was asked for.
+/// Whether the result guarantees that the request did not and will not take effect.
 #[must_use]
 pub const fn is_refusal(result: &Result<Response, RequestError>) -> bool {
     match result {
@@ -480,8 +484,8 @@ mod tests {
     use crate::check::ledger::Committed;
     use crate::env::clock::Time;
 
-    /// A run so far: `/a` was created by operation 1, which is entry 1; operation 2 tries it again
-    /// and is refused, at entry 2.
+    /// Test fixture: operation 1 created `/a` at entry 1, and operation 2 failed to create it again
+    /// at entry 2.
     struct Story {
         witness: Witness,
         ledger: Ledger,
@@ -511,7 +515,7 @@ mod tests {
             self.commit_as(command(operation))
         }
 
-        /// As a member put it into the log that passed it on under this number of its own.
+        /// Commits the operation as forwarded by a member under `sequence`.
         fn commit_given(&mut self, operation: u64, sequence: u64) -> Verdict {
             let given = ClientRequest::Numbered {
                 client: DRAWN + 7,

@@ -17,19 +17,20 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// Who leads, and in which term.
+/// A leader's term and node index.
 pub type Leader = (Term, usize);
 
-/// A member outside of the core: its seat, its incarnation, its term.
+/// A member outside the healthy majority (the core): node index, incarnation and term.
 pub type Apart = (usize, u64, Term);
 
-/// Recovery comes on top of the time that V1 gives.
+/// Time for crash recovery, added to the election deadline (V1).
 const RECOVERY: Duration = Duration::from_secs(1);
 
-/// The core has `waited` for a leader.
+/// Checks that the healthy majority, `core`, has a leader after `waited`.
 ///
 /// # Errors
-/// V1: for longer than 10 E, after one for those that were cut off to notice, and one to be seen.
+/// Fails with V1 after 12 E: 10 for the election, one for partitioned members to notice the heal,
+/// and one for the result to be observed.
 pub fn elected(
     core: &[usize],
     leader: Option<Leader>,
@@ -46,10 +47,11 @@ pub fn elected(
     })
 }
 
-/// The core had the leader `led`; now it has `leads`, or nobody that all of them follow.
+/// Checks that leadership is stable. `led` is the earlier leader, and `leads` is the one that the
+/// whole healthy majority follows now, if any.
 ///
 /// # Errors
-/// V2: another leader or another term, though nothing fails any more.
+/// Fails with V2 if the leader or the term changed without a fault.
 pub fn steady(core: &[usize], led: Option<Leader>, leads: Option<Leader>) -> Verdict {
     let (Some(led), Some(leads)) = (led, leads) else {
         return Ok(());
@@ -60,22 +62,22 @@ pub fn steady(core: &[usize], led: Option<Leader>, leads: Option<Leader>) -> Ver
     })
 }
 
-/// 20 E are over, and this is who leads.
+/// Checks that the healthy majority still has a leader after 20 E.
 ///
 /// # Errors
-/// V2: nobody.
+/// Fails with V2 if it has none.
 pub fn still_led(core: &[usize], leads: Option<Leader>) -> Verdict {
     ensure(leads.is_some(), "V2", core, || {
         "the healthy majority lost its leader".to_owned()
     })
 }
 
-/// Those outside of the core that ran when it had a leader in term `led`, and those that run now.
-/// Who cannot hear or cannot be heard asks in vain, and so stays in its term (thesis §9.6): else it
-/// would depose the leader when it is back.
+/// Compares the terms of the members outside the healthy majority, `now` and when it had a leader
+/// in term `led`. An isolated member loses its pre-votes and so keeps its term (thesis §9.6).
+/// Otherwise it would depose the leader when it reconnects.
 ///
 /// # Errors
-/// V2: one went on by more than the one campaign that what was on its way to it may have allowed.
+/// Fails with V2 if a term rose by more than the one campaign that in-flight pre-votes allow.
 pub fn stays_apart(before: &[Apart], now: &[Apart], led: Term) -> Verdict {
     for &(seat, incarnation, term) in now {
         let before = before
@@ -91,10 +93,10 @@ pub fn stays_apart(before: &[Apart], now: &[Apart], led: Term) -> Verdict {
     Ok(())
 }
 
-/// A probe has `waited` for its answer in a core that had work of `backlog` to do.
+/// Checks how long a probe request has `waited`. `backlog` is the time needed for earlier work.
 ///
 /// # Errors
-/// V3: for longer than 2 E, and one for its first turn.
+/// Fails with V3 after the backlog plus 3 E, of which one is for the first attempt.
 pub fn served(
     core: &[usize],
     waited: Duration,
@@ -107,27 +109,28 @@ pub fn served(
     })
 }
 
-/// All is at rest, and the answer to a probe `took` so long.
+/// Checks the latency of a probe request in an idle cluster.
 ///
 /// # Errors
-/// V3: that is more than messages and syncs take, `most`: it has waited for a timer.
+/// Fails with V3 if it exceeds `most`, the time for messages and syncs. The request must then have
+/// waited for a timer.
 pub fn prompt(probe: u64, took: Duration, most: Duration) -> Verdict {
     ensure(took <= most, "V3", &[], || {
         format!("probe {probe} took {took:?} in an idle cluster")
     })
 }
 
-/// Whether all show the same, and something at all.
+/// Whether there is at least one value, and all are present and equal.
 #[must_use]
 pub fn are_equal<T: PartialEq>(shown: &[Option<T>]) -> bool {
     let is_there = shown.first().is_some_and(Option::is_some);
     is_there && shown.iter().all(|other| *other == shown[0])
 }
 
-/// 20 E are over: whether `nodes` were seen to be equal meanwhile.
+/// Checks that `nodes` were `seen` in equal states within 20 E.
 ///
 /// # Errors
-/// V4, or V9 where they are all members: they were not.
+/// Fails with `id` otherwise: V4 for the healthy majority, or V9 for all members.
 pub fn converged(
     id: &'static str,
     nodes: &[usize],
@@ -142,30 +145,30 @@ pub fn converged(
     })
 }
 
-/// After damage `seat` still `owes` its log through there.
+/// Checks that the corrupt log of `seat` has been repaired.
 ///
 /// # Errors
-/// V9: it was not repaired.
+/// Fails with V9 if it still needs repair through `owes`.
 pub fn repaired(seat: usize, owes: Option<Index>) -> Verdict {
     ensure(owes.is_none(), "V9", &[seat], || {
         format!("n{seat} still needs log repair through {owes:?}")
     })
 }
 
-/// `seat` has nothing left to do; after damage it `owes` its log through there, and has so much.
+/// Checks that an idle `seat`, whose log is durable through `has`, leaves repair mode.
 ///
 /// # Errors
-/// V9: it has all, and goes on as if it had not.
+/// Fails with V9 if it still awaits repair through an index that it holds.
 pub fn whole(seat: usize, owes: Option<Index>, has: Index) -> Verdict {
     ensure(owes.is_none_or(|owes| owes > has), "V9", &[seat], || {
         format!("n{seat} has its log through {has} but still awaits repair through {owes:?}")
     })
 }
 
-/// Who still waits for an answer, at which member.
+/// Checks that no request is pending. `waiting` is the member and description of one that is.
 ///
 /// # Errors
-/// V5: somebody.
+/// Fails with V5 if a request never got a response.
 pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
     let seat: Vec<usize> = waiting.iter().map(|(seat, _)| *seat).collect();
     ensure(waiting.is_none(), "V5", &seat, || {
@@ -174,31 +177,30 @@ pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
     })
 }
 
-/// `seat` was told that nobody waits any more, and `open` is still without an answer.
+/// Checks that `seat` responds immediately to a cancelled request.
 ///
 /// # Errors
-/// V8: there is such a request. Whoever loses patience is told at once how things stand.
+/// Fails with V8 if the request is still `open`.
 pub fn told_at_once(seat: usize, open: Option<RequestId>) -> Verdict {
     ensure(open.is_none(), "V8", &[seat], || {
         format!("n{seat} did not respond to cancelled request {open:?}")
     })
 }
 
-/// `seat` has nothing left to do; somebody asked it for what it has at revision `at_least`, and has
-/// no answer.
+/// Checks an idle `seat` at v2 index `has` with a pending read for minimum index `at_least`.
 ///
 /// # Errors
-/// V3: it has got that far.
+/// Fails with V3 if it could have served the read.
 pub fn read_here(seat: usize, at_least: Revision, has: Revision) -> Verdict {
     ensure(at_least > has, "V3", &[seat], || {
         format!("n{seat} is at {has} but does not serve a read with minimum index {at_least}")
     })
 }
 
-/// `seat` has stopped in order, with this request and this watch still open.
+/// Checks that a graceful shutdown of `seat` left nothing open.
 ///
 /// # Errors
-/// L3: there is such a request. W5: there is such a watch.
+/// Fails with L3 for an open request, and with W5 for an open watch.
 pub fn leaves(seat: usize, request: Option<RequestId>, watch: Option<WatchId>) -> Verdict {
     ensure(request.is_none(), "L3", &[seat], || {
         format!("n{seat} shut down without responding to {request:?}")
@@ -208,75 +210,76 @@ pub fn leaves(seat: usize, request: Option<RequestId>, watch: Option<WatchId>) -
     })
 }
 
-/// The disk of `seat` is full, and all else is well; `waited` later `is_done` what is due then:
-/// another one leads, and what is asked is answered.
+/// Checks that an otherwise healthy cluster copes with a full disk at `seat`. `is_done` means that
+/// another member leads and requests get responses.
 ///
 /// # Errors
-/// V8: it is not within 6 E.
+/// Fails with V8 if that takes longer than 6 E.
 pub fn copes(seat: usize, is_done: bool, waited: Duration, unit: Duration) -> Verdict {
     ensure(is_done || waited <= unit * 6, "V8", &[seat], || {
         format!("the disk of n{seat} is full for {waited:?}; it still leads, or reads fail")
     })
 }
 
-/// All is well, but for its disk perhaps, and `seat` was asked to stop; `waited` later it `is_gone`
-/// or not.
+/// Checks that `seat` shuts down promptly in a cluster with no fault except, possibly, its own
+/// disk.
 ///
 /// # Errors
-/// V5: it does not come to an end within 4 E.
+/// Fails with V5 if it still runs after 4 E.
 pub fn stopped(seat: usize, is_gone: bool, waited: Duration, unit: Duration) -> Verdict {
     ensure(is_gone || waited <= unit * 4, "V5", &[seat], || {
         format!("n{seat} has not shut down after {waited:?}")
     })
 }
 
-/// `seat` was asked to stop, and is gone. It `led` in a term, and others could have taken over; the
-/// highest `term` among them is this.
+/// Checks that `seat` transferred leadership before shutting down. `led` is its term as leader, and
+/// `term` is the highest term among the members that could have taken over.
 ///
 /// # Errors
-/// M8: it left them without a leader, until they miss it.
+/// Fails with M8 if it left them to wait for an election timeout.
 pub fn succeeded(seat: usize, led: Option<Term>, term: Option<Term>) -> Verdict {
     ensure(led.is_none() || term > led, "M8", &[seat], || {
         format!("n{seat}, leader in {led:?}, shut down without transferring leadership")
     })
 }
 
-/// `seat` stops, and takes in nothing more; its log ended at `before` then, and ends at `last`.
+/// Checks that the log of `seat` stays at `before` once it has closed for shutdown.
 ///
 /// # Errors
-/// V5: it grows, and under load would never come to an end.
+/// Fails with V5 if the log grows, because the shutdown would then never finish under load.
 pub fn rests(seat: usize, before: Index, last: Index) -> Verdict {
     ensure(last <= before, "V5", &[seat], || {
         format!("the log of n{seat} grows from {before} to {last} during shutdown")
     })
 }
 
-/// `seat` stops, takes in nothing more and does not lead; so many `writes` wait there.
+/// Checks that a non-leader has no pending `writes` once it has closed for shutdown.
 ///
 /// # Errors
-/// V5: any. It will never learn what became of them, and would wait as long as their clients do.
+/// Fails with V5 otherwise: it can never learn their outcomes, so they would hang until their
+/// clients time out.
 pub fn gave_up(seat: usize, writes: usize) -> Verdict {
     ensure(writes == 0, "V5", &[seat], || {
         format!("n{seat} is closed to peers for shutdown, but {writes} writes still wait")
     })
 }
 
-/// `seat` has stopped in order, and `leads` others to the last, each of whom could have taken over.
+/// Checks that `seat` no longer `leads` members that could take over when it exits gracefully.
 ///
 /// # Errors
-/// M8: it does not know that somebody has.
+/// Fails with M8 if it exits before it knows of a successor.
 pub fn leaves_behind(seat: usize, leads: bool) -> Verdict {
     ensure(!leads, "M8", &[seat], || {
         format!("n{seat} exits before another member has become leader")
     })
 }
 
-/// A snapshot through `last` has taken the place of the log of `seat`. `first` is the first entry
-/// that an answer waits for there.
+/// Checks the pending requests of `seat` after a snapshot through `last` replaced its log. `first`
+/// is the first entry that a request waits for.
 ///
 /// # Errors
-/// V5: it is in the snapshot, or was put into the log by a leader before that, and cannot come any
-/// more: only what somebody else writes would tell.
+/// Fails with V5 if that entry is covered by the snapshot or is from an earlier term. It can no
+/// longer arrive, and only an unrelated write would end the wait.
 pub fn can_come(seat: usize, first: Option<LogId>, last: LogId) -> Verdict {
     let comes = first.is_none_or(|first| first.index > last.index && first.term >= last.term);
     ensure(comes, "V5", &[seat], || {
@@ -284,10 +287,10 @@ pub fn can_come(seat: usize, first: Option<LogId>, last: LogId) -> Verdict {
     })
 }
 
-/// Which watch, at which member, has not been given everything.
+/// Checks that all watches have caught up. `behind` is a watch that has not, and its member.
 ///
 /// # Errors
-/// V6: one.
+/// Fails with V6 if there is one.
 pub fn told(behind: Option<(WatchId, usize)>) -> Verdict {
     let seat: Vec<usize> = behind.iter().map(|&(_, seat)| seat).collect();
     ensure(behind.is_none(), "V6", &seat, || {
@@ -295,12 +298,12 @@ pub fn told(behind: Option<(WatchId, usize)>) -> Verdict {
     })
 }
 
-/// A leader was `asked`, in a term, to hand over to a member that lacks nothing; `waited` later it
-/// is known who leads. Whether that is done.
+/// Returns whether a leadership transfer to an up-to-date member has completed after `waited`.
+/// `asked` holds the term of the request and its target.
 ///
 /// # Errors
-/// M8: no election began within 3 E, or the target does not lead within 12 E. It may lose an
-/// election, so the caller repeats the request at any other winner.
+/// Fails with M8 if no election began within 3 E, or the target does not lead within 12 E. It may
+/// lose an election, so the caller repeats the request at any other winner.
 pub fn handed_over(
     nodes: &[usize],
     asked: Leader,

@@ -19,47 +19,47 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The logs of all nodes, by their hashes.
+/// Tracks the log of every node as a chain of hashes.
 #[derive(Clone, Debug)]
 pub struct Logs {
-    /// (term, index) to the hash of the log through it: Log Matching says that this is a function.
+    /// The hash of the log through each (term, index). By Log Matching, it is unique.
     known: BTreeMap<LogId, Known>,
     mirrors: Vec<Mirror>,
-    /// Per node: how far it knew the log to be committed, and what it had applied.
+    /// Per node: its last observed log indexes.
     marks: Vec<Marks>,
-    /// Per node: from where on its log was cut since it last handed entries to its disk.
+    /// Per node: the lowest index truncated since it last submitted entries to its disk.
     cuts: Vec<Option<Index>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Known {
     chain: u128,
-    /// When it was first seen anywhere: when its leader appended it.
+    /// When the entry was first observed, which is when its leader appended it.
     seen: Time,
 }
 
-/// A log by terms and hashes, from some index on.
+/// The terms and chained hashes of a suffix of one node's log.
 #[derive(Clone, Debug, Default)]
 struct Mirror {
     /// The entry before the first, and the hash of the log through it.
     base: (LogId, u128),
-    /// Where the log itself was last seen to begin.
+    /// The last observed start of the node's real log.
     start: LogId,
     entries: Vec<(Term, u128)>,
 }
 
-/// How far a node has come (R9).
+/// A node's log indexes, which must stay ordered and must not regress (R9).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// The first index of the log in memory.
     pub first: Index,
-    /// The last in its tables.
+    /// The last index checkpointed to its tables.
     pub checkpointed: Index,
-    /// The last in its store.
+    /// The last index applied to its store.
     pub applied: Index,
-    /// The last it knows to be committed.
+    /// Its commit index.
     pub committed: Index,
-    /// The last of its log.
+    /// The last index of its log.
     pub last: Index,
 }
 
@@ -75,11 +75,11 @@ impl Logs {
         }
     }
 
-    /// `seat` starts with the log after `start`, whose hash the ledger knows.
+    /// Records that `seat` recovered the log `entries`, which follow the committed entry `start`.
     ///
     /// # Errors
-    /// R4: what it recovered differs from what was once written anywhere. R7: its tables are not
-    /// of the ledger.
+    /// Fails with R4 if they differ from entries seen earlier with the same IDs, and with R7 if its
+    /// tables do not match the ledger.
     pub fn restarted<'a>(
         &mut self,
         now: Time,
@@ -117,18 +117,17 @@ impl Logs {
         Ok(())
     }
 
-    /// Whether `seat`, whose log begins after `start`, has another log than before: a snapshot took
-    /// the place of it.
+    /// Whether a snapshot has replaced the log of `seat`, which now begins after `start`.
     #[must_use]
     pub fn is_replaced(&self, seat: usize, start: LogId) -> bool {
         let mirror = &self.mirrors[seat];
         start != mirror.start && mirror.id_at(start.index) != Some(start)
     }
 
-    /// A snapshot as of `start` took the place of the log of `seat`.
+    /// Records that a snapshot through `start` replaced the log of `seat`.
     ///
     /// # Errors
-    /// R15: it is not of the ledger, or takes the log back.
+    /// Fails with R15 if the snapshot is not in the ledger or not beyond the commit index.
     pub fn installs(&mut self, seat: usize, start: LogId, ledger: &Ledger) -> Verdict {
         let marks = self.marks[seat];
         let Some(chain) = chain_of(start, ledger) else {
@@ -147,11 +146,14 @@ impl Logs {
         Ok(())
     }
 
-    /// `seat` was seen with a log that begins after `start` and ends at `last`.
+    /// Records that the log of `seat` now begins after `start` and ends at `last`.
     ///
     /// # Errors
-    /// R4; R5: a leader took something of its own log away; R14: something committed went; R15: a
-    /// snapshot took away what follows it.
+    /// Fails with:
+    /// - R4 if Log Matching is violated.
+    /// - R5 if a leader truncated its own log.
+    /// - R14 if a committed entry was truncated.
+    /// - R15 if a snapshot discarded the entries after it.
     pub fn observe<'a>(
         &mut self,
         now: Time,
@@ -167,7 +169,7 @@ impl Logs {
         if mirror.last() == last {
             return Ok(());
         }
-        // What is equal at one place is equal before it (R4), so only the end can differ.
+        // By Log Matching (R4), only a suffix can differ.
         let mut removed = Vec::new();
         while mirror.last().index > mirror.base.0.index
             && term_at(mirror.last().index) != Some(mirror.last().term)
@@ -179,7 +181,7 @@ impl Logs {
             let cut = self.cuts[seat].get_or_insert(first.index);
             *cut = first.index.min(*cut);
             let committed = self.marks[seat].committed;
-            // What is cut since it differs is replaced at once.
+            // Entries truncated for a conflict are replaced in the same step.
             let is_replaced = term_at(first.index).is_some();
             ensure(!moved || is_replaced, "R15", &[seat], || {
                 format!("n{seat} compacts through {start} and drops {first} to {through}")
@@ -198,12 +200,12 @@ impl Logs {
         Ok(())
     }
 
-    /// `seat` just became leader.
+    /// Checks the log of `seat`, which has just become leader.
     ///
     /// # Errors
-    /// R6: its log lacks something of the ledger.
+    /// Fails with R6 if it lacks a committed entry.
     pub fn elected(&self, seat: usize, term: Term, ledger: &Ledger) -> Verdict {
-        // A vote that arrives late can make a leader of a term that is over already.
+        // A delayed vote can elect a leader for a term that has already been superseded.
         let last = ledger.last_before(term);
         let base = self.mirrors[seat].base.0.index;
         let holds = last <= base || self.mirrors[seat].chain(last) == ledger.chain(last);
@@ -213,10 +215,10 @@ impl Logs {
         })
     }
 
-    /// `seat` has come so far.
+    /// Records the current log indexes of `seat`.
     ///
     /// # Errors
-    /// R9: the marks are out of order or went back.
+    /// Fails with R9 if they are out of order or have regressed.
     pub fn progress(&mut self, seat: usize, marks: Marks) -> Verdict {
         let before = std::mem::replace(&mut self.marks[seat], marks);
         let ordered = marks.first.0 <= marks.checkpointed.0 + 1
@@ -232,17 +234,17 @@ impl Logs {
         })
     }
 
-    /// How far `seat` knew the log to be committed when last seen.
+    /// The last observed commit index of `seat`.
     #[must_use]
     pub fn committed(&self, seat: usize) -> Index {
         self.marks[seat].committed
     }
 
-    /// `seat`, in `term`, knows its log to be committed through `committed`; what is new is added
-    /// to the ledger. `entry` is asked for entries not in the ledger yet.
+    /// Records the commit index of `seat` in `term`, and adds newly committed entries to the
+    /// ledger. `entry` looks those up in the node's log.
     ///
     /// # Errors
-    /// R7: its log differs from the ledger.
+    /// Fails with R7 if its log differs from the ledger.
     pub fn commits<'a>(
         &self,
         now: Time,
@@ -272,7 +274,7 @@ impl Logs {
                 committed: now,
             });
         }
-        // What is before the base of the mirror was compared when it was committed.
+        // Entries before the mirror's base were compared when they committed.
         let holds =
             committed <= mirror.base.0.index || mirror.chain(committed) == ledger.chain(committed);
         ensure(holds, "R7", &[seat], || {
@@ -281,13 +283,13 @@ impl Logs {
         })
     }
 
-    /// `seat` hands this to its disk, over what it handed there before: `there` is the term of what
-    /// it has there at that index.
+    /// Checks a WAL write by `seat` that begins with `first`. `there` is the term of the entry
+    /// previously written at that index.
     ///
     /// # Errors
-    /// R14: it overwrites an entry with itself and so removes what follows.
+    /// Fails with R14 if it overwrites an entry with itself, which discards the entries after it.
     pub fn overwrites(&mut self, seat: usize, first: LogId, there: Option<Term>) -> Verdict {
-        // A full disk may not have been told of what had taken its place for a while.
+        // While the disk was full, the entry may have been replaced and restored in memory only.
         let cut = self.cuts[seat].take();
         let was_cut = cut.is_some_and(|cut| cut <= first.index);
         ensure(there != Some(first.term) || was_cut, "R14", &[seat], || {
@@ -317,18 +319,17 @@ impl Logs {
     }
 }
 
-/// The hash of the ledger through `id`, if that is of it.
+/// The hash of the ledger through `id`, if `id` is committed.
 fn chain_of(id: LogId, ledger: &Ledger) -> Option<u128> {
     let entry = ledger.get(id.index).map(|entry| entry.id);
     let is_known = id == LogId::ZERO || entry == Some(id);
     ledger.chain(id.index).filter(|_| is_known)
 }
 
-/// `seat` has just started, or installed a snapshot: it knows the ledger through `start`, and this
-/// configuration is in force.
+/// Checks the configuration that `seat` uses at `start`, after a restart or a snapshot.
 ///
 /// # Errors
-/// R12: it is not that of the ledger through there, nor of the founders.
+/// Fails with R12 unless it is the ledger's latest through `start`, or else the initial one.
 pub fn in_force(
     seat: usize,
     shown: &Configuration,

@@ -8,22 +8,22 @@ use quorate_core::{ClusterTime, Index};
 /// A key or a directory, as a client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Of a key.
+    /// The value, or `None` for a directory.
     pub value: Option<Value>,
     /// v2's `createdIndex`.
     pub created: u64,
     /// v2's `modifiedIndex`.
     pub modified: u64,
-    /// How long it lives.
+    /// The node's TTL or lease, if any.
     pub lease: Option<Lease>,
 }
 
-/// A limit on how long a node lives.
+/// A v2 TTL or a v3 lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// How long was granted.
+    /// The granted duration.
     pub granted: Duration,
-    /// When it is over.
+    /// When it expires.
     pub deadline: ClusterTime,
     /// The entry that granted it; zero where a node only shows its key's v3 lease.
     pub by: Index,
@@ -36,26 +36,26 @@ pub struct Change {
     pub index: u64,
     /// The entry that made it.
     pub by: Index,
-    /// What was done.
+    /// The kind of change.
     pub action: Action,
     /// Whether watchers see it: refreshes are silent.
     pub visible: bool,
-    /// To what.
+    /// The path that changed.
     pub path: Path,
-    /// What is there now.
+    /// The node after the change.
     pub node: Node,
-    /// What was there before.
+    /// The node before the change.
     pub previous: Option<Node>,
 }
 
-/// What a question finds.
+/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Where.
+    /// The node's path.
     pub path: Path,
-    /// What.
+    /// The node at that path.
     pub node: Node,
-    /// In order of names.
+    /// Its children, sorted by name.
     pub children: Vec<Self>,
 }
 
@@ -84,7 +84,7 @@ impl Node {
         self.lease.filter(|lease| !lease.is_mirrored())
     }
 
-    /// Whether the store shows the same. Ids of leases are the store's own business.
+    /// Whether the store's node matches this one. Lease IDs are internal and not compared.
     #[must_use]
     pub fn agrees(&self, real: &NodeState) -> bool {
         self.value == real.value
@@ -131,7 +131,7 @@ impl Change {
 }
 
 impl Found {
-    /// Whether the store found the same.
+    /// Whether the store's read result matches this one.
     #[must_use]
     pub fn agrees(&self, real: &Tree) -> bool {
         self.path == real.path

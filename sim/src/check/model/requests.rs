@@ -8,29 +8,29 @@ use quorate_core::{ClusterTime, Index};
 
 use super::{Answer, weight};
 
-/// An answer that is kept for retries.
+/// A cached response.
 #[derive(Clone, Debug)]
 pub(super) struct Kept {
-    /// The entry it came with, or was last asked for by its text.
+    /// The entry that created it or, for an opaque request ID, last retried it.
     pub(super) at: Index,
-    /// Its stamp.
+    /// That entry's timestamp.
     pub(super) since: ClusterTime,
     pub(super) request: ClientRequest,
     pub(super) answer: Answer,
     /// The entry that carried the request out.
     pub(super) origin: Index,
-    /// In bytes.
+    /// The encoded size in bytes.
     pub(super) weight: u64,
 }
 
-/// The answers kept for retries.
+/// The response cache.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
     /// In order of arrival.
     pub(super) kept: Vec<Kept>,
-    /// Of each session, the highest sequence whose answer is gone.
+    /// Per session: the highest sequence number whose response was evicted.
     gone: BTreeMap<u64, u64>,
-    /// The last entry whose answer to a text is gone.
+    /// The latest entry whose response to an opaque request ID was evicted.
     gone_of_texts: Index,
 }
 
@@ -43,8 +43,8 @@ impl Requests {
             .map(|kept| kept.origin)
     }
 
-    /// The answer of an earlier request of this name; `Some(None)` if it is no longer kept. The
-    /// entry at `at`, stamped `now`, asks for it.
+    /// Looks up the cached response to `request` for the entry at `at`, stamped `now`. Returns
+    /// `Some(None)` if the response has been evicted.
     pub(super) fn earlier(
         &mut self,
         request: &ClientRequest,
@@ -59,12 +59,12 @@ impl Requests {
             acked,
         } = request
         {
-            // No client has the answer to what it has not asked for yet.
+            // A request cannot acknowledge its own response or later ones.
             gone = self.drop_through(*client, (*acked).min(sequence.saturating_sub(1)));
         }
         let mut kept = self.kept.iter();
         let mut found = kept.position(|kept| same_request(request, &kept.request));
-        // Nothing may have come for so long, and had it forgotten.
+        // Eviction runs only when entries are applied, so an idle cluster keeps expired responses.
         let is_over = |&mut place: &mut usize| now.since(self.kept[place].since) > age;
         if !is_numbered(request)
             && let Some(place) = found.take_if(is_over)
@@ -74,7 +74,7 @@ impl Requests {
         if let Some(place) = found {
             let answer = self.kept[place].answer.clone();
             if !is_numbered(request) {
-                // It is the youngest from now on.
+                // A retry makes it the newest response.
                 let mut kept = self.kept.remove(place);
                 kept.weight -= weight::of_arrival(kept.at, kept.since);
                 kept.weight += weight::of_arrival(at, now);
@@ -91,8 +91,8 @@ impl Requests {
         is_late.then_some(None)
     }
 
-    /// Forgets what is too old, too many or too much, the oldest first, so many with each entry.
-    /// Those to numbered requests, and those to others, each count for themselves.
+    /// Evicts responses over the age, count or size limit, oldest first and a bounded number per
+    /// entry. The limits apply separately to numbered and opaque requests.
     pub(super) fn forget(&mut self, now: ClusterTime, settings: &Settings) {
         self.forget_of(false, now, settings);
         self.forget_of(true, now, settings);
@@ -130,7 +130,7 @@ impl Requests {
         }
     }
 
-    /// The client has its answers through `acked`. Returns through where its answers are gone.
+    /// Drops the session's responses through `acked`, and returns its highest dropped number.
     fn drop_through(&mut self, session: u64, acked: u64) -> u64 {
         self.kept.retain(|kept| match &kept.request {
             ClientRequest::Numbered {

@@ -11,14 +11,14 @@ use quorate_core::{ClusterTime, Index, LeaseId};
 
 use super::{Answer, Change, Lease, Node, V3Response, returns_keys};
 
-/// Which of several, or whether there is anything.
+/// The size of an enum or `Option` tag.
 const CHOICE: u64 = 1;
 
-/// Of the key in front of a row: its table.
+/// The size of the table prefix in a row's key.
 const TABLE: u64 = 1;
 
-/// What the entry at `at`, stamped `stamp`, keeps as the first answer to `request`: `answer`, with
-/// the counter at `revision` after it. `change` is the event of the answer, if there is one.
+/// The size of the row that caches `answer` to `request`. `at` and `stamp` identify the entry,
+/// `revision` is the v2 index after it, and `change` is the response's event, if any.
 #[must_use]
 pub(super) fn of_answer(
     request: &ClientRequest,
@@ -49,7 +49,7 @@ pub(super) fn of_v3((revision, reply): &V3Response) -> u64 {
     BLANK_EVENT + bytes(&postcard::to_allocvec(&(revision, kept)).expect("a response encodes"))
 }
 
-/// Of that, the entry that asked for it last, and its stamp.
+/// The part of a row's size taken by the index and timestamp of the entry that last used it.
 pub(super) fn of_arrival(at: Index, stamp: ClusterTime) -> u64 {
     number(at.0) + number(stamp.0)
 }
@@ -57,7 +57,7 @@ pub(super) fn of_arrival(at: Index, stamp: ClusterTime) -> u64 {
 fn of_name(request: &ClientRequest) -> u64 {
     match request {
         ClientRequest::Opaque(id) | ClientRequest::Passed { id, .. } => TABLE + id.len() as u64,
-        // In the order of the numbers, so as long as any.
+        // Fixed-width integers, so that keys sort numerically.
         ClientRequest::Numbered { .. } => TABLE + 8 + 8,
     }
 }
@@ -89,7 +89,7 @@ fn of_lease(lease: Lease) -> u64 {
     number(id) + span(lease.granted) + number(lease.deadline.0)
 }
 
-/// The place of an event in history: no command of v2 makes a second one.
+/// The size of an event ID. A v2 command makes one event, so the sub-index is zero.
 fn of_place(index: u64) -> u64 {
     number(index) + number(0)
 }
@@ -168,7 +168,7 @@ mod tests {
         Path::new(text.as_bytes()).expect("a clean path")
     }
 
-    /// One of each kind of answer.
+    /// Operations that produce each kind of response.
     fn operations() -> Vec<Operation> {
         let matching = |value: Option<&str>, modified| Compare {
             value: value.map(Into::into),
