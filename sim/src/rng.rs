@@ -8,14 +8,14 @@ use rand::rngs::ChaCha12Rng;
 use rand::{Rng, SeedableRng};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 
-/// What a number is drawn for. The numbers name streams: they are never reused, only appended to.
+/// What a random stream is used for. The values key the streams, so they are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Knobs of the run: cluster size, limits, dials of the faults.
+    /// The run's options: cluster size, limits and fault intensities.
     Options = 1,
-    /// What becomes of one message on one link.
+    /// The delay and faults of one message on one link.
     Message = 2,
-    /// When the next fault of a kind strikes, and what it does.
+    /// The time and effect of the next fault of a kind.
     Fault = 3,
     /// How long one job of a disk takes.
     DiskLatency = 4,
@@ -27,31 +27,31 @@ pub enum Purpose {
     Replica = 7,
     /// The next operation of one client.
     Workload = 8,
-    /// The way of one request to a node and back.
+    /// The latency of one request and its response.
     ClientLink = 9,
     /// The reading pace of one watcher.
     Watcher = 10,
-    /// When to look at forked disks.
+    /// When to check recovery from copies of the disks.
     Fork = 11,
     /// What one checkpoint does.
     Checkpoint = 12,
     /// Keys and their spread.
     Keys = 13,
-    /// Who belongs to the core that is healed first.
+    /// The choice of the majority that is healed first.
     Heal = 14,
-    /// How clusters are founded.
+    /// The bootstrap simulation.
     Birth = 15,
-    /// What becomes of durable records while a node is down.
+    /// Corruption of durable records while a node is down.
     Damage = 16,
-    /// How one snapshot travels.
+    /// One snapshot transfer.
     Snapshot = 17,
-    /// What becomes of one request on its way, besides how long it takes.
+    /// Faults of one request in transit, other than latency.
     Request = 18,
-    /// How a message is spoiled.
+    /// Corruption of a message.
     Spoil = 19,
     /// How late one timer fires.
     Alarm = 20,
-    /// What one wish of a client is like, besides what it asks for.
+    /// Variations of one client operation.
     Wish = 21,
 }
 
@@ -62,7 +62,7 @@ pub struct Seed {
 }
 
 impl Seed {
-    /// The seed `number`.
+    /// Creates the seed for `number`.
     #[must_use]
     pub fn new(number: u64) -> Self {
         let mut key = [0; 32];
@@ -72,7 +72,7 @@ impl Seed {
         Self { key }
     }
 
-    /// The stream of `purpose` for one entity and its `sequence`-th occasion.
+    /// The random stream of `purpose` for `entity` and its `sequence`-th use.
     #[must_use]
     pub fn draw(&self, purpose: Purpose, entity: u64, sequence: u64) -> Draw {
         let mut name = [0; 16];
@@ -84,7 +84,7 @@ impl Seed {
     }
 }
 
-/// One stream of numbers.
+/// A stream of random numbers.
 #[derive(Debug)]
 pub struct Draw(ChaCha12Rng);
 
@@ -104,7 +104,7 @@ impl Draw {
     /// A number below `bound`.
     ///
     /// # Panics
-    /// Where `bound` is zero.
+    /// Panics if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "the upper bound must be positive");
         // The high half of a widening product: biased by less than bound / 2^64.
@@ -118,12 +118,12 @@ impl Draw {
         least + self.below(most - least + 1)
     }
 
-    /// A place in something of `len` parts.
+    /// An index below `len`.
     pub fn place(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).expect("a place below a usize")
     }
 
-    /// True `percent` times in a hundred.
+    /// True with a probability of `percent` percent.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
@@ -138,10 +138,10 @@ impl Draw {
         &choices[self.place(choices.len())]
     }
 
-    /// A place, as often as its weight says.
+    /// An index into `weights`, with a probability proportional to its weight.
     ///
     /// # Panics
-    /// Where all weights are zero.
+    /// Panics if all weights are zero.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut rest = self.below(weights.iter().sum());
         for (place, &weight) in weights.iter().enumerate() {
@@ -191,7 +191,7 @@ mod tests {
         );
     }
 
-    /// What every version and machine must draw: a kept seed means nothing otherwise.
+    /// Saved seeds are only meaningful if every version and machine draws these numbers.
     #[test]
     fn the_streams_are_the_ones_they_always_were() {
         let mut draw = Seed::new(42).draw(Purpose::Message, 7, 9);

@@ -12,14 +12,14 @@ use super::state::{Kept, Origin};
 use super::{Checks, Verdict, ttl};
 use crate::env::clock::Time;
 
-/// So many entries pass between two comparisons of a whole store with the model.
+/// The number of entries between two full comparisons of a store with the model.
 const AUDIT_EVERY: u64 = 64;
 
 impl Checks {
-    /// Looks at what is new on a node that stepped.
+    /// Checks what changed on a node in its last step.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn observe(&mut self, now: Time, seat: usize, replica: &Replica) -> Verdict {
         if !self.on {
             return Ok(());
@@ -47,11 +47,11 @@ impl Checks {
         self.follow_store(&step)
     }
 
-    /// A node has nothing left to do now; so many snapshots are beside its tables, and so many
-    /// slices of history are being read.
+    /// Checks a node that has become idle. `snapshots` counts the received snapshots that it holds,
+    /// and `reading` the history slices being read.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn rests(
         &mut self,
         now: Time,
@@ -72,7 +72,7 @@ impl Checks {
         Ok(())
     }
 
-    /// What a node is the first to know as committed goes into the ledger, and through the model.
+    /// Adds newly committed entries to the ledger and applies them to the model.
     fn follow_commit(&mut self, step: &Step<'_>) -> Verdict {
         let (seat, raft) = (step.seat, step.replica.raft());
         let (known, committed) = (self.ledger.last(), raft.committed());

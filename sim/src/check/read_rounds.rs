@@ -14,30 +14,30 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// What each member was asked as a leader, and heard of as a follower.
+/// Tracks the read-index requests that leaders receive and the rounds that followers confirm.
 #[derive(Clone, Debug)]
 pub struct ReadRounds {
     seats: Vec<Seat>,
-    /// So many questions were asked.
+    /// The number of requests so far.
     count: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Seat {
-    /// All of it is of this term.
+    /// The term to which the other fields belong.
     term: Term,
-    /// The place of each peer's question in the order of all. `None` where one came before the last
-    /// was answered: it may take that one's place, or come after it.
+    /// The arrival position of each peer's pending request. `None` if the peer sent another before
+    /// getting a response, because the new request may replace the old one or queue behind it.
     asked: BTreeMap<NodeId, Option<u64>>,
-    /// The last place that was answered since it had nothing left to do.
+    /// The highest position answered since the node was last idle.
     answered: u64,
-    /// The newest round that it heard of as a follower, and the newest that it answered.
+    /// As a follower: the latest round received, and the latest confirmed.
     heard: u64,
     told: u64,
 }
 
 impl ReadRounds {
-    /// Nobody of `seats` has asked anything.
+    /// Creates empty state for `seats` nodes.
     #[must_use]
     pub fn new(seats: usize) -> Self {
         Self {
@@ -46,12 +46,12 @@ impl ReadRounds {
         }
     }
 
-    /// `seat` starts anew.
+    /// Records a restart of `seat`.
     pub fn restarts(&mut self, seat: usize) {
         self.seats[seat] = Seat::default();
     }
 
-    /// `seat` leads in `term` and is asked something by `from`.
+    /// Records that `seat`, the leader of `term`, received a read-index request from `from`.
     pub fn asks(&mut self, seat: usize, term: Term, from: NodeId) {
         self.count += 1;
         if let Some(Seat { asked, .. }) = self.seats[seat].of(term) {
@@ -60,7 +60,7 @@ impl ReadRounds {
         }
     }
 
-    /// `seat` answers `to` in `term`.
+    /// Records that `seat` responded to the read-index request of `to` in `term`.
     pub fn answers(&mut self, seat: usize, term: Term, to: NodeId) {
         if let Some(Seat {
             asked, answered, ..
@@ -72,25 +72,25 @@ impl ReadRounds {
         }
     }
 
-    /// `seat` hears of a round of its leader in `term`.
+    /// Records that `seat` received `round` from the leader of `term`.
     pub fn hears(&mut self, seat: usize, term: Term, round: u64) {
         if let Some(Seat { heard, .. }) = self.seats[seat].of(term) {
             *heard = round.max(*heard);
         }
     }
 
-    /// `seat` answers its leader in `term`, through `round`.
+    /// Records that `seat` confirmed `round` to the leader of `term`.
     pub fn vouches(&mut self, seat: usize, term: Term, round: u64) {
         if let Some(Seat { told, .. }) = self.seats[seat].of(term) {
             *told = round.max(*told);
         }
     }
 
-    /// `seat` has nothing left to do.
+    /// Checks `seat` when it has become idle.
     ///
     /// # Errors
-    /// V3: it leads, and somebody asked before another one that it has answered. Or it follows, and
-    /// has not answered the newest round.
+    /// Fails with V3 if a leader served a later request before an earlier one, or if a follower has
+    /// not confirmed the latest round.
     pub fn rests(&mut self, seat: usize, raft: &Raft) -> Verdict {
         let term = raft.hard_state().term;
         let follows = raft.role() == Role::Follower
@@ -110,7 +110,7 @@ impl ReadRounds {
         ensure(overtaken.is_none(), "V3", &[seat], || {
             format!("n{seat} serves later read-index requests before {overtaken:?}")
         })?;
-        // What it owes may be of no use later: a snapshot came, or it looks for another leader.
+        // Reset, since a snapshot or a lost leader can make an unconfirmed round obsolete.
         let (heard, told) = (std::mem::take(&mut of.heard), of.told);
         ensure(!follows || told >= heard, "V3", &[seat], || {
             format!("n{seat} confirmed read round {told} but has received round {heard}")
@@ -119,7 +119,7 @@ impl ReadRounds {
 }
 
 impl Seat {
-    /// What there is of `term`: nothing yet, where it is a later one; `None` of one that is over.
+    /// The state for `term`, which is reset for a new term. Returns `None` for a past term.
     fn of(&mut self, term: Term) -> Option<&mut Self> {
         if self.term < term {
             *self = Self {
@@ -161,7 +161,7 @@ mod tests {
 
     const TERM: Term = Term(3);
 
-    /// A leader that was asked by these, in this order, and answers some of them.
+    /// Checks a leader that received requests from `asked`, in order, and served `answered`.
     fn leader(asked: &[u64], answered: &[u64]) -> &'static str {
         let mut questions = ReadRounds::new(1);
         for &from in asked {

@@ -13,17 +13,17 @@ use crate::env::clock::Time;
 use crate::env::tables::Rows;
 
 impl Checks {
-    /// Its log has so many bytes on disk.
+    /// Records the size of the WAL that recovery found at `seat`.
     pub fn log_found(&mut self, seat: usize, bytes: u64) {
         let machine = &mut self.machines[seat];
         machine.written = Written::found(machine.highest, bytes, machine.longest);
         machine.trims.clear();
     }
 
-    /// A node hands this to its disk.
+    /// Checks a WAL write that `seat` submits to its disk.
     ///
     /// # Errors
-    /// R14.
+    /// Fails with R14 if it truncates the log without a conflict.
     pub fn persists(&mut self, seat: usize, write: &Write) -> Verdict {
         if !self.on {
             return Ok(());
@@ -45,7 +45,7 @@ impl Checks {
         Ok(())
     }
 
-    /// These are durable on the disk of a node.
+    /// Records that `writes` became durable at `seat`.
     pub fn durable(&mut self, seat: usize, writes: &[Write]) {
         for write in writes {
             self.durability.image_mut(seat).written(write);
@@ -58,12 +58,13 @@ impl Checks {
         }
     }
 
-    /// A node tells its log what it needs no longer.
+    /// Records a request by `seat` to trim its WAL below `below`.
     pub fn trims(&mut self, seat: usize, below: Index) {
         self.machines[seat].trims.push(below);
     }
 
-    /// The log was told `trims` times what to give up, and kept from it where the disk `is_full`.
+    /// Records that the WAL handled the oldest `trims` trim requests. A full disk may have
+    /// prevented the trimming.
     pub fn trimmed(&mut self, seat: usize, trims: usize, is_full: bool) {
         let machine = &mut self.machines[seat];
         let trims = trims.min(machine.trims.len());
@@ -72,10 +73,10 @@ impl Checks {
         }
     }
 
-    /// The log has so many bytes on disk, in segments of `segment` bytes.
+    /// Checks a WAL that takes `bytes` on disk, in segments of `segment` bytes.
     ///
     /// # Errors
-    /// B2.
+    /// Fails with B2 if it retains too much.
     pub fn log_holds(&self, seat: usize, bytes: u64, segment: u64) -> Verdict {
         if !self.on {
             return Ok(());
@@ -83,11 +84,11 @@ impl Checks {
         self.machines[seat].written.holds(seat, bytes, segment)
     }
 
-    /// At rest: the files of a node, its `log` and what that may keep to be used again, and the
-    /// slices that something lists.
+    /// Checks the `files` of an idle node. `log` holds the WAL's size and its allowance for
+    /// recycled segments, and `listed` the history slices that are still referenced.
     ///
     /// # Errors
-    /// B3.
+    /// Fails with B3 if disk use exceeds its bound.
     pub fn on_disk(
         &self,
         seat: usize,
@@ -101,10 +102,11 @@ impl Checks {
         space::disk(seat, files, log, listed)
     }
 
-    /// A node hands out a checkpoint.
+    /// Checks a checkpoint that `seat` starts.
     ///
     /// # Errors
-    /// B3, E4, W6.
+    /// Fails with B3 or W6 if it breaks the rules for checkpoints or history slices, and with E4 if
+    /// a snapshot is being installed.
     pub fn saves(&mut self, now: Time, seat: usize, changes: &Changes) -> Verdict {
         if !self.on {
             return Ok(());
@@ -118,15 +120,15 @@ impl Checks {
         closed.try_for_each(|closed| maintenance::closes(seat, closed))
     }
 
-    /// A received snapshot is the tables of a node, durably; its log does not know yet.
+    /// Records that a received snapshot durably replaced the tables, before the WAL records it.
     pub fn switched(&mut self, seat: usize, last: LogId) {
         self.durability.image_mut(seat).switched(last);
     }
 
-    /// A snapshot was received, found whole, and loaded.
+    /// Checks a snapshot that was received, verified and loaded.
     ///
     /// # Errors
-    /// R15, E2.
+    /// Fails with R15 if it does not match the ledger, and with E2 if it does not match its rows.
     pub fn received(&mut self, seat: usize, store: &Store, rows: &Rows) -> Verdict {
         if !self.on {
             return Ok(());
@@ -135,10 +137,10 @@ impl Checks {
         States::restored(seat, store, rows)
     }
 
-    /// Nodes were recovered from forks of all disks.
+    /// Checks the images recovered from copies of all disks after a simulated power cut.
     ///
     /// # Errors
-    /// R11.
+    /// Fails with R11 if an acknowledged write could be lost.
     pub fn forked(&self, recovered: &[Image]) -> Verdict {
         let acknowledged = self.ledger.get(self.witness.acknowledged());
         let elects = |image: &Image, voters: &[usize]| {

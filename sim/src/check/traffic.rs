@@ -15,17 +15,17 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// What an entry of a message takes besides what it weighs, at most, and the message itself.
+/// The maximum encoding overhead in bytes per entry, beyond its weight, and per message.
 const ENCODED_BYTES: (usize, usize) = (32, 256);
 
-/// Messages about one entry between a leader and a peer: the entry, that it is there, that it is
-/// committed, and the answer to that.
+/// Messages per entry between a leader and a peer: the append, the commit notification, and a
+/// response to each.
 const MESSAGES_AN_ENTRY: u64 = 4;
 
-/// `seat` sends a message of so many bytes.
+/// Checks the encoded size of a message that `seat` sends.
 ///
 /// # Errors
-/// B5: that is more than its entries weigh, by which batches and queues are limited.
+/// Fails with B5 if it exceeds its entries' weight, on which batch and queue limits rely.
 pub fn weighs(seat: usize, body: &MessageBody, bytes: usize) -> Verdict {
     let MessageBody::Append { entries, .. } = body else {
         return Ok(());
@@ -37,11 +37,10 @@ pub fn weighs(seat: usize, body: &MessageBody, bytes: usize) -> Verdict {
     })
 }
 
-/// So many batches may be on their way to a peer.
+/// The maximum number of unacknowledged batches per peer.
 const BATCHES_MAX: usize = 4;
 
-/// Batches on their way to peers: by sender and receiver, the term of those that are not answered,
-/// and the entries they begin with.
+/// Unacknowledged batches by sender and receiver: their term and the first entry of each.
 #[derive(Clone, Debug, Default)]
 pub struct Windows(BTreeMap<(usize, NodeId), (Term, BTreeSet<LogId>)>);
 
@@ -49,8 +48,8 @@ impl Windows {
     /// `seat` sends `entries` to a peer.
     ///
     /// # Errors
-    /// B5: the batch is too large, or too many others are on their way and nothing was heard since.
-    /// The same may be sent again: it may be lost.
+    /// Fails with B5 if the batch is too large, or too many were sent since the peer last
+    /// responded. A retransmission does not count as a new batch.
     pub fn sends(
         &mut self,
         seat: usize,
@@ -80,30 +79,30 @@ impl Windows {
         })
     }
 
-    /// `seat` hears from a peer, or is told that it is gone or sent a snapshot.
+    /// Clears the window when `seat` hears from the peer, loses it, or sends it a snapshot.
     pub fn hears(&mut self, seat: usize, from: NodeId) {
         self.0.remove(&(seat, from));
     }
 
-    /// `seat` starts anew.
+    /// Records a restart of `seat`.
     pub fn restarts(&mut self, seat: usize) {
         self.0.retain(|(sender, _), _| *sender != seat);
     }
 }
 
-/// So often a leader may want one that is on its way: late answers of the peer confuse it.
+/// Limit on overlapping snapshot requests for one peer. Delayed responses can cause a few.
 const ORDERS_MAX: u32 = 3;
 
-/// Snapshots that leaders have asked for: by leader and peer, in which term, when last, and at how
-/// many moments before one has ended. After a pause many late answers come at one moment.
+/// Snapshot requests by leader and peer: the term, the time of the last one, and at how many
+/// distinct times one was made. Equal times count once, as a pause ends in a burst of responses.
 #[derive(Clone, Debug, Default)]
 pub struct Orders(BTreeMap<(usize, NodeId), (Term, Time, u32)>);
 
 impl Orders {
-    /// `seat` leads in `term`, and wants a peer to be sent a snapshot now.
+    /// Records that `seat`, the leader of `term`, requests a snapshot for `to`.
     ///
     /// # Errors
-    /// B5: the one that it asked for before is still on its way, and so it was the last times.
+    /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
     pub fn wants(&mut self, now: Time, seat: usize, to: NodeId, term: Term) -> Verdict {
         let before = self.0.get(&(seat, to)).filter(|&&(of, ..)| of == term);
         let times = match before {
@@ -116,44 +115,44 @@ impl Orders {
         })
     }
 
-    /// It has arrived or failed, or the peer no longer needs it.
+    /// Records that the snapshot arrived, failed, or is no longer needed.
     pub fn ends(&mut self, seat: usize, to: NodeId) {
         self.0.remove(&(seat, to));
     }
 
-    /// `seat` starts anew.
+    /// Records a restart of `seat`.
     pub fn restarts(&mut self, seat: usize) {
         self.0.retain(|&(of, _), _| of != seat);
     }
 }
 
-/// How much had been said when there was nothing left to ask (B6).
+/// The counters at the start of an idle period (B6).
 #[derive(Clone, Debug)]
 pub struct Quiet {
-    /// When.
+    /// When the period began.
     pub since: Time,
-    /// Messages that members of the core had sent.
+    /// Messages sent by members of the healthy majority before then.
     pub messages: u64,
     /// The last entry committed.
     pub committed: Index,
 }
 
-/// How much was said in a time without requests.
+/// The traffic during a period without requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traffic {
-    /// How long it was.
+    /// The length of the period.
     pub span: Duration,
-    /// Messages that members of the core sent.
+    /// Messages sent by members of the healthy majority.
     pub messages: u64,
-    /// Entries committed: what fell due.
+    /// Entries committed, such as expiries.
     pub entries: u64,
 }
 
-/// The `core`, so many of `members`, was connected and had nothing to do but what fell due.
+/// Checks the idle traffic of the healthy majority, `core`, in a cluster of `members`.
 ///
 /// # Errors
-/// B6: it said more than heartbeats, their answers, what each entry takes, and answers to those
-/// outside that ask for votes.
+/// Fails with B6 if it exceeds what heartbeats, committed entries and responses to the other
+/// members' vote requests need.
 pub fn quiet(core: &[usize], members: usize, traffic: Traffic, config: &Config) -> Verdict {
     let Traffic {
         span,
@@ -161,13 +160,13 @@ pub fn quiet(core: &[usize], members: usize, traffic: Traffic, config: &Config) 
         entries,
     } = traffic;
     let times = |interval: Duration| {
-        // The fastest clock, and one that was due at either end.
+        // Assume the fastest clock, and allow one extra at each end of the period.
         let span = span.as_nanos() * (1_000_000 + u128::from(RATE_ERROR_PPM)) / 1_000_000;
         u64::try_from(span / interval.as_nanos()).unwrap_or(u64::MAX) + 2
     };
     let (peers, core_peers) = (members as u64 - 1, core.len() as u64 - 1);
     let outside = (members - core.len()) as u64;
-    // They may come twice as often as they have to.
+    // Allow heartbeats at 2.5 times the configured rate.
     let beats = times(config.heartbeat_interval * 2 / 5) * (peers + core_peers);
     let votes = times(config.election_timeout / 2) * outside * core.len() as u64;
     let most = beats + votes + entries * MESSAGES_AN_ENTRY * peers;
@@ -271,7 +270,7 @@ mod tests {
         assert_eq!(id_of(&said(&[0, 1, 2], idle + 1, 0)), "B6");
         assert_eq!(said(&[0, 1, 2], idle + 5 * 8, 5), Ok(()));
         assert_eq!(id_of(&said(&[0, 1, 2], idle + 5 * 8 + 1, 5)), "B6");
-        // One of them is outside, and asks twice a second.
+        // One member is outside the majority, and requests votes twice a second.
         let fewer = 252 * 3 + 22 * 2;
         assert_eq!(said(&[0, 1], fewer, 0), Ok(()));
         assert_eq!(id_of(&said(&[0, 1], fewer + 1, 0)), "B6");

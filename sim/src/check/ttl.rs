@@ -27,12 +27,12 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The stamps of two neighbours in the ledger. No clock has steps longer than `grain` (C6), and
-/// none can measure what is shorter. During `outages` nobody ran, and so nobody measured.
+/// Checks the timestamps of two consecutive ledger entries. `grain` is the coarsest clock
+/// resolution (C6), and so the tolerance. No member ran during `outages`.
 ///
 /// # Errors
-/// T9: cluster time fell, or ran ahead of true time. T5: it went on while nobody ran, which cuts
-/// what remains of a time to live.
+/// Fails with T9 if cluster time decreased or ran faster than true time, and with T5 if it advanced
+/// during an outage, which would shorten the remaining TTLs.
 pub fn stamps(
     before: Option<&Committed>,
     entry: &Committed,
@@ -60,28 +60,28 @@ pub fn stamps(
     })
 }
 
-/// A snapshot has taken the place of the log of `seat`. Its estimate of cluster time begins at
-/// `clock`, the last entry it has now is of `last`.
+/// Checks that after a snapshot replaced its log, `seat` resumes cluster time (`clock`) from the
+/// timestamp of its new `last` entry.
 ///
 /// # Errors
-/// T9: it would stamp what it leads next by a log that is gone.
+/// Fails with T9 otherwise: as leader it would stamp entries based on the discarded log.
 pub fn anchored(seat: usize, clock: ClusterTime, last: Option<ClusterTime>) -> Verdict {
     ensure(last.is_none_or(|last| last == clock), "T9", &[seat], || {
         format!("n{seat} resumes cluster time at {clock}, but its log ends at {last:?}")
     })
 }
 
-/// The stamps of two neighbours in the ledger that one leader gave, while the clock of every
-/// machine ran on, in steps of at most `grain`.
+/// Checks the timestamps of two consecutive entries of one leader while no clock was suspended.
+/// `grain` is the coarsest clock resolution.
 ///
 /// # Errors
-/// T2: cluster time stood still, and so nothing would ever go.
+/// Fails with T2 if cluster time advanced too little, which would delay expiry.
 pub fn runs(before: &Committed, entry: &Committed, grain: Duration) -> Verdict {
     let (shown, passed) = (
         entry.stamp.since(before.stamp),
         entry.stamped.since(before.stamped),
     );
-    // Each of the two was rounded down, and the bound on clocks may be reckoned in several ways.
+    // Both timestamps were rounded down, and the drift bound can be computed in several ways.
     let rounding = Duration::from_nanos(2) + passed / 100_000;
     ensure(
         shown + grain + rounding >= least_shown(passed),
@@ -96,17 +96,17 @@ pub fn runs(before: &Committed, entry: &Committed, grain: Duration) -> Verdict {
     )
 }
 
-/// When no member ran at all.
+/// The periods in which no member was running.
 #[derive(Clone, Debug)]
 pub struct Outages {
-    /// Who runs.
+    /// Whether each member is running.
     up: Vec<bool>,
     over: Vec<(Time, Time)>,
     since: Time,
 }
 
 impl Outages {
-    /// Nobody of `seats` runs yet.
+    /// Creates a record in which none of the `seats` members has started.
     #[must_use]
     pub fn new(seats: usize) -> Self {
         Self {
@@ -132,7 +132,7 @@ impl Outages {
         }
     }
 
-    /// For how long nobody ran between these times; at `to` somebody did.
+    /// The total outage time between `from` and `to`. A member must be running at `to`.
     #[must_use]
     pub fn within(&self, from: Time, to: Time) -> Duration {
         let recent = self.over.iter().rev().take_while(|(_, end)| *end > from);
@@ -142,11 +142,10 @@ impl Outages {
     }
 }
 
-/// What a member holds when it was just loaded from its own disk, at one place, and what the model
-/// holds there.
+/// Compares the deadlines in a `tree` that `seat` just loaded from disk with the model's.
 ///
 /// # Errors
-/// T5: what remains of a time to live is no longer what it was.
+/// Fails with T5 if a restart changed a deadline.
 pub fn kept(seat: usize, tree: &Tree, found: &Found) -> Verdict {
     let (node, expected) = (&tree.node, &found.node);
     let is_same = tree.path == found.path && node.modified.index().0 == expected.modified;
@@ -160,12 +159,12 @@ pub fn kept(seat: usize, tree: &Tree, found: &Found) -> Verdict {
     children.into_iter().try_for_each(|(t, f)| kept(seat, t, f))
 }
 
-/// A new leader's first entry, after `last`, granted anew what had these leases `before`, and has
-/// now. What was stamped within `window` before the end of the log may not have been committed by
-/// the leader before, and only that begins anew.
+/// Checks the renewal done by a new leader's first entry, which follows an entry stamped `last`.
+/// Only TTLs granted within `window` before `last` may restart, because the previous leader may not
+/// have committed those.
 ///
 /// # Errors
-/// T5: what was granted long before is reset to all it was granted.
+/// Fails with T5 if an older TTL was restarted.
 pub fn renewed(
     last: ClusterTime,
     before: &BTreeMap<Path, Lease>,
@@ -184,16 +183,16 @@ pub fn renewed(
     Ok(())
 }
 
-/// What one process of a member has said of times to live.
+/// The remaining TTLs that one process of a member has reported.
 #[derive(Clone, Debug, Default)]
 pub struct Reported(BTreeMap<Path, (ClusterTime, Duration)>);
 
 impl Reported {
-    /// `seat` shows a node with this lease and says that it is `now`. What is left then is what a
-    /// client is told, in seconds; of nothing it is told nothing.
+    /// Checks the remaining TTL that `seat` reports for `path` at cluster time `now`. Clients see
+    /// it in seconds, and do not see a TTL of zero.
     ///
     /// # Errors
-    /// T8: more is left than was granted, or than it said before of the same deadline.
+    /// Fails with T8 if it exceeds the grant, or an earlier report for the same deadline.
     pub fn shows(&mut self, seat: usize, path: &Path, lease: Shown, now: ClusterTime) -> Verdict {
         let left = lease.deadline.since(now);
         ensure(left <= lease.granted, "T8", &[seat], || {
@@ -214,18 +213,18 @@ impl Reported {
     }
 }
 
-/// `expiry` removed what had been granted `lease`. Each leader in between may have measured wrongly
-/// by a `grain`. What was committed by a later leader than the one that stamped it counts from that
-/// leader's first entry, where it was stamped within `window` of the end of the log then: nobody
-/// was told of it before.
+/// Checks that the entry `expiry` did not end `lease` early. Each leader in between may have
+/// mismeasured by one `grain`. If a later leader committed the grant, and it was stamped within
+/// `window` of the log's end, the TTL counts from that leader's first entry, since no client can
+/// have seen it earlier.
 ///
-/// Its client counts from the answer, which is later. The leader that gives it knows by how much
-/// and holds the node back for as long, up to `window`; another does for half of that. Where
-/// another member was `told`, and gave the answer, the leader does not know how long that took: it
-/// allows for as long again as it took itself.
+/// The client counts from the response, which comes after the timestamp. The leader that commits
+/// the grant knows this delay and postpones expiry by it, up to `window`. A later leader postpones
+/// by up to half of `window`. If another member responded (`told`), the leader cannot know the
+/// extra delay and allows for up to twice its own commit time.
 ///
 /// # Errors
-/// T1: too early, in true time.
+/// Fails with T1 if the key expired early in true time.
 pub fn expired(
     path: &Path,
     lease: Lease,
@@ -237,8 +236,8 @@ pub fn expired(
 ) -> Verdict {
     let granting = ledger.get(lease.by).expect("granted by a committed entry");
     let committing = committing(granting, ledger, window);
-    // A time to live that is shorter than a failover may be over before that: then its end stands
-    // in the log before the next leader's first entry.
+    // A TTL shorter than a failover can expire first, so that its expiry precedes the next leader's
+    // first entry.
     let begun = if committing.id.index < expiry.id.index {
         committing
     } else {
@@ -254,7 +253,7 @@ pub fn expired(
         committed.min(window / 2)
     };
     let leaders = expiry.id.term.0 - granting.id.term.0 + 1;
-    // What is allowed for as long again is as wrong again.
+    // Doubling the commit time also doubles its measurement error.
     let measured = leaders + u64::from(late > committed);
     let error = grain * u32::try_from(measured).unwrap_or(u32::MAX);
     ensure(lived + error >= lease.granted + late, "T1", &[], || {
@@ -283,18 +282,18 @@ fn committing<'a>(granting: &'a Committed, ledger: &'a Ledger, window: Duration)
     granting
 }
 
-/// Which members answered the writes of the ledger, and when.
+/// Which members responded to each committed write, and when.
 #[derive(Clone, Debug, Default)]
 pub struct Answers(BTreeMap<Index, Vec<(usize, Time)>>);
 
 impl Answers {
-    /// `seat` answers the write at `index`.
+    /// Records that `seat` responded to the write at `index`.
     pub fn answers(&mut self, now: Time, seat: usize, index: Index) {
         self.0.entry(index).or_default().push((seat, now));
     }
 
-    /// When the write at `index` was answered by another member than the `leader`; `None` where
-    /// the leader did so itself.
+    /// When a member other than `leader` last responded to the write at `index`. Returns `None` if
+    /// the leader responded itself.
     #[must_use]
     pub fn elsewhere(&self, index: Index, leader: usize) -> Option<Time> {
         let answers = self.0.get(&index)?;
@@ -303,22 +302,22 @@ impl Answers {
     }
 }
 
-/// When a working majority has been at work since a moment at which cluster time was `clock`.
+/// The start of a period in which a majority has been healthy.
 #[derive(Clone, Copy, Debug)]
 pub struct Working {
-    /// Since then.
+    /// The true time at the start.
     pub since: Time,
-    /// Cluster time then.
+    /// The cluster time at the start.
     pub clock: ClusterTime,
-    /// What expiry may take on top of the time to live: 2 h + 2 E + one commit (T2).
+    /// The allowed expiry delay (T2): two heartbeats, two election timeouts and one commit.
     pub slack: Duration,
 }
 
-/// An entry that takes what is due, with its stamp, after `last`, which may have `left` more to
-/// take. What falls due within `interval` goes together.
+/// Checks that expiries due within `interval` share an entry. `last` holds the previous expiry
+/// entry's ID and timestamp, and whether it reached its limit and so may have left due keys.
 ///
 /// # Errors
-/// B6: one leader gives each node an entry of its own.
+/// Fails with B6 if one leader appends expiry entries too close together.
 pub fn together(
     last: (LogId, ClusterTime, bool),
     (id, stamp): (LogId, ClusterTime),
@@ -331,10 +330,10 @@ pub fn together(
     })
 }
 
-/// All that is still there at `now`, while a majority has been at work.
+/// Checks the keys and leases that still exist at `now`, while a majority has been healthy.
 ///
 /// # Errors
-/// T2: something should have gone.
+/// Fails with T2 if one is overdue.
 pub fn overdue(model: &Model, now: Time, working: Working) -> Verdict {
     for (path, lease) in model.timers() {
         let left = lease.deadline.since(working.clock);
@@ -349,11 +348,10 @@ pub fn overdue(model: &Model, now: Time, working: Working) -> Verdict {
     Ok(())
 }
 
-/// All that is still there at `now`, though leaders were killed every 2 E: what was granted at
-/// least `least` must go within three times its time to live.
+/// Checks the keys and leases that still exist at `now`, while leaders were killed every 2 E.
 ///
 /// # Errors
-/// T4.
+/// Fails with T4 if one has lived longer than three times its TTL or `least`, whichever is longer.
 pub fn churned(model: &Model, ledger: &Ledger, now: Time, least: Duration) -> Verdict {
     for (path, lease) in model.timers() {
         let granting = ledger.get(lease.by).expect("granted by a committed entry");
@@ -398,11 +396,11 @@ pub(crate) fn abandoned(model: &Model, path: &Path, dead: Duration, limit: Durat
     })
 }
 
-/// A `core` is at work at `now`, `last` is the end of the ledger, and something lives for a limited
-/// time: whoever starts goes on from there.
+/// Checks that the healthy majority, `core`, records cluster time while TTLs exist. After a
+/// restart, time resumes from the ledger's `last` entry.
 ///
 /// # Errors
-/// T5: time that passes without writes is forgotten with the processes that count it.
+/// Fails with T5 if that entry is older than `most`: a restart would lose the time since.
 pub fn keeps_time(core: &[usize], last: &Committed, now: Time, most: Duration) -> Verdict {
     let since = now.since(last.stamped);
     ensure(since <= most, "T5", core, || {
@@ -413,10 +411,10 @@ pub fn keeps_time(core: &[usize], last: &Committed, now: Time, most: Duration) -
     })
 }
 
-/// With wall clock jumps and without, the ledger was the same through its end.
+/// Compares the last index and hash of the ledger in runs with and without wall clock jumps.
 ///
 /// # Errors
-/// T3.
+/// Fails with T3 if they differ.
 pub fn immune(with_jumps: (Index, u128), without: (Index, u128)) -> Verdict {
     ensure(with_jumps == without, "T3", &[], || {
         format!("the ledger is {with_jumps:x?} with wall clock jumps and {without:x?} without")
@@ -442,7 +440,7 @@ fn scale(span: Duration, times: u128, by: u128) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// All that has a time to live.
+/// All TTLs and leases, by path.
 pub(super) fn leases(model: &Model) -> BTreeMap<Path, Lease> {
     model.timers().collect()
 }

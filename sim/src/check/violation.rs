@@ -5,16 +5,16 @@ use std::fmt;
 /// A property that does not hold, and the facts in conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Its id, as in the table of [`check`](crate::check).
+    /// The property's ID, as listed in `docs/simulation.md`.
     pub id: &'static str,
-    /// The seats of the nodes concerned.
+    /// The indexes of the nodes involved.
     pub nodes: Vec<usize>,
     /// The facts in conflict.
     pub what: String,
 }
 
 impl Violation {
-    /// `id` does not hold.
+    /// Creates a violation of property `id`.
     #[must_use]
     pub fn new(id: &'static str, nodes: &[usize], what: String) -> Self {
         Self {

@@ -20,7 +20,7 @@ pub(super) const RULES: Rules = Rules {
 pub struct Streams {
     open: BTreeMap<u64, Stream>,
     names: BTreeMap<WatchId, Watch>,
-    /// Watches that were open when a snapshot took the place of the store.
+    /// Watches that were open when a snapshot was installed.
     across: BTreeSet<WatchId>,
     /// Watches of a member that could not read some of its history.
     excused: BTreeSet<WatchId>,
@@ -29,11 +29,11 @@ pub struct Streams {
 #[derive(Clone, Debug)]
 struct Stream {
     filter: Filter,
-    /// The first v2 index asked for; `None` where it began with the next one.
+    /// The first v2 index requested, or `None` for a watch from now on.
     asked: Option<u64>,
     /// The first v2 index that may still be delivered; `None` until a watch from now has begun.
     next: Option<u64>,
-    /// One event is all it wants.
+    /// Whether it ends after one event.
     once: bool,
 }
 
@@ -44,16 +44,17 @@ struct Watch {
     seat: usize,
     /// Events that may still be delivered.
     credit: u64,
-    /// The store's counter when credit last came: what is at or before it, is history.
+    /// The v2 index when credit last arrived. Events up to it are replayed, and later ones are
+    /// live.
     history: u64,
-    /// Nothing through here was missing at the last look.
+    /// No event through this index was missing at the last check.
     looked: u64,
-    /// So many others were open at its member when it was asked for.
+    /// The number of other watches open at its member when it was requested.
     others: usize,
 }
 
 impl Streams {
-    /// A client opens `stream` as `watch` at `seat`: anew, or to go on after what it has seen.
+    /// Records that a client opens or resumes `stream` as `watch` at `seat`.
     pub fn opens(
         &mut self,
         stream: u64,
@@ -80,7 +81,7 @@ impl Streams {
         });
     }
 
-    /// So many more events may be delivered, of those from after `counter` on as they happen.
+    /// Grants `watch` credit for more `events`. Those after v2 index `counter` are live.
     pub fn credits(&mut self, watch: WatchId, events: u32, counter: Revision) {
         if let Some(watch) = self.names.get_mut(&watch) {
             watch.credit += u64::from(events);
@@ -88,48 +89,54 @@ impl Streams {
         }
     }
 
-    /// `others` are open at its member when it is asked for.
+    /// Records how many `others` were open at the member when `watch` was requested.
     pub fn joins(&mut self, watch: WatchId, others: usize) {
         if let Some(watch) = self.names.get_mut(&watch) {
             watch.others = others;
         }
     }
 
-    /// At which member it was asked for, and how many others were open there.
+    /// The member of `watch`, and how many other watches were open there when it was requested.
     #[must_use]
     pub fn joined(&self, watch: WatchId) -> Option<(usize, usize)> {
         let watch = self.names.get(&watch)?;
         Some((watch.seat, watch.others))
     }
 
-    /// The stream's headers came: the counter of the store when it began.
+    /// Records the response headers of `watch`, which carry the v2 index at which it began.
     pub fn begins(&mut self, watch: WatchId, revision: Revision) {
         if let Some((_, stream)) = self.find(watch) {
             stream.next.get_or_insert(revision.0 + 1);
         }
     }
 
-    /// A snapshot took the place of the store of `seat`.
+    /// Records that `seat` installed a snapshot.
     pub fn installs(&mut self, seat: usize) {
         let there = self.names.iter().filter(|(_, watch)| watch.seat == seat);
         self.across.extend(there.map(|(&watch, _)| watch));
     }
 
-    /// D10: a slice of history cannot be read at `seat`, which ends watches after a snapshot, too.
+    /// Records a history read error (D10) at `seat`. Its watches may then end with lost history,
+    /// even after a snapshot.
     pub fn unreadable(&mut self, seat: usize) {
         let there = self.names.iter().filter(|(_, watch)| watch.seat == seat);
         self.excused.extend(there.map(|(&watch, _)| watch));
     }
 
-    /// An event is delivered; `original` is what it was when it was applied first, where that was
-    /// seen.
+    /// Checks an event delivered to `watch`. `original` is the event as first applied, if known.
     ///
     /// # Errors
-    /// W11: there was no credit for it. W2: it is not committed. W4: it is not what it was when it
-    /// happened. W9: it is not what the model says. W8: it is not for this watch. W7: it is older
-    /// than what was asked for. W12: it is not the first one, where one is enough. W3: history and
-    /// what happens now do not meet. W1: something was left out before it, or it was delivered
-    /// already. W10 instead of most of them, where a snapshot took the store's place meanwhile.
+    /// Fails with:
+    /// - W1 if an event was skipped or repeated.
+    /// - W2 if the event is not committed.
+    /// - W3 if replay and live delivery leave a gap or overlap.
+    /// - W4 if the event differs from `original`.
+    /// - W7 if it precedes the requested index.
+    /// - W8 if it does not match the filter.
+    /// - W9 if it differs from the model's.
+    /// - W10 instead of most of these if a snapshot was installed during the watch.
+    /// - W11 if the watch had no credit.
+    /// - W12 if a long poll does not get the first match.
     pub fn delivers(
         &mut self,
         watch: WatchId,
@@ -215,11 +222,11 @@ impl Streams {
         Ok(())
     }
 
-    /// The watch is told of all that concerns it below `mark`, and need not look at that again.
+    /// Checks a progress notification, which says that all matches below `mark` were delivered.
     ///
     /// # Errors
-    /// W1: it is not open. W13: something below the mark was left out, or the mark is behind what
-    /// the watch has seen. W10 instead, where a snapshot took the store's place meanwhile.
+    /// Fails with W1 if the watch is closed, and with W13 if an event below `mark` was skipped or
+    /// `mark` is behind the watch. Both become W10 if a snapshot was installed during the watch.
     pub fn marks(&mut self, watch: WatchId, mark: Revision, model: &Model) -> Verdict {
         let verdict = self.marks_in_order(watch, mark, model);
         self.across_install(watch, verdict)
@@ -230,7 +237,7 @@ impl Streams {
             let what = format!("closed {watch} receives progress {mark}");
             return Err(Violation::new("W1", &[], what));
         };
-        // It said that it had seen all through there.
+        // The member has already reported the watch as caught up through `looked`.
         let from = next.unwrap_or_default().max(of.looked + 1);
         ensure(mark.0 >= from, "W13", &[of.seat], || {
             format!("{watch} is at {from} but receives progress {mark}")
@@ -242,13 +249,13 @@ impl Streams {
         Ok(())
     }
 
-    /// What `seat` says of its watches, with its counter at `counter`: whether each has seen all
-    /// there is and is told of the rest as it happens. It `goes_on` if any of its watches is about
-    /// to look at history, or waits for the disk.
+    /// Checks the watches of `seat` at v2 index `counter`. `is_live` says whether the member
+    /// regards a watch as caught up, and `goes_on` whether any replay is scheduled or waiting for
+    /// the disk.
     ///
     /// # Errors
-    /// W3: one that says so has missed something of history. V6: one that does not say so has
-    /// credit, and nothing will ever come of it.
+    /// Fails with W3 if a live watch missed an event, and with V6 if a replaying watch has credit
+    /// but will never make progress.
     pub fn meet(
         &mut self,
         seat: usize,
@@ -288,13 +295,16 @@ impl Streams {
         Ok(())
     }
 
-    /// The watch ends.
+    /// Checks the end of `watch`, with its `reason` and `resume` index.
     ///
     /// # Errors
-    /// W1: it is over, or was given up. W6: it is said to be cleared and is not, as what it was not
-    /// given was not for it. W11: it is, and is not told how far it came. W5: to go on at `resume`
-    /// would leave something out, or look at something again. W10: any of them, or history was
-    /// lost, where a snapshot took the store's place meanwhile.
+    /// Fails with:
+    /// - W1 if the watch is not open.
+    /// - W5 if resuming at `resume` would skip or repeat an event.
+    /// - W6 if it is reported as cleared although the history that it needs is retained.
+    /// - W11 if it is cleared with the wrong resume index.
+    /// - W10 instead if a snapshot was installed during the watch, and also if such a watch ends
+    ///   with lost history.
     pub fn ends(
         &mut self,
         watch: WatchId,
@@ -336,12 +346,12 @@ impl Streams {
             return Err(Violation::new("W1", &[], what));
         };
         let Some(next) = stream.next else {
-            // From now, and never begun: now was then.
+            // A watch from now that never began: its start is the resume index.
             stream.next = Some(resume.0);
             self.names.remove(&watch);
             return Ok(());
         };
-        // It said that it had seen all through there.
+        // The member has already reported the watch as caught up through `looked`.
         let from = next.max(of.looked + 1);
         let mut id = "W5";
         if let EndReason::Cleared { oldest } = reason {
@@ -357,24 +367,24 @@ impl Streams {
             let range = (from, resume.0);
             return Err(gap(id, watch, of, &stream.filter, range, missed));
         }
-        // Whoever opens it again goes on from there.
+        // A resumed watch continues from here.
         stream.next = Some(resume.0);
         self.names.remove(&watch);
         Ok(())
     }
 
-    /// The connection of the watch is gone, and with it nothing that had been delivered.
+    /// Records that the watch's connection closed. Events already delivered are not lost.
     pub fn drops(&mut self, watch: WatchId) {
         self.names.remove(&watch);
     }
 
-    /// The client wants no more of `stream`, or has to begin anew after it was cleared.
+    /// Removes `stream`, which the client abandoned or must restart after it was cleared.
     pub fn forgets(&mut self, stream: u64) {
         self.open.remove(&stream);
         self.names.retain(|_, of| of.stream != stream);
     }
 
-    /// Whether a stream that is open has been given all there is.
+    /// Returns a watch that has undelivered events, and its member, if there is one.
     #[must_use]
     pub fn behind(&self, model: &Model) -> Option<(WatchId, usize)> {
         let behind = |of: &Watch| {
@@ -399,29 +409,28 @@ impl Streams {
     }
 }
 
-/// `seat` has nothing left to do; its watches need so many slices of history, and so many are being
-/// read.
+/// Checks an idle `seat` whose watches need `needed` history slices while it reads `reading`.
 ///
 /// # Errors
-/// V6: somebody waits, and for nothing.
+/// Fails with V6 if watches are waiting but no slice is being read.
 pub fn gets_on(seat: usize, needed: usize, reading: usize) -> Verdict {
     ensure(needed == 0 || reading > 0, "V6", &[seat], || {
         format!("watches of n{seat} wait for {needed} slices of history, and none is being read")
     })
 }
 
-/// `seat` could not read a slice of history when it kept `oldest` and what follows, and ends
-/// `watch` for it, which would resume at `resume`.
+/// Checks that `seat` may end `watch` at `resume` for a history read error. `oldest` is the oldest
+/// index that it retained.
 ///
 /// # Errors
-/// W6: what the watch had to see was not kept any more, and that is what it has to be told.
+/// Fails with W6 if that history was already evicted, which must be reported as cleared.
 pub fn lost(seat: usize, watch: WatchId, resume: Revision, oldest: Revision) -> Verdict {
     ensure(resume >= oldest, "W6", &[seat], || {
         format!("{watch} falsely reports lost history at {resume}; it starts at {oldest}")
     })
 }
 
-/// The first change from `from` to before `to` that is wanted.
+/// The first change in `from..to` that matches `filter`.
 fn first_missed<'a>(model: &'a Model, filter: &Filter, from: u64, to: u64) -> Option<&'a Change> {
     let first = usize::try_from(from.max(1) - 1).expect("runs are short");
     let changes = model.changes().iter().skip(first);
@@ -518,7 +527,7 @@ mod tests {
         opened(Some(since), false, 0)
     }
 
-    /// Opened when the store counted to `counter`, with credit for ten events.
+    /// A watch opened at v2 index `counter`, with credit for ten events.
     fn opened(since: Option<u64>, once: bool, counter: u64) -> Streams {
         let mut streams = Streams::default();
         open(&mut streams, WATCH, since, once, counter);
@@ -563,7 +572,7 @@ mod tests {
 
     #[test]
     fn w3_history_and_what_happens_now() {
-        // The store counted to 3 when the watch began at 1.
+        // The store was at index 3 when the watch from 1 began.
         let story = || opened(Some(1), false, 3);
         let mut legal = story();
         for (index, previous) in [(1, None), (3, Some(1)), (4, Some(3))] {
@@ -635,7 +644,7 @@ mod tests {
         assert_eq!(id_of(&end(3, 1)), "W11", "it was further");
     }
 
-    /// A watch from 4 on that has nothing to see up to 6, and was seen to know it.
+    /// A watch from 4 that is known to be caught up through 6.
     fn quiet() -> (Model, Streams) {
         let (model, mut streams) = (model(), streams(4));
         assert_eq!(streams.gives(4, Some(3)), Ok(()));
@@ -677,7 +686,7 @@ mod tests {
         let (model, mut quiet) = quiet();
         assert_eq!(id_of(&quiet.marks(WATCH, Revision(6), &model)), "W13");
         assert_eq!(quiet.marks(WATCH, Revision(7), &model), Ok(()));
-        // Whoever goes on from a mark is given nothing from before it.
+        // After a progress notification, earlier events must not be delivered.
         assert_eq!(id_of(&quiet.gives(4, Some(3))), "W1");
         quiet.forgets(1);
         assert_eq!(id_of(&quiet.marks(WATCH, Revision(7), &model)), "W1");

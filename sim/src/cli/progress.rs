@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::search::sweep::Totals;
 
-/// How far a sweep is, in one line on a terminal.
+/// A one-line progress display for a terminal.
 #[derive(Debug)]
 pub(super) struct Progress {
     seeds: u64,
     pub(super) begun: Instant,
-    /// When the line was last written; `None` where nobody would see it.
+    /// When the line was last drawn, or `None` if stderr is not a terminal.
     written: Option<Mutex<Instant>>,
 }
 
 impl Progress {
-    /// So often the line is written anew.
+    /// The minimum interval between redraws.
     const EVERY: Duration = Duration::from_millis(200);
 
     pub(super) fn new(seeds: u64) -> Self {

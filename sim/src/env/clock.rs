@@ -18,7 +18,7 @@ use crate::rng::Draw;
 pub struct Time(pub u64);
 
 impl Time {
-    /// The time since `earlier`; zero where `earlier` is later.
+    /// The time since `earlier`, saturating at zero.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -48,24 +48,24 @@ impl fmt::Display for Time {
     }
 }
 
-/// A duration in nanoseconds; the longest that fits where it is longer.
+/// Converts a duration to nanoseconds, saturating at `u64::MAX`.
 #[must_use]
 pub fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// ρ in parts per million: the largest rate error that core is promised.
+/// ρ in parts per million: the largest clock rate error that core supports.
 pub const RATE_ERROR_PPM: u64 = quorate_core::time::RATE_ERROR_PER_MILLE * 1_000;
 
-/// Tells the occasions of clocks that begin from those on which they change.
+/// Distinguishes the fault schedule's keys for a clock's creation from those for rate changes.
 pub const BEGINNING: u64 = 1 << 37;
 
-/// How wrong clocks are at most that nobody can rely on.
+/// The largest rate error under C4 (drift beyond the supported bound), in parts per million.
 const LOST_PPM: u64 = 50_000;
 
 const MILLION: u64 = 1_000_000;
 
-/// The longest step a clock has with these dials.
+/// The coarsest clock resolution under these fault intensities.
 #[must_use]
 pub const fn grain(dials: &Intensities) -> Duration {
     Duration::from_nanos(if dials.on(Fault::C6) { 16 * MILLION } else { 1 })
@@ -75,18 +75,18 @@ pub const fn grain(dials: &Intensities) -> Duration {
 /// not depend on it; the wall clock is never shown to core at all (T3).
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// The piece of the line that is in force: from this true time, before which it stands still …
+    /// The true time at which the current rate takes effect. The clock is frozen until then.
     since: Time,
-    /// … and this reading on …
+    /// The reading at `since`.
     reading: u64,
-    /// … so many parts of the clock pass in a million parts of true time.
+    /// Clock nanoseconds per million true nanoseconds.
     rate: u64,
     /// The reading is a multiple of this.
     step: u64,
 }
 
 impl Clock {
-    /// A clock of the kind the dials ask for.
+    /// Creates a clock with a random origin and with the clock faults that apply `here`.
     #[must_use]
     pub fn new(now: Time, mut here: FaultSite<'_>, draw: &mut Draw) -> Self {
         let is_coarse = here.chance(Fault::C6, draw);
@@ -97,7 +97,7 @@ impl Clock {
         };
         let mut clock = Self {
             since: now,
-            // Up to a year: a machine that has been up for long, or was just started.
+            // An arbitrary uptime of up to about a year.
             reading: draw.skewed(3_000_000 * 1_000_000_000),
             rate: MILLION,
             step,
@@ -132,7 +132,7 @@ impl Clock {
         Time(u64::try_from(at).unwrap_or(u64::MAX))
     }
 
-    /// C3: goes on at another rate, wrong by at most `bound` parts in a million.
+    /// Changes the rate (C3), with an error of at most `bound` parts per million.
     pub fn change_rate(&mut self, now: Time, bound: u64, draw: &mut Draw) {
         self.reading = self.exact(now);
         self.since = self.since.max(now);
@@ -144,25 +144,25 @@ impl Clock {
         };
     }
 
-    /// C5: stands still until `until`.
+    /// Freezes the clock until `until`, as on a suspended machine (C5).
     pub fn suspend(&mut self, now: Time, until: Time) {
         self.reading = self.exact(now);
         self.since = self.since.max(until);
     }
 
-    /// Stands still no longer.
+    /// Ends a suspension.
     pub fn wake(&mut self, now: Time) {
         self.since = self.since.min(now);
     }
 
-    /// Whether it stands still.
+    /// Whether the clock is frozen.
     #[must_use]
     pub fn is_suspended(&self, now: Time) -> bool {
         self.since > now
     }
 
     fn exact(&self, now: Time) -> u64 {
-        // In two parts, so that 64 bits do: this is asked several times a step.
+        // Split to stay within 64 bits, since this runs several times per step.
         let passed = now.0.saturating_sub(self.since.0);
         self.reading + passed / MILLION * self.rate + passed % MILLION * self.rate / MILLION
     }

@@ -12,19 +12,19 @@ use crate::faults::kind::Fault;
 use crate::faults::schedule::{FaultSchedule, FaultSite, Place};
 use crate::rng::{Draw, Purpose, Seed};
 
-/// One packet: what the codec made of a message.
+/// An encoded message.
 pub type Packet = Arc<[u8]>;
 
-/// How many kinds of messages there are, as N12 tells them apart; snapshots are the last.
+/// The number of message kinds that N12 can drop selectively. Snapshots are the last kind.
 pub const KINDS: u64 = 12;
 
-/// The kind of an answer to a candidate.
+/// The message kind of a vote response.
 pub const VOTE_REPLY: u8 = 3;
 
-/// The kind of a message that hands over.
+/// The message kind that transfers leadership.
 pub const TIMEOUT_NOW: u8 = 6;
 
-/// The kind of what a snapshot travels in.
+/// The message kind of snapshot data.
 pub const SNAPSHOT: u8 = 11;
 
 /// The kind of a message.
@@ -52,7 +52,7 @@ const MILLI: u64 = 1_000_000;
 pub struct Network {
     seed: Seed,
     seats: usize,
-    /// The longest election timeout: what the length of a partition is measured in.
+    /// The longest election timeout, which is the unit for partition durations.
     unit: Duration,
     /// Per directed link, `from * seats + to`.
     links: Vec<Link>,
@@ -61,24 +61,23 @@ pub struct Network {
 
 #[derive(Debug)]
 struct Link {
-    /// Messages sent so far: names the stream that decides the next one's fate.
+    /// The number of messages sent, which selects the random stream for the next one.
     sent: u64,
     base: Duration,
     mean: Duration,
-    /// Arrival times of what is in flight, for N10.
+    /// Arrival times of messages in flight, for queue overflow (N10).
     flying: VecDeque<Time>,
     capacity: usize,
-    /// N15. `None` is unlimited.
+    /// The bandwidth limit (N15), if any.
     bandwidth: Option<Bandwidth>,
     clogged_until: Time,
-    /// N9: after that.
+    /// Intermittent stalls (N9), applied after `clogged_until`.
     stutter: Option<Stutter>,
-    /// N11: what was sent before and has not arrived by then is lost.
+    /// The last connection reset (N11). Messages in flight at that time are lost.
     reset: Time,
 }
 
-/// What is on its way arrives in one go with what came before it, time after time. So each way is
-/// slow for a while that the other ways know nothing of.
+/// A link that delivers in periodic bursts, so that each link is slow at different times.
 #[derive(Clone, Copy, Debug)]
 struct Stutter {
     since: Time,
@@ -86,16 +85,16 @@ struct Stutter {
     until: Time,
 }
 
-/// Something between nodes that lets messages of some links through no more, for a while.
+/// A network fault that blocks some links for a while.
 #[derive(Clone, Debug)]
 pub(crate) struct Cut {
     pub(crate) fault: Fault,
     pub(crate) until: Time,
     /// Links that are cut.
     pub(crate) links: Vec<bool>,
-    /// N12: only messages of this kind.
+    /// If set, only messages of this kind are dropped (N12).
     pub(crate) kind: Option<u8>,
-    /// N14: cut and whole in turns of this length.
+    /// If set, the links flap between blocked and open with this period (N14).
     pub(crate) period: Option<Duration>,
     pub(crate) since: Time,
 }
@@ -118,7 +117,7 @@ impl Network {
         }
     }
 
-    /// Sends a packet of `kind`; returns when it arrives, once, never, or more than once.
+    /// Sends a packet of `kind` and returns its arrival times: none, one or several.
     pub fn send(
         &mut self,
         now: Time,
@@ -218,7 +217,7 @@ impl Network {
         }
     }
 
-    /// Why a packet of `kind` cannot pass now.
+    /// The fault that blocks a packet of `kind` now, if any.
     #[must_use]
     pub fn cut(&self, now: Time, from: usize, to: usize, kind: u8) -> Option<Fault> {
         let link = from * self.seats + to;
@@ -228,12 +227,12 @@ impl Network {
             .map(|cut| cut.fault)
     }
 
-    /// What lets messages of some links through no more.
+    /// The cuts that are active at `now`.
     pub(crate) fn cuts(&self, now: Time) -> impl Iterator<Item = &Cut> {
         self.cuts.iter().filter(move |cut| cut.until > now)
     }
 
-    /// Until when all links of `node` are clogged, if they are.
+    /// If all links of `node` are stalled, when the first of them resumes.
     pub(crate) fn clogged(&self, node: usize, now: Time) -> Option<Time> {
         let own = self.pairs().filter(|&(_, from, to)| {
             let is_own = from == node || to == node;
@@ -243,7 +242,7 @@ impl Network {
         until.filter(|&until| until > now)
     }
 
-    /// Whether something keeps messages from passing now.
+    /// Whether any link is cut or stalled.
     #[must_use]
     pub fn is_disturbed(&self, now: Time) -> bool {
         let clogged = |link: &Link| {
@@ -253,28 +252,28 @@ impl Network {
         self.cuts.iter().any(|cut| cut.until > now) || self.links.iter().any(clogged)
     }
 
-    /// Whether a packet sent at `sent` was on its way when its connection was reset.
+    /// Whether a packet sent at `sent` was lost to a connection reset.
     #[must_use]
     pub fn was_reset(&self, from: usize, to: usize, sent: Time) -> bool {
         sent < self.links[from * self.seats + to].reset
     }
 
-    /// N11: the connection between two nodes is reset.
+    /// Resets the connection between two nodes (N11).
     pub fn reset(&mut self, now: Time, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
             self.links[from * self.seats + to].reset = now;
         }
     }
 
-    /// When a piece of a stream that is sent now arrives: streams wait where messages are lost.
+    /// The arrival time of a stream chunk sent now. Streams are reliable, so chunks are only
+    /// delayed.
     pub fn stream(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
         let link = &self.links[from * self.seats + to];
         let way = link.base + Duration::from_nanos(draw.skewed(nanos(link.mean)));
         link.lets_through(now + way)
     }
 
-    /// Makes a fault that strikes now and then happen, to `victim` or to whom it will, and
-    /// returns whom.
+    /// Injects a scheduled network fault at `victim`, or at a random node. Returns that node.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "faults of the network that have occasions of their own, and all others"
@@ -344,7 +343,7 @@ impl Network {
         node
     }
 
-    /// All faults end: every link is whole, fast and keeps what it is given.
+    /// Ends all faults, making every link fast and lossless.
     pub fn heal(&mut self) {
         self.cuts.clear();
         for link in &mut self.links {
@@ -356,7 +355,7 @@ impl Network {
         }
     }
 
-    /// Whatever `node` is sent or sends arrives then, and not before.
+    /// Holds all messages to and from `node` until `until`.
     pub fn clog(&mut self, node: usize, until: Time) {
         for (link, from, to) in self.pairs() {
             if from == node || to == node {
@@ -366,7 +365,7 @@ impl Network {
         }
     }
 
-    /// N9: the links of `node` stutter, each in its own time.
+    /// Makes the links of `node` deliver in bursts, each with its own period (N9).
     fn stutter(&mut self, node: usize, since: Time, until: Time, draw: &mut Draw) {
         for (link, from, to) in self.pairs() {
             if from == node || to == node {
@@ -380,7 +379,7 @@ impl Network {
         }
     }
 
-    /// Cuts `node` off until then: what a machine that is suspended wakes up to.
+    /// Partitions `node` until `until`, as for a machine that wakes from suspension.
     pub fn cut_off(&mut self, node: usize, now: Time, until: Time) {
         let links = self.links_where(|from, to| to == node || from == node);
         self.cuts.push(Cut {
@@ -393,13 +392,13 @@ impl Network {
         });
     }
 
-    /// Cuts `node` off for ever, in one direction or both, while the others are whole.
+    /// Permanently partitions `node`. It can still receive if `hears`, and send if `speaks`.
     pub fn isolate(&mut self, node: usize, hears: bool, speaks: bool) {
         let is_own = |from, to| (to == node && !hears) || (from == node && !speaks);
         self.cut_for_ever(Fault::N7, self.links_where(is_own));
     }
 
-    /// Every message takes as long from now on.
+    /// Sets a constant latency on every link.
     pub fn level(&mut self, base: Duration) {
         for link in &mut self.links {
             (link.base, link.mean) = (base, Duration::ZERO);
@@ -475,7 +474,7 @@ impl Link {
 
     fn arrival(&self, now: Time, draw: &mut Draw) -> Time {
         let mut tail = draw.skewed(nanos(self.mean));
-        // Once in a while, a packet that every timeout has given up on.
+        // Occasionally delay a packet beyond every timeout.
         if nanos(self.mean) > MILLI && draw.one_in(500) {
             tail = draw.below(5_000 * MILLI);
         }
@@ -484,7 +483,7 @@ impl Link {
 }
 
 impl Link {
-    /// When what would arrive at `at` does, with what clogs the link.
+    /// The actual arrival time of a packet due at `at`, given the link's stalls.
     fn lets_through(&self, at: Time) -> Time {
         let at = at.max(self.clogged_until);
         match self.stutter {
@@ -495,7 +494,7 @@ impl Link {
 }
 
 impl Stutter {
-    /// The first moment from `at` on at which something arrives.
+    /// The time of the first burst at or after `at`.
     fn next(&self, at: Time) -> Time {
         let (past, period) = (nanos(at.since(self.since)), nanos(self.period));
         let next = self.since + Duration::from_nanos(past.div_ceil(period) * period);
@@ -515,14 +514,14 @@ impl Cut {
     }
 }
 
-/// When a packet arrives: at most three times.
+/// The arrival times of a packet: at most three.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Arrivals {
     times: [Time; 3],
     len: usize,
-    /// The transport notices that nothing arrives.
+    /// Whether the transport notices that the packet was lost.
     pub noticed: bool,
-    /// N13: what arrives is refused; a number that says how it is spoiled.
+    /// If the frame is corrupt (N13), a number that selects the corruption.
     pub spoiled: Option<u64>,
 }
 
@@ -540,7 +539,7 @@ impl Arrivals {
         self.len += 1;
     }
 
-    /// The times, in no order.
+    /// The arrival times, unsorted.
     #[must_use]
     pub fn times(&self) -> &[Time] {
         &self.times[..self.len]

@@ -23,7 +23,7 @@ pub fn pause(unit: Duration, draw: &mut Draw) -> Duration {
     Duration::from_nanos(draw.skewed(mean).clamp(1_000_000, 60_000_000_000))
 }
 
-/// The time until a fault of `kind` strikes again, at `intensity` percent.
+/// The time until the next fault of `kind`, at `intensity` percent.
 pub fn gap(kind: &Kind, intensity: u64, unit: Duration, draw: &mut Draw) -> Duration {
     assert!(
         intensity > 0 && kind.gap > 0,
@@ -31,7 +31,7 @@ pub fn gap(kind: &Kind, intensity: u64, unit: Duration, draw: &mut Draw) -> Dura
         kind.fault
     );
     let mean = u128::from(nanos(unit)) * u128::from(kind.gap) * 100 / u128::from(intensity);
-    // Even up to twice the mean: faults come in bursts and leave windows of quiet.
+    // Uniform up to twice the mean, which gives both bursts and quiet periods.
     let most = u64::try_from(2 * mean).unwrap_or(u64::MAX);
     Duration::from_nanos(draw.below(most.max(1)))
 }

@@ -12,12 +12,12 @@ use quorate_core::{BirthRecord, HardState, NodeId, Opening};
 use crate::env::disk::{Disk, SimFiles};
 use crate::env::tables::{Tables, read_slice, remove_slices};
 
-/// Why a member does not start.
+/// Why recovery failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// D12: no room for what the log needs first. It can be started once there is some.
+    /// The disk is too full to open the WAL (D12). Recovery can be retried when space is free.
     Full,
-    /// Its disk cannot be started from: a violation, unless the run goes beyond the fault atlas.
+    /// The disk is unrecoverable. This is a violation unless the run exceeds the fault model.
     Broken(String),
 }
 
@@ -31,22 +31,22 @@ impl Refusal {
     }
 }
 
-/// A log that was read, and may be written to.
+/// A recovered WAL, ready for writing.
 #[derive(Debug)]
 pub struct Log {
     /// Its term and vote.
     pub hard_state: HardState,
-    /// What counts of its entries.
+    /// Its valid entries.
     pub tail: Tail,
-    /// To go on with.
+    /// The open WAL.
     pub wal: Wal<SimFiles>,
 }
 
-/// Reads a disk back as a start does, and repairs what it may; `impaired` where its log was
-/// damaged.
+/// Recovers a disk as a starting member does, repairing what it can. `impaired` says that its log
+/// was corrupted.
 ///
 /// # Errors
-/// Why the member does not start.
+/// Fails if the disk is full or unrecoverable.
 pub fn recover(
     birth: &BirthRecord,
     node: NodeId,
@@ -89,7 +89,7 @@ pub fn recover(
 /// As [`recover`], without loading the tables. Only for clusters whose members never change.
 ///
 /// # Errors
-/// As there.
+/// Fails like [`recover`].
 pub fn recover_log(
     birth: &BirthRecord,
     disk: &Rc<RefCell<Disk>>,

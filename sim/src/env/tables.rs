@@ -10,11 +10,11 @@ use quorate_core::wal::{Files, WalError, slice};
 
 use crate::env::disk::SimFiles;
 
-/// The tables of a checkpoint: a map with the promise of the real ones. Atomic, and durable when
+/// The checkpoint tables as a map. Like the real ones, updates are atomic, and durable once
 /// acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {
-    /// The rows. A snapshot on its way shares them.
+    /// The rows, shared with any snapshot being sent.
     pub rows: Rc<Rows>,
     /// The last entry they contain.
     pub applied: LogId,
@@ -29,7 +29,7 @@ impl Tables {
     /// Puts the rows of a checkpoint into the tables.
     ///
     /// # Panics
-    /// Where their keys do not rise: the real ones take no others.
+    /// Panics if the keys are not strictly increasing, which the real tables require.
     pub fn put(&mut self, changes: &Changes) {
         let rows = Rc::make_mut(&mut self.rows);
         let mut last = None;
@@ -46,10 +46,10 @@ impl Tables {
     }
 }
 
-/// Writes the slices of a checkpoint, each a file.
+/// Writes the history slices of a checkpoint, one file each.
 ///
 /// # Errors
-/// A full disk, or one that failed.
+/// Fails if the disk is full or returns an error.
 pub fn write_slices(files: &mut SimFiles, changes: &Changes) -> Result<(), WalError> {
     for closed in &changes.closed {
         let row = |event: &Arc<Event>| Row::Event(event.clone()).encode();
@@ -62,7 +62,7 @@ pub fn write_slices(files: &mut SimFiles, changes: &Changes) -> Result<(), WalEr
 /// Reads a slice of history back.
 ///
 /// # Errors
-/// It cannot be read.
+/// Fails if the slice is unreadable or corrupt.
 pub fn read_slice(files: &SimFiles, id: SliceId) -> Result<SliceEvents, HistoryLost> {
     let records = slice::read(files, id).map_err(|_| HistoryLost)?;
     let mut events = Vec::new();
@@ -75,13 +75,13 @@ pub fn read_slice(files: &SimFiles, id: SliceId) -> Result<SliceEvents, HistoryL
     Ok(events.into())
 }
 
-/// A slice that came in a snapshot, while it is written.
+/// The temporary file name of a slice being written from a snapshot.
 pub const SLICE_PART: &str = "slice.part";
 
-/// Unlinks the slices that are not in `kept`, and what a crash left of one.
+/// Removes the slices that are not in `kept`, and any partial slice left by a crash.
 ///
 /// # Errors
-/// A disk that failed.
+/// Fails if the disk returns an error.
 pub fn remove_slices(
     files: &mut SimFiles,
     kept: &BTreeSet<SliceId>,

@@ -13,10 +13,10 @@ use quorate_core::{LogId, RequestError, Revision};
 use crate::check::linearizability::Asked;
 use crate::check::v3::request::Access;
 
-/// The longest text; the rest of it is cut off.
+/// Labels are truncated to this many characters.
 const LONGEST: usize = 240;
 
-/// What is asked, of which key, and whether it changes anything.
+/// A request's description, its key, and whether it is a write.
 #[must_use]
 pub fn asked(asked: &Asked) -> (String, String, bool) {
     match asked {
@@ -28,7 +28,7 @@ pub fn asked(asked: &Asked) -> (String, String, bool) {
     }
 }
 
-/// What a command does, and to which key.
+/// A command's description and key.
 #[must_use]
 pub fn command(command: &Command) -> (String, String) {
     let (what, key) = match &command.operation {
@@ -103,7 +103,7 @@ fn question(query: &Query) -> String {
     cut(format!("get {path}{deep}{stale}"))
 }
 
-/// What an entry says, and about which key.
+/// An entry's description and key.
 #[must_use]
 pub fn entry(entry: &Entry) -> (String, String) {
     match &entry.payload {
@@ -118,7 +118,7 @@ pub fn entry(entry: &Entry) -> (String, String) {
     }
 }
 
-/// An answer, and the entry it belongs to.
+/// A response's description, and the last entry applied when it was produced.
 #[must_use]
 pub fn answer(result: &Result<Response, RequestError>) -> (String, Option<LogId>) {
     match result {
@@ -177,7 +177,7 @@ pub(crate) fn v3_update(update: &WatchUpdate) -> String {
     cut(Vec::from_iter(events).join(", "))
 }
 
-/// What a watcher wants.
+/// Describes a v2 watch request.
 #[must_use]
 pub fn watch(filter: &Filter, since: Option<Revision>) -> String {
     let deep = if filter.recursive { "/**" } else { "" };
@@ -185,7 +185,7 @@ pub fn watch(filter: &Filter, since: Option<Revision>) -> String {
     cut(format!("watch {}{deep} from {since}", filter.path))
 }
 
-/// The beginning of a text that may be long.
+/// Truncates a long label.
 #[must_use]
 pub fn cut(text: String) -> String {
     match text.char_indices().nth(LONGEST) {

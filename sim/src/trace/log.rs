@@ -10,16 +10,16 @@ use super::labels;
 pub use crate::compat::trace_log::{describe, describe_input};
 use crate::env::clock::Time;
 
-/// Lines kept for a failure's report.
+/// The number of lines kept for a failure report.
 pub const LAST: usize = 20_000;
 
-/// What becomes of lines.
+/// The event log.
 #[derive(Debug, Default)]
 pub enum Log {
-    /// Nobody reads them.
+    /// Logging is disabled.
     #[default]
     Off,
-    /// The last ones are kept, at most so many.
+    /// The most recent lines, up to the given limit.
     Keep(usize, VecDeque<Line>),
 }
 
@@ -46,7 +46,7 @@ impl Log {
         matches!(self, Self::Keep(..))
     }
 
-    /// Something happened at these nodes.
+    /// Logs an event that concerns `nodes`.
     pub fn line(&mut self, now: Time, step: u64, nodes: &[usize], what: impl FnOnce() -> String) {
         if let Self::Keep(most, lines) = self {
             if lines.len() == *most {
@@ -59,7 +59,7 @@ impl Log {
         }
     }
 
-    /// The last `count` lines of these nodes; of all nodes, where none is named.
+    /// The last `count` lines that concern `nodes`, or any node if `nodes` is empty.
     #[must_use]
     pub fn last(&self, nodes: &[usize], count: usize) -> Vec<&str> {
         let Self::Keep(_, lines) = self else {

@@ -67,18 +67,18 @@ impl Kind {
     ];
 }
 
-/// How often each kind is asked for, and on what.
+/// The relative frequency of each kind of operation, and the keys that they use.
 #[derive(Clone, Debug)]
 pub struct Mix {
     weights: [u64; Kind::ALL.len()],
     /// How many keys there are.
     pub keys: u64,
-    /// How many times in a hundred a write carries a request id.
+    /// The percentage of writes that carry a request ID.
     pub named: u64,
-    /// How many times in a hundred an operation comes in a burst.
+    /// The percentage of operations that come in a burst.
     pub bursts: u64,
     ttl_max: Duration,
-    /// TTLs are mostly one of these few.
+    /// Whether TTLs come from a small set, so that many are equal.
     equal_ttls: bool,
 }
 
@@ -96,7 +96,7 @@ impl Mix {
                 weights[kind as usize] = weight;
             }
         };
-        // Without a write there is nothing to see.
+        // Every run needs some writes.
         favour(&[(Kind::Set, 10)]);
         let mut ttl_max = unit * 8;
         match profile {
@@ -134,8 +134,8 @@ impl Mix {
         }
     }
 
-    /// The tree of keys and names in use: nested, hidden, and siblings that share a prefix, one of
-    /// which comes right after all that is in the other.
+    /// Generates the key paths. They include nested and hidden keys, siblings that share a prefix,
+    /// and a sibling that sorts immediately after a directory's contents.
     #[must_use]
     pub fn paths(&self, seed: Seed) -> Vec<Path> {
         const NAMES: [&str; 8] = ["foo", "foobar", "_x", "a", "a!", "b", "dir", "dir0"];
@@ -163,7 +163,7 @@ impl Mix {
             draw.between(1, ticks.max(1))
                 .min(draw.between(1, ticks.max(1)))
         };
-        // Now and then nothing at all: gone at the next expiry.
+        // Occasionally use a TTL of zero, which expires at the next opportunity.
         Duration::from_nanos(if draw.one_in(40) { 0 } else { chosen * TICK })
     }
 }
@@ -183,29 +183,29 @@ impl fmt::Display for Mix {
     }
 }
 
-/// What a client wants next.
+/// A client's next operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Wish {
-    /// A change.
+    /// A write.
     Write(Arc<Command>),
-    /// An answer.
+    /// A read.
     Read(Query),
     /// A watch.
     Watch {
-        /// Of what.
+        /// The keys to watch.
         filter: Filter,
-        /// From where on.
+        /// The first index to deliver, or `None` to start from now.
         since: Option<Revision>,
-        /// Ended after the first event.
+        /// Whether it ends after the first event.
         once: bool,
     },
 }
 
-/// Values that are longer than this are K8's.
+/// Longer values count as large requests (K8).
 const VALUE_BYTES_MAX: usize = 30;
 
 impl Wish {
-    /// K8: makes what it writes longer by so many bytes, if it writes anything.
+    /// Pads the written value, if any, to `bytes` beyond the threshold for large requests (K8).
     pub fn swell(&mut self, bytes: usize) {
         let Self::Write(command) = self else {
             return;
@@ -218,10 +218,13 @@ impl Wish {
         }
     }
 
-    /// Makes a rarer form of it, now and then: at the root, on both conditions of a comparison, a
-    /// refresh that creates or compares, an update to nothing, which directories take, too; or what
-    /// no honest client says, that it has the answer to what it asks; or a word of a member about
-    /// itself, under a `name` of its own; or limits unlike the `settings` that the run began with.
+    /// Occasionally turns the operation into an edge case:
+    /// - an operation on the root, or a comparison with both conditions;
+    /// - a refresh that creates or compares;
+    /// - an update to an empty value, which also works on a directory;
+    /// - a request that acknowledges its own response;
+    /// - a member publishing its attributes under `name`;
+    /// - a change to the initial `settings`.
     pub fn vary(&mut self, memory: &Memory, name: &str, settings: &Settings, draw: &mut Draw) {
         let at_root = draw.one_in(40);
         let command = match self {
@@ -254,7 +257,7 @@ impl Wish {
                 false => draw.between(0, 200),
             };
             let (history_more, requests_more) = (draw.below(10_000), draw.below(3));
-            // Where it is not low, some runs are to forget nothing.
+            // Leave the default limit alone, so that some runs evict nothing.
             let is_low = settings.request_bytes_max < Settings::default().request_bytes_max;
             let request_bytes_max = match is_low && draw.percent(50) {
                 true => draw.between(100, 3_000),
@@ -310,13 +313,13 @@ impl Wish {
         if draw.one_in(80) {
             command.operation = Operation::Authorize(edits(name, draw));
         }
-        // Servers say which users and roles allowed it; those may be others by now.
+        // Servers attach the version of users and roles that authorized a write. It may be stale.
         if draw.one_in(4) {
             command.admitted = Some(memory.authorized);
         }
     }
 
-    /// K8: whether it writes such a value.
+    /// Whether it writes a large value (K8).
     #[must_use]
     pub fn is_large(&self) -> bool {
         let Self::Write(command) = self else {
@@ -360,7 +363,7 @@ impl Memory {
         self.seen.insert(path.clone(), (value.clone(), modified));
     }
 
-    /// The value that was last seen at `path`, or one that nobody writes.
+    /// Compares with the value last seen at `path`, or with one that no client writes.
     fn compare(&self, path: &Path) -> Compare {
         let seen = self.seen.get(path);
         Compare {
@@ -369,8 +372,7 @@ impl Memory {
         }
     }
 
-    /// Adds the condition that is not given, of a key that was seen: one of the two may be right
-    /// and the other not.
+    /// Sometimes adds the missing condition for a known key, so that only one of the two may hold.
     fn complete(&self, path: &Path, compare: &mut Compare, draw: &mut Draw) {
         if let Some((value, modified)) = self.seen.get(path)
             && draw.one_in(3)
@@ -381,7 +383,7 @@ impl Memory {
     }
 }
 
-/// Another user, role or switch.
+/// Generates random edits to users, roles and whether authentication is enabled.
 fn edits(name: &str, draw: &mut Draw) -> Vec<AuthEdit> {
     let names = |draw: &mut Draw| {
         let some = draw.percent(70);
@@ -405,7 +407,7 @@ fn edits(name: &str, draw: &mut Draw) -> Vec<AuthEdit> {
     (0..draw.below(4)).map(|_| edit(draw)).collect()
 }
 
-/// Draws what client number `client` wants as its `sequence`-th operation.
+/// Generates the `sequence`-th operation of `client`.
 #[must_use]
 pub fn wish(
     mix: &Mix,
@@ -418,7 +420,7 @@ pub fn wish(
 ) -> Wish {
     let (kind, _) = Kind::ALL[draw.weighted(&mix.weights)];
     let path = choose(paths, draw);
-    // Unique: a value seen names its writer.
+    // Values are unique, so each identifies its write.
     let value = Value::from(format!("{client}.{sequence}").as_str());
     let known = memory.seen.get(&path).cloned().filter(|_| draw.percent(80));
     let put = |path: Path, content, when, ttl| {
@@ -610,7 +612,7 @@ fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) 
     }
 }
 
-/// One of the paths, the first ones more often: the n-th about once in n times.
+/// Picks a path with a bias towards the first ones, so that some keys are hot.
 pub(super) fn choose(paths: &[Path], draw: &mut Draw) -> Path {
     let end = draw.place(paths.len());
     let skewed = draw.place(end + 1);

@@ -17,25 +17,24 @@ use crate::faults::kind::{Fault, Intensities};
 use crate::rng::{Draw, Purpose, Seed};
 use crate::trace::coverage::{Mark, Marks};
 
-/// So many clusters are founded in each run.
+/// The number of clusters bootstrapped in each run.
 const CLUSTERS: u64 = 12;
 
-/// So much happens at most, of what can; and where disks are wiped late.
+/// The maximum number of random events, normally and when disks are wiped late.
 const EVENTS_MAX: u64 = 150;
 const LATE_EVENTS_MAX: u64 = 600;
 
-/// After the last fault: so many rounds, in each of which everyone asks again and all arrives.
+/// The number of rounds after the last fault. In each, all members retry and nothing is lost.
 const QUIET_ROUNDS: u64 = 16;
 
-/// How long a member waits before it asks again.
+/// A member's retry interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The property: members are born with one record or told why not, and nobody is born with a
-/// record that some disk of it never held.
+/// The property's ID. Members bootstrap with the same record or get an error, and none uses a
+/// record that one of its listed disks never stored.
 const ID: &str = "birth";
 
-/// Founds clusters as `seed` will have it, P8 as its dial. Returns what happened, and what came of
-/// it.
+/// Simulates the bootstrap of several clusters, restoring old disks at the intensity of P8.
 pub fn found(seed: Seed, dials: &Intensities, marks: &mut Marks) -> (BootstrapStats, Verdict) {
     let mut founded = BootstrapStats::default();
     for cluster in 0..CLUSTERS {
@@ -57,30 +56,30 @@ pub fn found(seed: Seed, dials: &Intensities, marks: &mut Marks) -> (BootstrapSt
     (founded, Ok(()))
 }
 
-/// What happened when clusters were founded.
+/// Statistics of the bootstrap simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BootstrapStats {
-    /// Events.
+    /// The number of events.
     pub events: u64,
-    /// P8: disks that were put back.
+    /// The number of clusters in which an old disk was restored (P8).
     pub returned: u64,
 }
 
-/// A cluster that is being founded.
+/// A cluster that is bootstrapping.
 #[derive(Debug)]
 struct Founding {
     members: Vec<Member>,
     listed: BTreeSet<String>,
-    /// What was ever said: it may arrive at any time, again, or never.
+    /// Every message ever sent. Each may arrive at any time, repeatedly or never.
     letters: Vec<Letter>,
     wipes: u64,
     wipes_left: u64,
-    /// No disk is wiped before somebody is born.
+    /// Whether wipes wait until a member has finished bootstrapping.
     is_late: bool,
     crashes_left: u64,
-    /// P8: disks that were taken out, and where they had been.
+    /// Replaced disks and their members, kept so that they can be restored (P8).
     shelf: Vec<(usize, Founder, BirthState)>,
-    /// P8: one of those may be put back; whether that has happened.
+    /// Whether a replaced disk may be restored (P8), and whether one was.
     returns: bool,
     returned: bool,
     /// Every record that was ever on a disk.
@@ -95,12 +94,12 @@ struct Member {
     own: Founder,
     disk: BirthState,
     writing: Option<BirthState>,
-    /// Answers to its challenges that are on their way.
+    /// Responses to its challenges that are in flight.
     answers: Vec<(u64, Founder)>,
     challenges: u64,
     /// The disk that each peer last proved to have.
     met: BTreeMap<String, DiskId>,
-    /// What it serves with.
+    /// The record with which it finished bootstrapping.
     born: Option<BirthRecord>,
     errors: BTreeSet<BirthError>,
 }
@@ -169,14 +168,14 @@ impl Founding {
         self.is_complete()
     }
 
-    /// One thing of all that can.
+    /// Runs one random event.
     fn happen(&mut self, draw: &mut Draw) -> Verdict {
         self.events += 1;
         let place = draw.place(self.members.len());
         match draw.below(20) {
             0 if self.may_wipe() && draw.one_in(2) => {
                 self.wipes_left -= 1;
-                // One that others know to be born is missed the most.
+                // Wiping a member that has already bootstrapped is the hardest case.
                 let born = (0..self.members.len()).find(|&place| self.members[place].disk.born);
                 let place = born.filter(|_| draw.percent(50)).unwrap_or(place);
                 let formatted = self.wipes - self.wipes_left;
@@ -195,7 +194,7 @@ impl Founding {
             }
             1 if self.crashes_left > 0 => {
                 self.crashes_left -= 1;
-                // The write in flight may have been done, and nobody was told.
+                // The write in flight may have completed without being acknowledged.
                 if draw.percent(50) {
                     self.write(place);
                 }
@@ -233,8 +232,8 @@ impl Founding {
         self.wipes_left > 0 && is_time
     }
 
-    /// Mostly what was said last; now and then what has long been overtaken, of which the most is
-    /// at stake with what the born show.
+    /// Picks a message: usually a recent one, sometimes a stale one. Stale records from
+    /// bootstrapped members are the most dangerous, so they are preferred.
     fn next_letter(&self, draw: &mut Draw) -> usize {
         let count = self.letters.len();
         let recent = count.saturating_sub(6);
@@ -254,7 +253,7 @@ impl Founding {
         *draw.pick(&shown)
     }
 
-    /// Everyone asks again, and everything arrives.
+    /// Runs a round in which every member retries and every message arrives.
     fn quiet_round(&mut self) -> Verdict {
         self.now = self.now + INTERVAL;
         let mut heard = self.letters.len();
@@ -271,10 +270,10 @@ impl Founding {
             }
             self.members[place].birth.step(BirthInput::Deadline);
             self.poll(place)?;
-            // A record, and that all have confirmed it.
+            // One write stores the record, and a second that all members have confirmed it.
             self.persist(place)?;
             self.persist(place)?;
-            // Answers ask nothing, so there is an end to them.
+            // Responses trigger no further messages, so this terminates.
             while heard < self.letters.len() {
                 let letter = self.letters[heard].clone();
                 heard += 1;
@@ -327,7 +326,7 @@ impl Founding {
         self.poll(place)
     }
 
-    /// The write in flight reaches the disk; whether there was one.
+    /// Completes the write in flight, and returns whether there was one.
     fn write(&mut self, place: usize) -> bool {
         let member = &mut self.members[place];
         let Some(state) = member.writing.take() else {
@@ -401,8 +400,8 @@ impl Founding {
         Ok(())
     }
 
-    /// Nobody serves with a record that some disk in it never held, and no two with different
-    /// records that share a disk: unless an old disk was put back, which nobody can know (P8).
+    /// Checks that every disk listed in a record in use has stored that record, and that no disk is
+    /// in two such records. Restoring an old disk (P8) undetectably breaks the latter.
     fn is_sound(&self) -> Verdict {
         let born: BTreeSet<_> = self
             .members
@@ -429,8 +428,8 @@ impl Founding {
         Ok(())
     }
 
-    /// With one wipe at most: everybody is born with one record, but for whom it leaves out, and
-    /// those are told.
+    /// Checks that with at most one wipe, all members listed in the record bootstrap with it and
+    /// the others get an error.
     fn is_complete(&self) -> Verdict {
         if self.wipes - self.wipes_left > 1 || self.returned {
             return Ok(());

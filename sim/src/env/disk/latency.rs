@@ -10,12 +10,12 @@ use crate::rng::Draw;
 #[derive(Clone, Copy, Debug)]
 pub struct LatencyModel {
     base: Duration,
-    /// So many times as long.
+    /// The slowdown factor (D15).
     times: u32,
 }
 
 impl LatencyModel {
-    /// The pace of one node for the whole run; D15 makes everything take so many `times` as long.
+    /// Draws one node's base latency for the run. `times` is the factor of a slow disk (D15).
     #[must_use]
     pub fn new(times: u32, draw: &mut Draw) -> Self {
         Self {
@@ -24,12 +24,12 @@ impl LatencyModel {
         }
     }
 
-    /// D15 is over.
+    /// Ends the slow-disk fault (D15).
     pub const fn heal(&mut self) {
         self.times = 1;
     }
 
-    /// How long a job takes that syncs.
+    /// The latency of a job that syncs.
     pub fn sync_latency(&self, here: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let mut latency = self.read_latency(here, draw);
         let dials = here.dials();
@@ -40,8 +40,8 @@ impl LatencyModel {
         latency
     }
 
-    /// How long it takes until a slice of history is read: on a disk that hangs now and then, long
-    /// enough for history to have moved on.
+    /// The latency of reading a history slice. A stall can last long enough for the history to
+    /// change meanwhile.
     pub fn slice_latency(&self, here: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let latency = self.read_latency(here, draw);
         let hangs = draw.percent(here.dials().scale(Fault::D2, 30));
@@ -51,7 +51,7 @@ impl LatencyModel {
         latency
     }
 
-    /// How long a job takes that only reads: nothing stalls it.
+    /// The latency of a read-only job, which never stalls.
     pub fn read_latency(&self, here: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let mut latency = (self.base + Duration::from_micros(draw.skewed(100))) * self.times;
         let is_late = draw.percent(here.dials().scale(Fault::D1, 40));

@@ -11,9 +11,9 @@ use crate::rng::Draw;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Media {
-    /// As they are after a crash that loses all it may.
+    /// The durable directory entries, which survive any crash.
     pub(super) names: BTreeMap<String, Inode>,
-    /// Changes of names that no sync has covered, in order.
+    /// Unsynced directory changes, in order.
     pub(super) volatile_names: Vec<NameChange>,
     pub(super) files: BTreeMap<Inode, Platter>,
     pub(super) writes: u64,
@@ -29,52 +29,52 @@ pub(super) enum NameChange {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Platter {
     pub(super) bytes: Vec<u8>,
-    /// How much of it a sync has made durable: the length, too, is volatile until then.
+    /// The synced length. A file's length, like its data, is volatile until a sync.
     pub(super) synced_len: usize,
-    /// The sectors no sync has covered: what they held before, and in what order they were written.
+    /// Unsynced sectors, each with its write order and previous content.
     pub(super) volatile: BTreeMap<usize, (u64, Vec<u8>)>,
-    /// D11: those of them that no sync will cover, unless they are written again.
+    /// Unsynced sectors that a failed fsync dropped (D11). Later syncs skip them unless rewritten.
     pub(super) dropped: BTreeSet<usize>,
     pub(super) writes: u64,
-    /// What was written in one piece, is durable, and was not written over.
+    /// Durable writes that have not been overwritten.
     pub(super) records: Vec<Written>,
-    /// The same, not durable yet.
+    /// Writes that are not durable yet.
     pub(super) unsynced: Vec<Written>,
 }
 
-/// Something that was written in one piece.
+/// One contiguous write.
 #[derive(Clone, Debug)]
 pub(super) struct Written {
-    /// When, among all that was written to the disk.
+    /// Its position among all writes to the disk.
     pub(super) number: u64,
     pub(super) range: Range<usize>,
-    /// What was there before.
+    /// The bytes that it overwrote.
     pub(super) before: Rc<[u8]>,
 }
 
-/// What a crash does to sectors that no sync has covered.
+/// Which unsynced sectors a crash loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
-    /// All were written out just in time.
+    /// None is lost.
     Nothing,
-    /// None were.
+    /// All are lost.
     All,
-    /// Those written first were.
+    /// The most recently written are lost.
     Tail,
-    /// Any of them were.
+    /// A random subset is lost.
     Some,
 }
 
-/// Which faults befall a disk when its power is cut.
+/// The faults that apply to one power loss.
 #[derive(Clone, Copy, Debug)]
 struct Befallen {
-    /// D3.
+    /// Unsynced data is lost (D3).
     unsynced: bool,
-    /// D4.
+    /// A write is torn (D4).
     torn: bool,
-    /// D5.
+    /// Unsynced writes survive out of order (D5).
     unordered: bool,
-    /// D13.
+    /// Unsynced file creations and renames are lost (D13).
     names: bool,
 }
 
@@ -93,7 +93,7 @@ impl Befallen {
             (true, Loss::Nothing),
             (self.unsynced, Loss::All),
             (self.unsynced, Loss::Tail),
-            // Nothing of what comes after a torn sector was written.
+            // Everything written after a torn sector is lost.
             (self.torn, Loss::Tail),
             (self.unordered, Loss::Some),
             (self.unordered, Loss::Some),
@@ -106,7 +106,7 @@ impl Befallen {
 }
 
 impl Media {
-    /// The same, but for what is known of records that may be damaged.
+    /// A copy without the record lists, which only corruption faults need.
     pub(super) fn without_records(&self) -> Self {
         let files = self.files.iter();
         let files = files.map(|(&inode, platter)| (inode, platter.without_records()));
@@ -118,7 +118,7 @@ impl Media {
         }
     }
 
-    /// Whoever writes stops in the midst of `jobs`, and loses power or not.
+    /// Crashes the process in the middle of `jobs`, with a power loss if `power` is set.
     pub(super) fn stop(
         &mut self,
         jobs: Vec<Job>,
@@ -127,13 +127,13 @@ impl Media {
         draw: &mut Draw,
     ) {
         for mut job in jobs {
-            // Any prefix of what it was doing took place; mostly some of it.
+            // A random prefix of the job's operations took effect.
             let done = draw.place(job.len() + 1);
             job.truncate(done);
             job.into_iter().for_each(|operation| self.play(operation));
         }
         if !power {
-            // The machine goes on: the next program sees what this one wrote, synced or not.
+            // The page cache survives, so the next process sees unsynced writes too.
             return;
         }
         let befallen = Befallen::new(&mut here, draw);
@@ -155,7 +155,7 @@ impl Media {
                 offset,
                 bytes,
             } => {
-                // A file that was removed meanwhile may be written to no more.
+                // The file may have been removed meanwhile.
                 if let Some(platter) = self.files.get_mut(&inode) {
                     self.writes += 1;
                     let before = Rc::from(&platter.bytes[offset..offset + bytes.len()]);
@@ -189,7 +189,7 @@ impl Media {
         }
     }
 
-    /// What no sync will cover is gone from memory, too.
+    /// Evicts the sectors that a failed fsync dropped from the page cache.
     pub(super) fn forget(&mut self) {
         for platter in self.files.values_mut() {
             for sector in std::mem::take(&mut platter.dropped) {
@@ -201,7 +201,7 @@ impl Media {
         }
     }
 
-    /// A segment is used again: what it holds is none of the log any more.
+    /// Forgets the records of a recycled segment, which are no longer part of the log.
     fn forget_records(&mut self, name: &str) {
         let inode = self.names_seen().get(name).copied();
         if let Some(platter) = inode.and_then(|inode| self.files.get_mut(&inode)) {
@@ -210,7 +210,7 @@ impl Media {
         }
     }
 
-    /// The names as a program sees them.
+    /// The directory as a process sees it, including unsynced changes.
     pub(super) fn names_seen(&self) -> BTreeMap<String, Inode> {
         let mut names = self.names.clone();
         for change in &self.volatile_names {
@@ -219,7 +219,7 @@ impl Media {
         names
     }
 
-    /// Forgets files that have no name, nor will have one.
+    /// Drops files that no durable or pending directory entry refers to.
     fn collect(&mut self) {
         let named: Vec<_> = self.names.values().copied().collect();
         if self.volatile_names.is_empty() && named.len() < self.files.len() {
@@ -229,7 +229,7 @@ impl Media {
 
     fn crash(&mut self, befallen: Befallen, here: &mut FaultSite<'_>, draw: &mut Draw) {
         let loss = befallen.loss(draw);
-        // A journalling file system keeps the order of changes of names.
+        // A journaling file system preserves the order of directory changes.
         let changes = std::mem::take(&mut self.volatile_names);
         let kept = match loss {
             _ if !befallen.names => changes.len(),
@@ -294,12 +294,12 @@ impl Platter {
         self.bytes[offset..end].copy_from_slice(bytes);
     }
 
-    /// Remembers a record that was written. Zeros only wipe.
+    /// Tracks a written record. A write of zeros only erases the records that it overlaps.
     fn note(&mut self, number: u64, offset: usize, bytes: &[u8], before: Rc<[u8]>) {
         let range = offset..offset + bytes.len();
         let apart = |old: &Written| old.range.end <= range.start || range.end <= old.range.start;
         if *before == *bytes && !self.records.iter().all(apart) {
-            // What is durable stays so when it is written once more.
+            // Rewriting durable data with the same bytes leaves it durable.
             return;
         }
         self.records.retain(apart);
@@ -318,7 +318,7 @@ impl Platter {
         let volatile = std::mem::take(&mut self.volatile);
         let dropped = std::mem::take(&mut self.dropped);
         let orders: Vec<_> = volatile.values().map(|(order, _)| *order).collect();
-        // Of a tail, everything from some write on is lost.
+        // `Loss::Tail` loses every write from a random one onward.
         let mut sorted = orders.clone();
         sorted.sort_unstable();
         let lost_from = match loss {
@@ -331,7 +331,7 @@ impl Platter {
             let start = sector * SECTOR;
             let lost = order >= lost_from || (loss == Loss::Some && draw.percent(50));
             let lost = lost || dropped.contains(&sector);
-            // The sector at which power failed may hold something of both.
+            // The sector being written when power failed may mix old and new bytes.
             let torn = befallen.torn
                 && !dropped.contains(&sector)
                 && (order == torn_at || (loss == Loss::Some && draw.one_in(4)));

@@ -20,7 +20,7 @@ use crate::world::node::node_ids;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
-/// One script, in this order.
+/// The scripts, concatenated in this order.
 const SCRIPT: [&str; 12] = [
     include_str!("palette.js"),
     include_str!("things.js"),
@@ -36,14 +36,13 @@ const SCRIPT: [&str; 12] = [
     include_str!("page.js"),
 ];
 
-/// The page of a run with these knobs that was looked at. `replay` is the command that runs it
-/// again.
+/// Renders a run that was recorded with a timeline. `replay` is the command that reruns it.
 #[must_use]
 pub fn page(options: &Options, report: &Report, replay: &str) -> String {
     let data = data(options, report, replay);
     let mut page = String::with_capacity(100_000 + data.len());
     for piece in PAGE.split_inclusive("-->") {
-        // Each place that is to be filled in ends the piece of its own.
+        // Each placeholder comment ends its piece.
         match piece.rsplit_once("<!--") {
             Some((before, "style-->")) => page.extend([before, STYLE]),
             Some((before, "script-->")) => page.extend([&[before], &SCRIPT[..]].concat()),
@@ -54,7 +53,7 @@ pub fn page(options: &Options, report: &Report, replay: &str) -> String {
     page
 }
 
-/// The run as JSON that may stand in a script element: no value ends it.
+/// The run as JSON, escaped so that no value can close the enclosing script element.
 fn data(options: &Options, report: &Report, replay: &str) -> String {
     let mut rows = Rows::default();
     let empty = Recording::default();
@@ -100,7 +99,7 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
     rows.end()
 }
 
-/// What did not hold, and what was being done.
+/// The violation, and the event being handled when it was found.
 fn failure(report: &Report, film: &Recording) -> Value {
     let Some(failure) = &report.failure else {
         return Value::Null;
@@ -116,13 +115,13 @@ fn failure(report: &Report, film: &Recording) -> Value {
         "nodes": failure.violation.nodes,
         "step": failure.step,
         "time": micros(failure.time),
-        // The one under which its event is recorded.
+        // The step under which that event is recorded.
         "began": film.step,
         "event": event,
     })
 }
 
-/// The object under way, and the texts in it, each once.
+/// Builds the JSON object, with a table of deduplicated strings.
 #[derive(Default)]
 struct Rows {
     out: String,
@@ -186,7 +185,7 @@ const fn micros(time: Time) -> u64 {
     time.0 / 1_000
 }
 
-/// A time that may never come is −1.
+/// Encodes a missing time as -1.
 fn maybe(time: Option<Time>) -> Value {
     time.map_or(json!(-1), |time| json!(micros(time)))
 }

@@ -6,15 +6,15 @@ use super::{Budget, MEMBERS};
 use crate::check::linearizability::Asked;
 use crate::world::node::birth;
 
-/// Who there is, and what is asked of them.
+/// The members, their configuration and the client operations.
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) birth: BirthRecord,
     pub(super) nodes: [NodeId; MEMBERS],
     pub(super) config: Config,
-    /// In the order in which they are asked.
+    /// In the order in which they are issued.
     pub(super) operations: Vec<Asked>,
-    /// A crash loses what was durable: what a search has to find out.
+    /// Makes crashes lose durable state, to test that the search detects it.
     pub(super) disks_forget: bool,
 }
 
@@ -31,13 +31,13 @@ impl Cluster {
         }
     }
 
-    /// The seat of a member.
+    /// The index of member `node`.
     pub(super) fn seat_of(&self, node: NodeId) -> usize {
         let seat = self.nodes.iter().position(|&other| other == node);
         seat.expect("members speak of members")
     }
 
-    /// Of a write: the number that [`Witness::hands_in`] gave it.
+    /// For a write, the submission number that [`Witness::hands_in`] returned.
     ///
     /// [`Witness::hands_in`]: crate::check::linearizability::Witness::hands_in
     pub(super) fn handed(&self, request: RequestId) -> Option<u64> {

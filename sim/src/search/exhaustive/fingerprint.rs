@@ -6,47 +6,46 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::member::QUANTUM;
 
-/// The hash of what `thing` is, as far as that decides what it will do.
+/// Hashes the parts of `thing` that determine its future behavior.
 ///
-/// It is taken of the text that `Debug` writes: derived for every type on the way, so that a field
-/// that is added is seen, and the text of maps and lists follows from what they hold. Five things
-/// are left out, none of which can make a difference in a search:
+/// The hash covers the derived `Debug` output, so new fields are included automatically and
+/// collections print deterministically. Five things that cannot affect a search are omitted:
 ///
-/// * `Rng`: all it is still drawn for is how much longer than the least an election timeout is.
-/// * What an instant has beyond whole [`QUANTUM`]s, but for that it has something: clocks here only
-///   ever stand at whole ones, so a deadline in between is due at the next.
-/// * `WriteSeq`: one write is on its way at most, and that one is what becomes durable.
-/// * `cut`, the batch that a log cut last: kept to be shared, and cut anew where it does not fit.
-/// * `witnessed`, what peers had on disk: it is only sent to a peer that connects anew.
+/// - `Rng`, which is only used for election timeout jitter.
+/// - The fraction of an instant beyond whole [`QUANTUM`]s, except whether it is zero. Clocks only
+///   stop at whole quanta, so a deadline in between fires at the next one.
+/// - `WriteSeq`, because at most one write is in flight.
+/// - `cut`, the log's cache of its last batch, which is rebuilt when it does not match.
+/// - `witnessed`, what peers had on disk, which is only sent to a peer that reconnects.
 pub(super) fn fingerprint(thing: &impl Debug) -> u128 {
     let mut text = Text::default();
     write!(text, "{thing:?}").expect("it is only remembered");
     xxh3_128(text.kept.as_bytes())
 }
 
-/// The text of `Debug`, without what makes no difference.
+/// `Debug` output without the irrelevant parts.
 #[derive(Default)]
 struct Text {
     kept: String,
     passing: Passing,
 }
 
-/// Where in the text.
+/// The state of the filter.
 #[derive(Clone, Copy, Default)]
 enum Passing {
-    /// In what is kept.
+    /// In text that is kept.
     #[default]
     Kept,
-    /// After the name of a number; the instant is kept in part.
+    /// After the type name of an omitted number. An instant is partly kept.
     Name { instant: bool },
-    /// In the brackets of such a number.
+    /// Inside the parentheses of such a number.
     Number { instant: bool },
-    /// After `cut` or `witnessed`, so deep in brackets.
+    /// Inside the value of `cut` or `witnessed`, at this bracket depth.
     Cut { depth: u32 },
 }
 
 impl Write for Text {
-    /// Derived text comes in pieces: each name, bracket and number is one.
+    /// Derived `Debug` writes each name, bracket and number as a separate piece.
     fn write_str(&mut self, piece: &str) -> fmt::Result {
         match self.passing {
             Passing::Cut { depth } => self.cut(depth, piece),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::rc::Rc;
 
-/// All things of a kind that were ever met. Equal keys are equal things.
+/// All distinct values seen so far. Values with equal keys are equal.
 #[derive(Debug)]
 pub(super) struct Interned<K, T: ?Sized> {
     names: HashMap<K, u32>,
@@ -19,7 +19,7 @@ impl<K: Eq + Hash, T: ?Sized> Interned<K, T> {
         }
     }
 
-    /// The name of the thing with this key: a new one, where it was not met before.
+    /// Returns the ID for `key`, interning `thing` if the key is new.
     pub(super) fn name(&mut self, key: K, thing: impl FnOnce() -> Rc<T>) -> u32 {
         *self.names.entry(key).or_insert_with(|| {
             self.things.push(thing());
@@ -27,7 +27,7 @@ impl<K: Eq + Hash, T: ?Sized> Interned<K, T> {
         })
     }
 
-    /// The thing of this name.
+    /// Returns the value with this ID.
     pub(super) fn get(&self, name: u32) -> &Rc<T> {
         &self.things[name as usize]
     }

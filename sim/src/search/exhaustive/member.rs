@@ -20,73 +20,73 @@ use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::trace::log::output_line;
 
-/// Clocks go on by this much, or not at all. It is the least election timeout.
+/// The unit by which clocks advance, equal to the minimum election timeout.
 pub(super) const QUANTUM: Duration = Duration::from_secs(1);
 
-/// Nothing is measured against true time in a search.
+/// True time is constant in a search.
 pub(super) const NOW: Time = Time(0);
 
-/// A member: everything that outlives a step.
+/// All of a member's state that outlives a step.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) replica: Replica,
     disk: Disk,
     now: Instant,
-    /// Counts its processes.
+    /// The number of restarts.
     starts: u64,
 }
 
-/// What a crash leaves, and the write that it may or may not leave.
+/// The durable state, and the write in flight that a crash may lose.
 #[derive(Clone, Debug, Default)]
 struct Disk {
     hard_state: HardState,
-    /// A snapshot that was installed; before, there is nothing in the tables.
+    /// The installed snapshot. The tables are empty until there is one.
     tables: Option<Rc<Store>>,
     entries: Vec<Entry>,
     last: WriteSeq,
     writing: Option<Write>,
-    /// Snapshots that may take the place of the tables.
+    /// Received snapshots that may be installed.
     received: Vec<Rc<Store>>,
 }
 
-/// What can happen to a member.
+/// An event at a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Happening<'a> {
     /// A message arrives.
     Arrives { from: usize, message: &'a Message },
-    /// No message for longer than any election timeout; a leader does not wait that long.
+    /// The longest election timeout passes without a message. A leader waits less.
     TimesOut,
-    /// No message for the least election timeout: the leader is no longer taken to be at work.
+    /// The minimum election timeout passes without a message, so the member accepts vote requests.
     Lapses,
-    /// The write on its way is durable.
+    /// The write in flight becomes durable.
     Written,
-    /// A client asks.
+    /// A client issues an operation.
     Asked { operation: usize },
-    /// A snapshot of this state has arrived whole.
+    /// A snapshot of this store arrives intact.
     Receives { store: &'a Store },
-    /// Its process ends and starts again. The write on its way is `kept`, or it is not.
+    /// The process crashes and restarts. The write in flight survives if `kept`.
     Crashes { kept: bool },
 }
 
-/// What came of it.
+/// The effects of an event.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
-    /// Messages, and to whom.
+    /// The messages sent, with their receivers.
     pub(super) sent: Vec<(usize, Message)>,
-    /// Its disk takes its time for what is written now, instead of being done at once.
+    /// Set by the caller to leave a new write in flight instead of completing it immediately.
     pub(super) slow: bool,
     /// Whether anything was written.
     pub(super) wrote: bool,
-    /// Whether anything at all was said.
+    /// Whether the replica produced any output.
     pub(super) spoke: bool,
     /// Operations that were answered, one bit for each.
     pub(super) answered: u64,
-    /// What it did, in words, where somebody reads them.
+    /// A description of its outputs, if requested.
     pub(super) lines: Option<Vec<String>>,
 }
 
 impl Member {
-    /// With an empty disk.
+    /// Creates a member with an empty disk.
     pub(super) fn new(cluster: &Cluster, seat: usize) -> Self {
         let disk = Disk::default();
         Self {
@@ -97,22 +97,22 @@ impl Member {
         }
     }
 
-    /// Whether a write is on its way.
+    /// Whether a write is in flight.
     pub(super) const fn is_writing(&self) -> bool {
         self.disk.writing.is_some()
     }
 
-    /// Whether it takes its leader to be at work, and so would not hear of another.
+    /// Whether it has heard from its leader recently enough to ignore vote requests.
     pub(super) fn is_sticky(&self) -> bool {
         let raft = self.replica.raft();
         let follows = raft.role() == Role::Follower && raft.leader().is_some();
         follows && raft.age(self.now).is_some_and(|age| age < QUANTUM)
     }
 
-    /// Something happens, and all that follows from it at once.
+    /// Handles an event and all of its immediate effects.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub(super) fn happens(
         &mut self,
         cluster: &Cluster,
@@ -153,23 +153,23 @@ impl Member {
         self.turn(cluster, seat, checks, outcome)
     }
 
-    /// Whether it knows whom to turn to with what it is asked.
+    /// Whether it knows a leader to forward requests to.
     pub(super) fn knows_leader(&self) -> bool {
         self.replica.raft().leader().is_some()
     }
 
-    /// What its disk would be after a power cut now.
+    /// The state that would survive a power cut now.
     pub(super) fn durable(&self) -> Image {
         let start = self.disk.start();
         Image::recovered(self.disk.hard_state, start, start, &self.disk.entries)
     }
 
-    /// Term and vote, as they are after a power cut.
+    /// The durable term and vote.
     pub(super) const fn hard_state(&self) -> HardState {
         self.disk.hard_state
     }
 
-    /// What it has applied, as a snapshot brings it to another.
+    /// A snapshot of its applied state.
     pub(super) fn snapshot(&self) -> Store {
         Store::load(self.replica.store().encode()).expect("what was saved is loaded")
     }
@@ -179,7 +179,7 @@ impl Member {
         self.replica.raft().committed() < other.replica.store().applied().index
     }
 
-    /// What is on its way is durable.
+    /// Completes the write in flight.
     fn written(&mut self, seat: usize, checks: &mut Checks) {
         let write = self.disk.writing.take().expect("a write is on its way");
         self.disk.write(&write);
@@ -321,7 +321,7 @@ impl Member {
                 );
                 Err(Violation::new("peer-fault", &[seat], what))
             }
-            // They arrive without being asked for.
+            // The search delivers snapshots on its own.
             Output::SendSnapshot { .. } => Ok(()),
             Output::DropSnapshot { last } => {
                 self.disk.take_received(last);
@@ -345,7 +345,7 @@ impl Disk {
         tables.map_or(LogId::ZERO, |tables| tables.applied())
     }
 
-    /// A write is there whole: the log's frames see to that (`quorate_core::wal`).
+    /// Writes are atomic, which the WAL's framing guarantees (`quorate_core::wal`).
     fn write(&mut self, write: &Write) {
         if let Some(last) = write.install {
             self.tables = Some(self.take_received(last));
@@ -410,7 +410,7 @@ fn through_codec(seat: usize, message: &Message) -> Result<Message, Violation> {
     })
 }
 
-/// Limits and timeouts of a search: nothing happens by itself but elections.
+/// The configuration of a search, in which only election timers fire.
 pub(super) fn config(batch: usize) -> Config {
     Config {
         election_timeout: QUANTUM,
@@ -422,7 +422,7 @@ pub(super) fn config(batch: usize) -> Config {
     }
 }
 
-/// What a member says, in one line.
+/// Describes an output in one line.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "a search causes no other output"

@@ -40,67 +40,67 @@ use crate::check::Violation;
 /// How many members there are.
 pub const MEMBERS: usize = 3;
 
-/// How much may happen in a search.
+/// The bounds of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Election timeouts that pass, at all members together.
+    /// The total number of election timeouts at all members.
     pub elections: u8,
-    /// Times that a follower has not heard from its leader for long enough to hear out another
-    /// candidate, and does not campaign.
+    /// How often a follower's leader contact expires, so that it accepts vote requests without
+    /// campaigning itself.
     pub lapses: u8,
-    /// Crashes.
+    /// The number of crashes.
     pub crashes: u8,
-    /// Writes that are not durable at once.
+    /// The number of writes that are not durable immediately.
     pub slow: u8,
-    /// Snapshots that arrive.
+    /// The number of snapshots delivered.
     pub snapshots: u8,
-    /// No message is ever forgotten, whatever came of it: a far larger search.
+    /// Whether obsolete messages stay deliverable, which makes the search far larger.
     pub late: bool,
-    /// What clients ask.
+    /// The client operations.
     pub operations: Operations,
-    /// Entries in one append and in one write.
+    /// The maximum number of entries per append and per write.
     pub batch: usize,
-    /// States after which the search is given up. Each costs somewhat less than a kilobyte.
+    /// The search gives up after this many states. Each takes a little under a kilobyte.
     pub states: usize,
 }
 
-/// What came of a search.
+/// The result of a search.
 #[derive(Debug)]
 pub struct Report {
-    /// States that differ.
+    /// The number of distinct states.
     pub states: usize,
-    /// Ways from one of them to another, or to the same again.
+    /// The number of transitions, including self-loops.
     pub transitions: u64,
-    /// Events on the longest of the shortest ways.
+    /// The greatest breadth-first depth reached, in events.
     pub depth: usize,
-    /// Members that differ, each taken by itself.
+    /// The number of distinct states of a single member.
     pub members: usize,
-    /// Messages that differ.
+    /// The number of distinct messages.
     pub messages: usize,
-    /// Pasts that differ, as far as the checks remember.
+    /// The number of distinct checker states.
     pub pasts: usize,
-    /// Whether there is nothing else that could happen.
+    /// Whether every reachable state was explored.
     pub complete: bool,
-    /// Operations that were answered, somewhere.
+    /// The number of operations that got a response in some state.
     pub answered: u32,
-    /// The latest entry that was committed, somewhere.
+    /// The latest entry committed in any state.
     pub committed: LogId,
-    /// What does not hold, at the end of a shortest way.
+    /// A shortest path to a violation, if one was found.
     pub failure: Option<Failure>,
 }
 
-/// A way to what must not be.
+/// A path to a violation.
 #[derive(Debug)]
 pub struct Failure {
-    /// What does not hold.
+    /// The violated property.
     pub violation: Violation,
-    /// Events on the way there.
+    /// The number of events on the path.
     pub steps: usize,
-    /// What happens, and what members make of it.
+    /// A description of the events and the members' outputs.
     pub lines: Vec<String>,
 }
 
-/// Searches everything within `budget`, or up to the first thing that does not hold.
+/// Explores all states within `budget`, stopping at the first violation.
 #[must_use]
 pub fn search(budget: Budget) -> Report {
     search::Search::new(budget).run()

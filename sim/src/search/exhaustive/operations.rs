@@ -10,25 +10,25 @@ use quorate_core::store::{
 
 use crate::check::linearizability::Asked;
 
-/// Writes and linearizable reads of one key, in the order in which they are asked. As text, a
-/// letter for each: `wr` is a write and a read.
+/// A sequence of writes and linearizable reads of one key, written with one letter each: `wr` is a
+/// write and then a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operations(String);
 
 impl Operations {
-    /// How many.
+    /// The number of operations.
     #[must_use]
     pub fn len(&self) -> u8 {
         u8::try_from(self.0.len()).expect("no more than were taken in")
     }
 
-    /// Whether there is none.
+    /// Whether there are no operations.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Each of them. No two writes are equal.
+    /// The operations as requests. All writes are distinct.
     pub(super) fn asked(&self) -> Vec<Asked> {
         let numbered = self.0.bytes().zip(0_u8..);
         numbered

@@ -19,61 +19,61 @@ use crate::check::durability::Image;
 use crate::check::{Checks, Violation};
 use crate::run::text_of;
 
-/// Clocks of members go on by leaps, and true time stands still.
+/// A huge clock tolerance, since members' clocks jump while true time stands still.
 const GRAIN: Duration = Duration::from_secs(1 << 32);
 
-/// Everything found so far. Most states consist of the same few members, messages and pasts, and
-/// what happens to a member follows from it alone: so each step of a member is done once, and each
-/// step of a member with a past is checked once.
+/// The explored states and their caches. Most states share the same few members, messages and
+/// checker states ("pasts"), and a step depends only on its member. So each step is computed once
+/// per member, and checked once per member and past.
 pub(super) struct Search {
     cluster: Cluster,
     budget: Budget,
     members: Interned<u128, Member>,
     pasts: Interned<u128, Checks>,
     messages: Interned<(usize, usize, Vec<u8>), Attempt>,
-    /// Messages to one member, by name, sorted.
+    /// Sorted IDs of the messages in flight to one member.
     inboxes: Interned<Rc<[u32]>, [u32]>,
-    /// What comes of an event at a member; `None` where nothing does.
+    /// The result of an event at a member, or `None` if it has no effect.
     steps: HashMap<(u32, Event), Option<Rc<Step>>>,
-    /// Those of an inbox that make a difference to a member.
+    /// By member and inbox: the messages that have an effect.
     heard: HashMap<(u32, u32), Rc<[u32]>>,
-    /// What of an inbox a member may be done with.
+    /// By member and inbox: the messages that may be discarded.
     digested: HashMap<(u32, u32), Rc<Digested>>,
-    /// The past after an event at a member with a past.
+    /// By past, member and event: the resulting past.
     checked: HashMap<(u32, u32, Event), u32>,
     states: Vec<State>,
-    /// From where each state was reached first, and how.
+    /// For each state: its first predecessor, and the member and event that led from there.
     ways: Vec<(u32, u8, Event)>,
     seen: HashSet<State>,
     transitions: u64,
-    /// Operations that were answered somewhere, one bit for each.
+    /// Bit set of the operations that got a response in some state.
     answered: u64,
-    /// The latest entry that was committed somewhere.
+    /// The latest entry committed in any state.
     committed: LogId,
 }
 
-/// A message on its way.
+/// A message in flight.
 struct Attempt {
     from: usize,
     message: Message,
 }
 
-/// What comes of an event at a member.
+/// The result of an event at a member.
 struct Step {
-    /// What it is then.
+    /// The member's new state.
     member: u32,
-    /// What it says: to whom, and which message.
+    /// The receivers and IDs of the messages that it sent.
     sent: Vec<(usize, u32)>,
     /// Whether anything was written.
     wrote: bool,
 }
 
-/// What of an inbox a member may be done with.
+/// The messages of an inbox that may be discarded.
 #[derive(Default)]
 struct Digested {
-    /// Answers that change nothing.
+    /// Responses that have no effect.
     done: Vec<u32>,
-    /// Questions that it only answers, and with what.
+    /// Requests whose only effect is a response, with the step that sends it.
     answered: Vec<(u32, Rc<Step>)>,
 }
 
@@ -144,7 +144,7 @@ impl Search {
         }
     }
 
-    /// Everything that can happen next.
+    /// Explores every successor of state `at`.
     fn expand(&mut self, at: usize) -> Result<(), (usize, Event, Violation)> {
         let state = self.states[at];
         for seat in (0..MEMBERS).filter(|&seat| state.may_touch(seat)) {
@@ -171,7 +171,7 @@ impl Search {
         Ok(())
     }
 
-    /// It happens, and what follows is durable at once, or not.
+    /// Explores an event, with any resulting write both completed and left in flight.
     fn goes(
         &mut self,
         at: usize,
@@ -189,7 +189,7 @@ impl Search {
         Ok(())
     }
 
-    /// What can happen at a member besides a message or a snapshot.
+    /// The events possible at a member, other than messages and snapshots.
     fn happenings(&self, state: &State, seat: usize) -> [Option<What>; 6] {
         let member = self.members.get(state.members[seat]);
         let left = state.left;
@@ -208,8 +208,8 @@ impl Search {
         ]
     }
 
-    /// The messages to a member that make a difference to it. One that makes none now is left for
-    /// later: a network that lost it has not more to offer than one that still has it.
+    /// The messages that have an effect on a member. The others stay in the inbox, since losing a
+    /// message allows no behavior that delaying it does not.
     fn heard(
         &mut self,
         state: &State,
@@ -237,7 +237,7 @@ impl Search {
         Ok(heard)
     }
 
-    /// An event at a member of a state: the state after it. Whether anything was written.
+    /// Adds the successor of state `at` under `event`. Returns whether the member wrote anything.
     fn goes_on(&mut self, at: usize, seat: usize, event: Event) -> Result<bool, Violation> {
         let state = self.states[at];
         let Some(step) = self.step(seat, state.members[seat], event)? else {
@@ -270,7 +270,7 @@ impl Search {
         Ok(step.wrote)
     }
 
-    /// What is still on its way to a member after an event that made `member` of it.
+    /// The inbox that remains after `event`. `member` is the member's new state.
     fn inbox_after(&mut self, state: &State, seat: usize, event: Event, member: u32) -> u32 {
         let arrived = match event.what {
             What::Arrives(message) => Some(message).filter(|&message| {
@@ -291,12 +291,12 @@ impl Search {
         self.keep_inbox(left)
     }
 
-    /// Whether a message is no longer heard by what a member is now.
+    /// Whether a message is obsolete, given the member's durable term.
     fn is_lost(&self, message: u32, member: u32) -> bool {
         let message = &self.messages.get(message).message;
         let held = self.members.get(member).hard_state();
         let is_over = match message.body {
-            // Their term is the one that would be.
+            // These carry the prospective term.
             MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true } => {
                 message.term <= held.term
             }
@@ -317,8 +317,8 @@ impl Search {
         is_over && !self.budget.late
     }
 
-    /// Takes away the messages to a member whose arrival would change nothing: neither at the
-    /// member nor, by what it answers, elsewhere.
+    /// Discards the messages to a member that would have no effect, either there or through its
+    /// response.
     fn digest(&mut self, state: &mut State, seat: usize) {
         let digested = self.digested(state.members[seat], state.inboxes[seat], seat);
         let mut done = digested.done.clone();
@@ -340,7 +340,8 @@ impl Search {
         }
     }
 
-    /// What a member may be done with. What fails on arrival stays, to be found when it arrives.
+    /// Finds candidates for discarding. A message that causes a violation stays, so that delivering
+    /// it reports the violation.
     fn digested(&mut self, member: u32, inbox: u32, seat: usize) -> Rc<Digested> {
         if let Some(digested) = self.digested.get(&(member, inbox)) {
             return digested.clone();
@@ -363,8 +364,8 @@ impl Search {
                 ) if step.member == member && !step.sent.is_empty() => {
                     digested.answered.push((message, step));
                 }
-                // What is left may still be of use: a question that is not heard for now, an answer
-                // to what may be asked again.
+                // The rest may matter later: a request that is ignored for now, or a response to a
+                // request that may be repeated.
                 (
                     MessageBody::PreVote { .. }
                     | MessageBody::PreVoteReply { .. }
@@ -394,7 +395,7 @@ impl Search {
         matches!(self.step(seat, member, Event { what, slow }), Ok(None))
     }
 
-    /// What comes of an event at a member, unchecked.
+    /// Computes the result of an event at a member, without the checkers.
     fn step(
         &mut self,
         seat: usize,
@@ -427,7 +428,7 @@ impl Search {
         Ok(step)
     }
 
-    /// The same with a past: what the checks remember after it.
+    /// Runs the checkers on an event and returns their new state.
     fn checked(&mut self, state: &State, seat: usize, event: Event) -> Result<u32, Violation> {
         let key = (state.past, state.members[seat], event);
         if let Some(&past) = self.checked.get(&key) {
@@ -440,7 +441,7 @@ impl Search {
             ..Outcome::default()
         };
         self.happens(&mut after, seat, event, &mut checks, &mut outcome)?;
-        // R11: the disks are part of the past, so they are looked at once for each.
+        // The past includes the disks, so durability (R11) is checked once per past.
         let images: Vec<Image> = (0..MEMBERS)
             .map(|other| {
                 let member: &Member = self.members.get(state.members[other]);
@@ -456,7 +457,7 @@ impl Search {
         Ok(past)
     }
 
-    /// A failed assertion of core is a finding like any other.
+    /// Handles an event, reporting a panic in core as a violation.
     fn happens(
         &self,
         member: &mut Member,
@@ -523,7 +524,7 @@ impl Search {
             .name(key, || Rc::new(Attempt { from, message }))
     }
 
-    /// The way to a state and to what failed after it, in words.
+    /// Describes the path to state `at` and the event that fails there.
     fn explain(&self, at: usize, seat: usize, event: Event, violation: Violation) -> Failure {
         let mut way = vec![(seat, event)];
         let mut at = at;
@@ -546,7 +547,7 @@ impl Search {
                 ..Outcome::default()
             };
             let member = &mut members[seat];
-            // The last one fails again.
+            // The last event repeats the known violation.
             let _ = self.happens(member, seat, event, &mut checks, &mut outcome);
             let mut told = outcome.lines.unwrap_or_default().into_iter();
             lines.extend(told.next().map(|line| format!("{:>3}. {line}", number + 1)));
@@ -580,8 +581,7 @@ mod tests {
         search.cluster.disks_forget = true;
         let failure = search.run().failure.expect("a vote is forgotten");
         assert_eq!(failure.violation.id, "R11", "{failure}");
-        // It times out, one other would vote for it, it votes for itself; that is durable, and
-        // gone.
+        // The member times out, wins a pre-vote, votes for itself durably, and crashes.
         assert_eq!(failure.steps, 4, "{failure}");
     }
 }

@@ -2,19 +2,18 @@
 
 use super::{Budget, MEMBERS};
 
-/// All three members, what is on its way to each, what the checks remember, and what may still
-/// happen.
+/// The three members, their inboxes, the checkers' state and the remaining budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) members: [u32; MEMBERS],
     pub(super) inboxes: [u32; MEMBERS],
     pub(super) past: u32,
     pub(super) left: Left,
-    /// To which members something has happened, one bit for each.
+    /// Bit set of the members that have handled an event.
     pub(super) touched: u8,
 }
 
-/// What may still happen.
+/// The remaining budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Left {
     pub(super) elections: u8,
@@ -29,26 +28,26 @@ pub(super) struct Left {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Event {
     pub(super) what: What,
-    /// What it makes the member write is on its way for a while, instead of durable at once.
+    /// Whether a resulting write stays in flight instead of completing immediately.
     pub(super) slow: bool,
 }
 
-/// What happens to it.
+/// The kind of event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum What {
-    /// The message of this name arrives.
+    /// The message with this ID arrives.
     Arrives(u32),
     /// An election timeout passes.
     TimesOut,
-    /// The least election timeout passes.
+    /// The minimum election timeout passes.
     Lapses,
-    /// The write on its way is durable.
+    /// The write in flight becomes durable.
     Written,
-    /// A client asks this operation.
+    /// A client issues this operation.
     Asked(u8),
-    /// The state of another member, who is of this name, arrives as a snapshot.
+    /// A snapshot of the member state with this ID arrives.
     Snapshot(u32),
-    /// It crashes; the write on its way is kept, or it is not.
+    /// The member crashes. The write in flight survives if `kept`.
     Crashes { kept: bool },
 }
 
@@ -71,17 +70,17 @@ impl State {
         }
     }
 
-    /// Whether something has happened to a member.
+    /// Whether the member has handled an event.
     pub(super) const fn is_touched(&self, seat: usize) -> bool {
         self.touched & (1 << seat) != 0
     }
 
-    /// Whether something may happen to it: not where that would be the same as at one before it.
+    /// Whether to explore events at `seat`. Untouched members are symmetric, so only the first is.
     pub(super) fn may_touch(&self, seat: usize) -> bool {
         self.is_touched(seat) || (0..seat).all(|before| self.is_touched(before))
     }
 
-    /// Takes what `event` costs.
+    /// Charges `event` to the budget.
     pub(super) const fn spend(&mut self, seat: usize, event: Event) {
         self.touched |= 1 << seat;
         if event.slow {

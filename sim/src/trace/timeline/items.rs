@@ -5,32 +5,32 @@ use quorate_core::LogId;
 use crate::env::clock::Time;
 use crate::faults::kind::Fault;
 
-/// A message between two nodes, on one of its ways.
+/// One delivery or loss of a message between two nodes.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// From whom.
+    /// The sender.
     pub from: usize,
-    /// To whom.
+    /// The receiver.
     pub to: usize,
-    /// When it left.
+    /// When it was sent.
     pub sent: Time,
-    /// When it reached the node, or would have; `None` where it was lost at once.
+    /// When it arrived or would have arrived. `None` if it was dropped when sent.
     pub arrived: Option<Time>,
-    /// The step of its end.
+    /// The step in which it was delivered or lost.
     pub step: u64,
-    /// Its kind, a place in [`MESSAGE_KINDS`].
+    /// Its kind, as an index into [`MESSAGE_KINDS`].
     pub kind: u8,
     /// Its term.
     pub term: u64,
-    /// What it says.
+    /// A description of its content.
     pub text: String,
     /// The entries it is about, `(after, through]`.
     pub indexes: (u64, u64),
-    /// Why it was lost; empty where it was not.
+    /// Why it was lost, or empty if it was delivered.
     pub fate: String,
 }
 
-/// What the kinds of messages are called.
+/// The names of the message kinds.
 pub const MESSAGE_KINDS: [&str; 13] = [
     "pre-vote",
     "pre-vote reply",
@@ -50,38 +50,38 @@ pub const MESSAGE_KINDS: [&str; 13] = [
 /// The kind of an append without entries.
 pub const HEARTBEAT: u8 = 12;
 
-/// What a node is.
+/// A node's Raft role or process state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// See [`quorate_core::raft::Role`].
     Follower,
-    /// Asks whether a campaign would succeed.
+    /// Running a pre-vote.
     PreCandidate,
-    /// Asks for votes.
+    /// Campaigning.
     Candidate,
-    /// Leads.
+    /// The leader.
     Leader,
-    /// Its process is gone.
+    /// Not running.
     Down,
-    /// It recovers.
+    /// Recovering from its disk.
     Starting,
 }
 
-/// What a node is, in which term, for whom.
+/// A node's role, term, vote and leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
-    /// What.
+    /// Its role.
     pub part: Part,
-    /// Its term; zero where no process runs.
+    /// Its term, or zero if it is not running.
     pub term: u64,
-    /// Whom it voted for.
+    /// The node that it voted for.
     pub vote: Option<usize>,
-    /// Whom it follows.
+    /// The leader that it knows.
     pub leader: Option<usize>,
 }
 
 impl Standing {
-    /// No process runs.
+    /// The state of a node that is down or recovering.
     #[must_use]
     pub const fn without(part: Part) -> Self {
         Self {
@@ -93,44 +93,44 @@ impl Standing {
     }
 }
 
-/// How far a node has come.
+/// A node's log indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The last entry of its log.
     pub last: LogId,
-    /// On its disk.
+    /// Its last durable index.
     pub persisted: u64,
-    /// Committed, as far as it knows.
+    /// Its commit index.
     pub committed: u64,
-    /// Applied.
+    /// Its applied index.
     pub applied: u64,
 }
 
-/// Something that changed on a node.
+/// A change of a node's state.
 #[derive(Clone, Debug)]
 pub struct Change<T> {
-    /// Where.
+    /// The node.
     pub seat: usize,
-    /// When.
+    /// The time of the change.
     pub at: Time,
-    /// In which step.
+    /// The step of the change.
     pub step: u64,
-    /// What it is now.
+    /// The new value.
     pub now: T,
-    /// Why, or what else there is to say.
+    /// The reason, or other details.
     pub why: String,
 }
 
-/// What a disk was doing.
+/// The kind of a disk job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Job {
-    /// The log.
+    /// Writing the WAL.
     Log,
-    /// A checkpoint.
+    /// Writing a checkpoint.
     Checkpoint,
-    /// A snapshot that was received.
+    /// Storing a received snapshot.
     Store,
-    /// A snapshot takes the place of the tables.
+    /// Installing a snapshot as the tables.
     Install,
 }
 
@@ -145,22 +145,22 @@ impl Job {
     }
 }
 
-/// Something that was handed to a disk.
+/// A disk job.
 #[derive(Clone, Debug)]
 pub struct Writing {
-    /// Whose.
+    /// The node.
     pub seat: usize,
-    /// What for.
+    /// The kind of job.
     pub job: Job,
-    /// When.
+    /// When it was submitted.
     pub from: Time,
-    /// When it was durable, or came to nothing.
+    /// When it became durable or was lost.
     pub to: Option<Time>,
-    /// In which step it was handed over.
+    /// The step in which it was submitted.
     pub step: u64,
-    /// In which step that ended.
+    /// The step in which it ended.
     pub ended: u64,
-    /// What.
+    /// A description of the job.
     pub text: String,
     /// The entries in it, `(after, through]`.
     pub indexes: (u64, u64),
@@ -168,143 +168,143 @@ pub struct Writing {
     pub durable: bool,
 }
 
-/// What lies over a node for a while.
+/// A period in which a fault affects a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Band {
-    /// Over whom.
+    /// The affected node.
     pub seat: usize,
     /// The fault's id.
     pub fault: Fault,
-    /// Since when.
+    /// When the fault began.
     pub from: Time,
-    /// Until when.
+    /// When the fault ends.
     pub to: Time,
-    /// What it means.
+    /// A description of the fault.
     pub text: String,
 }
 
-/// Which band it is: of this kind, over this node, of the one that began then.
+/// Identifies a band by fault, node and start time.
 pub type BandName = (Fault, usize, Time);
 
 /// What a mark on a lane stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sign {
-    /// A fault struck.
+    /// A fault was injected.
     Strike,
-    /// A snapshot took the place of the tables.
+    /// A snapshot was installed.
     Installed,
-    /// Of all lanes: the faults end.
+    /// The faults ended. Drawn across all lanes.
     Heal,
 }
 
-/// A moment on a lane.
+/// A point event on a lane.
 #[derive(Clone, Debug)]
 pub struct Mark {
-    /// What.
+    /// The kind of event.
     pub sign: Sign,
-    /// Where.
+    /// The node, or `None` for all lanes.
     pub seat: Option<usize>,
-    /// When.
+    /// The time of the event.
     pub at: Time,
-    /// In which step.
+    /// The step of the event.
     pub step: u64,
-    /// In words.
+    /// A description of the event.
     pub text: String,
 }
 
-/// A snapshot on its way.
+/// A snapshot transfer.
 #[derive(Clone, Debug)]
 pub struct Transfer {
-    /// From whom.
+    /// The sender.
     pub from: usize,
-    /// To whom.
+    /// The receiver.
     pub to: usize,
-    /// When it was asked for.
+    /// When it was requested.
     pub begun: Time,
-    /// When it had arrived, or came to nothing.
+    /// When it arrived or failed.
     pub ended: Option<Time>,
-    /// In which step.
+    /// The step of its latest change.
     pub step: u64,
     /// Whether it arrived.
     pub arrived: bool,
-    /// What it holds.
+    /// A description of the snapshot.
     pub text: String,
 }
 
-/// What came of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Its client still waits.
+    /// The client is still waiting.
     Open,
-    /// Done.
+    /// It succeeded.
     Done,
-    /// Not done, for sure.
+    /// It definitely had no effect.
     Refused,
-    /// Nobody told.
+    /// The client does not know whether it took effect.
     Unknown,
 }
 
-/// One try of an operation.
+/// One attempt of an operation.
 #[derive(Clone, Debug)]
 pub struct Try {
-    /// The node asked.
+    /// The node that it was sent to.
     pub seat: usize,
-    /// When the question left.
+    /// When the request was sent.
     pub asked: Time,
-    /// When it arrived.
+    /// When the request arrived.
     pub arrived: Option<Time>,
-    /// When the answer left.
+    /// When the response was sent.
     pub answered: Option<Time>,
-    /// When the try was over.
+    /// When the attempt ended.
     pub ended: Option<Time>,
-    /// What came of it.
+    /// A description of the result.
     pub text: String,
 }
 
-/// What a client wants.
+/// A client operation.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Which client.
+    /// The client that issued it.
     pub client: usize,
     /// Its number, unique in the run.
     pub number: u64,
     /// When it began.
     pub begun: Time,
-    /// When it was over.
+    /// When it ended.
     pub over: Option<Time>,
     /// The last step that concerned it.
     pub step: u64,
-    /// Whether it changes something.
+    /// Whether it is a write.
     pub writes: bool,
-    /// What is asked.
+    /// A description of the request.
     pub asked: String,
-    /// Of which key.
+    /// The key that it concerns.
     pub key: String,
-    /// What came of it.
+    /// Its outcome.
     pub outcome: Outcome,
-    /// A try of it may have been done, and nobody told.
+    /// Whether an attempt ended with an unknown outcome.
     pub unsure: bool,
-    /// The last that its client heard.
+    /// The last response that the client received.
     pub answer: String,
-    /// The entry that the answer belongs to.
+    /// The log entry at which the response was produced.
     pub at: Option<LogId>,
-    /// How it was tried.
+    /// Its attempts.
     pub tries: Vec<Try>,
 }
 
-/// What a watcher was told.
+/// A notification sent to a watcher.
 #[derive(Clone, Debug)]
 pub struct Notice {
-    /// Who.
+    /// The watching client.
     pub client: usize,
-    /// By whom.
+    /// The node that sent it.
     pub seat: usize,
-    /// When.
+    /// The time of the notification.
     pub at: Time,
-    /// In which step.
+    /// The step of the notification.
     pub step: u64,
-    /// What.
+    /// A description of the notification.
     pub text: String,
-    /// The store's index of the event; zero of what is none.
+    /// The event's v2 index, or zero if it is not an event.
     pub index: u64,
 }

@@ -17,20 +17,20 @@ use crate::env::clock::Time;
 use crate::faults::kind::Counters;
 use crate::world::event::Event;
 
-/// What becomes of what is seen.
+/// The timeline of a run, if one is recorded.
 #[derive(Debug, Default)]
 pub enum Timeline {
-    /// Nobody looks.
+    /// Recording is disabled.
     #[default]
     Off,
-    /// It is kept.
+    /// Recording is enabled.
     On(Box<Recording>),
 }
 
-/// Which part of a run is looked at.
+/// The part of a run to record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// What happened before is not kept, except how things stood.
+    /// Before this time, only the nodes' states are tracked.
     pub from: Time,
     /// The run ends here.
     pub to: Time,
@@ -45,54 +45,54 @@ impl Default for Span {
     }
 }
 
-/// All that is kept.
+/// The recorded items.
 #[derive(Debug, Default)]
 pub struct Recording {
     pub(crate) span: Span,
     pub(crate) now: Time,
     pub(crate) step: u64,
-    /// What is being handled.
+    /// The event being handled.
     pub(crate) event: Option<Event>,
     /// The faults so far.
     pub(crate) counters: Counters,
-    /// N10: so many messages were lost since their link was full.
+    /// The number of messages lost to queue overflow (N10).
     pub(crate) overflows: u64,
-    /// What is about to be sent: from whom, to whom.
+    /// The message about to be sent, with its sender and receiver.
     pub(crate) leaving: Option<(usize, NodeId, raft::Message)>,
-    /// Chaos has ended.
+    /// Whether the heal phase has begun.
     pub(crate) is_healing: bool,
     /// Messages.
     pub messages: Ring<Message>,
     /// Roles and terms, with the reason of a crash.
     pub standings: Ring<Change<Standing>>,
-    /// How far logs and stores have come, with what was cut off a log.
+    /// Changes of log indexes, with any truncation.
     pub progress: Ring<Change<Progress>>,
-    /// What disks were given.
+    /// Disk jobs.
     pub writings: Ring<Writing>,
-    /// Faults that last.
+    /// Faults that have a duration.
     pub bands: Ring<Band>,
-    /// Moments.
+    /// Point events.
     pub marks: Ring<Mark>,
     /// Snapshots.
     pub transfers: Ring<Transfer>,
-    /// What watchers were told.
+    /// Watch notifications.
     pub notices: Ring<Notice>,
     /// Operations, by number.
     pub operations: BTreeMap<u64, Operation>,
-    /// Entries of any log: what they say, and of which key.
+    /// The description and key of every entry seen in any log.
     pub entries: BTreeMap<LogId, (String, String)>,
-    /// How each node stood when it was last looked at.
+    /// The last observed state of each node.
     stood: BTreeMap<usize, (Standing, Progress)>,
-    /// Bands that go on.
+    /// Bands that have not ended.
     open: BTreeMap<BandName, Band>,
-    /// What disks are busy with, by what was handed over first.
+    /// Disk jobs in progress, in order of submission.
     busy: BTreeMap<(usize, Job, u64), Writing>,
-    /// Snapshots under way, by number.
+    /// Snapshot transfers in progress, by number.
     carried: BTreeMap<u64, Transfer>,
 }
 
 impl Timeline {
-    /// A scene of which this part is kept.
+    /// Creates a timeline that records `span`.
     #[must_use]
     pub fn of(span: Span) -> Self {
         Self::On(Box::new(Recording {
@@ -101,7 +101,7 @@ impl Timeline {
         }))
     }
 
-    /// Whether somebody looks.
+    /// Whether recording is enabled.
     #[must_use]
     pub const fn is_on(&self) -> bool {
         matches!(self, Self::On(_))
@@ -115,14 +115,14 @@ impl Timeline {
         }
     }
 
-    /// A node is about to send this: if it must not, that ends the run.
+    /// Records a message before it is checked, so that it is shown if sending it is a violation.
     pub fn leaves(&mut self, from: usize, to: NodeId, message: &raft::Message) {
         if let Self::On(film) = self {
             film.leaving = Some((from, to, message.clone()));
         }
     }
 
-    /// What is kept, if somebody looks.
+    /// The recording, if enabled.
     #[must_use]
     pub fn film(&mut self) -> Option<&mut Recording> {
         match self {
@@ -131,7 +131,7 @@ impl Timeline {
         }
     }
 
-    /// Whether what follows is still looked at.
+    /// Whether the run should continue, which it does until the recorded span ends.
     #[must_use]
     pub fn goes_on(&self, now: Time) -> bool {
         match self {
@@ -146,14 +146,14 @@ impl Recording {
         self.now >= self.span.from
     }
 
-    /// A message came to an end.
+    /// Records a delivered or lost message.
     pub(crate) fn message(&mut self, message: Message) {
         if self.is_wanted() {
             self.messages.push(message);
         }
     }
 
-    /// A watcher was told something.
+    /// Records a watch notification.
     pub(crate) fn notice(&mut self, client: usize, seat: usize, text: String, index: u64) {
         if self.is_wanted() {
             let (at, step) = (self.now, self.step);
@@ -168,7 +168,7 @@ impl Recording {
         }
     }
 
-    /// Something happened on a lane.
+    /// Records a point event.
     pub(crate) fn mark(&mut self, sign: Sign, seat: Option<usize>, text: String) {
         let (at, step) = (self.now, self.step);
         self.marks.push(Mark {
@@ -180,7 +180,7 @@ impl Recording {
         });
     }
 
-    /// A node is this now. `why` is asked only where that is new.
+    /// Records a node's role and term. `why` is called only if they changed.
     pub(crate) fn stands(&mut self, seat: usize, now: Standing, why: impl FnOnce() -> String) {
         let (at, step) = (self.now, self.step);
         let (stood, _) = self
@@ -203,14 +203,14 @@ impl Recording {
         }
     }
 
-    /// How far a node had come.
+    /// The last recorded log indexes of a node.
     pub(crate) fn came(&self, seat: usize) -> Progress {
         self.stood
             .get(&seat)
             .map_or_else(Progress::default, |s| s.1)
     }
 
-    /// A node has come so far; what `cut` says was cut off its log.
+    /// Records a node's log indexes. `why` describes any truncation.
     pub(crate) fn comes(&mut self, seat: usize, now: Progress, why: String) {
         let (at, step) = (self.now, self.step);
         if let Some((_, came)) = self.stood.get_mut(&seat)
@@ -229,7 +229,7 @@ impl Recording {
         }
     }
 
-    /// A disk is given something. `name` tells it from others of its kind, in order.
+    /// Records the start of a disk job. `name` orders it among the jobs of its kind.
     pub(crate) fn writes(
         &mut self,
         seat: usize,
@@ -253,8 +253,9 @@ impl Recording {
         self.busy.insert((seat, job, name), writing);
     }
 
-    /// A disk is busy with the only job of its kind, for the state as of this entry, or no longer:
-    /// `is_done` says whether that state is durable.
+    /// Tracks a kind of job of which only one runs at a time. `of` is the entry whose state is
+    /// being written, or `None` if the job has ended. `is_done` says whether that state became
+    /// durable.
     pub(crate) fn works(
         &mut self,
         seat: usize,
@@ -277,7 +278,7 @@ impl Recording {
         }
     }
 
-    /// What a disk was given up to `name` is over: durable, if `done`.
+    /// Ends the disk jobs through `name`, as durable if `done`.
     pub(crate) fn written(&mut self, seat: usize, job: Job, name: u64, done: bool) {
         let names = (seat, job, 0)..=(seat, job, name);
         let over: Vec<_> = self.busy.range(names).map(|(&name, _)| name).collect();
@@ -303,7 +304,7 @@ impl Recording {
         }
     }
 
-    /// These bands lie over nodes now, each until its time comes; all others end.
+    /// Sets the active bands, each with its end time, and ends all others.
     pub(crate) fn covers(&mut self, lying: Vec<(BandName, Time, String)>) {
         let mut ended = std::mem::take(&mut self.open);
         for (name, to, text) in lying {
@@ -325,7 +326,7 @@ impl Recording {
         }
     }
 
-    /// These snapshots are under way: number, whence, whither, whether arrived, what they hold.
+    /// Sets the transfers in progress: number, sender, receiver, whether arrived, and description.
     pub(crate) fn carries(&mut self, under_way: Vec<(u64, usize, usize, bool, String)>) {
         let mut over = std::mem::take(&mut self.carried);
         for (number, from, to, arrived, text) in under_way {
@@ -355,7 +356,7 @@ impl Recording {
         }
     }
 
-    /// A client wants something, if it did not before: what, and whether it changes anything.
+    /// Records an operation, unless it is already known.
     pub(crate) fn wants(
         &mut self,
         client: usize,
@@ -383,7 +384,7 @@ impl Recording {
         });
     }
 
-    /// The operation of this number: something happens to it.
+    /// Returns operation `number` for an update in the current step.
     pub(crate) fn operation(&mut self, number: u64) -> Option<&mut Operation> {
         let step = self.step;
         let operation = self.operations.get_mut(&number)?;
@@ -391,13 +392,13 @@ impl Recording {
         Some(operation)
     }
 
-    /// One try of the operation of this number, from 1.
+    /// Returns an attempt of operation `number`, counted from 1.
     pub(crate) fn attempt(&mut self, number: u64, attempt: u64) -> Option<&mut Try> {
         let place = usize::try_from(attempt).ok()?.checked_sub(1)?;
         self.operation(number)?.tries.get_mut(place)
     }
 
-    /// The run is over: what goes on goes on for ever.
+    /// Ends the recording, keeping unfinished items as open-ended.
     pub(crate) fn closes(&mut self) {
         for (_, writing) in std::mem::take(&mut self.busy) {
             self.writings.push(writing);

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-/// So much of each kind is kept: enough for minutes, and a page that opens at once.
+/// Items kept of each kind: enough for minutes, and few enough for the page to open quickly.
 const KEPT: usize = 40_000;
 
-/// The last things of one kind.
+/// The most recent items of one kind.
 #[derive(Clone, Debug)]
 pub struct Ring<T> {
     kept: VecDeque<T>,
@@ -36,12 +36,12 @@ impl<T> Ring<T> {
         self.kept.push_back(thing);
     }
 
-    /// Those that are kept, oldest first.
+    /// The retained items, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.kept.iter()
     }
 
-    /// How many there were before those.
+    /// The number of older items that were dropped.
     #[must_use]
     pub const fn dropped(&self) -> u64 {
         self.dropped
