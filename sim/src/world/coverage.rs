@@ -20,53 +20,53 @@ use crate::faults::kind::{Counters, Fault};
 use crate::trace::coverage::{Mark, Marks};
 use crate::world::node::{LogTask, Node, Process, ProcessState};
 
-/// So soon after a leader's first entry, an expiry is one of the first things it does.
+/// An expiry within this many entries of a leader's first one counts as one of its first actions.
 const FIRST_ENTRIES: u64 = 2;
 
-/// The marks, and what they are told by.
+/// The coverage marks reached, and the state needed to detect them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CoverageTracker {
-    /// What was reached.
+    /// The marks reached so far.
     pub marks: Marks,
     seats: Vec<Seat>,
-    /// The last entry and the number of changes looked at, and the first entry of the last term.
+    /// The last entry and the number of changes examined, and the first entry of the latest term.
     seen: (Index, usize, LogId),
-    /// In which term the request of a process was last passed on: by seat and incarnation.
+    /// The term in which each request was last forwarded, by node, incarnation and request.
     forwarded: BTreeMap<(usize, u64, RequestId), Term>,
-    /// N4: votes that will come again, from, to and when.
+    /// Vote responses that will be replayed (N4): sender, receiver and time.
     replays: BTreeSet<(usize, usize, Time)>,
     /// Watches that have begun.
     begun: BTreeSet<WatchId>,
-    /// One is cut off in one direction until the others have healed.
+    /// Whether a member has a one-way partition that lasts until the others have healed.
     one_way: bool,
 }
 
-/// What is remembered of a member.
+/// The tracked state of one member.
 #[derive(Clone, Debug, Default)]
 struct Seat {
-    /// Its process, its role and how many questions it had to answer.
+    /// Its incarnation, role and number of pending reads when last observed.
     incarnation: u64,
     standing: Option<(Role, Term)>,
     reads: usize,
     impaired: bool,
     full: bool,
     oldest: Revision,
-    /// The term in which it was asked to lead.
+    /// The term in which leadership was last transferred to it.
     asked: Term,
-    /// What was handed to its disk last.
+    /// The log as last submitted to its disk.
     handed: Vec<LogId>,
     /// The indexes of the configuration entries among those.
     configurations: Vec<Index>,
-    /// Terms it led.
+    /// The terms in which it led.
     led: BTreeSet<Term>,
-    /// The counter of the store that last came as a snapshot, and whether nothing came after.
+    /// The v2 index of the last installed snapshot, and whether no entry was written since.
     installed: Option<Revision>,
     just_installed: bool,
-    /// Its tables are new and its log is old.
+    /// Whether a snapshot has replaced its tables but not yet its log.
     installing: bool,
-    /// The watches that were open when a snapshot came.
+    /// The watches that were open when a snapshot was installed.
     across: BTreeSet<WatchId>,
-    /// Of what is to be recovered from.
+    /// The disk faults that its next recovery must handle.
     torn: bool,
     reordered: bool,
     failed: bool,
@@ -80,7 +80,7 @@ impl Seat {
     }
 }
 
-/// A question about an election, or the answer to one, and how its receiver stood before.
+/// An election message, and its receiver's state before handling it.
 #[derive(Clone, Debug)]
 pub(super) struct Heard {
     from: NodeId,
@@ -96,7 +96,7 @@ impl CoverageTracker {
         }
     }
 
-    /// This is about to be absorbed.
+    /// Captures the state before `replica` handles an election message.
     pub(super) fn hears(from: NodeId, message: &Message, replica: &Replica) -> Option<Heard> {
         let is_election = match &message.body {
             MessageBody::PreVoteReply { granted } => !granted,
@@ -122,7 +122,7 @@ impl CoverageTracker {
         })
     }
 
-    /// It was absorbed, by `to`, at `now`, from the member at `from`.
+    /// Adds the marks for a message that `to` has just handled.
     pub(super) fn heard(
         &mut self,
         now: Time,
@@ -175,14 +175,14 @@ impl CoverageTracker {
         }
     }
 
-    /// N4: a packet of this kind was sent, and its last copy comes much later.
+    /// Records when a vote response will be replayed (N4).
     pub(super) fn replays(&mut self, from: usize, to: usize, kind: u8, last: Option<&Time>) {
         if let Some(&at) = last.filter(|_| kind == VOTE_REPLY) {
             self.replays.insert((from, to, at));
         }
     }
 
-    /// A member hands this to its disk.
+    /// Records a write that a member submits to its disk.
     fn writes(&mut self, seat: usize, write: &Write) {
         let seat = &mut self.seats[seat];
         if write.install.is_some() {
@@ -214,19 +214,19 @@ impl CoverageTracker {
         self.marks.add_if(both, Mark::RefreshWithExpiry);
     }
 
-    /// These are durable.
+    /// Records that `writes` became durable.
     pub(super) fn durable(&mut self, seat: usize, writes: &[Write]) {
         if writes.iter().any(|write| write.install.is_some()) {
             self.seats[seat].installing = false;
         }
     }
 
-    /// A snapshot begins to arrive; it `resumes` where a stream before it broke off.
+    /// Records the start of a snapshot transfer, which `resumes` an interrupted one or not.
     pub(super) fn resumed(&mut self, resumes: bool) {
         self.marks.add_if(resumes, Mark::SnapshotResumed);
     }
 
-    /// A snapshot took the place of the tables of a member; its log does not know yet.
+    /// Records that a snapshot replaced a member's tables, before the WAL records it.
     pub(super) fn installed(&mut self, seat: usize, process: &Process) {
         let seat = &mut self.seats[seat];
         let has_watches = !process.watches.is_empty();
@@ -238,7 +238,7 @@ impl CoverageTracker {
         seat.across.extend(process.watches.keys());
     }
 
-    /// A member answers.
+    /// Adds the marks for a member's response.
     fn replies(
         &mut self,
         (seat, incarnation): (usize, u64),
@@ -271,7 +271,7 @@ impl CoverageTracker {
         }
     }
 
-    /// A watch is over.
+    /// Adds the marks for the end of a watch.
     fn watch_ends(&mut self, watch: WatchId, reason: EndReason) {
         let had_begun = self.begun.remove(&watch);
         match reason {
@@ -282,7 +282,7 @@ impl CoverageTracker {
         }
     }
 
-    /// What is new in the ledger.
+    /// Adds the marks for newly committed entries.
     fn committed(&mut self, checks: &Checks) {
         let (through, changes, first) = &mut self.seen;
         while let Some(entry) = checks.ledger.get(through.next()) {
@@ -312,7 +312,7 @@ impl CoverageTracker {
         }
     }
 
-    /// How a member stands after an event.
+    /// Adds the marks for a member's state after an event.
     fn stands(&mut self, place: usize, node: &Node) {
         let incarnation = node.incarnation;
         let marks = &mut self.marks;
@@ -359,7 +359,8 @@ impl CoverageTracker {
         }
     }
 
-    /// A process is about to be gone. Whether its disk has yet to sync what clients were told of.
+    /// Adds the marks for an imminent crash. Returns whether the node has unsynced entries that
+    /// were acknowledged to clients.
     fn crashes(&mut self, seat: usize, node: &Node, sends: bool, acknowledged: Index) -> bool {
         let marks = &mut self.marks;
         let process = match &node.life {
@@ -386,7 +387,7 @@ impl CoverageTracker {
         entries.any(|entry| entry.id.index <= acknowledged)
     }
 
-    /// It is: `before` and `after` tell what its disk lost.
+    /// Adds the marks after a crash. The fault counters `before` and `after` show what was lost.
     fn crashed(&mut self, seat: usize, was_due: bool, before: &Counters, after: &Counters) {
         let lost = |fault| after.of(fault) > before.of(fault);
         let seat = &mut self.seats[seat];
@@ -404,12 +405,12 @@ impl CoverageTracker {
         };
     }
 
-    /// D11: a sync failed.
+    /// Records a failed fsync (D11).
     pub(super) fn failed(&mut self, seat: usize) {
         self.seats[seat].failed = true;
     }
 
-    /// A process runs.
+    /// Adds the marks for a completed recovery.
     pub(super) fn started(&mut self, seat: usize, replica: &Replica) {
         let raft = replica.raft();
         let seat = &mut self.seats[seat];
@@ -427,19 +428,19 @@ impl CoverageTracker {
         seat.handed = entries.map(|entry| entry.id).collect();
     }
 
-    /// One is cut off in one direction until the others have healed.
+    /// Records a one-way partition that lasts until the other members have healed.
     pub(crate) const fn goes_one_way(&mut self) {
         self.one_way = true;
     }
 
-    /// All are well.
+    /// Records that the whole cluster has healed.
     pub(crate) const fn ends(&mut self) {
         self.marks.add_if(self.one_way, Mark::OneWayHealed);
     }
 }
 
 impl World {
-    /// How things stand after an event that concerned `seat`, or any.
+    /// Adds the marks after an event at `seat`, or checks all nodes if it is `None`.
     pub(super) fn mark_standing(&mut self, seat: Option<usize>) {
         match seat {
             Some(seat) => self.marking.stands(seat, &self.nodes[seat]),
@@ -452,7 +453,7 @@ impl World {
         self.marking.committed(&self.checks);
     }
 
-    /// A member asks for this.
+    /// Adds the marks for a member's output.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no mark")]
     pub(super) fn mark_output(&mut self, seat: usize, output: &Output) {
         let incarnation = self.nodes[seat].incarnation;
@@ -508,8 +509,8 @@ impl World {
         }
     }
 
-    /// A process is about to be gone: whether its disk owes what clients were told, and what was
-    /// lost so far.
+    /// Call before a crash. Returns whether acknowledged entries are unsynced, and the fault
+    /// counters so far.
     pub(super) fn mark_crash(&mut self, seat: usize) -> (bool, Counters) {
         let sends = self.is_sending(seat);
         let acknowledged = self.checks.witness.acknowledged();
@@ -518,13 +519,13 @@ impl World {
         (owes, self.fates.counters.clone())
     }
 
-    /// It is gone.
+    /// Call after a crash, with the result of `mark_crash`.
     pub(super) fn mark_crashed(&mut self, seat: usize, (owes, before): &(bool, Counters)) {
         let after = &self.fates.counters;
         self.marking.crashed(seat, *owes, before, after);
     }
 
-    /// A watch is asked for.
+    /// Adds the marks for a watch request.
     pub(super) fn mark_watch(&mut self, seat: usize, since: Option<Revision>) {
         let store = self.nodes[seat].process().map(|p| p.replica.store());
         let now = store.map(quorate_core::store::Store::revision);

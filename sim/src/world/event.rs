@@ -12,7 +12,7 @@ use crate::faults::kind::Fault;
 use crate::workload::client::{Attempt, digest};
 use crate::world::queue::Ranked;
 
-/// Something that is due at some time.
+/// A scheduled event.
 #[expect(
     missing_docs,
     reason = "the variants say what happens, the fields to whom"
@@ -31,13 +31,13 @@ pub enum Event {
     Alarm { seat: usize, number: u64 },
     /// A node polls its replica.
     Turn { seat: usize, incarnation: u64 },
-    /// The thread of the log is done with its job.
+    /// The WAL thread finishes its job.
     LogDone {
         seat: usize,
         incarnation: u64,
         job: u64,
     },
-    /// The thread of the log tries again on a disk that was full.
+    /// The WAL thread retries after a full disk.
     LogRetry { seat: usize, incarnation: u64 },
     /// The checkpoint thread is done with its job.
     CheckpointDone { seat: usize, incarnation: u64 },
@@ -49,13 +49,13 @@ pub enum Event {
     },
     /// The next piece of a snapshot arrives.
     Piece { transfer: u64 },
-    /// A snapshot that arrived is on disk.
+    /// A received snapshot becomes durable.
     SnapshotStored {
         seat: usize,
         incarnation: u64,
         number: u64,
     },
-    /// Who sent a snapshot learns what came of it.
+    /// The sender of a snapshot learns whether it was delivered.
     SnapshotTold {
         seat: usize,
         incarnation: u64,
@@ -65,35 +65,35 @@ pub enum Event {
     },
     /// An old snapshot arrives once more.
     SnapshotAgain { seat: usize, parcel: usize },
-    /// A snapshot has taken the place of the tables.
+    /// A snapshot has replaced the tables.
     Switched { seat: usize, incarnation: u64 },
     /// The pause of a node may be over.
     Resume { seat: usize },
-    /// Somebody looks whether those lead who should not.
+    /// The watchdog checks for leaders that should have stepped down.
     Watchdog,
     /// A process begins to recover.
     Start { seat: usize },
-    /// It has recovered.
+    /// A process finishes recovery.
     Started { seat: usize, incarnation: u64 },
-    /// It crashes before it has.
+    /// A process crashes during recovery.
     FailStart { seat: usize, incarnation: u64 },
-    /// A fuse has burnt down.
+    /// A crash that was armed earlier is triggered.
     Burn { seat: usize, incarnation: u64 },
-    /// Who asked a node to stop in order waits no longer.
+    /// The time allowed for a graceful shutdown ends.
     Stopped { seat: usize, incarnation: u64 },
     /// The transport gives up on a peer for now.
     GaveUp { seat: usize, peer: usize },
-    /// A fault strikes.
+    /// A fault is injected.
     Strike { fault: Fault, count: u64 },
     /// The leader is killed, or cut off.
     KillLeader { count: u64 },
-    /// A disk has room again.
+    /// A full disk has free space again.
     Unfull { seat: usize },
-    /// A client begins something.
+    /// A client begins an operation.
     Begin { client: usize },
     /// A request reaches a node.
     Arrive { letter: Rc<Attempt> },
-    /// An answer reaches a client.
+    /// A response reaches a client.
     Answer {
         letter: Rc<Attempt>,
         result: Box<Result<Response, RequestError>>,
@@ -104,13 +104,13 @@ pub enum Event {
         operation: u64,
         attempt: u64,
     },
-    /// A client loses its patience.
+    /// A client's request times out.
     Timeout {
         client: usize,
         operation: u64,
         attempt: u64,
     },
-    /// A member learns that a client has lost its patience.
+    /// A member learns that a client has cancelled its request.
     Cancel {
         seat: usize,
         incarnation: u64,
@@ -118,30 +118,30 @@ pub enum Event {
     },
     /// A client opens a watch.
     Open { client: usize, stream: u64 },
-    /// A watcher has read on.
+    /// A watcher grants credit for more events.
     Credit {
         client: usize,
         stream: u64,
         watch: WatchId,
     },
-    /// A watcher asks how far it is.
+    /// A watcher requests a progress notification.
     Mark {
         client: usize,
         stream: u64,
         watch: WatchId,
     },
-    /// Forked disks are looked at.
+    /// Recovery is checked on copies of the disks.
     Fork { count: u64 },
-    /// Chaos ends.
+    /// Random faults end and the heal phase begins.
     Heal,
-    /// The run ends before that.
+    /// The run ends without a heal phase.
     Cut,
-    /// Progress is looked at.
+    /// The heal phase checks its progress.
     Tick,
 }
 
 impl Event {
-    /// The node it is for: it waits while that node is paused.
+    /// The node that handles the event. The event is deferred while that node is paused.
     #[must_use]
     pub fn seat(&self) -> Option<usize> {
         match *self {
@@ -184,23 +184,23 @@ impl Event {
         }
     }
 
-    /// Whether it happens in chaos only.
+    /// Whether the event occurs only before the heal phase.
     #[must_use]
     pub const fn is_of_chaos(&self) -> bool {
         self.is_strike() || matches!(self, Self::Begin { .. } | Self::Fork { .. })
     }
 
-    /// Whether a fault strikes.
+    /// Whether the event injects a fault.
     #[must_use]
     pub const fn is_strike(&self) -> bool {
         matches!(self, Self::Strike { .. } | Self::KillLeader { .. })
     }
 
-    /// Its kind and its place, for the trace and for the order of what is due at once.
+    /// The event's kind and subject, for the trace hash and for ordering simultaneous events.
     #[must_use]
     pub fn place(&self) -> (u8, u64) {
         match *self {
-            // What waited comes before what arrives now.
+            // Deferred events go before new ones.
             Self::Resume { seat } => (0, seat as u64),
             Self::Arrive { ref letter } => (16, letter.client as u64),
             Self::Answer { ref letter, .. } => (17, letter.client as u64),
@@ -236,12 +236,12 @@ impl Event {
             Self::Fork { .. } => (22, 0),
             Self::Heal => (23, 0),
             Self::Tick => (24, 0),
-            // After all else that is due then.
+            // After all other events due at the same time.
             Self::Cut => (255, 0),
         }
     }
 
-    /// A hash of the rest.
+    /// A hash of the event's remaining fields.
     #[must_use]
     pub fn payload(&self) -> u64 {
         match self {
@@ -293,7 +293,7 @@ impl Event {
 impl Ranked for Event {
     fn rank(&self) -> (u8, u8) {
         let (kind, place) = self.place();
-        // Beyond that, insertion numbers decide.
+        // Remaining ties are broken by insertion order.
         (kind, u8::try_from(place).unwrap_or(u8::MAX))
     }
 }

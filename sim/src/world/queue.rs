@@ -5,21 +5,21 @@ use std::collections::BinaryHeap;
 
 use crate::env::clock::Time;
 
-/// Things due, ordered by (time, kind, node, insertion number): a total order, so that equal times
-/// replay equally.
+/// Pending events, totally ordered by time, kind, node and insertion number, so that simultaneous
+/// events replay in the same order.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<Due>>,
-    /// Events are large, and stay where they are while the heap moves.
+    /// Events are large, so the heap holds only their slot numbers.
     slots: Vec<Option<E>>,
     /// The slots that are empty.
     free: Vec<usize>,
     inserted: u64,
 }
 
-/// What the order of two events due at one instant depends on.
+/// Orders events that are due at the same instant.
 pub trait Ranked {
-    /// Its kind's and its node's place among those due at the same instant.
+    /// The rank of the event's kind and of its node.
     fn rank(&self) -> (u8, u8);
 }
 
@@ -32,7 +32,7 @@ struct Due {
 }
 
 impl<E: Ranked> Queue<E> {
-    /// Nothing due.
+    /// Creates an empty queue.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -43,12 +43,12 @@ impl<E: Ranked> Queue<E> {
         }
     }
 
-    /// `event` is due at `time`.
+    /// Schedules `event` at `time`.
     pub fn push(&mut self, time: Time, event: E) {
         self.push_ranked(time, event.rank(), event);
     }
 
-    /// `event` is due at `time`, before all that is due then and was not pushed like this.
+    /// Schedules `event` at `time`, ahead of the events scheduled for then with `push`.
     pub fn push_first(&mut self, time: Time, event: E) {
         self.push_ranked(time, (0, 0), event);
     }
@@ -65,7 +65,7 @@ impl<E: Ranked> Queue<E> {
         self.heap.push(Reverse(Due { time, tie, slot }));
     }
 
-    /// Takes what is due next.
+    /// Removes and returns the earliest event.
     pub fn pop(&mut self) -> Option<(Time, E)> {
         let Reverse(due) = self.heap.pop()?;
         self.free.push(due.slot);

@@ -12,11 +12,11 @@ use super::search::{Outcome, Search, Stuck};
 use super::spec::{Answer, Shown};
 use crate::env::clock::Time;
 
-/// So many of the operations before those that fit nowhere are shown.
+/// How many operations to show before the ones that cannot be linearized.
 const BEFORE_MAX: usize = 24;
 
-/// The property that does not hold, and the shortest beginning of the history, in the partition of
-/// `top`, that has no order.
+/// Returns the violated property, and a description of the shortest prefix of the history that is
+/// not linearizable in the partition of `top`.
 pub(super) fn told(
     history: &History,
     clocks: &Clocks,
@@ -29,7 +29,7 @@ pub(super) fn told(
         .filter_map(|record| record.answer.as_ref());
     let mut ends: Vec<Time> = answers.map(|(at, _)| *at).collect();
     ends.sort_unstable();
-    // Whatever has no order has none with more in it either.
+    // Binary search works because extending a non-linearizable prefix cannot make it valid.
     let legal =
         ends.partition_point(|&end| stuck(&history.until(end), clocks, whole, top).is_none());
     let cut = ends
@@ -50,7 +50,7 @@ fn stuck(history: &History, clocks: &Clocks, whole: bool, top: &Path) -> Option<
     let (_, ops) = found.next()?;
     match Search::new(&book, ops).run(&[]) {
         Outcome::Illegal(stuck) => {
-            // Places in the partition become places in the book.
+            // Convert indexes in the partition to indexes in the whole history.
             let blocked = stuck.blocked.iter().map(|&op| ops[op]).collect();
             let stuck = Stuck { blocked, ..stuck };
             Some((book, stuck))
@@ -163,7 +163,7 @@ fn listing(text: &mut String, tree: &Tree) {
     }
 }
 
-/// Whether it is about directories.
+/// Whether the operation concerns a directory.
 fn is_wide(record: &Record) -> bool {
     match &record.asked {
         Asked::Read(_) => matches!(

@@ -11,26 +11,26 @@ use quorate_core::store::{
 use super::super::linearizability::Asked;
 use crate::env::clock::Time;
 
-/// What an answer weighs at most, but for what its command says and what one before had written.
+/// The maximum size of a cached response, excluding its command's data and the previous value.
 const ANSWER_BYTES_MAX: usize = 256;
 
-/// An answer, without anything from inside: neither term nor applied index.
+/// A response without internal details such as the term and applied index.
 pub type Said = Result<Body, StoreError>;
 
 /// One operation of one client.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Who asked.
+    /// The client that issued it.
     pub client: u64,
-    /// What for.
+    /// The request.
     pub asked: Asked,
-    /// When: of a read the try that was answered, of a write the first one.
+    /// The invocation time: of a read's answered attempt, or of a write's first attempt.
     pub invoked: Time,
-    /// When the answer came, and what it says. None is: it is not known what became of it.
+    /// The return time and response, or `None` if the outcome is unknown.
     pub answer: Option<(Time, Said)>,
-    /// How often members took it in: tries, and requests that came twice (K3).
+    /// How often members received it, counting retries and duplicates (K3).
     pub handed_in: usize,
-    /// How often a member said that it was not done and will not be.
+    /// How often a member definitively refused it.
     pub refused: usize,
 }
 
@@ -39,18 +39,18 @@ pub struct Record {
 pub struct History {
     on: bool,
     records: Vec<Record>,
-    /// Where the record of each operation is.
+    /// The index in `records` of each operation.
     places: BTreeMap<u64, usize>,
-    /// Whether the store may have forgotten an answer, if that is known already.
+    /// Whether the store may have evicted a cached response, if already computed.
     forgets: Option<bool>,
-    /// What the store keeps answers for at least: so many, for so long, and so many bytes of them.
+    /// The lowest limits of the response cache: count, age and bytes.
     kept: (u64, Duration, u64),
-    /// The longest command of all.
+    /// The size of the largest command.
     longest: usize,
 }
 
 impl History {
-    /// An empty history of a run with these settings; one that is not `on` stays empty.
+    /// Creates an empty history for a run with `settings`. It records nothing unless `on`.
     #[must_use]
     pub fn new(on: bool, settings: &Settings) -> Self {
         let mut history = Self {
@@ -61,13 +61,13 @@ impl History {
             kept: (u64::MAX, Duration::MAX, u64::MAX),
             longest: 0,
         };
-        // They are in force only once the first operation is done.
+        // The defaults apply until the first operation has configured the store.
         history.limit(&Settings::default());
         history.limit(settings);
         history
     }
 
-    /// These may be in force at some time.
+    /// Lowers the known cache limits to those of `settings`, which may apply at some time.
     fn limit(&mut self, settings: &Settings) {
         let (count, age, bytes) = self.kept;
         self.kept = (
@@ -77,7 +77,7 @@ impl History {
         );
     }
 
-    /// A client asks, for the first time or once more. A read asked once more is another read.
+    /// Records an invocation or a retry. A retried read counts as a new read.
     pub fn asks(&mut self, now: Time, operation: u64, asked: &Asked) {
         if !self.on {
             return;
@@ -105,21 +105,21 @@ impl History {
         });
     }
 
-    /// A member takes it in.
+    /// Records that a member received `operation`.
     pub fn hands_in(&mut self, operation: u64) {
         if let Some(record) = self.record(operation) {
             record.handed_in += 1;
         }
     }
 
-    /// A member that took it in says that it has not done it and will not.
+    /// Records that a member definitively refused `operation`.
     pub fn refuses(&mut self, operation: u64) {
         if let Some(record) = self.record(operation) {
             record.refused += 1;
         }
     }
 
-    /// The client has its answer. One that says nothing about the outcome is none.
+    /// Records the client's response, unless it leaves the outcome unknown.
     pub fn returns(&mut self, now: Time, operation: u64, result: &Result<Response, RequestError>) {
         let Some(record) = self.record(operation) else {
             return;
@@ -131,7 +131,8 @@ impl History {
             {
                 Err(error.clone())
             }
-            // It may have been done before its answer was forgotten, or users and roles changed.
+            // The write may have taken effect before its response was evicted or permissions
+            // changed.
             Err(
                 RequestError::Store { .. }
                 | RequestError::NotLeader { .. }
@@ -150,11 +151,11 @@ impl History {
         &self.records
     }
 
-    /// What was known at `end`: what was answered later was on its way, and may have been done.
+    /// The history as of `end`. Operations that returned later have unknown outcomes.
     #[must_use]
     pub fn until(&self, end: Time) -> Self {
         let mut cut = self.clone();
-        // What was true later must stay true: no beginning knows more than the whole.
+        // A prefix must not assume more than the whole history does.
         cut.forgets = Some(self.forgets());
         cut.records.retain(|record| record.invoked <= end);
         for record in &mut cut.records {
@@ -163,16 +164,16 @@ impl History {
         cut
     }
 
-    /// How often the command of a record may have taken effect without an answer that tells.
+    /// How often the record's command may have taken effect without a response that shows it.
     #[must_use]
     pub fn unseen(&self, record: &Record, command: &Command) -> usize {
         let open = record.handed_in - record.refused;
         let answered = usize::from(record.answer.is_some());
         let times = match command.client {
             None => open,
-            // Each time that it was handed in may be after its answer was forgotten.
+            // Each submission may come after the previous response was evicted.
             Some(ClientRequest::Opaque(_)) if self.forgets() => open,
-            // At most once, for it carries an id; a number is refused when its answer is forgotten.
+            // The ID allows one effect. A numbered request is refused after its eviction.
             Some(
                 ClientRequest::Opaque(_)
                 | ClientRequest::Numbered { .. }
@@ -182,7 +183,7 @@ impl History {
         times.saturating_sub(answered)
     }
 
-    /// Whether the store may have forgotten an answer within the run.
+    /// Whether the store may have evicted a cached response during the run.
     fn forgets(&self) -> bool {
         if let Some(forgets) = self.forgets {
             return forgets;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use quorate_core::store::{Path, Value};
 
-/// The number of a path. The root is 0.
+/// An interned path. The root is 0.
 pub(super) type PathId = usize;
 
-/// The number of a value. The empty one is 0.
+/// An interned value. The empty value is 0.
 pub(super) type ValueId = usize;
 
-/// A set of paths of one partition, or a larger one: the last bit stands for all paths that have
-/// none of their own.
+/// A bit set of paths in one partition. It may overapproximate, because the last bit stands for all
+/// paths without a bit of their own.
 pub(super) type Paths = u128;
 
 /// The bit that many paths share.
@@ -23,26 +23,26 @@ pub(super) const ROOT: PathId = 0;
 /// The empty value.
 pub(super) const EMPTY: ValueId = 0;
 
-/// The length of the names of children in order: there are many of them.
+/// The length of an in-order key's name. There are too many such keys to give each a bit.
 pub(super) const NUMBERED: usize = 20;
 
-/// One path and those around it.
+/// A path and its relatives.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
     pub(super) path: Path,
     /// Not shown in listings of its directory.
     pub(super) hidden: bool,
-    /// The directories on the way, the top one first, without the root.
+    /// Its ancestors from the top down, without the root.
     pub(super) above: Vec<PathId>,
     /// In order of names, once [`Interner::sort`] was called.
     pub(super) children: Vec<PathId>,
-    /// The first name of it alone; the root's is the root.
+    /// Its top-level ancestor, or itself for the root and top-level paths.
     pub(super) top: PathId,
-    /// Itself.
+    /// The set of only this path.
     pub(super) own: Paths,
-    /// Itself and all above it.
+    /// The set of this path and its ancestors.
     pub(super) way: Paths,
-    /// Itself and all below it, once [`Interner::sort`] was called.
+    /// The set of this path and its descendants, once [`Interner::sort`] was called.
     pub(super) tree: Paths,
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Interner {
 }
 
 impl Interner {
-    /// No names yet, of a store that is one partition, or one for each first name.
+    /// Creates an interner for one partition if `whole`, or else for one per top-level name.
     pub(super) fn new(whole: bool) -> Self {
         let root = Place {
             path: Path::root(),
@@ -100,7 +100,7 @@ impl Interner {
             above.push(parent);
         }
         let top = above.first().copied().unwrap_or(id);
-        // The root has the first one.
+        // Bit 0 is the root's.
         let bits = self
             .bits
             .entry(if self.whole { ROOT } else { top })
@@ -127,10 +127,10 @@ impl Interner {
         id
     }
 
-    /// To be called once all paths are known.
+    /// Sorts the children and computes the subtree sets. Call once all paths are interned.
     pub(super) fn sort(&mut self) {
         for id in (0..self.places.len()).rev() {
-            // Those below have larger numbers.
+            // Descendants have higher IDs, so their sets are complete.
             let mut children = std::mem::take(&mut self.places[id].children);
             children.sort_by(|&a, &b| self.places[a].path.cmp(&self.places[b].path));
             let below = children.iter().map(|&child| self.places[child].tree);
@@ -139,17 +139,17 @@ impl Interner {
         }
     }
 
-    /// The number of a path, where it has one.
+    /// The ID of `path`, if it is interned.
     pub(super) fn find(&self, path: &Path) -> Option<PathId> {
         self.paths.get(path).copied()
     }
 
-    /// The number of a value, where it has one.
+    /// The ID of `value`, if it is interned.
     pub(super) fn find_value(&self, value: &Value) -> Option<ValueId> {
         self.values.get(value).copied()
     }
 
-    /// The number of the first name of a path alone, where it has one.
+    /// The ID of the top-level ancestor of `path`, if it is interned.
     pub(super) fn top(&self, path: &Path) -> Option<PathId> {
         let mut top = path.clone();
         while let Some(above) = top.parent().filter(|above| !above.is_root()) {

@@ -41,18 +41,18 @@ use self::search::{Guide, Outcome, Search};
 use super::{Verdict, Violation};
 use crate::check::model::Change;
 
-/// The share of undecided partitions from which on a sweep fails.
+/// A sweep fails if this many partitions per thousand are undecided.
 const UNDECIDED_PER_MILLE_MAX: u64 = 1;
 
-/// Of fewer partitions no share is looked at.
+/// The share of undecided partitions is not checked below this many partitions.
 const FEW: u64 = 1_000;
 
-/// How many partitions there were.
+/// Counts of the partitions checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// All of them.
+    /// All partitions.
     pub partitions: u64,
-    /// Those of which it is not known whether there is an order.
+    /// The partitions whose search reached its step limit.
     pub undecided: u64,
 }
 
@@ -63,7 +63,7 @@ impl Tally {
         self.undecided += other.undecided;
     }
 
-    /// Whether little enough is undecided, of so many partitions that a share says something.
+    /// Whether few enough partitions are undecided, or the sample is too small to tell.
     #[must_use]
     pub const fn is_decided(&self) -> bool {
         let is_small = self.partitions < FEW;
@@ -85,11 +85,11 @@ impl std::fmt::Display for Tally {
     }
 }
 
-/// Looks for an order of all operations, `whole` or partition by partition, and tries that of
-/// `changes` first. Counts in `tally`.
+/// Searches for a linearization of the `whole` history or of each partition, trying the order of
+/// `changes` first. Counts the partitions in `tally`.
 ///
 /// # Errors
-/// L1, L2: there is none in some partition.
+/// Fails with L1 or L2 if a partition is not linearizable.
 pub fn judge(
     history: &History,
     clocks: &Clocks,

@@ -17,18 +17,18 @@ use super::spec::{
 use crate::check::ledger::Ledger;
 use crate::env::clock::{Time, nanos};
 
-/// What is known of the clocks of the members.
+/// Bounds on the error of the members' clocks.
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
-    /// The longest step of a clock: so much too long may each leader measure.
+    /// The coarsest clock resolution, by which each leader may overestimate elapsed time.
     pub grain: Duration,
-    /// When those began who led, rising.
+    /// When each leader took office, in ascending order.
     pub leaders: Vec<Time>,
 }
 
 impl Clocks {
-    /// Clocks with steps of at most `grain`, of members that led as the ledger tells: a leader
-    /// that committed nothing has stamped nothing.
+    /// Takes the leaders from the ledger. A leader that committed nothing cannot affect cluster
+    /// time.
     #[must_use]
     pub fn new(grain: Duration, ledger: &Ledger) -> Self {
         let mut leaders = Vec::new();
@@ -41,7 +41,7 @@ impl Clocks {
         Self { grain, leaders }
     }
 
-    /// The earliest time at which that may be over which was granted for `ttl` at `from`.
+    /// The earliest time at which a `ttl` granted at `from` may expire.
     fn earliest(&self, from: Time, ttl: Duration) -> u64 {
         let end = from + ttl;
         let before = |time| self.leaders.partition_point(|&leader| leader <= time);
@@ -54,33 +54,32 @@ impl Clocks {
 /// An operation, as the search sees it.
 #[derive(Clone, Debug)]
 pub(super) struct Op {
-    /// Its place in the history.
+    /// Its index in the history.
     pub(super) record: usize,
     pub(super) ask: Ask,
     pub(super) answer: Answer,
-    /// In true time; `u64::MAX` is never.
+    /// Invocation and return in true time. `u64::MAX` means never.
     pub(super) invoked: u64,
     pub(super) returned: u64,
-    /// Where it belongs among the writes, where its answer or a sighting says so.
+    /// Its position among the writes, if its own or another response shows that.
     pub(super) pin: Option<u64>,
-    /// All that its answer depends on.
+    /// The paths on which its response depends.
     pub(super) reads: Paths,
-    /// It was answered or seen, and so has taken place.
+    /// Whether it must be linearized, because it got a response or its effect was observed.
     pub(super) must: bool,
-    /// The one of the same record that goes first, since they are alike.
+    /// An identical copy of the same write, which must be placed first.
     pub(super) twin: Option<usize>,
-    /// What answers show as made or changed by it: directories on the way among them, which were
-    /// not there before.
+    /// The paths that responses show as created or changed by it, including new parent directories.
     pub(super) made: Vec<PathId>,
 }
 
-/// Where a write with `index` belongs among those of its partition: an error tells which change was
-/// the last before it.
+/// The sort key of a write whose response shows `index`. An error shows the index of the last
+/// change before it, and so sorts after that change.
 pub(super) const fn pin(index: u64, is_error: bool) -> u64 {
     2 * index + is_error as u64
 }
 
-/// A whole history.
+/// A history prepared for the search.
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) names: Interner,
@@ -89,21 +88,21 @@ pub(super) struct Prepared {
     pub(super) partitions: BTreeMap<PathId, Vec<usize>>,
 }
 
-/// How much is made of a history.
+/// How much is inferred about writes without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Depth {
-    /// What was seen of unanswered writes is made use of.
+    /// Use every observation of their effects.
     Sighted,
-    /// Only to name the children they made.
+    /// Use observations only to name the in-order keys that they created.
     #[cfg(test)]
     Plain,
 }
 
-/// A value or a name that was in an answer, and whose writer was not answered, or not for it.
+/// An observed value or key name that no acknowledged write explains.
 #[derive(Clone, Copy, Debug)]
 struct Sighting {
     path: PathId,
-    /// The last change of the node, where it was shown.
+    /// The node's modification index, if the response showed it.
     modified: Option<u64>,
     at: u64,
 }
@@ -114,35 +113,35 @@ struct Binder<'a> {
     whole: bool,
     depth: Depth,
     names: Interner,
-    /// The record and the answer of each operation that was answered.
+    /// The record, request and response of each answered operation.
     known: Vec<(usize, Ask, Answer)>,
     /// The indexes of all answered changes.
     indexes: BTreeSet<u64>,
-    /// The writes of which some may have taken effect unseen, and how often.
+    /// The records of writes that may have taken effect without a response, and how often.
     hazy: Vec<(usize, usize)>,
     /// By value: the record in `hazy` that wrote it.
     writers: BTreeMap<ValueId, usize>,
-    /// By record.
+    /// The observations of each record's effects.
     sightings: BTreeMap<usize, Vec<Sighting>>,
-    /// Directories in which children without a value may have been made unseen, and as what such
-    /// children were seen. Nothing tells them apart but the time that they were granted.
+    /// Valueless in-order keys that unacknowledged writes may have created, by directory and TTL.
+    /// Only the TTL distinguishes such writes.
     nurseries: BTreeMap<(PathId, Option<u64>), Nursery>,
-    /// Keys whose last change may be a refresh that nobody was told of.
+    /// Keys whose last change may be an unacknowledged refresh.
     refreshed: BTreeSet<PathId>,
-    /// The indexes that answers show, by partition: which paths they are shown for, and when the
-    /// first such answer returned.
+    /// By partition and observed index: the paths shown with it, and when the first such response
+    /// returned.
     shown: BTreeMap<(PathId, u64), (BTreeSet<PathId>, u64)>,
-    /// What a change left at its own path, where answers show that.
+    /// The node that a change left at its path, if a response shows it.
     looks: BTreeMap<(PathId, u64), Shown>,
-    /// All first names, hidden ones excepted.
+    /// All top-level names that are not hidden.
     tops: Vec<PathId>,
     ops: Vec<Op>,
 }
 
-/// Children of one directory that nothing tells apart.
+/// Indistinguishable in-order keys of one directory.
 #[derive(Clone, Debug)]
 struct Nursery {
-    /// When the first of those began who may have made one.
+    /// The earliest invocation of a write that may have created one.
     since: Time,
     seen: Vec<Sighting>,
     /// How many of them have been accounted for.
@@ -188,7 +187,7 @@ impl Prepared {
 }
 
 impl Binder<'_> {
-    /// Takes in one record: names, and whether it was answered.
+    /// Interns one record, and notes whether it has a response.
     fn read(&mut self, place: usize) {
         let history = self.history;
         let record = &history.records()[place];
@@ -265,8 +264,8 @@ impl Binder<'_> {
         self.hazy.push((place, times));
     }
 
-    /// What is asked, in numbers; `None` where it is nothing about keys. The child of an append is
-    /// given where it is known.
+    /// Converts a command to interned form, or returns `None` if it does not concern keys. `child`
+    /// is the key that an append created, if known.
     fn ask(&mut self, record: &Record, command: &Command, child: Option<&Path>) -> Option<Ask> {
         let clocks = self.clocks;
         let lease = |ttl: Option<Duration>| {
@@ -387,7 +386,7 @@ impl Binder<'_> {
         }
     }
 
-    /// A comparison that failed says what was asked for, too.
+    /// Converts a failed comparison, whose error must also repeat the requested conditions.
     fn failed(
         &mut self,
         ask: Option<&Ask>,
@@ -414,7 +413,7 @@ impl Binder<'_> {
         }
     }
 
-    /// Looks through all answers for what unseen writes left.
+    /// Collects the effects of unacknowledged writes from all responses.
     fn look(&mut self) {
         for (record, ask, answer) in std::mem::take(&mut self.known) {
             let at = self.returned(record);
@@ -426,7 +425,7 @@ impl Binder<'_> {
                     }
                 }
                 Answer::Changed(changed) => {
-                    // That it changed the node last need not be so: it was removed, or is a
+                    // The modification index is not reliable here: the node may be removed, or a
                     // directory, which keeps its index.
                     self.sees_index(changed.path, Some(changed.node.created), at);
                     self.sees(changed.path, &changed.node, at);
@@ -443,7 +442,7 @@ impl Binder<'_> {
                     if let Some(value) = value {
                         self.sees_value(*path, *value, None, at);
                     }
-                    // Of two conditions, the one that is not told of was met.
+                    // A condition that the error does not mention was met.
                     let met = ask.compare().and_then(|compare| compare.modified);
                     self.sees_index(*path, modified.or(met), at);
                 }
@@ -477,13 +476,13 @@ impl Binder<'_> {
         }
     }
 
-    /// What answers show under the index of a change at `path`.
+    /// The paths that responses show with `index`, in the partition of `path`.
     fn made(&self, path: PathId, index: u64) -> Vec<PathId> {
         let shown = self.shown.get(&(self.partition(path), index));
         shown.map_or_else(Vec::new, |(paths, _)| paths.iter().copied().collect())
     }
 
-    /// Something took place under each index that was seen.
+    /// Adds a gap for each observed index that no known write accounts for.
     fn fill_gaps(&mut self) {
         let mut filled = BTreeSet::new();
         for place in 0..self.ops.len() {
@@ -550,7 +549,7 @@ impl Binder<'_> {
         }
     }
 
-    /// The index that a child made in order is named by.
+    /// The index in the name of an in-order key.
     fn numbered(&self, path: PathId) -> Option<u64> {
         let name = self.names.place(path).path.name();
         let text = std::str::from_utf8(name)
@@ -564,7 +563,7 @@ impl Binder<'_> {
         answer.as_ref().map_or(u64::MAX, |(at, _)| at.0)
     }
 
-    /// What one hazy record may have done.
+    /// Adds the operations that one record in `hazy` may have performed without a response.
     fn unseen(&mut self, place: usize) {
         let (record, times) = self.hazy[place];
         let history = self.history;
@@ -587,7 +586,8 @@ impl Binder<'_> {
             | Operation::Guarded { .. } => Vec::new(),
         };
         let seen_first = seen.iter().map(|sighting| sighting.at).min();
-        // Of several it may be any that was seen, of an answered write the answered one.
+        // An observation cannot be attributed if several copies or an acknowledged one could
+        // explain it.
         let is_one = times == 1 || exact.is_empty();
         let seen_first = seen_first.filter(|_| is_one);
         let seen_first = seen_first.filter(|_| of.answer.is_none() && self.depth == Depth::Sighted);
@@ -622,8 +622,8 @@ impl Binder<'_> {
         }
     }
 
-    /// A put that left its unique value under several indexes took effect as often, unless the key
-    /// was refreshed in between.
+    /// Each index at which a put's unique value was observed is a separate effect of that put,
+    /// unless the key may have been refreshed.
     fn indexes_of(&self, put: &store::Put, seen: &[Sighting]) -> Vec<Sighting> {
         let is_here = |sighting: &&Sighting| {
             let place = self.names.place(sighting.path);
@@ -637,7 +637,7 @@ impl Binder<'_> {
         first_of_each(seen.iter().filter(is_here).filter(strange))
     }
 
-    /// The name of a child says which change made it.
+    /// The observed in-order keys of `append`. Their names give the indexes that created them.
     fn children(&self, append: &store::Append, seen: &[Sighting]) -> Vec<Sighting> {
         let is_child = |sighting: &Sighting| {
             let place = self.names.place(sighting.path);
@@ -655,9 +655,9 @@ impl Binder<'_> {
         first_of_each(found.iter())
     }
 
-    /// The next `times` children that were seen in this directory, whoever made them: where any was
-    /// seen, all is as if asked for when the first of all was. The one that really made this child
-    /// is taken for another one, and may have been there long before that.
+    /// Attributes the next `times` observed valueless keys of the directory to `append`. The
+    /// attribution is arbitrary, so `invoked` moves back to the earliest candidate write: the one
+    /// that really created a key may have been invoked long before.
     fn adopt(&mut self, append: &store::Append, times: usize, invoked: &mut Time) -> Vec<Sighting> {
         let directory = self.names.path(&append.directory);
         let Some(nursery) = self.nurseries.get_mut(&(directory, append.ttl.map(nanos))) else {
@@ -672,7 +672,7 @@ impl Binder<'_> {
         seen.into_iter().skip(taken).take(times).collect()
     }
 
-    /// The names below the root that a listing of it shows.
+    /// The top-level names that a listing of the root shows.
     fn first_names(&self) -> Vec<PathId> {
         let all = (1..self.names.len()).map(|path| (path, self.names.place(path)));
         let shown = all.filter(|(path, place)| place.top == *path && !place.hidden);
@@ -721,7 +721,7 @@ impl Binder<'_> {
         });
     }
 
-    /// A listing of everything is a listing of each part at one moment, and so of each for itself.
+    /// Splits a recursive listing of the root into one listing per partition.
     fn parts(&mut self, record: usize, found: &[(PathId, Shown)]) {
         let of = &self.history.records()[record];
         let mut parts: BTreeMap<PathId, Vec<(PathId, Shown)>> = BTreeMap::new();
@@ -756,8 +756,8 @@ impl Binder<'_> {
         for (place, op) in self.ops.iter_mut().enumerate() {
             op.reads = op.ask.reads(&self.names);
             let top = self.names.place(op.ask.path()).top;
-            // The root is above all partitions. Nobody can change it, so that nothing follows from
-            // what is asked of it but in a history that is checked as a whole.
+            // The root belongs to no partition and cannot change, so operations on it only matter
+            // when the history is checked as a whole.
             if self.whole {
                 partitions.entry(ROOT).or_default().push(place);
             } else if top != ROOT {
@@ -775,7 +775,7 @@ impl Binder<'_> {
     }
 }
 
-/// Of all sightings of one change the first.
+/// The earliest observation of each change.
 fn first_of_each<'a>(seen: impl Iterator<Item = &'a Sighting>) -> Vec<Sighting> {
     let mut firsts: BTreeMap<Option<u64>, Sighting> = BTreeMap::new();
     for sighting in seen {
@@ -785,7 +785,7 @@ fn first_of_each<'a>(seen: impl Iterator<Item = &'a Sighting>) -> Vec<Sighting> 
     firsts.into_values().collect()
 }
 
-/// The child that an answered append has made.
+/// The key that an acknowledged append created.
 fn child_of(operation: &Operation, said: &Said) -> Option<Path> {
     let (Operation::Append(append), Ok(Body::Changed(event))) = (operation, said) else {
         return None;

@@ -21,27 +21,27 @@ use crate::check::model::Change;
 
 pub(super) use self::guide::Guide;
 
-/// What came of a search.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// There is an order.
+    /// A linearization exists.
     Legal,
-    /// It took too long to say.
+    /// The step limit was reached.
     Undecided,
-    /// There is none.
+    /// No linearization exists.
     Illegal(Stuck),
 }
 
-/// Where the search came furthest.
+/// The furthest point that a failed search reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Stuck {
-    /// So many operations were placed.
+    /// The number of operations placed.
     pub(super) placed: usize,
-    /// These could have been next, and none of them fits.
+    /// The candidates for the next operation, none of which fits.
     pub(super) blocked: Vec<usize>,
 }
 
-/// One search after the other is tried; the last one is complete.
+/// The passes, tried in order. Only the last is exhaustive.
 const PASSES: [Pass; 4] = [
     Pass::quick(1, 200_000),
     Pass::quick(3, 400_000),
@@ -56,12 +56,12 @@ const PASSES: [Pass; 4] = [
 /// How thorough a search is.
 #[derive(Clone, Copy, Debug)]
 struct Pass {
-    /// So many unseen changes in a row are tried.
+    /// The maximum number of consecutive unobserved changes.
     run_max: u32,
-    /// What failed is remembered with the unseen writes that were used up: otherwise a moment is
-    /// given up that is like another one but for these. An order that is found is one anyhow.
+    /// Whether memoized failures include the set of unobserved writes used. Without it the pass may
+    /// miss a linearization, but any that it finds is valid.
     is_strict: bool,
-    /// Tries to place an operation.
+    /// The limit on attempts to place an operation.
     steps: u64,
 }
 
@@ -75,29 +75,29 @@ impl Pass {
     }
 }
 
-/// What is tried at a moment.
+/// An unobserved change to try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Choice {
-    /// The operation at this place of the partition.
+    /// The operation at this index of the partition.
     Op(usize),
     Expiry(PathId),
 }
 
-/// An operation that has taken place, or a gap and what may have taken place there.
+/// An operation known to have happened, or a gap together with a write that may fill it.
 type Must = (usize, Option<usize>);
 
-/// What an unseen change does for what did not fit before it.
+/// How much an unobserved change helps the operations that did not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Help {
-    /// It changes something that matters.
+    /// It changes a relevant path.
     Little,
-    /// Something else is in the way now.
+    /// It removes one conflict, but another remains.
     More,
-    /// It fits.
+    /// It makes an operation fit.
     AtOnce,
 }
 
-/// The way back to a moment.
+/// A position to which the search can backtrack.
 #[derive(Clone, Copy, Debug)]
 struct Marks {
     trail: usize,
@@ -105,35 +105,35 @@ struct Marks {
     chain: usize,
 }
 
-/// A moment: what has been tried from here, and why it failed.
+/// A node of the search tree, with the choices tried from it and why they failed.
 #[derive(Debug)]
 struct Moment {
     before: Marks,
     here: Marks,
     key: u128,
-    /// What may be next of that which has taken place; and into a gap, which operation.
+    /// The required operations that may come next.
     musts: Vec<Must>,
     next: usize,
-    /// Those of them that do not fit here, and what would have to be otherwise.
+    /// Those that do not fit here, each with the paths that conflict.
     misfits: Vec<(Must, Paths)>,
-    /// Until then something has to come next.
+    /// The earliest return time of a required operation. The next one must be invoked by then.
     end: u64,
     tried: Vec<Choice>,
     conflict: Paths,
-    /// Unseen changes in a row that led here.
+    /// The number of consecutive unobserved changes that led here.
     run: u32,
-    /// What is as the choice leaves it that is being tried, whatever was before.
+    /// The paths that the current choice overwrites regardless of their previous state.
     determined: Paths,
 }
 
 impl Moment {
-    /// What was tried failed, and that depends on `conflict`.
+    /// Records that the current choice failed because of the paths in `conflict`.
     fn fails(&mut self, conflict: Paths) {
         self.conflict |= conflict & !self.determined;
     }
 }
 
-/// What came of a step to a moment.
+/// The result of entering a search node.
 enum Entered {
     Done,
     Failed(Paths),
@@ -142,18 +142,18 @@ enum Entered {
 
 pub(super) struct Search<'a> {
     book: &'a Prepared,
-    /// The operations of the partition, as they were invoked.
+    /// The operations of the partition, in order of invocation.
     ops: Vec<&'a Op>,
-    /// Those with a place among the writes, in that order, and how far they are placed.
+    /// The operations with a known position among the writes, in order, and how many are placed.
     chain: Vec<usize>,
     placed_chain: usize,
-    /// Those that have taken place and are not placed yet, as a ring with an end of its own.
+    /// The required operations not yet placed, as a circular linked list with a sentinel.
     next: Vec<usize>,
     last: Vec<usize>,
     optional: Vec<usize>,
-    /// All unseen writes without an index.
+    /// The unacknowledged writes whose index is unknown.
     hidden: Vec<usize>,
-    /// By place in the book, of those that are somebody's twin.
+    /// Maps indexes in the whole history to indexes in the partition, for looking up twins.
     twins: BTreeMap<usize, usize>,
     placed: Vec<bool>,
     trail: Vec<usize>,
@@ -163,13 +163,13 @@ pub(super) struct Search<'a> {
     failed: BTreeMap<u128, Paths>,
     steps: u64,
     pass: Pass,
-    /// Something was not tried since there would have been too many unseen changes in a row.
+    /// Whether `run_max` pruned any choice.
     is_cut: bool,
     stuck: Stuck,
 }
 
 impl<'a> Search<'a> {
-    /// A search for an order of `ops`, which are places in the book.
+    /// Creates a search over `ops`, which are indexes into `book`.
     pub(super) fn new(book: &'a Prepared, ops: &[usize]) -> Self {
         let twins = ops.iter().enumerate();
         let twins = twins.map(|(place, &op)| (op, place)).collect();
@@ -208,8 +208,7 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// Tries the order in which `changes` took place, and searches where that explains nothing,
-    /// until the steps are used up.
+    /// Tries the order of `changes`, and if that fails, searches up to the step limit.
     pub(super) fn run(&mut self, changes: &[&Change]) -> Outcome {
         let begin = self.marks();
         if self.follow(changes) {
@@ -232,7 +231,7 @@ impl<'a> Search<'a> {
         Outcome::Undecided
     }
 
-    /// Whether there is an order; `None` where the budget is used up.
+    /// Returns whether a linearization exists, or `None` if the step limit is reached.
     fn explore(&mut self) -> Option<bool> {
         let mut moments: Vec<Moment> = Vec::new();
         let mut entered = self.enter(self.marks(), 0);
@@ -264,13 +263,13 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A new moment, `run` unseen changes after something that was seen.
+    /// Enters a search node that follows `run` consecutive unobserved changes.
     fn enter(&mut self, before: Marks, run: u32) -> Entered {
         let (window, end) = self.settle();
         if self.left == 0 {
             return Entered::Done;
         }
-        // How many more there may be in a row is part of what the moment is.
+        // The remaining allowance of unobserved changes is part of the memoization key.
         let run_left = match self.pass.run_max {
             u32::MAX => 0,
             _ => u128::from(run) << 64,
@@ -308,8 +307,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Goes on from a moment in the next way there is: returns how many unseen changes in a row
-    /// that makes.
+    /// Takes the next untried choice, and returns the resulting number of consecutive unobserved
+    /// changes.
     fn advance(&mut self, moment: &mut Moment) -> Option<u32> {
         while let Some(&must) = moment.musts.get(moment.next) {
             moment.next += 1;
@@ -335,7 +334,7 @@ impl<'a> Search<'a> {
         Some(moment.run.saturating_add(1))
     }
 
-    /// The unseen change that is to be tried next.
+    /// Selects the unobserved change to try next.
     fn unseen(&mut self, moment: &mut Moment) -> Option<Choice> {
         let choices = self.choices(moment);
         if moment.run >= self.pass.run_max {
@@ -361,7 +360,7 @@ impl<'a> Search<'a> {
                     best = best.max(help.map(|help| (help, choice)));
                     continue;
                 }
-                // It does nothing here; what would let it may help.
+                // It has no effect here, but a change that enables it may help.
                 let depends = self.depends(choice);
                 if depends & !moment.conflict != 0 {
                     moment.conflict |= depends;
@@ -374,9 +373,9 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// All unseen changes that may come next.
+    /// All unobserved changes that may come next.
     fn choices(&self, moment: &Moment) -> Vec<Choice> {
-        // The last ones first: most take place soon, if at all.
+        // Latest first, since most writes take effect soon after their invocation or never.
         let end = self
             .optional
             .partition_point(|&op| self.ops[op].invoked <= moment.end);
@@ -389,20 +388,19 @@ impl<'a> Search<'a> {
             .collect()
     }
 
-    /// Whether the copies of the same write that go before it are placed.
+    /// Whether the earlier copies of the same write are placed.
     fn is_first(&self, op: usize) -> bool {
         let twin = self.ops[op].twin.and_then(|twin| self.twins.get(&twin));
         twin.is_none_or(|&twin| self.placed[twin])
     }
 
-    /// What may have taken place in a gap that shows in `paths`, before `end`; what was invoked
-    /// last comes first.
+    /// The writes invoked by `end` that may fill a gap observed in `paths`, latest first.
     fn fillers(&self, paths: &[(PathId, Option<Shown>)], end: u64) -> impl Iterator<Item = usize> {
         let open = self.open_hidden(end).rev();
         open.filter(move |&op| State::leaves(&self.ops[op].ask, &self.book.names, paths))
     }
 
-    /// The writes of which nothing is known but the asking, before `end`, and not placed yet.
+    /// The unplaced writes with an unknown index that were invoked by `end`.
     fn open_hidden(&self, end: u64) -> impl DoubleEndedIterator<Item = usize> {
         let end = self
             .hidden
@@ -411,14 +409,14 @@ impl<'a> Search<'a> {
         begun.filter(|&op| !self.placed[op] && self.is_first(op))
     }
 
-    /// What is to be placed next of all that has a place among the writes, if that place is `pin`.
+    /// The next operation of the chain, if its position is `pin`.
     fn head(&self, pin: u64) -> Option<usize> {
         let head = self.chain.get(self.placed_chain).copied();
         head.filter(|&head| self.ops[head].pin == Some(pin))
     }
 
-    /// Places all that fits and changes nothing. Returns what may come next, as far as time tells,
-    /// and the end of that time.
+    /// Places every read and failed write that fits. Returns the operations that real-time order
+    /// allows next, and their earliest return time.
     fn settle(&mut self) -> (Vec<usize>, u64) {
         loop {
             let (window, end) = self.window();
@@ -439,7 +437,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// All that was invoked before something returned that is still to come.
+    /// The unplaced required operations that were invoked before any of them returned.
     fn window(&self) -> (Vec<usize>, u64) {
         let (mut window, mut end) = (Vec::new(), u64::MAX);
         let mut op = self.next[self.ops.len()];
@@ -451,12 +449,12 @@ impl<'a> Search<'a> {
         (window, end)
     }
 
-    /// Whether no write that belongs before it is still to come.
+    /// Whether all writes that precede `op` are placed.
     fn may_be_next(&self, op: usize) -> bool {
         let Some(at) = self.ops[op].pin else {
             return true;
         };
-        // Refusals at one index are in no order among themselves.
+        // Errors at the same index may come in any order.
         let head = self.chain.get(self.placed_chain);
         let is_level = |&head: &usize| self.ops[head].pin == Some(at) && at % 2 == 1;
         head.is_some_and(|head| *head == op || is_level(head))
@@ -469,7 +467,7 @@ impl<'a> Search<'a> {
             .map_or(0, |pin| pin / 2)
     }
 
-    /// Lets the operation take place, if it can.
+    /// Applies the operation if it fits, and returns whether it did.
     fn fits(&mut self, op: usize) -> bool {
         self.steps += 1;
         let Op {
@@ -483,7 +481,7 @@ impl<'a> Search<'a> {
         if !self.rises(answer) || !self.state.place(ask, answer) {
             return false;
         }
-        // What answers show of it that its own does not: the directories that it made on its way.
+        // Other responses show the parent directories that it created.
         let index = pin.map_or(0, |pin| pin / 2);
         let fits = made.is_empty() || self.state.wrote(index, made.iter().copied());
         if !fits {
@@ -504,7 +502,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Lets what has taken place do so now, if it can.
+    /// Applies a required operation, or fills a gap, if it fits.
     fn must_fits(&mut self, (op, filler): Must) -> bool {
         let (Some(filler), Answer::Gap(index, paths)) = (filler, &self.ops[op].answer) else {
             return self.fits(op);
@@ -523,7 +521,7 @@ impl<'a> Search<'a> {
         fits
     }
 
-    /// How much nearer what does not fit is to fitting now.
+    /// How much closer the `misfits` are to fitting in the current state.
     fn help(&mut self, misfits: &[(Must, Paths)]) -> Help {
         let mut help = Help::Little;
         for &(must, blame) in misfits {
@@ -540,7 +538,7 @@ impl<'a> Search<'a> {
         help
     }
 
-    /// Whether an unseen change does anything here, which it has done then.
+    /// Applies an unobserved change, and returns whether it had an effect.
     fn apply(&mut self, choice: Choice) -> bool {
         match choice {
             Choice::Op(op) => self.fits(op),
@@ -560,7 +558,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// All that the effect of an unseen change depends on.
+    /// The paths on which the effect of an unobserved change depends.
     fn depends(&self, choice: Choice) -> Paths {
         match choice {
             Choice::Op(op) => self.ops[op].reads,
@@ -571,7 +569,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// What goes when the time is over that an unseen change grants.
+    /// The paths that a TTL granted by an unobserved change would remove on expiry.
     fn would_end(&self, choice: Choice) -> Paths {
         match choice {
             Choice::Op(op) if self.ops[op].ask.grants() => {
@@ -581,7 +579,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// What an unseen change would write at most, if nothing stopped it.
+    /// The paths that an unobserved change could write if it succeeded.
     fn would_write(&self, choice: Choice) -> Paths {
         let op = match choice {
             Choice::Op(op) => op,
@@ -626,7 +624,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A name for an operation in a set: the names of all of them are combined.
+    /// The operation's contribution to the XOR hash of the placed set.
     fn name(&self, op: usize) -> u128 {
         if self.pass.is_strict || self.ops[op].must {
             xxhash_rust::xxh3::xxh3_128(&(op as u64).to_le_bytes())
@@ -659,7 +657,7 @@ impl<'a> Search<'a> {
         self.placed_chain = marks.chain;
     }
 
-    /// Remembers where the search came furthest.
+    /// Records the furthest point reached.
     fn note(&mut self, moment: &Moment) {
         let placed = self.trail.len();
         if placed >= self.stuck.placed && moment.tried.is_empty() {
@@ -674,8 +672,8 @@ impl<'a> Search<'a> {
 }
 
 impl Op {
-    /// What is tried first: what can only be right now, then the next write, then what was only
-    /// seen.
+    /// The order in which to try operations: reads and errors, then writes with a known index, then
+    /// writes that were only observed.
     const fn rank(&self) -> u8 {
         match (&self.answer, self.pin) {
             (Answer::Found(_) | Answer::Refused(_), _) => 0,
@@ -684,7 +682,7 @@ impl Op {
         }
     }
 
-    /// Whether it is a write of which nothing but the asking is known.
+    /// Whether it is an unacknowledged write with an unknown index.
     fn is_hidden(&self) -> bool {
         matches!(self.answer, Answer::Unseen(Index::Hidden))
     }

@@ -18,26 +18,26 @@ impl Stamp {
     }
 }
 
-/// A limit on how long a node lives.
+/// A node's TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lease {
     /// In nanoseconds.
     pub(super) granted: u64,
-    /// The earliest true time at which it may be over.
+    /// The earliest true time at which it may expire.
     pub(super) earliest: u64,
 }
 
 /// A key or a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Node {
-    /// Of a key.
+    /// The value, or `None` for a directory.
     pub(super) value: Option<ValueId>,
     pub(super) created: Stamp,
     pub(super) modified: Stamp,
     pub(super) lease: Option<Lease>,
 }
 
-/// A node in an answer.
+/// A node as a response shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shown {
     pub(super) value: Option<ValueId>,
@@ -46,11 +46,11 @@ pub(super) struct Shown {
     pub(super) granted: Option<u64>,
 }
 
-/// Why the store says no.
+/// Why the store rejects a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     NotFound(PathId),
-    /// What was found instead.
+    /// A failed comparison, with the value and index that were found instead.
     CompareFailed {
         path: PathId,
         value: Option<ValueId>,
@@ -61,12 +61,12 @@ pub(super) enum Reason {
     Exists(PathId),
     RootIsReadOnly,
     NotEmpty(PathId),
-    /// What this operation is never answered.
+    /// An error that is never valid for this operation.
     Strange,
 }
 
 impl Reason {
-    /// What it is about.
+    /// The path that the error names.
     const fn path(self) -> Option<PathId> {
         match self {
             Self::NotFound(path)
@@ -80,7 +80,7 @@ impl Reason {
     }
 }
 
-/// What a put leaves.
+/// What a put writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Content {
     Value(ValueId),
@@ -113,7 +113,7 @@ pub(super) enum Scope {
     Matches(Compare),
 }
 
-/// What is asked.
+/// A request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ask {
     Get {
@@ -126,7 +126,7 @@ pub(super) enum Ask {
         when: When,
         lease: Option<Lease>,
     },
-    /// The child has a path of its own, known or made up.
+    /// `child` is the created key's path, or a placeholder if that is unknown.
     Append {
         child: PathId,
         value: Option<ValueId>,
@@ -139,7 +139,7 @@ pub(super) enum Ask {
 }
 
 impl Ask {
-    /// What it is about.
+    /// The path that the request concerns.
     pub(super) const fn path(&self) -> PathId {
         match *self {
             Self::Get { path, .. } | Self::Put { path, .. } | Self::Delete { path, .. } => path,
@@ -147,7 +147,7 @@ impl Ask {
         }
     }
 
-    /// What a key has to be equal to.
+    /// The request's comparison, if any.
     pub(super) const fn compare(&self) -> Option<Compare> {
         match *self {
             Self::Put {
@@ -162,7 +162,7 @@ impl Ask {
         }
     }
 
-    /// Whether it limits how long something lives.
+    /// Whether the request sets a TTL.
     pub(super) const fn grants(&self) -> bool {
         match self {
             Self::Get { .. } | Self::Delete { .. } => false,
@@ -170,7 +170,7 @@ impl Ask {
         }
     }
 
-    /// What a change that it makes is called.
+    /// The action of the event that the request produces.
     pub(super) const fn action(&self) -> Option<Action> {
         Some(match self {
             Self::Get { .. } => return None,
@@ -188,7 +188,7 @@ impl Ask {
         })
     }
 
-    /// Which index of its key it asks for.
+    /// The modification index that the request compares with, if any.
     fn compared(&self) -> Option<u64> {
         match self {
             Self::Put {
@@ -203,14 +203,14 @@ impl Ask {
         }
     }
 
-    /// All that is as this leaves it, whatever was there before.
+    /// The paths whose resulting state does not depend on their previous state.
     pub(super) fn determines(&self, answer: &Answer, names: &Interner) -> Paths {
         let place = names.place(self.path());
         let paths = match (self, answer) {
             (Self::Get { .. }, _)
             | (_, Answer::Refused(_) | Answer::Found(_) | Answer::Gap(..)) => 0,
             (Self::Delete { .. }, _) => place.tree,
-            // An answer shows what was there before, and so what is kept of it.
+            // The response shows the previous node, and so everything that is kept of it.
             (Self::Put { .. } | Self::Append { .. }, Answer::Changed(_)) => place.own,
             (Self::Append { .. }, Answer::Unseen(_)) => place.own,
             (Self::Put { content, when, .. }, Answer::Unseen(_)) => match (content, when) {
@@ -221,7 +221,7 @@ impl Ask {
         paths & !REST
     }
 
-    /// All that its answer may depend on.
+    /// The paths on which the response may depend.
     pub(super) fn reads(&self, names: &Interner) -> Paths {
         let place = names.place(self.path());
         match self {
@@ -245,37 +245,37 @@ pub(super) struct Changed {
     pub(super) previous: Option<Shown>,
 }
 
-/// What is answered.
+/// A response, or what is known in its absence.
 #[derive(Clone, Debug)]
 pub(super) enum Answer {
-    /// From the top down, each directory before what is in it.
+    /// A listing in preorder.
     Found(Vec<(PathId, Shown)>),
     Changed(Box<Changed>),
     Refused(Reason),
-    /// Nobody was told, and it took place under this index.
+    /// The write took effect at this index without a response.
     Unseen(Index),
-    /// No operation: something that nobody was told of took place under this index, and wrote
-    /// these paths; with what it left there, where it was seen.
+    /// Not an operation: some unacknowledged write took this index and wrote these paths. The
+    /// resulting nodes are included where they were observed.
     Gap(u64, Vec<(PathId, Option<Shown>)>),
 }
 
-/// What is known of the index of a change that nobody was told of.
+/// What is known about the index of an unacknowledged change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Index {
-    /// It was in other answers.
+    /// Other responses show it.
     Known(u64),
-    /// No answer shows it.
+    /// No response shows it.
     Hidden,
 }
 
 /// What a command does.
 enum Effect {
-    /// What is stamped as `None` is made or changed by this very command.
+    /// A stamp of `None` stands for this command's own index.
     Write {
         action: Action,
         value: Option<ValueId>,
         created: Option<Stamp>,
-        /// Of a directory that is renewed: what it keeps, and does not show.
+        /// The modification index that a refreshed directory keeps but does not show.
         kept: Option<Stamp>,
         lease: Option<Lease>,
     },
@@ -285,20 +285,20 @@ enum Effect {
     },
 }
 
-/// Everything at one moment, and the way back to the moments before.
+/// The state of a partition, with an undo log.
 #[derive(Debug)]
 pub(super) struct State<'a> {
     names: &'a Interner,
     nodes: Vec<Option<Node>>,
     log: Vec<(PathId, Option<Node>)>,
     hash: u128,
-    /// Why the last operation did not fit: all of these would have to be otherwise, or one of them
-    /// where it is a directory and all that is below it.
+    /// The paths that kept the last operation from fitting. All must change, or any one if the set
+    /// is a whole subtree.
     blame: Paths,
 }
 
 impl<'a> State<'a> {
-    /// Nothing but the root.
+    /// Creates a state with only the root.
     pub(super) fn new(names: &'a Interner) -> Self {
         let mut nodes = vec![None; names.len()];
         nodes[ROOT] = Some(Node {
@@ -316,17 +316,17 @@ impl<'a> State<'a> {
         }
     }
 
-    /// A name for all that is there.
+    /// A hash of all nodes.
     pub(super) const fn hash(&self) -> u128 {
         self.hash
     }
 
-    /// What would have to be otherwise for the operation to fit that just did not.
+    /// The paths that kept the last operation from fitting.
     pub(super) const fn blame(&self) -> Paths {
         self.blame
     }
 
-    /// A name for the way here.
+    /// The current position in the undo log.
     pub(super) const fn mark(&self) -> usize {
         self.log.len()
     }
@@ -355,7 +355,7 @@ impl<'a> State<'a> {
         let above = &names.place(ask.path()).above;
         let (value, granted) = match *ask {
             Ask::Get { .. } | Ask::Delete { .. } => return false,
-            // What it kept is not known.
+            // The value that a refresh kept is unknown.
             Ask::Put {
                 content: Content::Kept,
                 lease,
@@ -384,7 +384,7 @@ impl<'a> State<'a> {
             if above.contains(path) {
                 return node.is_none_or(|node| node.value.is_none());
             }
-            // A directory that is renewed unseen has another lease under the same index.
+            // An unacknowledged refresh changes a directory's TTL but not its index.
             let fits = |node: Shown| {
                 let is_granted = node.value.is_none() || node.granted == granted;
                 is_granted && value.is_none_or(|value| value == node.value)
@@ -401,13 +401,13 @@ impl<'a> State<'a> {
         other.is_none_or(|other| self.blames(Some(other)))
     }
 
-    /// All that has a lease, and the earliest time at which it may be over.
+    /// The nodes with a TTL, and the earliest time at which each may expire.
     pub(super) fn leased(&self) -> impl Iterator<Item = (PathId, u64)> {
         let nodes = self.nodes.iter().enumerate();
         nodes.filter_map(|(path, node)| Some((path, node.as_ref()?.lease?.earliest)))
     }
 
-    /// Does what is asked, if the answer fits.
+    /// Applies `ask` if it would produce `answer`, and returns whether it did.
     pub(super) fn place(&mut self, ask: &Ask, answer: &Answer) -> bool {
         let mark = self.mark();
         self.blame = 0;
@@ -421,7 +421,7 @@ impl<'a> State<'a> {
         fits
     }
 
-    /// What has a lease is over, with all that is in it.
+    /// Expires `path` and its subtree.
     pub(super) fn expire(&mut self, path: PathId) {
         self.remove(path);
     }
@@ -434,7 +434,7 @@ impl<'a> State<'a> {
                 if !self.lists(path, depth, &mut rest) {
                     return false;
                 }
-                // It shows more than there is.
+                // The response lists a node that does not exist.
                 rest.first()
                     .is_none_or(|&(more, _)| self.blames(Some(more)))
             }
@@ -443,13 +443,13 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Whether what is at `path` and below it is what `rest` begins with.
+    /// Whether `rest` begins with the listing of `path`, which is then consumed.
     fn lists(&mut self, path: PathId, depth: usize, rest: &mut &[(PathId, Shown)]) -> bool {
         let Some((&(shown, node), others)) = rest.split_first() else {
             return self.blames(Some(path));
         };
         if shown != path {
-            // One of the two is too much here, or missing.
+            // Either `path` is missing from the listing, or `shown` does not exist.
             let is_there = self.nodes[shown].is_some();
             return self.blames(Some(if is_there { path } else { shown }));
         }
@@ -496,7 +496,7 @@ impl<'a> State<'a> {
         }
     }
 
-    /// The store would refuse for `reason`, or not at all; the answer is another one.
+    /// Blames the paths for a mismatch between the expected error, if any, and `answer`.
     fn disagrees(&mut self, reason: Option<Reason>, answer: &Answer) -> bool {
         let answered = match answer {
             Answer::Refused(answered) => Some(*answered),
@@ -511,7 +511,7 @@ impl<'a> State<'a> {
             self.blame = self.names.place(path).tree;
             return false;
         }
-        // Nothing below matters before what is above is as it was.
+        // Blame the highest path, since nothing below it matters until it matches.
         let paths = [reason, answered];
         let paths = paths.into_iter().flatten().filter_map(Reason::path);
         let highest = paths.min_by_key(|&path| self.names.place(path).above.len());
@@ -523,8 +523,8 @@ impl<'a> State<'a> {
         false
     }
 
-    /// Whether the answer shows what was there before; an index that was compared and that no
-    /// answer shows is what it was compared with.
+    /// Whether the response's previous node matches the state. If an unacknowledged write compared
+    /// with a hidden index, that index becomes known.
     fn explains(&mut self, ask: &Ask, path: PathId, answer: &Answer) -> bool {
         match answer {
             Answer::Changed(changed) => match &changed.previous {
@@ -666,7 +666,7 @@ impl<'a> State<'a> {
         Ok(Effect::Remove { action, old })
     }
 
-    /// Whether something is at `path`; else what stops one on the way there.
+    /// Checks that `path` exists, or returns the error for looking it up.
     fn way(&self, path: PathId) -> Result<(), Reason> {
         for &above in &self.names.place(path).above {
             match &self.nodes[above] {
@@ -681,7 +681,7 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Whether the client was told just that. What was there before has been compared already.
+    /// Whether the response matches `effect`. The previous node has already been compared.
     fn agrees(&self, path: PathId, effect: &Effect, changed: &Changed) -> bool {
         let shown = &changed.node;
         let (right, value, created, granted) = match effect {
@@ -770,11 +770,11 @@ impl<'a> State<'a> {
         }
         let old = std::mem::replace(&mut self.nodes[path], node);
         self.log.push((path, old));
-        // Once for what was there, and once for what is.
+        // Remove the old node from the hash and add the new one.
         self.hash ^= weight(path, old) ^ weight(path, node);
     }
 
-    /// What is at `path` becomes `node`, as far as the hash is concerned.
+    /// Updates only the hash for replacing the node at `path` with `node`.
     fn weigh(&mut self, path: PathId, node: Option<Node>) {
         self.hash ^= weight(path, self.nodes[path]) ^ weight(path, node);
     }

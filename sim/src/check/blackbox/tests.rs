@@ -19,10 +19,10 @@ use crate::check::model::Model;
 use crate::env::clock::Time;
 use crate::rng::{Draw, Purpose, Seed};
 
-/// A store, and what its clients say about it, true or not.
+/// A store, and a client history that may or may not match it.
 struct Tale {
     store: Store,
-    /// What guides the search; led astray where the store is put back to what it was.
+    /// Guides the search. It diverges if a test rolls the store back.
     model: Model,
     applied: u64,
     clock: ClusterTime,
@@ -52,7 +52,7 @@ impl Tale {
         }
     }
 
-    /// Does it in the store. Returns what its client would be answered.
+    /// Applies `operation` to the store and returns its response.
     fn done(&mut self, operation: &Operation) -> Said {
         let id = self.next();
         let command = Command {
@@ -66,7 +66,7 @@ impl Tale {
         Ok(Body::Changed(applied.event.expect("writes make events")))
     }
 
-    /// All that has a time to live is over.
+    /// Expires all TTLs.
     fn expire(&mut self) {
         let id = self.next();
         self.clock = self.clock + Duration::from_secs(1);
@@ -79,7 +79,7 @@ impl Tale {
         self.store.get(&at(path), recursive).map(Body::Found)
     }
 
-    /// Writes down an operation and its answer.
+    /// Records an operation and its response.
     fn tells(&mut self, from: u64, to: u64, asked: Asked, said: Option<Said>) {
         self.told += 1;
         let operation = self.told;
@@ -104,18 +104,18 @@ impl Tale {
         self.history.returns(Time(to), operation, &result);
     }
 
-    /// A write that is done and answered.
+    /// Applies and records an acknowledged write.
     fn write(&mut self, from: u64, to: u64, operation: Operation) {
         let said = self.done(&operation);
         self.tells(from, to, write(operation), Some(said));
     }
 
-    /// A write without an answer.
+    /// Records a write without a response.
     fn loses(&mut self, from: u64, operation: Operation) {
         self.tells(from, 0, write(operation), None);
     }
 
-    /// A read that finds what is there now.
+    /// Records a read of the current state.
     fn read(&mut self, from: u64, to: u64, path: &str) {
         let said = self.found(path, true);
         self.tells(from, to, read(path), Some(said));
@@ -125,7 +125,7 @@ impl Tale {
         self.judged(false)
     }
 
-    /// The verdict of the search, which is the same whoever guides it.
+    /// The checker's verdict, which must be the same with and without a guide.
     fn judged(&self, whole: bool) -> Verdict {
         let judged = |changes| {
             let tally = &mut Tally::default();
@@ -136,7 +136,7 @@ impl Tale {
         alone
     }
 
-    /// Whether the order of `changes` explains all answers at once.
+    /// Whether the order of `changes` explains all responses without a search.
     fn follows(&self, changes: &[Change]) -> bool {
         let book = Prepared::new(&self.history, &self.clocks, true, Depth::Sighted);
         let guide = Guide::new(&book, changes, true);
@@ -330,7 +330,7 @@ fn l1_unknown_write_that_nobody_asked_for_yet() {
     assert_eq!(tale.id(), "holds");
 }
 
-/// Hundreds of writes that were never answered, half of which took place: too many to try them all.
+/// Hundreds of unacknowledged writes, many of which took effect: too many for an unguided search.
 #[test]
 fn the_ledger_tells_which_unanswered_writes_took_place() {
     let mut tale = Tale::new();
@@ -570,10 +570,10 @@ fn undecided_is_counted_and_no_pass() {
     );
 }
 
-/// Every order, one by one: no index is known before, nothing is left out.
+/// A brute-force search over all orders, without pruning or inferred indexes.
 struct Brute<'a> {
     ops: Vec<&'a Op>,
-    /// All that answers show; what nobody was answered has one of these, or is not shown.
+    /// All observed indexes. An unacknowledged write has one of these or a hidden one.
     indexes: Vec<u64>,
     placed: Vec<bool>,
     state: State<'a>,
@@ -649,7 +649,7 @@ impl<'a> Brute<'a> {
 }
 
 impl Brute<'_> {
-    /// Whether there is an order that goes on with `op`.
+    /// Whether a linearization continues with `op`.
     fn goes(&mut self, op: usize, answer: &Answer, next: u64) -> bool {
         let mark = self.state.mark();
         if !self.state.place(&self.ops[op].ask, answer) {
@@ -679,7 +679,7 @@ fn shown(answer: &Answer) -> Vec<u64> {
     }
 }
 
-/// A short history of a real store, with answers that were lost, mixed up or made late.
+/// A short history of a real store, with some responses lost, swapped or delayed.
 fn gossip(draw: &mut Draw) -> Tale {
     const PATHS: [&str; 6] = ["/d", "/d/a", "/d/b", "/d/a/x", "/d/_h", "/d/a/y"];
     let mut tale = Tale::new();

@@ -35,36 +35,36 @@ use crate::world::World;
 use crate::world::event::Event;
 use crate::world::node::ProcessState;
 
-/// How far the healing has come.
+/// The state of the heal phase.
 #[derive(Clone, Debug)]
 pub struct Heal {
     /// A majority that is without faults from now on.
     core: Vec<usize>,
-    /// When chaos ended.
+    /// When random faults ended.
     begun: Time,
     stage: Stage,
     /// When the stage began.
     since: Time,
-    /// How long the cluster could take, then, for what was left to do.
+    /// The time allowed for the work that was outstanding when the stage began.
     backlog: Duration,
-    /// Since all were to come back, all were seen.
+    /// Whether all members have been seen running since the rest were healed.
     is_whole: bool,
-    /// The leader of the core, once there is one, and the cluster's clock then.
+    /// The core's leader, once elected, and the clocks at that time.
     leader: Option<(Term, usize)>,
     working: Option<Working>,
-    /// Who ran outside of the core when it had its leader, and in which term.
+    /// The members running outside the core at that election, with incarnation and term.
     apart: Vec<(usize, u64, Term)>,
     /// The core's stores were seen to be equal.
     equal: bool,
-    /// What had been said when nobody had anything left to ask.
+    /// The traffic counters at the start of the idle period.
     quiet: Option<Quiet>,
-    /// So many probes were answered.
+    /// The number of probes that got a response.
     probes: u64,
-    /// How long the last one took, from when it was asked where nothing else is going on.
+    /// The latency of the last probe, which is meaningful only in an idle cluster.
     took: Duration,
-    /// The next request to take the lead is lost.
+    /// Whether to drop the next leadership transfer message.
     loses_lead: bool,
-    /// The next write to the log of this one takes long, but no election timeout.
+    /// The member whose next WAL write is slow, though shorter than an election timeout.
     slow: Option<usize>,
     /// The number of large messages sent over slow links.
     large_messages: u64,
@@ -83,59 +83,59 @@ enum Stage {
     Scenario,
     /// Waits for the core to run and to have a leader.
     Elect,
-    /// Waits for a fresh write.
+    /// Waits for the probe requests to succeed.
     Write,
-    /// Looks at the core for a while.
+    /// Observes the core for a while.
     Settle,
-    /// The leader and another do not reach each other, all others reach both.
+    /// The leader and one follower are partitioned from each other, but not from the rest.
     Bridge,
-    /// The others are healed, too.
+    /// The members outside the core are healed too.
     Rest,
-    /// This one led and is cut off, and the others go on.
+    /// This former leader is partitioned, and the others continue.
     Behind(usize),
-    /// This one leads and is cut off, with more in its log than the others write meanwhile.
+    /// This leader is partitioned, and appends more entries than the others do meanwhile.
     Alone(usize),
-    /// It is back, and has to be whole again.
+    /// This member has reconnected and must catch up.
     Back(usize),
-    /// It was asked to lead again.
+    /// Leadership is being transferred back to this member.
     Again(usize),
-    /// It does, and something falls due.
+    /// That member leads again, and a TTL is about to expire.
     Due(Leader),
-    /// Nobody reaches anybody. This one led.
+    /// All members are partitioned from each other. This was the leader.
     Scattered(Leader),
-    /// They do again, and it may lead again.
+    /// The partition has healed, and this former leader may be reelected.
     Gathered(Leader),
-    /// All reach each other, and much is still open.
+    /// All members are connected, and pending requests must finish.
     Together,
-    /// The disk of this one is full.
+    /// This member's disk is full.
     Full(usize),
-    /// Nobody but this one, which leads, has room on its disk, and it is about to die.
+    /// Only this leader has free disk space, and it is about to crash.
     Cramped(usize),
-    /// The leader is dead, and the others miss it at the same moment.
+    /// The leader is dead, and the others time out simultaneously.
     Orphans,
-    /// One is dead, and this one, which leads, will be asked to stop when it has missed it.
+    /// A member is dead, and this leader will be shut down once it has noticed.
     Bereft(usize),
-    /// This one will be asked to stop when it has just got something to do.
+    /// This member will be shut down right after it receives a request.
     Busy(usize),
-    /// This one is cut off, and will be asked to stop.
+    /// This member is partitioned, and will be shut down.
     CutOff(usize),
-    /// This one was asked to stop, and may have led.
+    /// This member is shutting down. `led` is its term if it should transfer leadership.
     Stop {
         seat: usize,
         incarnation: u64,
         led: Option<Term>,
     },
-    /// Too much was damaged for any core to be whole.
+    /// Corruption has left no intact majority.
     Stuck,
-    /// All is at rest, and what is asked is answered without delay.
+    /// The cluster is idle, and must respond without delay.
     Prompt,
-    /// The leader was asked to hand over to this one, in its term.
+    /// Leadership is being transferred to this member, from the leader of this term.
     HandOver(Leader),
 }
 
 impl Heal {
-    /// Whether a message is lost that was sent then: what is still on its way from chaos is, once
-    /// the core has shown that it works.
+    /// Whether to drop a message sent at `sent`. Messages from before the heal phase are dropped
+    /// once the core has served its probes.
     pub(crate) fn loses(&self, sent: Time) -> bool {
         let is_over = match self.stage {
             Stage::Elect | Stage::Write | Stage::FinishChange | Stage::Stuck => false,
@@ -166,13 +166,13 @@ impl Heal {
         is_over && sent < self.begun
     }
 
-    /// Whether `seat` was asked to stop while it led others, each of whom could take over.
+    /// Whether `seat` is a leader that is shutting down, and whose followers could all take over.
     pub(crate) fn hands_over(&self, seat: usize) -> bool {
         matches!(self.stage, Stage::Stop { seat: of, led: Some(_), .. } if of == seat)
     }
 
-    /// A request to take the lead arrives: whether it is lost. M8: what was asked for in chaos
-    /// deposes nobody. D12: a leader has to ask more than once.
+    /// Whether to drop an arriving leadership transfer message. Transfers requested before the heal
+    /// phase (M8) must not depose the new leader, and a leader with a full disk (D12) must retry.
     pub(crate) fn loses_lead(&mut self) -> bool {
         match self.stage {
             Stage::Elect | Stage::Write | Stage::Settle | Stage::Bridge | Stage::Rest => true,
@@ -203,7 +203,7 @@ impl Heal {
 }
 
 impl World {
-    /// `seat` was just asked for something.
+    /// Called when `seat` receives a request. Shuts it down if the stage waits for that.
     pub(crate) fn got_to_do(&mut self, seat: usize) -> Verdict {
         let Some(mut heal) = self.heal.take_if(|heal| heal.stage == Stage::Busy(seat)) else {
             return Ok(());
@@ -214,7 +214,7 @@ impl World {
         verdict
     }
 
-    /// Looks at the progress.
+    /// Checks progress and advances the stage.
     pub(crate) fn heal_tick(&mut self) -> Verdict {
         let Some(mut heal) = self.heal.take() else {
             return Ok(());
@@ -232,7 +232,7 @@ impl World {
             Stage::Bridge => self.bridge(&mut heal, waited),
             Stage::Rest => self.rest(&mut heal, waited),
             Stage::Stuck => {
-                // Whatever is said meanwhile must be true; nothing has to be said.
+                // Only safety is checked here, not progress.
                 if waited >= unit * 20 {
                     self.finish();
                 }
@@ -274,7 +274,7 @@ impl World {
             .core
             .iter()
             .all(|&seat| self.nodes[seat].process().is_some());
-        // One that was cut off until now may be about to notice and step down.
+        // A leader that was partitioned until now may be about to step down.
         let settled = running && waited >= unit;
         let leader = self.leader_of(&heal.core).filter(|_| settled);
         liveness::elected(&heal.core, leader, waited, unit, || self.states(&heal.core))?;
@@ -289,14 +289,14 @@ impl World {
         Ok(())
     }
 
-    /// From now on a majority is at work, `core`.
+    /// Starts the period in which `core` counts as healthy for the expiry bound (T2).
     fn works(&self, core: &[usize]) -> Working {
         let config = &self.options.config;
         Working {
             since: self.now,
             clock: self.checks.model.clock(),
-            // 2 h + 2 E, the probe's first turn, and one commit; and what was answered late is held
-            // back by as much.
+            // Two heartbeats, 2 E, the probe's first attempt and one commit, plus the time by which
+            // a late response postpones expiry.
             slack: self.options.unit() * 3
                 + config.election_timeout * 2
                 + config.expiry_interval * 2
@@ -349,14 +349,14 @@ impl World {
         Ok(())
     }
 
-    /// Who is outside of the core does not go on by itself.
+    /// Checks that the members outside the core do not raise their terms.
     fn stay_apart(&self, heal: &Heal) -> Verdict {
         let led = heal.leader.map_or(Term::default(), |(term, _)| term);
         liveness::stays_apart(&heal.apart, &self.apart(&heal.core), led)
     }
 
-    /// N8: whether the leader and one of those that hold the same log shall not reach each other
-    /// now. Whoever hears the leader must not help to depose it (thesis §4.2.3).
+    /// Sometimes partitions the leader from one up-to-date follower (N8), and returns whether it
+    /// did. Members that still hear the leader must not help depose it (thesis §4.2.3).
     fn parts(&mut self, heal: &mut Heal) -> bool {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 1);
         let wanted = self.voters().len() > 2 && draw.percent(30);
@@ -381,7 +381,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever is outside of the core is well from now on.
+    /// Heals the members outside the core.
     fn rejoin(&mut self, heal: &mut Heal) {
         self.network.heal();
         let all = self.voters();
@@ -404,7 +404,7 @@ impl World {
                 .iter()
                 .all(|&seat| self.nodes[seat].process().is_some())
         {
-            // How much the last of them lacks was not known while it was down.
+            // The last member's backlog was unknown while it was down.
             heal.is_whole = true;
             heal.backlog = heal.backlog.max(waited + self.backlog(&heal.core));
         }
@@ -421,7 +421,7 @@ impl World {
         self.begin_prompt(heal)
     }
 
-    /// D1: how much longer the write takes that the log of `seat` begins now.
+    /// The extra latency (D1) of the WAL write that `seat` starts now.
     pub(crate) fn dawdles(&mut self, seat: usize) -> Duration {
         let scenario = self.heal.as_ref().and_then(|heal| heal.scenario.as_ref());
         if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(seat)) {
@@ -450,8 +450,8 @@ impl World {
         }
     }
 
-    /// T5: while something has a time to live the last entry is young, for whoever starts goes on
-    /// from its stamp.
+    /// Checks that the last entry is recent while any TTL exists, because a restart resumes cluster
+    /// time from its timestamp (T5).
     fn tells_time(&self, heal: &Heal) -> Verdict {
         let (ledger, model) = (&self.checks.ledger, &self.checks.model);
         let last = ledger.get(ledger.last());
@@ -465,8 +465,7 @@ impl World {
         }
     }
 
-    /// B6: from now on the core has nothing to do but what falls due; `None` where a client still
-    /// waits.
+    /// Starts an idle period for the traffic bound (B6). Returns `None` if a client still waits.
     fn quiet_begins(&self, core: &[usize]) -> Option<Quiet> {
         let is_quiet = self.checks.are_on() && self.still_waits(core).is_none();
         is_quiet.then(|| self.checks.quiet(self.now, core))

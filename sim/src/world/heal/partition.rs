@@ -8,15 +8,14 @@ use crate::check::{Verdict, liveness};
 use crate::rng::Purpose;
 use crate::world::World;
 
-/// Where more log is kept, or checkpoints are further apart, it takes many writes until a snapshot
-/// is needed.
+/// The largest log retention or checkpoint size, in bytes, at which a few writes force a snapshot.
 const KEPT_MAX: usize = 10_000;
 
-/// So many large writes are enough otherwise.
+/// The number of large writes that forces a snapshot within that limit.
 const LARGE_WRITES: u64 = 6;
 
 impl World {
-    /// Now and then all clients ask the leader, when it reaches nobody any more.
+    /// Sometimes has all clients send writes just as the leader is partitioned.
     pub(super) fn begin_apart(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 5);
         let (wanted, forgets) = (draw.percent(40), draw.percent(70));
@@ -42,7 +41,7 @@ impl World {
             self.ask_needlessly(client);
         }
         if forgets {
-            // Where it still speaks, the others have and commit what it does not know to be done.
+            // If it can still send, the others commit writes whose outcome it does not learn.
             self.network.isolate(seat, false, draw.percent(50));
             heal.core.retain(|&other| other != seat);
             heal.probes = 0;
@@ -56,7 +55,7 @@ impl World {
         Ok(())
     }
 
-    /// The others go on without `seat`, until they do not have the log any more that it lacks.
+    /// Writes without `seat` until the others have compacted the entries that it lacks.
     pub(super) fn behind(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
         let leader = self.leader_of(&heal.core);
         let (unit, states) = (self.options.unit(), || self.states(&heal.core));
@@ -81,7 +80,7 @@ impl World {
         Ok(())
     }
 
-    /// Nobody reaches anybody, and who led in that term notices.
+    /// Keeps all members partitioned until the leader has stepped down.
     pub(super) fn scattered(&mut self, heal: &mut Heal, led: Leader, waited: Duration) -> Verdict {
         if waited >= self.options.unit() * 2 {
             self.come_together(heal);
@@ -90,8 +89,8 @@ impl World {
         Ok(())
     }
 
-    /// `seat` has done something. If it leads again, it is asked for more before it can have
-    /// committed what it had begun.
+    /// Called after `seat` has stepped. If it was reelected, sends it another write before it can
+    /// commit its earlier entries.
     pub(crate) fn leads_again(&mut self, seat: usize) {
         let Some(heal) = &mut self.heal else {
             return;
@@ -111,7 +110,7 @@ impl World {
         heal.core = self.voters();
     }
 
-    /// V5: nobody waits any more before long.
+    /// Checks that all pending requests finish soon (V5).
     pub(super) fn together(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
         let unit = self.options.unit();
         let leader = self.leader_of(&heal.core);

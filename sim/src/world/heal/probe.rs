@@ -10,17 +10,16 @@ use super::{Heal, Stage};
 use crate::check::linearizability::Asked;
 use crate::world::World;
 
-/// So many questions are asked of a healed core: a write and a read at its leader, and a write and
-/// two reads at others.
+/// The number of probes: a write and a read at the leader, then a write and two reads at followers.
 pub(super) const PROBES: u64 = 5;
 
-/// What the questions of the end are about.
+/// The key that probes use.
 fn probed() -> Path {
     Path::root().child(b"_probe")
 }
 
 impl World {
-    /// Asks what is next: a write and a read at the leader, a write and two reads at others.
+    /// Sends the next probe.
     pub(super) fn probe(&mut self, heal: &Heal, leader: usize) {
         let others = heal.core.iter().copied().filter(|&seat| seat != leader);
         let other = others.cycle().nth(usize::from(heal.probes == 2));
@@ -28,11 +27,11 @@ impl World {
             0 | 1 => leader,
             _ => other.unwrap_or(leader),
         };
-        // Whoever has it need not wait for more.
+        // A member that has reached this index must serve the local read without waiting.
         let at_least = self.clients[self.options.clients].memory.revision;
         let asked = match heal.probes {
             0 => self.fresh(self.options.clients),
-            // While the core is looked at, something lives for a limited time.
+            // Keep a TTL alive while the core is observed.
             2 => self.long_lived(),
             probe => Asked::Read(Query {
                 path: probed(),
@@ -46,8 +45,8 @@ impl World {
         self.ask_apart(asked, seat);
     }
 
-    /// A write of `client` that nobody else does. Every other client names its own; a probe has no
-    /// name, so that it is not asked for again elsewhere.
+    /// A unique write by `client`. Every second client adds a request ID. A probe has none, so that
+    /// it is not retried at another member.
     pub(super) fn fresh(&self, client: usize) -> Asked {
         let value = format!("fresh {} of {client}", self.clients[client].begun);
         let is_named = client % 2 == 1 && client < self.options.clients;
@@ -55,17 +54,17 @@ impl World {
         self.put(id, &value, None)
     }
 
-    /// A write that outlives the run.
+    /// A write whose TTL outlasts the run.
     pub(super) fn long_lived(&self) -> Asked {
         self.put(None, "long-lived", Some(self.options.unit() * 100))
     }
 
-    /// A write that is gone again before a leader notices that it is alone.
+    /// A write that expires before a partitioned leader steps down.
     pub(super) fn short_lived(&self) -> Asked {
         self.put(None, "short-lived", Some(self.options.unit() * 3 / 8))
     }
 
-    /// One that weighs as much as some fifty others.
+    /// A write as large as about fifty ordinary ones.
     pub(super) fn large(&self) -> Asked {
         self.put(None, &"large ".repeat(1_000), None)
     }
@@ -90,7 +89,7 @@ impl World {
         Asked::Write(command.into())
     }
 
-    /// What `seat` will have when it has heard of one event more.
+    /// A local read that `seat` can serve only after one more event.
     pub(super) fn yet_to_come(&self, seat: usize) -> Asked {
         let process = self.nodes[seat].process();
         let has = process.map(|process| process.replica.store().revision());
@@ -103,8 +102,8 @@ impl World {
         })
     }
 
-    /// The fresh write, or an operation of the beginning, was answered. Where disks are full only
-    /// an answer to a question counts at first: something may be open from before.
+    /// Records the response to a probe or a setup operation. In the full-disk stages the first
+    /// counted response must be to a read, since an earlier write may still be pending.
     pub(crate) fn probe_answered(&mut self, is_read: bool) {
         if let Some(heal) = &mut self.heal
             && matches!(

@@ -65,7 +65,7 @@ impl World {
         liveness::are_equal(&shown)
     }
 
-    /// Those outside of the core that run, with their incarnations and terms.
+    /// The running members outside the core, with their incarnations and terms.
     pub(super) fn apart(&self, core: &[usize]) -> Vec<(usize, u64, Term)> {
         let outside = self.nodes.iter().enumerate();
         let outside = outside.filter(|(seat, _)| !core.contains(seat));
@@ -76,7 +76,7 @@ impl World {
         running.collect()
     }
 
-    /// Who has not got an answer of one of `seats`: a client, or somebody whose request it took in.
+    /// Finds a request that is pending at one of `seats`, as seen by a client or by the member.
     pub(super) fn still_waits(&self, seats: &[usize]) -> Option<(usize, String)> {
         let mut clients = self.clients.iter();
         let client = clients.find_map(|client| {
@@ -96,9 +96,8 @@ impl World {
         })
     }
 
-    /// What a cluster with the smallest limits takes to work through what is left, an entry at a
-    /// time: what one of `core` has and another lacks or has not on disk, and what is due to
-    /// expire.
+    /// The time that a cluster with minimal limits needs for its outstanding work, one entry at a
+    /// time: entries that a member of `core` has not applied or persisted, and expiries.
     pub(super) fn backlog(&self, core: &[usize]) -> Duration {
         let replicas = || core.iter().filter_map(|&seat| self.nodes[seat].process());
         let last = replicas().map(|process| process.replica.raft().last().index.0);
@@ -114,8 +113,8 @@ impl World {
         Duration::from_millis(20) * u32::try_from(steps).unwrap_or(u32::MAX) + self.travel(core)
     }
 
-    /// What it takes to send a snapshot, if one may be needed. One that was under way may have to
-    /// be given up first.
+    /// The time to allow for a snapshot, if one may be needed. A transfer in progress may have to
+    /// time out first.
     fn travel(&self, core: &[usize]) -> Duration {
         let rafts = || {
             let processes = core.iter().map(|&seat| self.nodes[seat].process());
@@ -123,7 +122,7 @@ impl World {
         };
         let starts = rafts().flatten().map(Raft::log_start);
         let start = starts.max_by_key(|start| start.index).unwrap_or_default();
-        // As long a log may be one that is to be replaced.
+        // A log can be long enough and still conflict.
         let is_behind = |raft: &Raft| {
             let first = raft.log_start();
             let entry = raft.entry(start.index).map(|entry| entry.id);

@@ -20,7 +20,7 @@ pub(in super::super) struct Guide<'a> {
 }
 
 impl<'a> Guide<'a> {
-    /// The guide to a history: all changes there were.
+    /// Groups the ledger's `changes` by partition.
     pub(in super::super) fn new(book: &Prepared, changes: &'a [Change], whole: bool) -> Self {
         let mut parts: BTreeMap<PathId, Vec<&'a Change>> = BTreeMap::new();
         for change in changes {
@@ -29,7 +29,7 @@ impl<'a> Guide<'a> {
             } else {
                 book.names.top(&change.path)
             };
-            // Of what nobody ever named nothing was told either.
+            // No request or response mentions this partition.
             if let Some(top) = top {
                 parts.entry(top).or_default().push(change);
             }
@@ -43,12 +43,12 @@ impl<'a> Guide<'a> {
     }
 }
 
-/// The children that nobody saw have made-up names: which change made them.
+/// Maps the real paths of unobserved in-order keys to their placeholder IDs.
 type Aliases<'a> = BTreeMap<&'a Path, PathId>;
 
 impl Search<'_> {
-    /// Whether all answers are explained when the changes take place in this order. Leaves what it
-    /// has placed so far where they are not.
+    /// Whether the order of `changes` explains all responses. On failure, the operations placed so
+    /// far stay placed.
     pub(in super::super) fn follow(&mut self, changes: &[&Change]) -> bool {
         let mut aliases = Aliases::new();
         for change in changes {
@@ -79,7 +79,7 @@ impl Search<'_> {
         if change.action == Action::Expire {
             return self.expires(change, end, aliases);
         }
-        // Of those that ask for the same the first one goes first: the others may be later ones.
+        // Among identical writes use the earliest, since later changes may need the others.
         let unseen: Vec<usize> = self.open_hidden(end).collect();
         for op in unseen {
             let ask = self.ops[op].ask;
@@ -117,7 +117,7 @@ impl Search<'_> {
         is_over
     }
 
-    /// Whether what was asked for left just what the change did.
+    /// Whether applying `ask` left the same node as `change`.
     fn has_left(&self, ask: &Ask, change: &Change) -> bool {
         let node = self.state.node(ask.path());
         if change.removes() {
@@ -127,13 +127,13 @@ impl Search<'_> {
         let value = value.map(|value| self.book.names.find_value(value));
         let granted = change.node.lease.map(|lease| nanos(lease.granted));
         node.is_some_and(|node| {
-            // A value that no client was ever shown or has asked for is no client's.
+            // A value that is not interned belongs to no client, and matches nothing.
             node.value.map(Some) == value && node.lease.map(|lease| lease.granted) == granted
         })
     }
 }
 
-/// Whether `ask` is about what `change` changed, and does such a thing.
+/// Whether `ask` has the path and action of `change`.
 fn could_make(ask: &Ask, change: &Change, book: &Prepared) -> bool {
     let path = &book.names.place(ask.path()).path;
     if ask.action() != Some(change.action) {
