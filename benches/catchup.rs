@@ -23,10 +23,10 @@ const CONNECTIONS: usize = 64;
 /// How long each measurement takes.
 const SECONDS: f64 = 10.0;
 
-/// The most that the 99th percentile may grow.
+/// The factor by which the 99th percentile may grow.
 const GROWTH_MAX: f64 = 2.0;
 
-/// A follower has caught up when it is so near its leader.
+/// A follower has caught up when it is within this many entries of the leader.
 const NEAR: u64 = 2000;
 
 /// After this the bench gives up.
@@ -174,7 +174,7 @@ fn caught_up(
     Err(io::Error::other("it does not catch up"))
 }
 
-/// The most resident memory of a process while this is watched.
+/// Samples the peak resident memory of a process.
 struct Peak {
     most: Arc<AtomicU64>,
     over: Arc<AtomicBool>,

@@ -1,8 +1,8 @@
 //! What a checkpoint costs at a million keys: the bytes it writes, and the longest pause it causes.
 //!
-//! `cargo bench -p quorate-benches --bench checkpoint [-- --keys N]`. First the store alone, where
-//! a checkpoint is moving out what changed; then a whole member on the disk of the temporary
-//! directory, whose driver tells the longest time one round took.
+//! `cargo bench -p quorate-benches --bench checkpoint [-- --keys N]`. It first measures the store
+//! alone, where a checkpoint only extracts the changes. It then runs a whole member in the
+//! temporary directory, and reports the driver's longest iteration.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 use std::error::Error;
@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     runtime.block_on(member(keys))
 }
 
-/// The pause of a driver is what `take_changes` takes; encoding is another thread's work.
+/// Only `take_changes` pauses the driver. Another thread does the encoding.
 fn store_alone(keys: usize) {
     let mut applier = Applier::new(keys, VALUE_BYTES);
     let mut rng = Rng::new(1);
@@ -66,16 +66,16 @@ fn store_alone(keys: usize) {
     }
 }
 
-/// A member that checkpoints each time so many keys have changed.
+/// Measures a member that checkpoints after each fixed number of changed keys.
 async fn member(keys: usize) -> Result<(), Box<dyn Error>> {
-    // What core counts of an entry: key, value, and 64 bytes of ids.
+    // The weight that core gives an entry: key, value and 64 bytes of IDs.
     let weight = key(0).len() + VALUE_BYTES + 64;
     for changed in &CHANGED[1..] {
         let directory = TempDirectory::new()?;
         let mut options = Options::new(directory.path().join("data"));
         options.core.checkpoint_bytes = changed * weight;
         let (node, running) = start(options).await?;
-        // Alone it leads at once, but not before it has written that down.
+        // A single member becomes leader as soon as its vote is durable.
         while node.propose(short_history()).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -149,7 +149,7 @@ fn any_keys(rng: &mut Rng, keys: usize, count: usize) -> impl Iterator<Item = us
     (0..count).map(move |_| usize::try_from(rng.below(keys as u64)).expect("below a size"))
 }
 
-/// Bytes this process has had written to disks, by proc(5); zero where that is not told.
+/// The bytes that this process has written to disk, from proc(5), or zero if unavailable.
 fn disk_writes() -> u64 {
     let text = fs::read_to_string("/proc/self/io").unwrap_or_default();
     let line = text

@@ -53,7 +53,7 @@ fn append<F: Files>(group: &mut BenchmarkGroup<'_, WallTime>, files: F, batch: u
     });
 }
 
-/// The writes of a leader.
+/// Generates a leader's WAL writes.
 #[derive(Default)]
 struct Log {
     last: LogId,

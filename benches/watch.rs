@@ -10,7 +10,7 @@ use quorate_core::{Revision, WatchId};
 
 const VALUE_BYTES: usize = 100;
 
-/// Watches allowed, and events looked at in one go, as by default.
+/// The default limits on open watches and on history replay.
 const WATCHES_MAX: usize = 262_144;
 const SCAN_MAX: usize = 1024;
 const COLD_MAX: usize = 4;
@@ -57,7 +57,7 @@ fn live(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// A watch from the first index that is kept, for which there is nothing.
+/// A watch that replays the whole history without finding a match.
 fn laggard(criterion: &mut Criterion) {
     let mut applier = Applier::new(1, VALUE_BYTES);
     let first = applier.store.revision().next();
@@ -96,7 +96,7 @@ fn open(
     watches.open(&applier.store, WatchId(number), filter, since, u32::MAX);
 }
 
-/// Polls until there is nothing to say; how many watches were told of an event.
+/// Polls until the watches are idle, and returns the number of events delivered.
 fn tell(watches: &mut Watches, applier: &Applier) -> usize {
     let mut told = 0;
     while let Some(output) = watches.poll(&applier.store) {

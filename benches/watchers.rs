@@ -17,7 +17,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_local};
 
-/// While one client does not read: how many do, how often there is an event, and its bytes.
+/// The load during the stall: active watchers, writers, event rate and value size.
 const READERS: usize = 20;
 const WRITERS: usize = 32;
 const EVENTS_PER_SECOND: f64 = 5000.0;
@@ -59,11 +59,11 @@ fn local<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
 struct Tally {
     /// When each event was sent.
     sent: RefCell<Vec<Instant>>,
-    /// How many got it.
+    /// How many watchers received each event.
     got: RefCell<Vec<usize>>,
     latency: RefCell<Histogram<u64>>,
     watchers: usize,
-    /// Events that all have got.
+    /// The number of events that all watchers have received.
     done: Cell<usize>,
     more: Notify,
     failure: RefCell<Option<String>>,
@@ -120,8 +120,8 @@ impl Tally {
     }
 }
 
-/// Reads a stream to its end: every event once, in order. Nobody writes but to the key watched, so
-/// their indexes leave no gap.
+/// Reads a watch to its end, checking that every event arrives once and in order. Only the watched
+/// key is written, so the indexes are consecutive.
 async fn watch(mut stream: TcpStream, mut buffer: Vec<u8>, tally: Rc<Tally>) {
     let mut next = None;
     loop {
@@ -145,7 +145,7 @@ async fn watch(mut stream: TcpStream, mut buffer: Vec<u8>, tally: Rc<Tally>) {
     }
 }
 
-/// The number in the value of the event on this line, and its index; if it is one.
+/// Parses an event line into the sequence number in its value and its index.
 fn event(line: &[u8]) -> Option<(usize, u64)> {
     let after = |name: &[u8]| Some(&line[find(line, name)? + name.len()..]);
     let number = after(b"\"value\":\"")?.get(..8)?;
@@ -157,7 +157,7 @@ fn event(line: &[u8]) -> Option<(usize, u64)> {
     Some((number, index))
 }
 
-/// One client does not read while the others do; then it reads on.
+/// Measures the active watchers with and without `slow` stalled ones, which later resume reading.
 async fn stalled(server: &Server, span: Duration, slow: usize) -> io::Result<()> {
     let address = server.address;
     let target = "/v2/keys/stall?wait=true&stream=true";
@@ -226,7 +226,7 @@ async fn stalled(server: &Server, span: Duration, slow: usize) -> io::Result<()>
     Ok(())
 }
 
-/// Asks, and reads the head of the answer; the stream, and what came after it.
+/// Sends a request and reads the response headers. Returns the stream and any bytes after them.
 async fn open(mut stream: TcpStream, target: &str) -> io::Result<(TcpStream, Vec<u8>)> {
     let request = format!("GET {target} HTTP/1.1\r\nHost: bench\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
@@ -251,7 +251,7 @@ async fn put(stream: &mut TcpStream, key: &str, value: &str) -> io::Result<()> {
     );
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::with_capacity(1024);
-    // The document ends the answer, and holds no other line.
+    // The response ends with its single-line JSON body.
     while !answer.ends_with(b"}\n") {
         if stream.read_buf(&mut answer).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

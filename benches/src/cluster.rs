@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::server::{Server, etcd_binary, free_address, quorate_binary};
 
-/// A cluster of processes on loopback, ended when dropped.
+/// A cluster of processes on loopback, killed on drop.
 #[derive(Debug)]
 pub struct Cluster {
     /// Its members.
@@ -33,7 +33,7 @@ impl Cluster {
         Self::start(program, name, &[])
     }
 
-    /// Starts three members of the etcd of this machine, if there is one.
+    /// Starts three members of the `etcd` on `PATH`, if there is one.
     ///
     /// # Errors
     /// If they do not answer within 30 seconds.
@@ -43,7 +43,7 @@ impl Cluster {
         cluster.transpose()
     }
 
-    /// Where clients reach its members.
+    /// The members' client addresses.
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.members.iter().map(|member| member.address).collect()
@@ -52,7 +52,7 @@ impl Cluster {
     /// Processor time that all members have used so far, user and system.
     ///
     /// # Errors
-    /// If one is gone.
+    /// Fails if a member has exited.
     pub fn processor_time(&self) -> io::Result<Duration> {
         self.members.iter().map(Server::processor_time).sum()
     }

@@ -10,15 +10,15 @@ use crate::cluster::Cluster;
 use crate::load::{self, Kind, Load, Report};
 use crate::server::Server;
 
-/// What a load goes to: a server, or a cluster of them.
+/// The server or cluster under load.
 pub trait Target {
-    /// Where clients reach it.
+    /// Its client addresses.
     fn addresses(&self) -> Vec<SocketAddr>;
 
     /// Processor time that it has used so far, user and system.
     ///
     /// # Errors
-    /// If a process of it is gone.
+    /// Fails if one of its processes has exited.
     fn processor_time(&self) -> io::Result<Duration>;
 }
 
@@ -42,21 +42,21 @@ impl Target for Cluster {
     }
 }
 
-/// A load that both get.
+/// A load that is run against both servers.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// What is asked, in words.
+    /// The name shown in the results.
     pub name: &'static str,
-    /// What is asked.
+    /// The kind of request.
     pub kind: Kind,
-    /// By how many at a time.
+    /// The number of concurrent connections.
     pub connections: usize,
-    /// The share of the requests of a round: one connection is slow.
+    /// The divisor of a round's request count, which shortens slow single-connection loads.
     pub share: usize,
 }
 
 impl Scenario {
-    /// See the fields.
+    /// Creates a scenario.
     #[must_use]
     pub const fn new(name: &'static str, kind: Kind, connections: usize, share: usize) -> Self {
         Self {
@@ -71,17 +71,17 @@ impl Scenario {
 /// What to measure, against what, and for how long.
 #[derive(Clone, Debug)]
 pub struct Rounds {
-    /// How often each gets a load.
+    /// How often each server is measured.
     count: usize,
-    /// Requests of a whole load.
+    /// The number of requests in a full load.
     requests: usize,
-    /// Only scenarios with that in their title.
+    /// If set, only scenarios whose title contains this text are run.
     only: Option<String>,
     /// Another build of this project, instead of etcd.
     against: Option<PathBuf>,
 }
 
-/// Whom this project is compared with.
+/// The server to compare with.
 #[derive(Debug)]
 pub struct Rival<T> {
     name: &'static str,
@@ -99,11 +99,10 @@ impl Rounds {
         }
     }
 
-    /// Starts the other build of this project that was asked for, or the etcd of this machine, if
-    /// there is one.
+    /// Starts the build given by `--against`, or else the installed etcd, if there is one.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// Fails if the server does not become healthy.
     pub fn rival<T>(
         &self,
         build: impl FnOnce(&Path) -> io::Result<T>,
@@ -135,11 +134,11 @@ pub fn main(run: impl FnOnce(&Rounds) -> io::Result<bool>) -> ExitCode {
     }
 }
 
-/// Gives both the load in turn; prints the medians and their ratio. What this project showed;
-/// `None` where the scenario was not asked for.
+/// Runs the load against both servers alternately, and prints the medians and their ratio. Returns
+/// quorate's result, or `None` if the scenario is filtered out.
 ///
 /// # Errors
-/// If one of them is gone.
+/// Fails if a server has exited.
 pub fn side_by_side<T: Target>(
     ours: &T,
     rival: Option<&Rival<T>>,
@@ -191,7 +190,7 @@ fn measure(target: &impl Target, load: Load) -> io::Result<Measured> {
     Ok(Measured::new(report, before, target.processor_time()?))
 }
 
-/// A report with what it cost the servers.
+/// A load report with the servers' CPU cost.
 #[derive(Debug)]
 pub struct Measured {
     /// What the clients saw.
@@ -201,7 +200,7 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// What `report` cost: processor time before and after it.
+    /// Combines `report` with the servers' processor time `before` and `after` it.
     #[must_use]
     pub fn new(report: Report, before: Duration, after: Duration) -> Self {
         let requests = u32::try_from(report.latency.len()).unwrap_or(u32::MAX);
@@ -222,7 +221,7 @@ impl fmt::Display for Measured {
     }
 }
 
-/// This project beside another.
+/// Displays quorate's results relative to the other server's.
 struct Ratio<'a> {
     ours: &'a Measured,
     theirs: &'a Measured,
@@ -245,7 +244,7 @@ impl fmt::Display for Ratio<'_> {
     }
 }
 
-/// The one with the median rate, of at least one.
+/// The measurement with the median rate. `all` must not be empty.
 fn median(mut all: Vec<Measured>) -> Measured {
     all.sort_by(|a, b| a.report.rate().total_cmp(&b.report.rate()));
     let middle = all.len() / 2;

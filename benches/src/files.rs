@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use quorate_core::wal::{FileError, Files};
 
-/// Files in memory, where a sync costs nothing: what is left is what the log itself costs.
+/// In-memory files, whose syncs are free, for measuring the WAL's own overhead.
 #[derive(Debug, Default)]
 pub struct MemoryDirectory(BTreeMap<String, Vec<u8>>);
 
@@ -72,7 +72,7 @@ fn place(offset: u64) -> usize {
     usize::try_from(offset).expect("memory is addressable")
 }
 
-/// A directory of its own on a real disk, where a sync is an fdatasync. Removed when dropped.
+/// A temporary directory on a real disk, synced with fdatasync and removed on drop.
 #[derive(Debug)]
 pub struct TempDirectory {
     path: PathBuf,
@@ -80,10 +80,10 @@ pub struct TempDirectory {
 }
 
 impl TempDirectory {
-    /// A new one, empty.
+    /// Creates an empty directory.
     ///
     /// # Errors
-    /// If there is no room for it, or no permission.
+    /// Fails if the directory cannot be created.
     pub fn new() -> io::Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -96,7 +96,7 @@ impl TempDirectory {
         })
     }
 
-    /// Where it is.
+    /// The directory's path.
     #[must_use]
     pub const fn path(&self) -> &PathBuf {
         &self.path
@@ -133,7 +133,7 @@ impl Files for TempDirectory {
 
     fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
         self.open.remove(name);
-        // Written, as the runtime does: blocks that were written before are synced faster.
+        // Write zeros as the runtime does, because blocks that were written before sync faster.
         fs::write(self.path.join(name), vec![0; place(bytes)]).map_err(failed)?;
         self.file(name)?.sync_all().map_err(failed)
     }

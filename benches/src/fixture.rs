@@ -104,20 +104,20 @@ impl Applier {
     /// Applies a command.
     ///
     /// # Panics
-    /// Where it is refused.
+    /// Panics if the store rejects the command.
     pub fn apply(&mut self, command: &Command) {
         let id = self.next();
         let applied = self.store.apply(id, self.now, command);
         applied.expect("a command that is not refused");
     }
 
-    /// Expires at most `limit` of what is due.
+    /// Expires at most `limit` due keys.
     pub fn expire(&mut self, limit: u32) -> u32 {
         let id = self.next();
         self.store.expire(id, self.now, limit, self.now)
     }
 
-    /// Passes all changes to nobody.
+    /// Takes a checkpoint and discards it.
     pub fn checkpoint(&mut self) {
         let changes = self.store.take_changes();
         self.store.checkpointed(changes.applied, 1 << 20);
@@ -141,7 +141,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// So many members, of whom one leads.
+    /// Creates a cluster of `members` and elects a leader.
     #[must_use]
     pub fn new(members: u8) -> Self {
         let founders = (1..=members).map(|disk| Founder {
@@ -179,10 +179,10 @@ impl Cluster {
         cluster
     }
 
-    /// Proposes `commands` at once and runs until each has its answer.
+    /// Proposes `commands` at once and runs until each has a response.
     ///
     /// # Panics
-    /// Where one has none.
+    /// Panics if a response is missing.
     pub fn run(&mut self, commands: Vec<Command>) {
         let expected = self.replies + commands.len();
         for command in commands {
@@ -193,11 +193,11 @@ impl Cluster {
         }
         self.settle();
         assert_eq!(self.replies, expected, "an answer is missing");
-        // Time passes, or check-quorum would never hear anyone.
+        // Advance time, or check-quorum would never see contact with a peer.
         self.now = self.now + Duration::from_micros(10);
     }
 
-    /// The leader.
+    /// The leader's status.
     #[must_use]
     pub fn status(&self) -> Status {
         self.replicas[self.leader].status()
@@ -215,7 +215,7 @@ impl Cluster {
         }
     }
 
-    /// Until nobody has anything to do.
+    /// Runs until all replicas are idle.
     fn settle(&mut self) {
         loop {
             for member in 0..self.replicas.len() {

@@ -1,5 +1,4 @@
-//! Fixtures of the benches: commands, stores, replicas and files, a load over HTTP, and the servers
-//! it is put on.
+//! Benchmark fixtures: commands, stores, replicas, files, HTTP load and server processes.
 #![forbid(unsafe_code)]
 
 pub mod cluster;

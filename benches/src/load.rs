@@ -19,7 +19,7 @@ pub enum Kind {
     Mixed(usize),
 }
 
-/// A load: what, how parallel, how much, over which keys.
+/// The parameters of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// What each request does.
@@ -34,19 +34,19 @@ pub struct Load {
     pub first_key: usize,
 }
 
-/// What was seen.
+/// The results of a load.
 #[derive(Debug)]
 pub struct Report {
     /// Nanoseconds from the first byte sent to the last byte received, of each request.
     pub latency: Histogram<u64>,
-    /// From the first request to the last answer.
+    /// The time from the first request to the last response.
     pub elapsed: Duration,
-    /// Answers with a status other than 2xx.
+    /// The number of responses with a status other than 2xx.
     pub refused: u64,
 }
 
 impl Report {
-    /// Requests answered in a second.
+    /// Responses per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
         let answered = u32::try_from(self.latency.len()).unwrap_or(u32::MAX);
@@ -82,14 +82,13 @@ impl fmt::Display for Report {
 /// Runs `load` on one thread of its own, its connections spread evenly over `addresses`.
 ///
 /// # Errors
-/// Any failure of a socket, or an answer that is no HTTP/1.1: a benchmark with errors measures
-/// nothing.
+/// Fails if a socket fails or a response is not HTTP/1.1, since such a run measures nothing.
 pub fn run(addresses: &[SocketAddr], load: Load) -> io::Result<Report> {
     run_paced(addresses, load, None)
 }
 
-/// As [`run`], with so many requests a second in all, and latency counted from when each was due: a
-/// server that stops for a while is charged for all that waited.
+/// Like [`run`], at a total of `rate` requests per second. Latency counts from when each request
+/// was due, so a server that stalls is charged for all the requests that it delayed.
 ///
 /// # Errors
 /// As [`run`].

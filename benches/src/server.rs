@@ -8,14 +8,14 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// A server with a data directory of its own, removed with it.
+/// A server process with its own data directory, which is removed on drop.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
     directory: PathBuf,
     program: PathBuf,
     arguments: Vec<String>,
-    /// Where clients reach it.
+    /// Its client address.
     pub address: SocketAddr,
 }
 
@@ -39,7 +39,7 @@ impl Server {
         Self::start(program.to_owned(), name, arguments)
     }
 
-    /// Starts the etcd of this machine, if there is one.
+    /// Starts the `etcd` on `PATH`, if there is one.
     ///
     /// # Errors
     /// If it is there but does not answer within 30 seconds.
@@ -65,7 +65,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts it, and does not wait until it answers.
+    /// Starts a server without waiting for it to become healthy.
     pub(crate) fn begin(
         program: PathBuf,
         name: &str,
@@ -88,7 +88,8 @@ impl Server {
         })
     }
 
-    /// Ends it with SIGKILL and starts it again on the same data; the time until it answers.
+    /// Kills the server with SIGKILL, restarts it on the same data, and returns the time until it
+    /// is healthy.
     ///
     /// # Errors
     /// If it does not come up again.
@@ -100,10 +101,10 @@ impl Server {
         Ok(began.elapsed())
     }
 
-    /// Ends it with SIGKILL.
+    /// Kills the server with SIGKILL.
     ///
     /// # Errors
-    /// If it cannot be ended.
+    /// Fails if the process cannot be killed.
     pub fn kill(&mut self) -> io::Result<()> {
         self.child.kill()?;
         self.child.wait().map(drop)
@@ -126,7 +127,7 @@ impl Server {
         memory(self.child.id(), "VmRSS:")
     }
 
-    /// The most resident memory since it was started, in bytes.
+    /// Peak resident memory since the start, in bytes.
     ///
     /// # Errors
     /// If the process is gone.
@@ -134,13 +135,13 @@ impl Server {
         memory(self.child.id(), "VmHWM:")
     }
 
-    /// Its process.
+    /// The process ID.
     #[must_use]
     pub fn process(&self) -> u32 {
         self.child.id()
     }
 
-    /// Whether it leads.
+    /// Whether this member is the leader.
     ///
     /// # Errors
     /// If it does not answer.
@@ -177,7 +178,7 @@ impl Server {
     /// The metric of this name.
     ///
     /// # Errors
-    /// If the server does not answer, or has no such metric: a number nobody counts is not zero.
+    /// Fails if the server does not respond or lacks the metric, which must not be taken for zero.
     pub fn metric(&self, name: &str) -> io::Result<f64> {
         let text = self.get("/metrics")?;
         let found = text.lines().find_map(|line| {
@@ -225,7 +226,7 @@ impl Drop for Server {
     }
 }
 
-/// What `/proc` says of a process under this name, in bytes.
+/// The memory field `name` of a process's status in `/proc`, in bytes.
 ///
 /// # Errors
 /// If the process is gone.
@@ -248,7 +249,7 @@ fn spawn(program: &Path, arguments: &[String], directory: &Path) -> io::Result<C
         .spawn()
 }
 
-/// The etcd of this machine.
+/// The `etcd` on `PATH`, if any.
 pub(crate) fn etcd_binary() -> Option<PathBuf> {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&paths)

@@ -7,12 +7,13 @@ use quorate_core::codec::{
 use quorate_core::raft::{Entries, Entry, Message, MessageBody};
 use quorate_core::{Index, LogId};
 
-/// Bytes of any kind are a message or refused; and what is encoded is decoded again.
+/// Checks that arbitrary bytes decode or are rejected without a panic, and that encoding
+/// round-trips.
 pub fn codec(data: &[u8]) {
     any_bytes(data);
-    // Checksums keep most bytes from the decoder proper: a frame around them is let in.
+    // Wrap the bytes in a valid frame, so that they get past the checksum to the decoder.
     any_bytes(&framed(TAG_MESSAGE, data));
-    // Bytes that end too early are no input.
+    // Running out of input is not a failure.
     let _ = round_trip(&mut Unstructured::new(data));
 }
 
@@ -24,7 +25,7 @@ fn any_bytes(bytes: &[u8]) {
     }
 }
 
-/// A frame that is right in all but perhaps its body.
+/// A frame with a valid header and checksum around any `body`.
 fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
     let mut frame = vec![VERSION, tag];
     let length = u32::try_from(body.len()).expect("fuzzed bytes are few");
@@ -51,7 +52,7 @@ fn round_trip(u: &mut Unstructured<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The same entries with the ids that [`Entries`] promises, after `previous`.
+/// Renumbers the entries to follow `previous` consecutively, as [`Entries`] requires.
 fn in_a_row(previous: &mut LogId, entries: &Entries) -> Entries {
     // Leaves room above for the indexes of the entries.
     previous.index.0 >>= 1;
@@ -69,7 +70,7 @@ fn in_a_row(previous: &mut LogId, entries: &Entries) -> Entries {
     entries.iter().map(follow).collect()
 }
 
-/// Nothing but the frame itself passes for it: not what is cut, longer, or has a byte changed.
+/// Checks that a truncated, extended or corrupted frame is rejected.
 fn broken(frame: &[u8], place: usize, mask: u8) {
     let place = place % frame.len();
     let cut = decode_message(&frame[..place]).err();

@@ -3,10 +3,10 @@
 //!
 //! | target | input | must hold |
 //! |---|---|---|
-//! | [`codec()`] | frames, whole and broken | nothing panics; decoding undoes encoding |
-//! | [`wal()`] | writes, crashes, a damaged disk | what was synced, or damage, or a refusal |
-//! | [`raft()`] | inputs to replicas, in any order | one leader a term; nothing said too early |
-//! | [`store()`] | commands, checkpoints | the hash is that of all rows, also loaded back |
+//! | [`codec()`] | valid and corrupt frames | nothing panics; decoding undoes encoding |
+//! | [`wal()`] | writes, crashes, corruption | synced data is recovered, or its loss reported |
+//! | [`raft()`] | inputs to replicas, in any order | one leader per term; persist before send |
+//! | [`store()`] | commands, checkpoints | the hash matches the rows, also after loading |
 //! | [`v2()`] | query, form, path | nothing panics; decoding undoes encoding |
 //! | [`v3()`] | requests as JSON and protobuf | reads, watches and checkpoints agree |
 //! | [`http1()`] | a connection, in pieces | only request lines change; EOF waits for responses |

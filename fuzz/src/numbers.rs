@@ -8,7 +8,7 @@ use quorate_core::store::{
     Append, ClientRequest, Command, Compare, Delete, Operation, Put, Scope, Settings, When,
 };
 
-/// A number of any size: the six highest bits say how many of the others count.
+/// A number of any magnitude: the top six bits select how many of the low bits are kept.
 pub(crate) const fn sized(raw: u64) -> u64 {
     let bits = raw >> 58;
     raw & ((1 << bits) - 1)
@@ -19,7 +19,7 @@ pub(crate) const fn small(raw: u64) -> u64 {
     if raw >> 60 == 0xf { raw } else { raw % 48 }
 }
 
-/// A span of a few seconds, or any.
+/// A duration of up to about four seconds, or in one of 16 cases a huge one.
 pub(crate) fn span(raw: Duration) -> Duration {
     if raw.as_secs() >> 60 == 0xf {
         raw
@@ -28,7 +28,7 @@ pub(crate) fn span(raw: Duration) -> Duration {
     }
 }
 
-/// The command with its numbers near those that a short test sees.
+/// Moves the command's numbers into the range that a short test reaches.
 pub(crate) fn near(command: &mut Command) {
     match &mut command.client {
         Some(ClientRequest::Numbered {

@@ -14,31 +14,32 @@ use quorate_core::{ClusterTime, LogId, Revision, Term, WatchId};
 
 use crate::numbers::{near, small};
 
-/// How many things happen at most.
+/// The maximum number of actions per input.
 const ACTS_MAX: usize = 400;
 
-/// Watches open at most.
+/// The maximum number of open watches.
 const WATCHES_MAX: usize = 8;
 
-/// Any commands, at any times: the hash is that of all rows, a store that was saved and loaded does
-/// and answers the same, and each watch sees what history has for it, in order and within credit.
+/// Applies arbitrary commands at arbitrary times. Checks that the incremental hash matches the
+/// rows, that a store loaded from a checkpoint behaves identically, and that each watch gets its
+/// events in order and within its credit.
 pub fn store(data: &[u8]) {
     let mut u = Unstructured::new(data);
     let _ = Life::new().run(&mut u);
 }
 
-/// One thing that happens.
+/// One fuzzed action.
 #[derive(Debug, Arbitrary)]
 enum Act {
-    /// An entry of the log, so long after the last one.
+    /// A log entry is applied, `millis` after the previous one.
     Apply { millis: u16, entry: Entry },
     /// A checkpoint is taken; it succeeds at once, or fails when the next one is due.
     Checkpoint { done: bool, hot_bytes: u16 },
     /// The second store is loaded from what was saved.
     Load,
-    /// A question.
+    /// A key is read.
     Get { path: Path, recursive: bool },
-    /// A watch.
+    /// A watch is opened.
     Watch {
         filter: Filter,
         since: Option<u64>,
@@ -46,11 +47,11 @@ enum Act {
     },
     /// More credit for a watch.
     Credit { watch: u8, events: u8 },
-    /// A watcher wants to know how far it is.
+    /// A watcher requests a progress notification.
     Progress { watch: u8 },
     /// A watcher leaves.
     Unwatch { watch: u8 },
-    /// Slices asked for are read, or lost.
+    /// The requested history slices are read, or fail to be.
     Read { found: bool },
 }
 
@@ -66,7 +67,7 @@ enum Entry {
 
 struct Life {
     store: Store,
-    /// Has applied the same entries, but was loaded from a checkpoint on the way.
+    /// A store with the same entries applied, but loaded from a checkpoint along the way.
     loaded: Store,
     /// What was applied since the last checkpoint that succeeded.
     log: Vec<(LogId, ClusterTime, Entry)>,
@@ -216,7 +217,7 @@ impl Life {
         self.log.clear();
     }
 
-    /// The second store as it would come back after a power cut: checkpoint and log.
+    /// Rebuilds the second store as recovery would, from the checkpoint and the log.
     fn load(&mut self) {
         if self.rows.is_empty() {
             return;
@@ -224,7 +225,7 @@ impl Life {
         let mut loaded = Store::load(&self.rows).expect("what was saved can be loaded");
         assert_eq!(loaded.recompute_hash(), loaded.hash(), "a wrong hash");
         for (id, stamp, entry) in &self.log {
-            // The answer was compared when it was given.
+            // The result was compared when the entry was first applied.
             let _ = apply(&mut loaded, *id, *stamp, entry);
         }
         self.loaded = loaded;
@@ -244,7 +245,7 @@ impl Life {
             .open(&self.store, watch, filter, since, credit.into());
     }
 
-    /// Hears all that watches have to say, which ends.
+    /// Drains and checks the output of the watches.
     fn poll_watches(&mut self) {
         loop {
             match self.watches.poll(&self.store) {
@@ -292,7 +293,7 @@ impl Life {
     }
 }
 
-/// What came of an entry, in a form that can be compared.
+/// The result of applying an entry, in a comparable form.
 type Outcome = std::result::Result<Option<Applied>, String>;
 
 fn apply(store: &mut Store, id: LogId, stamp: ClusterTime, entry: &Entry) -> Outcome {

@@ -7,11 +7,12 @@ use quorate::v2::{json, mime, path};
 use quorate_core::store::Path;
 use serde_json::Value as Json;
 
-/// The longest value let in, in bytes.
+/// The value size limit in bytes.
 const VALUE_BYTES_MAX: usize = 64;
 
-/// Five lines are a request: path, query, method, type of the body, and the body, which is the
-/// rest. Whatever they say is understood or refused, and means the same wherever it stands.
+/// Parses the input as five lines: path, query, method, content type and body (the remainder).
+/// Checks that each is parsed or rejected, and that parameters mean the same in the query and in
+/// the form.
 pub fn v2(data: &[u8]) {
     let mut lines = data.splitn(5, |&b| b == b'\n');
     let mut line = || lines.next().unwrap_or_default();
@@ -31,8 +32,8 @@ pub fn v2(data: &[u8]) {
     check_json(&text);
 }
 
-/// Decoding undoes encoding, cleaning is done once, and what is clean is a key, if it is not too
-/// long for one.
+/// Checks that path encoding round-trips, that cleaning is idempotent, and that a clean path is a
+/// valid key unless it is too long.
 fn read_path(raw: &[u8]) {
     let mut written = Vec::new();
     path::encode(raw, &mut written);
@@ -62,7 +63,7 @@ fn read_params(method: &Method, query: &[u8], form: Option<&[u8]>) {
         }
         Err(error) => check_error(error),
     }
-    // The form goes before the query: so would it in one text.
+    // The form takes precedence over the query, as it would if both were joined in that order.
     let joined = [form.unwrap_or_default(), query].join(&b'&');
     let again = Params::read(method, &joined, None, VALUE_BYTES_MAX);
     assert_eq!(again.is_ok(), read.is_ok(), "refused in another place");

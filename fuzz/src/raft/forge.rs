@@ -6,7 +6,7 @@ use quorate_core::{Index, LogId, NodeId, Term};
 use super::member::Member;
 use crate::numbers::near;
 
-/// Brings an arbitrary message near to what member `at` would believe, and says who sent it.
+/// Makes an arbitrary message plausible to member `at`, and returns it with its sender.
 pub(super) fn forge(
     members: &[Member],
     at: usize,
@@ -21,7 +21,7 @@ pub(super) fn forge(
     let mut body = message.body;
     liken(&mut body, raft);
     let term = near_term(message.term, raft);
-    // One in eight keeps what it said of itself.
+    // One in eight keeps its arbitrary cluster and disk IDs.
     let message = if message.birth.is_multiple_of(8) {
         Message {
             term,
@@ -101,7 +101,7 @@ fn liken(body: &mut MessageBody, raft: &Raft) {
     }
 }
 
-/// Entries that could stand in a log after `previous`: some as the victim has them, some not.
+/// Entries that could validly follow `previous`. Some match the victim's log and some do not.
 fn follow(previous: LogId, entries: &[Entry], raft: &Raft) -> Vec<Entry> {
     let mut last = previous;
     let mut stamp = raft.entry(previous.index).map(|entry| entry.stamp);

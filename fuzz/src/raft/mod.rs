@@ -13,28 +13,29 @@ use quorate_core::{BirthRecord, DiskId, Duration, Founder, Index, Instant, LogId
 
 use member::Member;
 
-/// How many things happen at most: what matters shows early, and a target must be fast.
+/// The maximum number of actions per input. Bugs show early, and a target must be fast.
 const ACTS_MAX: usize = 600;
 
-/// Messages on their way at most; older ones are lost.
+/// The maximum number of messages in flight. Older ones are dropped.
 const LETTERS_MAX: usize = 64;
 
-/// Three members, or one alone, and whatever can happen to them.
+/// Runs a cluster of one or three members through arbitrary events.
 ///
-/// Nothing panics, and what each driver is owed holds: see `member.rs`. Unless messages are forged,
-/// terms have one leader, equal entries are applied everywhere, and nobody is found at fault.
+/// Checks that nothing panics and that the driver contract in `member.rs` holds. Unless messages
+/// are forged, it also checks that each term has one leader, that all members apply the same
+/// entries, and that no peer is reported as faulty.
 pub fn raft(data: &[u8]) {
     let mut u = Unstructured::new(data);
-    // Bytes that end too early end the run, no more.
+    // Running out of input just ends the run.
     let _ = World::new(&mut u).and_then(|mut world| world.run(&mut u));
 }
 
-/// One thing that happens.
+/// One fuzzed action.
 #[derive(Debug, Arbitrary)]
 enum Act {
-    /// A member absorbs an input.
+    /// A member handles an input.
     Step { at: u8, input: Input },
-    /// A driver polls, so often.
+    /// A driver polls up to `times` times.
     Poll { at: u8, times: u8 },
     /// The write in flight is on disk.
     Persist { at: u8 },
@@ -42,7 +43,7 @@ enum Act {
     Deliver { letter: u8, again: bool },
     /// A message is lost.
     Lose { letter: u8 },
-    /// A message that nobody sent arrives.
+    /// A forged message arrives.
     Forge { at: u8, from: NodeId, body: Message },
     /// Time passes.
     Pass { millis: u16 },
@@ -50,17 +51,17 @@ enum Act {
     EndCheckpoint { at: u8, done: bool },
     /// A slice of history is read back, or is lost.
     ReadHistory { at: u8, found: bool },
-    /// Power is cut and comes back; some of the log may be damaged.
+    /// A member restarts after a power cut, possibly with a corrupt log.
     Restart { at: u8, damaged: u8 },
-    /// Disks and messages have time for all they have to do.
+    /// Pending disk jobs and messages complete, for several rounds.
     Settle { rounds: u8 },
-    /// A snapshot that a member was asked to send arrives, or does not.
+    /// A requested snapshot transfer succeeds or fails.
     Snapshot { at: u8, fate: u8 },
     /// An operator requests a membership change. Added members never start.
     ChangeMembership { at: u8, change: MembershipChange },
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 struct Letter {
     from: NodeId,
@@ -68,7 +69,7 @@ struct Letter {
     message: Message,
 }
 
-/// The members, and what is between them.
+/// The members and the network.
 struct World {
     members: Vec<Member>,
     letters: Vec<Letter>,
@@ -78,7 +79,7 @@ struct World {
     /// IDs that may have been claimed, and may therefore be sent messages.
     claimed: BTreeSet<NodeId>,
     leaders: BTreeMap<Term, NodeId>,
-    /// What was applied at an index, and the state that made.
+    /// The entry applied at each index, and the resulting state hash.
     applied: BTreeMap<Index, (LogId, u128)>,
 }
 
@@ -171,7 +172,7 @@ impl World {
         }
     }
 
-    /// A tenth of a second in which disks and messages do all they have to.
+    /// Advances time by 100 ms and completes all pending disk jobs and messages.
     fn settle(&mut self) {
         self.now = self.now + Duration::from_millis(100);
         for at in 0..self.members.len() {
@@ -186,7 +187,7 @@ impl World {
         }
     }
 
-    /// Polls a member until it has nothing to do, or so often.
+    /// Polls a member until it is idle, at most `times` times.
     fn poll(&mut self, at: usize, times: usize) {
         for _ in 0..times {
             let Some(sent) = self.members[at].poll(self.now, self.is_honest) else {
@@ -211,8 +212,8 @@ impl World {
         }
     }
 
-    /// One of the snapshots that member `at` was asked to send. One in four never starts, one in
-    /// four breaks off.
+    /// Runs one of the snapshot transfers that member `at` requested. One in four never starts, and
+    /// one in four is interrupted.
     fn snapshot(&mut self, at: usize, fate: u8) {
         let now = self.now;
         let Some((to, snapshot)) = self.members[at].take_wanted() else {

@@ -10,18 +10,20 @@ use quorate_core::{ChangeId, Index, LogId, Revision};
 use ruin::Ruin;
 use state::{State, WriteKind};
 
-/// Things done to one log at most, and ways in which it is ruined in the end, and once more later.
+/// The maximum numbers of actions per log, and of corruptions in each of the two final rounds.
 const ACTS_MAX: usize = 48;
 const RUINS_MAX: u8 = 3;
 
-/// So many of the last bytes say what comes after the first ruins. Acts may have used them too.
+/// The number of trailing input bytes that drive the steps after the first corruption. Earlier
+/// actions may have used them too.
 const LATER_BYTES: usize = 96;
 
-/// What is recovered is what was synced, or damage, or a refusal: never wrong.
+/// Checks that recovery returns the synced data, reports corruption or fails, but never returns
+/// wrong data.
 pub fn wal(data: &[u8]) {
     any_files(data);
     let mut u = Unstructured::new(data);
-    // Bytes that end too early end the life of the log, which then has its last examination.
+    // Running out of input ends the actions. The final corruption checks still run.
     let ruins = u.arbitrary::<[Ruin; RUINS_MAX as usize]>();
     let Ok(mut life) = Life::new(&mut u) else {
         return;
@@ -40,7 +42,7 @@ pub fn wal(data: &[u8]) {
     }
 }
 
-/// Files that were never written here are refused, without a panic.
+/// Checks that corrupt and arbitrary files are rejected without a panic.
 fn any_files(data: &[u8]) {
     let id = ChangeId {
         revision: Revision(1),
@@ -82,7 +84,7 @@ fn any_files(data: &[u8]) {
     );
 }
 
-/// One thing done to the log.
+/// One fuzzed operation on the log.
 #[derive(Debug, Arbitrary)]
 enum Act {
     Append { writes: [Option<WriteKind>; 4] },
@@ -94,7 +96,8 @@ enum Act {
     Fill { spare: u16 },
 }
 
-/// The power goes off after so many changes to files, and keeps what these bits say.
+/// A power cut after `after` file operations. The bits of `kept` select which unsynced changes
+/// survive.
 #[derive(Debug, Arbitrary)]
 struct Cut {
     after: u8,
@@ -103,13 +106,13 @@ struct Cut {
     gently: bool,
 }
 
-/// A log, and what it must say.
+/// A log and its expected contents.
 struct Life {
     limits: WalLimits,
     files: MemoryFiles,
-    /// What was durable at some time, in order. Never none.
+    /// Every state that has been durable, in order. Never empty.
     states: Vec<State>,
-    /// The log rests: not even its last write may be lost without a word.
+    /// Whether the log is sealed, so that even the loss of its last write must be detected.
     is_sealed: bool,
 }
 
@@ -155,7 +158,7 @@ impl Life {
             }
             Err(WalError::Full) => {
                 self.files.fail_after(None);
-                // Some of the writes may have found room.
+                // Some of the writes may have fit.
                 let found = self.recover();
                 self.came_to(&allowed, &found);
             }
@@ -176,7 +179,7 @@ impl Life {
         }
     }
 
-    /// Does it. `allowed` grows by what may be found if it is cut short.
+    /// Performs `act`, and adds the states that an interruption may leave to `allowed`.
     fn attempt(
         &mut self,
         act: &Act,
@@ -188,7 +191,7 @@ impl Life {
         assert!(state.is_in(&recovered), "reopened: {recovered:#?}");
         assert_eq!((&recovered.damage, recovered.held), (&None, None));
         wal.resume()?;
-        // A segment may be begun without a word of the seal before it.
+        // A new segment may not record that the previous one was sealed.
         let was_sealed = std::mem::take(&mut self.is_sealed);
         match act {
             Act::Append { writes } => {
@@ -254,7 +257,7 @@ impl Life {
         let place = allowed.iter().rposition(|state| state.is_in(found));
         let place = place.unwrap_or_else(|| panic!("{found:#?} is none of {allowed:#?}"));
         self.is_sealed = false;
-        // Those on the way were durable too: what does not fit a segment is synced piece by piece.
+        // The intermediate states were durable too: a batch that spans segments is synced in parts.
         self.states.extend_from_slice(&allowed[1..=place]);
     }
 

@@ -6,7 +6,7 @@ use quorate_core::wal::{Files as _, MemoryFiles, Wal, WalError};
 use super::Life;
 use super::state::{State, WriteKind};
 
-/// One thing that happens to a file.
+/// One corruption of a file.
 #[derive(Debug, Arbitrary)]
 pub(super) enum Ruin {
     /// A byte changes.
@@ -15,14 +15,14 @@ pub(super) enum Ruin {
     Zero { file: u8, place: u16, bytes: u16 },
     /// A range cannot be read.
     Hide { file: u8, place: u16, bytes: u16 },
-    /// The file is cut, or grows.
+    /// The file is truncated or extended.
     Cut { file: u8, bytes: u16 },
     /// The file is gone.
     Lose { file: u8 },
 }
 
-/// Ruins the log of `life`, reads what is left and goes on from there by `writes`. Returns whether
-/// it does go on: the log may be refused.
+/// Corrupts the log of `life`, checks its recovery, and appends `writes`. Returns false if recovery
+/// rejected the log.
 pub(super) fn examine(life: &mut Life, ruins: &[Ruin], writes: &[Option<WriteKind>]) -> bool {
     let mut files = life.files.clone();
     for ruin in ruins {
@@ -40,7 +40,7 @@ pub(super) fn examine(life: &mut Life, ruins: &[Ruin], writes: &[Option<WriteKin
         Err(error) => panic!("{error}"),
     };
     assert_eq!(wal.files().list(), before, "recovery changes nothing");
-    // One ruin cannot take what the log says and all that vouches for it; several may.
+    // One corruption cannot destroy both a write and all evidence of it, but several can.
     let is_certain = ruins.is_empty() || (ruins.len() == 1 && life.is_sealed);
     let states = &life.states;
     let place = states.iter().rposition(|state| state.is_at(&recovered));
@@ -82,7 +82,7 @@ pub(super) fn examine(life: &mut Life, ruins: &[Ruin], writes: &[Option<WriteKin
     true
 }
 
-/// What was recovered can be written on to, and nothing that was given up comes back.
+/// Checks that the recovered log accepts writes, and that discarded entries do not reappear.
 fn go_on(mut wal: Wal<MemoryFiles>, life: &mut Life, writes: &[Option<WriteKind>]) {
     let files = wal.files_mut();
     for name in files.list().expect("memory") {
@@ -132,7 +132,7 @@ impl Ruin {
             Self::Zero { place, bytes, .. } => files.zero(name, range(place, bytes)),
             Self::Hide { place, bytes, .. } => {
                 let range = range(place, bytes);
-                // Gone for good: where it can be read again it is another sector.
+                // The data is lost for good: the sector becomes readable again only by remapping.
                 files.zero(name, range.clone());
                 files.set_unreadable(name, range.start as u64..range.end as u64);
             }

@@ -13,24 +13,24 @@ pub(super) struct State {
     entries: Vec<Entry>,
     hard_state: HardState,
     pub(super) seq: WriteSeq,
-    /// After damage: what it must hold again to be whole.
+    /// After corruption: the index through which the log needs repair.
     pub(super) held: Option<Index>,
 }
 
-/// How a write goes on from a log.
+/// The parameters of a write, relative to the current log.
 #[derive(Clone, Debug, Arbitrary)]
 pub(super) struct WriteKind {
-    /// Terms that pass before it.
+    /// Selects by how much the term rises first.
     terms: u8,
     vote: Option<u8>,
-    /// So many of the last entries are overwritten.
+    /// Selects how many of the last entries are overwritten.
     overwrites: u8,
     /// The value bytes of each entry.
     entries: [Option<u8>; 3],
 }
 
 impl WriteKind {
-    /// One that is longer than many segments.
+    /// A write that is larger than most fuzzed segments.
     pub(super) const fn long() -> Self {
         Self {
             terms: 0,
@@ -46,12 +46,12 @@ impl State {
         self.entries.last().map_or(self.start, |entry| entry.id)
     }
 
-    /// Goes on by a write, and returns that.
+    /// Applies and returns the write that `kind` describes.
     pub(super) fn write(&mut self, kind: &WriteKind) -> Write {
         let mut hard_state = self.hard_state;
         let first = u64::from(hard_state.term.0 == 0);
         let overwrites = usize::from(kind.overwrites % 4).min(self.entries.len());
-        // Entries are overwritten by another term's only.
+        // Only entries of a later term may overwrite others.
         let terms = u64::from(kind.terms % 3) + first + u64::from(overwrites > 0);
         if terms > 0 {
             hard_state.term.0 += terms;
@@ -77,7 +77,7 @@ impl State {
         self.written(entries)
     }
 
-    /// Goes on by a write that says nothing new.
+    /// Applies and returns an empty write, which seals the log.
     pub(super) fn seal(&mut self) -> Write {
         self.written(Vec::new())
     }
@@ -92,7 +92,7 @@ impl State {
         }
     }
 
-    /// The same after all entries gave way to a snapshot.
+    /// This state after a snapshot through `start` has replaced all entries.
     pub(super) fn restarted(&self, start: LogId) -> Self {
         Self {
             start,
@@ -106,12 +106,12 @@ impl State {
         self.is_at(recovered) && self.after(recovered.start) == Some(&recovered.entries)
     }
 
-    /// Whether `recovered` knows of the same last write.
+    /// Whether `recovered` has the same last write.
     pub(super) fn is_at(&self, recovered: &Recovered) -> bool {
         recovered.hard_state == self.hard_state && recovered.persisted == self.seq
     }
 
-    /// Whether the log in `recovered` is a beginning of this one.
+    /// Whether the log in `recovered` is a prefix of this one.
     pub(super) fn begins_with(&self, recovered: &Recovered) -> bool {
         let after = self.after(recovered.start);
         after.is_some_and(|entries| entries.starts_with(&recovered.entries))
