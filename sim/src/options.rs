@@ -22,13 +22,13 @@ const SPARES: usize = 6;
 /// for v3 clients [`Run::with_v3`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
-    /// A random half of everything is off, the rest has a strength of its own.
+    /// A random half of the fault kinds is disabled, and the rest have random intensities.
     #[default]
     Swarm,
     /// Leaders that crash after they appended, before what they appended is everywhere (Raft
     /// figure 8).
     Figure8,
-    /// Many keys that live for a short while, many of them equally long.
+    /// Many short TTLs, many of them equal.
     TtlStorm,
     /// Many watches, opened and cut all the time, and short history.
     WatchChurn,
@@ -36,25 +36,26 @@ pub enum Profile {
     Powercut,
     /// All limits are one or two.
     Tiny,
-    /// A long time with next to nothing to do.
+    /// Long idle periods.
     LongQuiet,
     /// The leader is killed every two election timeouts (T4).
     LeaderKiller,
-    /// Leaders that do not know that they were gone, and many questions.
+    /// Many reads, and leaders that are suspended without noticing.
     Lease,
     /// Hardly any log is kept, and members lag behind it.
     Snap,
     /// Disks that hang for long, on a network without fault.
     Stall,
-    /// Clocks that nobody can rely on: times to live mean nothing, all else still holds.
+    /// Clock drift beyond the bound. TTL guarantees do not hold, but all others do.
     Drift,
-    /// Few operations of few clients, so that the whole store can be checked from outside at once.
+    /// So few operations that the black-box checker can take the store as one partition.
     Whole,
-    /// Leaders that are cut off, and logs damaged where they were written over, again and again.
+    /// Repeatedly partitioned leaders, and corruption where logs were overwritten.
     Rot,
     /// Syncs that fail.
     SyncError,
-    /// More damage than there are whole copies: a cluster may stop for good, and must not lie.
+    /// More corruption than there are intact copies. The cluster may stop, but must not return
+    /// wrong data.
     Beyond,
 }
 
@@ -233,7 +234,7 @@ impl FromStr for Run {
     }
 }
 
-/// The knobs of one run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Its name.
@@ -242,17 +243,17 @@ pub struct Options {
     pub members: usize,
     /// How many clients.
     pub clients: usize,
-    /// Chaos ends when the clients have asked for so much.
+    /// The fault phase ends after this many client operations.
     pub operations: u64,
     /// The mean time between two operations of a client.
     pub think: Duration,
-    /// How long a client waits for an answer.
+    /// The clients' request timeout.
     pub patience: Duration,
-    /// So many times as long does it wait during chaos.
+    /// The factor by which that timeout is longer in the fault phase.
     pub waits: u32,
     /// Limits and timeouts of the members.
     pub config: Config,
-    /// The replicated settings, asked for by the first operation.
+    /// The replicated settings, which the first operation applies.
     pub settings: Settings,
     /// Bytes of a WAL segment.
     pub segment_bytes: u64,
@@ -262,17 +263,17 @@ pub struct Options {
     pub mix: Mix,
     /// How long a member takes between an input and its outputs.
     pub turn: Duration,
-    /// The mean time between two looks at forked disks (R11), in longest election timeouts; with 0
-    /// they are looked at all the time, and so are whole stores.
+    /// The mean interval between power-cut checks on copied disks (R11), in longest election
+    /// timeouts. Zero checks both the disks and whole stores as often as possible.
     pub fork_every: u64,
-    /// Whether clusters are founded before the run.
+    /// Whether the bootstrap simulation runs first.
     pub births: bool,
-    /// How many times in a hundred damage strikes where a log was last written over.
+    /// The percentage of corruptions that hit where a log was last overwritten.
     pub seams: u64,
 }
 
 impl Options {
-    /// The knobs of `run`.
+    /// The parameters of `run`.
     #[must_use]
     pub fn new(run: Run) -> Self {
         let seed = Seed::new(run.number());
@@ -281,7 +282,7 @@ impl Options {
         } else {
             run.profile as usize
         };
-        // Each concern has a stream of its own, so that a new knob leaves the others alone.
+        // Each concern has its own stream, so that a new parameter does not change the others.
         let draw = |concern| seed.draw(Purpose::Options, stream as u64, concern);
         let config = config(run.profile, &mut draw(1));
         let unit = longest_election(&config);
@@ -289,8 +290,8 @@ impl Options {
         let members = *size.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5, 5]);
         let clients = usize::try_from(size.between(1, 16)).expect("up to 16");
         let operations = 300 + size.skewed(400).min(2_700);
-        // With what clients wait for in vain, and the healing, about a minute and a half; at least
-        // some 25 election timeouts.
+        // With client timeouts and the heal phase, this makes about 90 s, and at least about 25
+        // election timeouts.
         let length = Duration::from_secs(30).max(25 * unit);
         let think = nanos(length) * clients as u64 / operations;
         let mut options = Self {
@@ -317,7 +318,7 @@ impl Options {
         }
         let log = log_bytes(run.profile, &mut draw(7));
         options.config.log_bytes_max = log.unwrap_or(options.config.log_bytes_max);
-        // C4 has a profile of its own.
+        // Drift beyond the bound (C4) has its own profile.
         options.dials.set(Fault::C4, 0);
         for kind in MEMBERSHIP {
             options.dials.set(kind.fault, 0);
@@ -334,8 +335,8 @@ impl Options {
             options.clients = options.clients.max(2);
         }
         if options.members == 1 && options.dials.on(Fault::D12) {
-            // Who is alone with a full disk has nobody to hand over to: it refuses as soon as its
-            // log needs a segment, which it should do before there is room again.
+            // A single member cannot transfer leadership. It refuses writes once its WAL needs a
+            // new segment, which small segments make happen while the disk is still full.
             options.segment_bytes = 4_096;
             options.dials.set(Fault::D12, 100);
         }
@@ -369,7 +370,7 @@ impl Options {
         longest_election(&self.config)
     }
 
-    /// Whether damage strikes more than a minority.
+    /// Whether corruption may affect a majority.
     #[must_use]
     pub fn goes_beyond(&self) -> bool {
         self.run.profile == Profile::Beyond
@@ -399,9 +400,9 @@ impl Options {
         match self.run.profile {
             Profile::Swarm if self.has_churn() => self.add_churn(draw),
             Profile::Swarm | Profile::WatchChurn => {}
-            // What was waiting for a slow disk fills several segments at once.
+            // Writes queued behind a slow disk then fill several segments at once.
             Profile::Tiny => self.segment_bytes = *draw.pick(&[512, 1_024]),
-            // In half of the runs answers are late, and given by members that do not lead.
+            // In half of the runs, responses are late and come from followers.
             Profile::TtlStorm if draw.percent(50) => {
                 let dials = self.dials.clone();
                 self.dials = dials.with(&[
@@ -463,7 +464,7 @@ impl Options {
             }
             Profile::Stall => {
                 self.members = *draw.pick(&[3, 3, 5]);
-                // Or are full, in some runs.
+                // In some runs the disks fill up too.
                 let full = *draw.pick(&[0, 0, 30]);
                 self.dials = Intensities::off().with(&[
                     (Fault::D2, 100 - full),
@@ -481,7 +482,8 @@ impl Options {
             Profile::Rot => {
                 self.members = *draw.pick(&[3, 3, 5]);
                 self.seams = draw.between(40, 95);
-                // What ends in a seal can be lost to the last record, and ends differ by little.
+                // Seal early so that even the last record may be corrupted, and keep log tails
+                // similar.
                 self.config.seal_after = Duration::from_millis(draw.between(5, 40));
                 self.clients = self.clients.min(4);
                 self.operations = draw.between(100, 300);
@@ -564,7 +566,7 @@ pub fn longest_election(config: &Config) -> Duration {
 fn config(profile: Profile, draw: &mut Draw) -> Config {
     let heartbeat = Duration::from_millis(draw.between(20, 150));
     let tiny = profile == Profile::Tiny;
-    // Half of the limits are as they ship, the others so low that rare paths become common.
+    // Half of the limits keep their defaults. The others are so low that rare paths become common.
     let mut low = |normal: usize, choices: &[usize]| {
         if tiny || draw.percent(50) {
             *draw.pick(if tiny { &choices[..2] } else { choices })
@@ -602,8 +604,8 @@ fn config(profile: Profile, draw: &mut Draw) -> Config {
     config
 }
 
-/// How much log is kept for members that lag; `None` is as much as ships. An entry weighs some
-/// hundred bytes.
+/// The log retention for lagging members in bytes, or `None` for the default. An entry weighs about
+/// a hundred bytes.
 fn log_bytes(profile: Profile, draw: &mut Draw) -> Option<usize> {
     let is_low = draw.percent(50);
     let low = *draw.pick(&[1, 500, 2_000, 10_000]);
@@ -614,8 +616,8 @@ fn log_bytes(profile: Profile, draw: &mut Draw) -> Option<usize> {
     (is_low && profile != Profile::LongQuiet).then_some(low)
 }
 
-/// How much longer clients wait during chaos: in some runs until a snapshot has come, which hides
-/// what became of what was asked before.
+/// The factor for client timeouts in the fault phase. Some clients should wait until a snapshot
+/// hides the outcome of their request.
 fn waits(profile: Profile, draw: &mut Draw) -> u32 {
     if profile == Profile::Snap {
         *draw.pick(&[1, 1, 10])

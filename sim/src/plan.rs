@@ -23,21 +23,21 @@ use crate::workload::client::Wanted;
 /// Marks the occasions of P1 that target the current leader.
 pub(crate) const KILLS: u64 = 1 << 33;
 
-/// The version of the form of a plan.
+/// The version of the plan format.
 const FORMAT: u32 = 1;
 
-/// A run, spelled out.
+/// An explicit description of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     format: u32,
-    /// The run it was made from; its seed decides about particulars. Of a plan that was made small
-    /// it may be another seed than the one that failed first, and hold if it is run whole.
+    /// The run that it came from, whose seed decides the details. After shrinking, this may not be
+    /// the seed that first failed, and may pass when run in full.
     pub run: Run,
-    /// Its knobs.
+    /// Its parameters.
     pub knobs: Knobs,
-    /// When chaos ends, and how.
+    /// When and how the fault phase ends.
     pub end: End,
-    /// What happens, and to whom.
+    /// The faults to inject.
     pub faults: Vec<PlannedFault>,
     /// What clients do, in order.
     pub operations: Vec<PlannedOperation>,
@@ -51,7 +51,7 @@ pub struct Plan {
 /// How chaos ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
-    /// All faults stop, and the cluster must get on.
+    /// All faults stop, and the cluster must make progress.
     Heal(Time),
     /// The run stops.
     Cut(Time),
@@ -67,7 +67,7 @@ impl End {
     }
 }
 
-/// The knobs of a run that do not only matter to those who draw.
+/// The parameters of a run, without those that only the generator needs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "named as in `Options`")]
 pub struct Knobs {
@@ -78,7 +78,7 @@ pub struct Knobs {
     pub turn: Duration,
     pub segment_bytes: u64,
     pub fork_every: u64,
-    /// Whether clusters are founded before the run.
+    /// Whether the bootstrap simulation runs first.
     pub births: bool,
     #[serde(default)]
     pub seams: u64,
@@ -87,29 +87,28 @@ pub struct Knobs {
     pub settings: Settings,
 }
 
-/// A fault on its occasion.
+/// A fault in a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedFault {
-    /// When it happened. Only a fault that strikes now and then is told by this: the others happen
-    /// when their occasion comes.
+    /// When it occurred. Only scheduled faults use this; the others occur on their occasion.
     pub at: Time,
-    /// Which, where, and which time.
+    /// Its kind, place and sequence number.
     pub fault: Occasion,
 }
 
-/// What a client begins.
+/// A client operation in a plan.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PlannedOperation {
-    /// Not before.
+    /// The earliest start time.
     pub at: Time,
-    /// Who.
+    /// The client that issues it.
     pub client: usize,
-    /// What.
+    /// The operation.
     pub wanted: Wanted,
 }
 
 impl Knobs {
-    /// Those of `options`.
+    /// The parameters in `options`.
     #[must_use]
     pub fn of(options: &Options) -> Self {
         Self {
@@ -173,7 +172,7 @@ impl Plan {
         self.fails_at = Some(mark);
     }
 
-    /// The knobs of its run.
+    /// The options of its run.
     #[must_use]
     pub fn options(&self) -> Options {
         self.knobs.options(self.run)
@@ -182,7 +181,7 @@ impl Plan {
     /// Reads what [`Display`](fmt::Display) wrote.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the plan is malformed or invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let plan: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         if plan.format != FORMAT {
@@ -222,7 +221,8 @@ impl Plan {
 }
 
 impl Knobs {
-    /// Plans are edited by hand: a slip there is no finding.
+    /// Validates the parameters, so that a mistake in an edited plan is not reported as a
+    /// violation.
     fn check(&self) -> Result<(), String> {
         let (members, segment) = (self.members, self.segment_bytes);
         if !(1..=7).contains(&members) {
@@ -274,14 +274,14 @@ fn list(f: &mut fmt::Formatter<'_>, name: &str, items: &[impl Serialize]) -> fmt
     write!(f, "]")
 }
 
-/// What a world follows that runs by a plan.
+/// A plan in the form that the event loop follows.
 #[derive(Clone, Debug)]
 pub struct Script {
     /// When chaos ends.
     pub end: End,
-    /// The faults that strike now and then: when, which, and which time.
+    /// The scheduled faults: time, kind and sequence number.
     pub strikes: Vec<(Time, Fault, u64)>,
-    /// Kills of the leader: when, and which time.
+    /// The leader kills: time and sequence number.
     pub kills: Vec<(Time, u64)>,
     /// What each client still has to do.
     pub operations: BTreeMap<usize, VecDeque<PlannedOperation>>,
@@ -291,7 +291,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// That of `plan`.
+    /// Converts `plan`.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let mut script = Self {
@@ -327,7 +327,7 @@ impl Script {
         script
     }
 
-    /// Whom a fault strikes that strikes now and then.
+    /// The node that a scheduled fault targets.
     #[must_use]
     pub fn victim(&self, fault: Fault, count: u64) -> usize {
         self.victims.get(&(fault, count)).copied().unwrap_or(0)
@@ -381,7 +381,7 @@ mod tests {
         let again = run_plan(&plan, look());
         assert_eq!(again.failure.map(|failure| failure.violation), None);
         assert_eq!(again.operations, 7);
-        // What clients ask for may be large or read slowly; founding clusters is apart.
+        // Planned operations may be large or read slowly, and bootstrap is simulated separately.
         let apart = [Fault::K5, Fault::K8, Fault::P8];
         for kind in kinds().filter(|kind| !apart.contains(&kind.fault)) {
             assert_eq!(again.counters.of(kind.fault), 0, "{}", kind.fault);

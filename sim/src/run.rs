@@ -23,18 +23,18 @@ pub use Instrumentation as Look;
 /// Lines of the concerned nodes in a failure's report.
 const LINES: usize = 40;
 
-/// How a run is looked at. None of it changes what happens.
+/// How a run is observed. None of this changes what happens.
 #[derive(Clone, Copy, Debug)]
 pub struct Instrumentation {
     /// Whether properties are checked.
     pub checks: bool,
-    /// How many lines are kept, of the last ones.
+    /// How many of the latest log lines are kept.
     pub lines: usize,
     /// Stop after so many steps.
     pub until: Option<u64>,
-    /// What is kept for a picture.
+    /// The span to record for a diagram.
     pub scene: Option<Span>,
-    /// A rare situation that is taken for a failure, to learn how it comes about.
+    /// A coverage mark to treat as a failure, to find out how it is reached.
     pub mark: Option<Mark>,
 }
 
@@ -50,7 +50,7 @@ impl Default for Instrumentation {
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
     /// Its name.
@@ -67,30 +67,30 @@ pub struct Report {
     pub snapshots: u64,
     /// Faults.
     pub counters: Counters,
-    /// What was judged from outside.
+    /// The black-box checker's partition counts.
     pub tally: Tally,
-    /// Rare situations.
+    /// The coverage marks reached.
     pub marks: Marks,
     /// What was committed.
     pub ledger: Ledger,
-    /// Its lines, where they were kept.
+    /// Its event log, if enabled.
     pub log: Log,
-    /// What was seen, where somebody looked.
+    /// Its timeline, if recorded.
     pub scene: Timeline,
-    /// What did not hold.
+    /// The violation, if any.
     pub failure: Option<Failure>,
 }
 
-/// What did not hold, and what there is to say about it.
+/// A violation and its context.
 #[derive(Debug)]
 pub struct Failure {
-    /// What.
+    /// The violated property.
     pub violation: Violation,
     /// At which step.
     pub step: u64,
     /// At which true time.
     pub time: Time,
-    /// The knobs.
+    /// A description of the run's parameters.
     pub header: String,
     /// The faults until then.
     pub counters: Counters,
@@ -114,20 +114,19 @@ pub fn run_plan(plan: &Plan, look: Instrumentation) -> Report {
     report(plan.options(), FaultSource::Planned(plan), look).0
 }
 
-/// Runs a plan, and spells out what happened of it until its end, or until something did not hold.
+/// Runs a plan, and returns the part of it that took effect before the run ended or failed.
 #[must_use]
 pub fn replanned(plan: &Plan, look: Instrumentation) -> (Report, Plan) {
     report(plan.options(), FaultSource::Planned(plan), look)
 }
 
-/// Runs with these knobs, and spells out what happened until the end, or until something did not
-/// hold.
+/// Runs with `options`, and returns the run as a plan, up to its end or failure.
 #[must_use]
 pub fn planned(options: Options, look: Instrumentation) -> (Report, Plan) {
     report(options, FaultSource::Noted, look)
 }
 
-/// Runs with these knobs.
+/// Runs with `options`.
 #[must_use]
 pub fn run_with(options: Options, look: Instrumentation) -> Report {
     report(options, FaultSource::Chance, look).0
@@ -145,7 +144,7 @@ fn report(options: Options, course: FaultSource<'_>, look: Instrumentation) -> (
         world.show(span);
     }
     world.unwanted = look.mark;
-    // A failed assertion of core is a finding like any other.
+    // A panic in core is reported as a violation.
     let outcome = catch_unwind(AssertUnwindSafe(|| world.run(look.until)));
     let violation = match outcome {
         Ok(verdict) => verdict.err(),

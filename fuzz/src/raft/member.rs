@@ -20,10 +20,14 @@ use crate::numbers::{near, small};
 
 /// A member under fuzz.
 ///
-/// Keeps the driver's contract, and asserts the replica's: one write and one checkpoint in flight;
-/// nothing is said that the disk does not hold; each request gets one answer; a watch sees events
-/// in order and within its credit; the log is trimmed only below a durable checkpoint; what is
-/// committed stays so; checkpoints load back to the state they were taken of.
+/// It keeps the driver's contract, and asserts the replica's:
+/// - At most one write and one checkpoint are in flight.
+/// - Messages describe only durable state.
+/// - Each request gets one response.
+/// - A watch gets its events in order and within its credit.
+/// - The log is trimmed only below a durable checkpoint.
+/// - The commit index never decreases.
+/// - A checkpoint loads back to the state that it was taken of.
 pub(super) struct Member {
     birth: BirthRecord,
     replica: Replica,
@@ -32,9 +36,9 @@ pub(super) struct Member {
     writing: Option<Write>,
     checkpoint: Option<Changes>,
     reading: Vec<SliceId>,
-    /// To whom snapshots are to be sent.
+    /// The peers that need a snapshot.
     wanted: Vec<NodeId>,
-    /// One that arrived, and is neither installed nor dropped.
+    /// A received snapshot that is neither installed nor dropped yet.
     received: Option<Snapshot>,
     requests: BTreeSet<RequestId>,
     watches: BTreeMap<WatchId, Watcher>,
@@ -58,7 +62,7 @@ struct Disk {
     slices: BTreeMap<SliceId, SliceEvents>,
 }
 
-/// What travels between members whole.
+/// A snapshot, which is transferred in one piece.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) last: LogId,
@@ -114,7 +118,7 @@ impl Member {
         }
     }
 
-    /// Absorbs an arbitrary input, as far as a driver could have come upon it.
+    /// Handles an arbitrary input, if a real driver could produce it.
     pub(super) fn step(&mut self, now: Instant, input: Input) {
         if let Some(input) = self.possible(input) {
             self.replica.handle_input(now, input);
@@ -197,7 +201,7 @@ impl Member {
         }
     }
 
-    /// Steps what only a driver can say.
+    /// Handles an input that comes from the driver itself.
     pub(super) fn driver(&mut self, now: Instant, input: Input) {
         self.replica.handle_input(now, input);
     }
@@ -213,7 +217,7 @@ impl Member {
         Some((to, snapshot))
     }
 
-    /// A snapshot has arrived; whether it is taken.
+    /// Delivers a snapshot, and returns whether it was accepted.
     pub(super) fn receive_snapshot(&mut self, now: Instant, snapshot: Snapshot) -> bool {
         if self.received.is_some() || snapshot.tables.is_empty() {
             return false;
@@ -237,13 +241,13 @@ impl Member {
         }
     }
 
-    /// Opens what the disk holds, after so many of the last entries became unreadable.
+    /// Restarts from the disk, with the last `damaged` entries unreadable.
     pub(super) fn restart(&mut self, now: Instant, damaged: u8) {
         self.starts += 1;
         self.disk.seed = self.disk.seed.wrapping_add(self.starts);
         let is_installing = self.writing.as_ref().is_some_and(|w| w.install.is_some());
         if is_installing && damaged % 2 == 1 {
-            // Between the tables and the log.
+            // Crash after the tables were replaced, but before the log was.
             let snapshot = self.received.take().expect("it is being installed");
             self.disk.switch(snapshot);
         }
@@ -290,7 +294,7 @@ impl Member {
         (store.applied(), store.hash())
     }
 
-    /// The input, if a driver may come upon it now: with names that are free, or in use.
+    /// Adapts `input` to one that a driver could produce now, with fresh or existing IDs as needed.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the others have acts of their own"
@@ -348,7 +352,7 @@ impl Member {
                 self.watches.remove(&watch);
                 Input::Unwatch { watch }
             }
-            // An old one, told again.
+            // Repeat an old acknowledgement.
             Input::Persisted { through } => Input::Persisted {
                 through: WriteSeq(through.0 % (self.disk.persisted.0 + 1)),
             },
@@ -433,7 +437,7 @@ impl Member {
         None
     }
 
-    /// Nothing that needs the disk leaves before the disk (Raft §5.1, figure 2).
+    /// Checks that a message depends only on durable state (Raft §5.1, figure 2).
     fn check_said(&self, to: NodeId, message: &Message) {
         assert_eq!(message.check(), Ok(()), "contradicts itself: {message:?}");
         let HardState { term, vote } = self.disk.hard_state;
@@ -478,7 +482,7 @@ impl Member {
         request
     }
 
-    /// A member, or in one of four cases nobody known.
+    /// A member's ID, or in one of four cases an unknown one.
     fn someone(&self, raw: NodeId) -> NodeId {
         let seat = usize::try_from(raw.0 % 4).expect("below four");
         let member = self.birth.nodes().nth(seat);
@@ -549,7 +553,7 @@ impl Disk {
         }
     }
 
-    /// So many of the last entries cannot be read any more; hard state and length are known.
+    /// Makes the last `entries` entries unreadable. The hard state and the log's length survive.
     fn damage(&mut self, entries: usize) {
         let last = self.last().index;
         let kept = self.entries.len().saturating_sub(entries);
@@ -559,7 +563,7 @@ impl Disk {
         }
     }
 
-    /// As recovery does where the tables are ahead of the log, or beside it.
+    /// Restarts the log after the tables if it lacks their last entry, as recovery does.
     fn fit(&mut self) {
         let applied = self.checkpointed;
         let is_there = self.start == applied || self.entries.iter().any(|e| e.id == applied);
@@ -585,7 +589,7 @@ impl Disk {
     }
 }
 
-/// Limits so low that all of them are met.
+/// Limits so low that all of them are reached.
 fn config() -> Config {
     Config {
         batch_bytes_max: 512,

@@ -16,49 +16,48 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// A checkpoint that failed is tried again after some seconds; where it fails again and again,
-/// after twice as long each time, so many times.
+/// The delay before retrying a failed checkpoint doubles at most this many times.
 const DOUBLINGS_MAX: u32 = 5;
 
-/// So long that may take at first.
+/// The longest allowed delay before the first retry.
 const RETRY: Duration = Duration::from_secs(20);
 
-/// After a failure there is a pause, longer than this.
+/// The shortest allowed delay before a retry.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// A checkpoint that comes when it is due by this share is not early.
+/// A checkpoint is early if it comes before this fraction (1/n) of its size or time threshold.
 const EARLIEST: u32 = 64;
 
-/// So many checkpoints in a row may come long before they are due.
+/// Limit on consecutive early checkpoints.
 const HASTY_MAX: u32 = 3;
 
-/// Everything may be so much later than it should: clocks are coarse, and timers fire late.
+/// Tolerance for coarse clocks and late timers.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// What a member has still to do.
+/// A member's outstanding checkpoint and WAL seal work.
 #[derive(Clone, Debug, Default)]
 pub struct Maintenance {
-    /// What it has applied and no checkpoint has taken.
+    /// Applied entries that no checkpoint covers yet.
     unsaved: Option<Unsaved>,
-    /// The same, of the checkpoint under way.
+    /// The entries covered by the checkpoint in progress.
     saving: Option<Unsaved>,
-    /// Since when the last checkpoint has failed.
+    /// When the last checkpoint failed, if it did.
     failed: Option<Time>,
-    /// How many have, one after the other.
+    /// The number of consecutive failures.
     failures: u32,
-    /// How many came long before they were due, one after the other.
+    /// The number of consecutive early checkpoints.
     hasty: u32,
-    /// It was asked to stop, and saves whatever comes meanwhile.
+    /// Whether it is shutting down, when early checkpoints are allowed.
     stopping: bool,
     /// Term and vote on its disk.
     hard_state: HardState,
-    /// A record that says something is the last of its log.
+    /// Whether the WAL's last record is not a seal.
     unsealed: bool,
-    /// Since when it has had nothing else to do.
+    /// Since when the member has been idle.
     idle: Option<Time>,
 }
 
-/// So many bytes, the first of them since then.
+/// The size of unsaved entries, and when the first was applied.
 #[derive(Clone, Copy, Debug)]
 struct Unsaved {
     bytes: usize,
@@ -66,7 +65,7 @@ struct Unsaved {
 }
 
 impl Maintenance {
-    /// The member starts again, with this on disk.
+    /// The state after a restart that recovered `hard_state`.
     #[must_use]
     pub fn restarted(&self, hard_state: HardState) -> Self {
         Self {
@@ -76,7 +75,7 @@ impl Maintenance {
         }
     }
 
-    /// It has applied an entry of so many bytes.
+    /// Records an applied entry of size `bytes`.
     pub fn applies(&mut self, now: Time, bytes: usize) {
         let unsaved = self.unsaved.get_or_insert(Unsaved {
             bytes: 0,
@@ -85,15 +84,15 @@ impl Maintenance {
         unsaved.bytes += bytes;
     }
 
-    /// A snapshot has taken the place of all it had applied.
+    /// Records that a snapshot replaced all applied state.
     pub const fn installs(&mut self) {
         self.unsaved = None;
     }
 
-    /// A checkpoint takes all that `seat` has applied.
+    /// Records that `seat` starts a checkpoint.
     ///
     /// # Errors
-    /// B3: again and again there is next to nothing in it, or the last one has just failed.
+    /// Fails with B3 if it repeatedly starts one that is nearly empty or right after a failure.
     pub fn saves(&mut self, seat: usize, now: Time, config: &Config) -> Verdict {
         self.saving = self.unsaved.take();
         let is_due = self.saving.is_some_and(|Unsaved { bytes, since }| {
@@ -112,13 +111,13 @@ impl Maintenance {
         })
     }
 
-    /// That is durable.
+    /// Records that the checkpoint is durable.
     pub const fn saved(&mut self) {
         self.failures = 0;
         self.saving = None;
     }
 
-    /// It has failed.
+    /// Records that the checkpoint failed.
     pub fn fails(&mut self, now: Time) {
         self.failed = Some(now);
         self.failures += 1;
@@ -131,17 +130,17 @@ impl Maintenance {
         }
     }
 
-    /// It is asked to stop.
+    /// Records the start of a graceful shutdown.
     pub const fn stops(&mut self) {
         self.stopping = true;
     }
 
-    /// It hands something to its log.
+    /// Records that a WAL write was submitted.
     pub const fn writes(&mut self) {
         (self.unsealed, self.idle) = (false, None);
     }
 
-    /// That is on disk.
+    /// Records that `write` is durable.
     pub fn written(&mut self, write: &Write) {
         let before = std::mem::replace(&mut self.hard_state, write.hard_state);
         let is_seal =
@@ -149,11 +148,11 @@ impl Maintenance {
         self.unsealed = !is_seal;
     }
 
-    /// `seat` has done all that there is to do now. Its own clock has not stood still since
-    /// `steady`; its checkpoints wait while something `blocks` them.
+    /// Checks an idle `seat`. No clock has been suspended since `steady`, and `blocks` says that
+    /// checkpoints cannot run now.
     ///
     /// # Errors
-    /// B2: too much waits for a checkpoint, or waits too long. D9: the log rests without a seal.
+    /// Fails with B2 if a checkpoint is overdue, and with D9 if an idle WAL stays unsealed.
     pub fn rests(
         &mut self,
         seat: usize,
@@ -188,10 +187,10 @@ impl Maintenance {
     }
 }
 
-/// `seat` has closed this slice of history.
+/// Checks a history slice that `seat` has closed.
 ///
 /// # Errors
-/// W6: it is not what it says, and would be dropped before its time, or after it.
+/// Fails with W6 if its metadata is wrong, which would make it be evicted at the wrong time.
 pub fn closes(seat: usize, closed: &ClosedSlice) -> Verdict {
     ensure(is_itself(closed), "W6", &[seat], || {
         format!("n{seat} closed a slice whose metadata is wrong: {closed:?}")

@@ -15,19 +15,19 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// Messages that may wait for a disk, for each peer. No limit names them, but they are all
-/// different: a pre-vote, a vote, two answers to each, and two to appends, proposals and questions.
+/// The most messages per peer that may wait for an fsync. No setting limits them, but they are all
+/// distinct: a pre-vote, a vote, and two responses each to those, appends, proposals and reads.
 const HELD_MAX: usize = 12;
 
-/// No write of a client weighs as much.
+/// An upper bound on the size of a client's write.
 const WRITE_BYTES: usize = 8 << 10;
 
-/// What waits in a member; it `led_with` so much that was not committed when it became leader, and
-/// its last entry weighs `last`. `peers` others are members.
+/// Checks a member's queues. `led_with` is its uncommitted bytes when it became leader, and `last`
+/// the weight of its last entry.
 ///
 /// # Errors
-/// B1: too many writes wait, too much is not committed, too many messages wait for the disk. B4:
-/// too many questions, too many watches.
+/// Fails with B1 for too many pending writes, uncommitted bytes or held messages, and with B4 for
+/// too many reads or watches.
 pub fn within(
     seat: usize,
     queues: Queues,
@@ -35,7 +35,7 @@ pub fn within(
     peers: usize,
     config: &Config,
 ) -> Verdict {
-    // What came from older terms cannot be refused any more, and an entry of any size goes alone.
+    // Entries of earlier terms cannot be refused, and a single entry may exceed the limit.
     let uncommitted_max = config.uncommitted_bytes_max.max(led_with).max(last);
     let limits = [
         ("B1", "writes", queues.writes, config.proposals_max),
@@ -63,10 +63,10 @@ pub fn within(
     Ok(())
 }
 
-/// So many `writes` and `reads` of clients wait for an answer of `seat`, as these know.
+/// Checks the numbers of `writes` and `reads` pending at `seat`, as the clients count them.
 ///
 /// # Errors
-/// B1: too many writes. B4: too many questions.
+/// Fails with B1 for too many writes, and with B4 for too many reads.
 pub fn waiting(seat: usize, (writes, reads): (usize, usize), config: &Config) -> Verdict {
     ensure(writes <= config.proposals_max, "B1", &[seat], || {
         format!(
@@ -82,10 +82,10 @@ pub fn waiting(seat: usize, (writes, reads): (usize, usize), config: &Config) ->
     })
 }
 
-/// `seat` took in a write, and has `now` so many bytes to pass on; `before` that it had others.
+/// Checks the forward queue of `seat`, which went from `before` to `now` bytes with a new write.
 ///
 /// # Errors
-/// B1: they are more than the `most` that may wait, and not a single write.
+/// Fails with B1 if it grew beyond `most`, unless it was empty.
 pub fn takes_on(seat: usize, before: usize, now: usize, most: usize) -> Verdict {
     let fits = now <= before || before == 0 || now <= most;
     ensure(fits, "B1", &[seat], || {
@@ -93,28 +93,27 @@ pub fn takes_on(seat: usize, before: usize, now: usize, most: usize) -> Verdict 
     })
 }
 
-/// `seat` is asked for a write of so many bytes, and `waits` has it wait already: whether it may
-/// say that it is too busy.
+/// Whether a member with the queues `waits` may refuse a write of size `bytes` as busy.
 #[must_use]
 pub fn may_refuse(waits: &Queues, bytes: usize, config: &Config) -> bool {
     let is_over = |others: usize| others > 0 && others + bytes > config.uncommitted_bytes_max;
-    // Some places may be held free.
+    // Some slots may be reserved.
     waits.writes >= config.proposals_max - config.proposals_max / 4
         || is_over(waits.forwarded_bytes)
         || is_over(waits.uncommitted_bytes)
 }
 
-/// `seat` says that it is too busy for a write, and its queues were `free`.
+/// Checks a write that `seat` refused as busy. `free` says that its queues had capacity.
 ///
 /// # Errors
-/// B1.
+/// Fails with B1 if the refusal was unnecessary.
 pub fn took_in(seat: usize, free: bool) -> Verdict {
     ensure(!free, "B1", &[seat], || {
         format!("n{seat} rejects a write as busy although it has capacity")
     })
 }
 
-/// `seat` leads, was told that its disk is full, and has put this into its log since.
+/// Checks an entry that a leader appended while it knew that its disk was full.
 ///
 /// # Errors
 /// D12: a write that adds data, other than a member announcement or a refresh.
@@ -139,20 +138,20 @@ pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
     })
 }
 
-/// A member says that it is too busy for a question, or for a watch: `open` others are.
+/// Checks a read or watch that a member refused as busy while `open` others were pending.
 ///
 /// # Errors
-/// B4: they are fewer than the limit, of which some may be held free.
+/// Fails with B4 if they are below the limit, less the slots that may be reserved.
 pub fn refused(seat: usize, what: &str, open: usize, most: usize) -> Verdict {
     ensure(open >= most - most / 4, "B4", &[seat], || {
         format!("n{seat} reports busy with only {open} of {most} {what}")
     })
 }
 
-/// `seat` has nothing left to do, and this waits in it.
+/// Checks the watch bookkeeping of an idle `seat`.
 ///
 /// # Errors
-/// B4: it remembers watches that are gone.
+/// Fails with B4 if it leaks closed watches.
 pub fn watches(seat: usize, queues: &Queues) -> Verdict {
     let Queues {
         watches,
@@ -166,31 +165,31 @@ pub fn watches(seat: usize, queues: &Queues) -> Verdict {
     })
 }
 
-/// A checkpoint of `seat` is durable, and memory holds so many bytes of the history on disk.
+/// Checks how many bytes of persisted history `seat` holds in memory after a checkpoint.
 ///
 /// # Errors
-/// B4: that is more than it may.
+/// Fails with B4 if they exceed `most`.
 pub fn hot(seat: usize, held: u64, most: u64) -> Verdict {
     ensure(held <= most, "B4", &[seat], || {
         format!("n{seat} caches {held} bytes of persisted history; the limit is {most}")
     })
 }
 
-/// `seat` reads so many slices of history at once.
+/// Checks how many history slices `seat` reads at once.
 ///
 /// # Errors
-/// B4: more than it may.
+/// Fails with B4 if they exceed `most`.
 pub fn slices(seat: usize, reading: usize, most: usize) -> Verdict {
     ensure(reading <= most, "B4", &[seat], || {
         format!("n{seat} reads {reading} slices of history; it may hold {most}")
     })
 }
 
-/// A member keeps so many answers for retries. It has `applied` the log so far, and learned at
-/// `configured` how many it may keep: what is over goes a bounded number at a time.
+/// Checks the size of the response cache at index `applied`. The limit was set at `configured`, and
+/// each later entry evicts a bounded number of excess responses.
 ///
 /// # Errors
-/// B4: too many.
+/// Fails with B4 if too many remain.
 pub fn answers(
     seat: usize,
     kept: usize,
@@ -200,7 +199,7 @@ pub fn answers(
 ) -> Verdict {
     let entries = applied.0.saturating_sub(configured.0);
     let gone = entries.saturating_mul(Settings::FORGOTTEN_PER_ENTRY_MAX as u64);
-    // One more with each entry before that, at most. Numbered requests have a limit of their own.
+    // Each earlier entry added at most one. Numbered requests have a separate limit.
     let most = settings.requests_max.max(configured.0.saturating_sub(gone));
     let most = most.saturating_add(settings.requests_max);
     ensure(kept as u64 <= most, "B4", &[seat], || {
@@ -269,7 +268,7 @@ fn saved_history_leaves_memory(checks: &mut Checks, rest: &Rest<'_>) -> Verdict 
             held += slice.bytes;
         }
     }
-    // One may be the last to leave, one may have been closed since.
+    // Allow for the slice that crosses the limit, and for one closed since the checkpoint.
     let most = checks.config.history_hot_bytes as u64 + 2 * longest;
     hot(rest.seat, held, most)
 }

@@ -12,12 +12,12 @@ use crate::check::ledger::{Committed, Ledger};
 use crate::check::model::Lease;
 use crate::env::clock::Time;
 
-/// The rules of one family, by the moment at which they look.
+/// The rules of one family of properties, grouped by when they run.
 pub(super) struct Rules {
     pub step: &'static [fn(&mut Checks, &Step<'_>) -> Verdict],
     pub commit: &'static [fn(&mut Checks, &Commit) -> Verdict],
     pub apply: &'static [fn(&mut Checks, &Apply<'_>) -> Verdict],
-    /// As `apply`, but only now and then: for what costs the whole store or log.
+    /// Like `apply`, but only run occasionally, for rules that scan the whole store or log.
     pub audit: &'static [fn(&mut Checks, &Apply<'_>) -> Verdict],
     pub send: &'static [fn(&mut Checks, &Sent<'_>) -> Verdict],
     pub rest: &'static [fn(&mut Checks, &Rest<'_>) -> Verdict],
@@ -34,11 +34,10 @@ impl Rules {
     };
 }
 
-/// Runs the rules of all families for one moment, and returns from the caller with the first
-/// violation. Where several families would see one, the one that tells most comes first: an expiry
-/// in the wrong order is T7 before it is E5.
+/// Runs the rules of all families for one moment, and returns the first violation from the caller.
+/// More specific families come first: an expiry in the wrong order is reported as T7, not E5.
 ///
-/// A macro, so that each call is a direct one: they are made several times an event.
+/// This is a macro so that the calls, made several times per event, are direct.
 macro_rules! enforce {
     ($checks:expr, $moment:ident, $seen:expr) => {
         enforce!($checks, $moment, $seen;
@@ -54,8 +53,8 @@ macro_rules! enforce {
 }
 pub(super) use enforce;
 
-/// A node has absorbed an input, or given an output. Its [`Seat`](super::Seat) still tells where
-/// its log stood before.
+/// A node has handled an input or produced an output. Its [`Seat`](super::Seat) still holds the
+/// previous log indexes.
 pub(super) struct Step<'a> {
     pub now: Time,
     pub seat: usize,
@@ -64,7 +63,7 @@ pub(super) struct Step<'a> {
     pub led: Option<Term>,
     /// The term in which it leads now, if it does.
     pub leads: Option<Term>,
-    /// A snapshot has taken the place of its log.
+    /// Whether a snapshot has replaced its log.
     pub installs: bool,
 }
 
@@ -84,7 +83,7 @@ pub(super) struct Commit {
     pub index: Index,
     /// How many changes the model had made before.
     pub changes: usize,
-    /// What had a time to live before, where the entry grants these anew.
+    /// The TTLs before the entry, if it renews them.
     pub renewed: Option<BTreeMap<Path, Lease>>,
 }
 
@@ -98,13 +97,13 @@ impl Commit {
     }
 }
 
-/// The store of a node is at another entry than it was, or was just loaded.
+/// A node's store has applied entries or was just loaded.
 pub(super) struct Apply<'a> {
     pub now: Time,
     pub seat: usize,
     pub replica: &'a Replica,
     pub origin: Origin,
-    /// The last entry applied when the same rules looked before.
+    /// The applied index when these rules last ran.
     pub since: Index,
     /// The last entry applied now.
     pub index: Index,
@@ -124,8 +123,8 @@ pub(super) struct Rest<'a> {
     pub now: Time,
     pub seat: usize,
     pub replica: &'a Replica,
-    /// So many snapshots are beside its tables.
+    /// The number of received snapshots that it holds.
     pub snapshots: usize,
-    /// So many slices of history are being read.
+    /// The number of history slices being read.
     pub reading: usize,
 }

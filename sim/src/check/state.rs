@@ -18,14 +18,14 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// A store at one moment.
+/// A summary of a store's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shown {
     /// The last entry applied.
     pub applied: LogId,
     /// Its set hash: keys, order of TTLs, clock, sessions, history.
     pub hash: u128,
-    /// Its counter.
+    /// Its v2 index.
     pub revision: Revision,
     /// Its clock.
     pub clock: ClusterTime,
@@ -33,19 +33,19 @@ pub struct Shown {
     pub oldest: Revision,
 }
 
-/// Where what a store shows comes from.
+/// How a store reached its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// It applied entries.
     Log,
     /// It was just loaded from its own disk.
     Disk,
-    /// It just came as a snapshot.
+    /// It was just installed from a snapshot.
     Snapshot,
 }
 
 impl Shown {
-    /// What `store` shows.
+    /// Summarizes `store`.
     #[must_use]
     pub fn of(store: &Store) -> Self {
         Self {
@@ -61,9 +61,9 @@ impl Shown {
 /// The history of a store at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Kept {
-    /// The oldest event it answers for.
+    /// The oldest event that it serves.
     pub oldest: Revision,
-    /// Its counter.
+    /// Its v2 index.
     pub revision: Revision,
     /// Its clock.
     pub clock: ClusterTime,
@@ -86,12 +86,12 @@ impl Kept {
         }
     }
 
-    /// `seat` keeps as much history as `limits` say, and no more, when it kept `before` earlier,
-    /// within the same limits. By their number, now and earlier, events from `by_count` on are
-    /// kept; and those after `seen` are, which the last entry made.
+    /// Checks the retained history against `limits` and against the history `before`, which had the
+    /// same limits. The count limit retains events from `by_count` on. Events after `seen` belong
+    /// to the last entry and are always retained.
     ///
     /// # Errors
-    /// W6: something is kept beyond its time, or was dropped before it.
+    /// Fails with W6 if history was evicted too early or too late.
     pub fn is_due(
         &self,
         seat: usize,
@@ -122,7 +122,7 @@ impl Kept {
         if self.oldest.0 != by_count.max(first.id.revision.0) {
             return wrong("the oldest index does not match the retention settings");
         }
-        // One may leave with each entry, however many are due.
+        // Each entry evicts at most one slice, however many are due.
         let was_first = before.slices.first().is_some_and(|it| it.id == first.id);
         let is_new = first.last_index.0 > seen;
         if was_first
@@ -150,18 +150,18 @@ impl Kept {
     }
 }
 
-/// What the first store seen at each index looked like.
+/// The first store state seen at each index.
 #[derive(Clone, Debug, Default)]
 pub struct States {
     first: BTreeMap<Index, (usize, Shown)>,
 }
 
 impl States {
-    /// `seat` shows its store.
+    /// Compares the store of `seat` with other stores at the same index and with the model.
     ///
     /// # Errors
-    /// E1: another store was different at this index; E4, if this one was just loaded; R15, if it
-    /// came as a snapshot. E5: the model has another counter or clock.
+    /// Fails with E1 if another store differed (E4 after recovery, R15 after a snapshot), and with
+    /// E5 if the model has another v2 index or clock.
     pub fn shows(&mut self, seat: usize, shown: Shown, origin: Origin, model: &Model) -> Verdict {
         let index = shown.applied.index;
         let &mut (other, first) = self.first.entry(index).or_insert((seat, shown));
@@ -182,10 +182,10 @@ impl States {
         })
     }
 
-    /// `seat` has received this as a snapshot.
+    /// Checks a snapshot that `seat` received.
     ///
     /// # Errors
-    /// R15: it is not the state of the ledger at its index.
+    /// Fails with R15 if it is not the ledger's state at its index.
     pub fn receives(&mut self, seat: usize, shown: Shown, ledger: &Ledger) -> Verdict {
         let index = shown.applied.index;
         let entry = ledger.get(index).map(|entry| entry.id);
@@ -199,11 +199,11 @@ impl States {
         })
     }
 
-    /// `seat` has loaded these rows, and `store` came of it.
+    /// Checks the `store` that `seat` loaded from `rows`.
     ///
     /// # Errors
-    /// E2: it would be saved as other rows. W6: it does not know how much history it has. B3: it
-    /// remembers what was removed longer than its history does.
+    /// Fails with E2 if it encodes to other rows, with W6 if its history size is wrong, and with B3
+    /// if it has tombstones older than its history.
     pub fn restored(seat: usize, store: &Store, rows: &Rows) -> Verdict {
         let again: Rows = store.encode().collect();
         ensure(again == *rows, "E2", &[seat], || {
@@ -230,10 +230,10 @@ impl States {
         Self::forgets(seat, first, rows)
     }
 
-    /// `seat` has these rows, and no history from before `first`.
+    /// Checks the tombstones in `rows`, given that history starts at `first`.
     ///
     /// # Errors
-    /// B3: it remembers what was removed before.
+    /// Fails with B3 if older ones remain.
     fn forgets(seat: usize, first: Revision, rows: &Rows) -> Verdict {
         let buried = rows.iter().filter_map(|(key, row)| {
             let key = RowKey::decode(key).filter(|key| matches!(key, RowKey::Tombstone(_)))?;
@@ -244,7 +244,7 @@ impl States {
             }
         });
         let stale = buried.filter(|removed| *removed < first).count() as u64;
-        // An entry forgets so many. Each is of a key that had an event of its own.
+        // An entry retires a bounded number, and each tombstone had an event of its own.
         let is_under_way = first.0 > Settings::TOMBSTONES_RETIRED_MAX as u64 + stale;
         ensure(stale == 0 || is_under_way, "B3", &[seat], || {
             format!(
@@ -253,18 +253,18 @@ impl States {
         })
     }
 
-    /// What `store` has not counted since it was loaded: what came before. `None` where the model
-    /// is not so far.
+    /// The operations from before `store` was loaded, which its statistics omit. `None` if the
+    /// model is behind the store.
     #[must_use]
     pub fn uncounted(store: &Store, model: &Model) -> Option<Tally> {
         let all = model.tally(store.applied().index)?;
         Some(all.without(&Tally::of(store.stats())))
     }
 
-    /// `seat` shows all it holds at `path` and below, at `applied`.
+    /// Compares the subtree of `seat` at `path` with the model's at `applied`.
     ///
     /// # Errors
-    /// E5: the model holds something else.
+    /// Fails with E5 if they differ.
     pub fn holds(
         seat: usize,
         applied: Index,
@@ -288,10 +288,10 @@ impl States {
         ))
     }
 
-    /// `seat` keeps so many answers for retries at `applied`.
+    /// Compares the number of cached responses at `seat` with the model's at `applied`.
     ///
     /// # Errors
-    /// E5: the model keeps more, or fewer.
+    /// Fails with E5 if they differ.
     pub fn keeps(seat: usize, applied: Index, answers: usize, model: &Model) -> Verdict {
         let expected = model.kept(applied);
         ensure(expected == Some(answers), "E5", &[seat], || {
@@ -299,10 +299,10 @@ impl States {
         })
     }
 
-    /// `seat` answers for history from `oldest` on, at `applied`.
+    /// Checks the `oldest` event that `seat` retains at `applied`.
     ///
     /// # Errors
-    /// W6: what the last entry made is gone already, before those who watch were told.
+    /// Fails with W6 if the last entry's events were evicted before watchers could get them.
     pub fn reaches(seat: usize, applied: Index, oldest: Revision, model: &Model) -> Verdict {
         let seen = model.revision_at(Index(applied.0.saturating_sub(1)));
         let cleared = model.cleared_through(applied);
@@ -317,10 +317,10 @@ impl States {
         )
     }
 
-    /// `seat` knows these members at `applied`.
+    /// Compares the member attributes at `seat` with the model's at `applied`.
     ///
     /// # Errors
-    /// E5: the last that was made known of them is something else.
+    /// Fails with E5 if they differ.
     pub fn knows(
         seat: usize,
         applied: Index,
@@ -337,10 +337,10 @@ impl States {
         })
     }
 
-    /// `seat` has these users and roles at `applied`.
+    /// Compares the users and roles at `seat` with the model's at `applied`.
     ///
     /// # Errors
-    /// E5: the last change of them left others.
+    /// Fails with E5 if they differ.
     pub fn permits(seat: usize, applied: Index, auth: &Auth, model: &Model) -> Verdict {
         let expected = model.users(applied);
         let users = auth.users().iter().map(|(name, user)| (name, &**user));
@@ -362,7 +362,7 @@ fn counts_on(seat: usize, before: &Tally, now: &Tally) -> Verdict {
     })
 }
 
-/// E5: what they lack of the model's, since they began later, stays the same.
+/// E5: the offset between a process's statistics and the model's stays constant.
 fn counts_all(seat: usize, lacked: Option<Tally>, lacks: Option<Tally>) -> Verdict {
     ensure(lacked == lacks, "E5", &[seat], || {
         format!("the statistics offset of n{seat} changed from {lacked:?} to {lacks:?}")
@@ -404,7 +404,7 @@ fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
         && let Some(seen) = model.revision_at(Index(apply.index.0.saturating_sub(1)))
     {
         if apply.since < model.configured() {
-            // What other limits dropped since tells nothing of these.
+            // History evicted under other limits says nothing about the current ones.
             state.kept = Kept::default();
         }
         let kept = Kept::of(apply.replica.store());
@@ -748,7 +748,7 @@ mod tests {
         let mut model = Model::new();
         let mut store = Store::new();
         let mut stores = vec![store.auth().clone()];
-        // The second one was decided on what the first one has changed.
+        // The second command was authorized before the first changed the permissions.
         for (index, admitted, enabled) in [(1, 0, true), (2, 0, false), (3, 1, false)] {
             let command = change(Some(Index(admitted)), enabled);
             let id = LogId {

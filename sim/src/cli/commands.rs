@@ -115,7 +115,7 @@ pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool
     }
 }
 
-/// What was asked for.
+/// The seed or plan to run.
 #[derive(Debug)]
 enum Subject {
     Seed(Run),
@@ -151,7 +151,7 @@ impl Subject {
         report
     }
 
-    /// Spelled out.
+    /// The subject as an explicit plan.
     fn plan(&self) -> Plan {
         match self {
             Self::Seed(run) => planned(Options::new(*run), Instrumentation::default()).1,
@@ -167,7 +167,7 @@ impl Subject {
         }
     }
 
-    /// The page of its picture.
+    /// The default file name of its diagram.
     fn page(&self) -> PathBuf {
         match self {
             Self::Seed(run) => PathBuf::from(format!("{run}.html").replace(':', "-")),
@@ -193,7 +193,7 @@ fn read_plan(path: &Path) -> io::Result<Plan> {
     Plan::parse(&text).map_err(named)
 }
 
-/// Makes a failing run small. Whether it held, and there was nothing to do.
+/// Minimizes a failing run. Returns true if the run passes and there was nothing to do.
 fn shrink(
     out: &mut impl Write,
     subject: &Subject,
@@ -221,7 +221,7 @@ fn shrink(
             ..
         } = &shrink.plan;
         let (nodes, operations, faults) = (knobs.members, operations.len(), faults.len());
-        // The run as well: it may end at another seed than it began with.
+        // Print the run's name too, since shrinking may switch to another seed.
         let _ = writeln!(
             io::stderr(),
             "{run}: {nodes} nodes, {operations} operations, {faults} faults after {} tries",

@@ -91,7 +91,7 @@ pub const KINDS: usize = catalog::NETWORK.len()
     + catalog::MEMBERSHIP.len();
 
 impl Fault {
-    /// Its row.
+    /// The fault's catalog entry.
     #[must_use]
     pub fn kind(self) -> &'static Kind {
         let found = kinds().find(|kind| kind.fault == self);
@@ -115,29 +115,28 @@ impl FromStr for Fault {
     }
 }
 
-/// A row in the table of a family.
+/// A catalog entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
     /// Its id.
     pub fault: Fault,
     /// What happens.
     pub what: &'static str,
-    /// For faults that strike now and then: the mean time between two at full intensity, in longest
-    /// election timeouts. Zero for those that are a property of every message, sync or clock.
+    /// For scheduled faults, the mean interval at full intensity, in longest election timeouts.
+    /// Zero for faults that are decided per message, sync or clock.
     pub gap: u64,
-    /// Whether it can keep a member from leading that is not struck itself: V8 waits until it is
-    /// over.
+    /// Whether it can keep an unaffected member from becoming leader, which postpones V8.
     pub disturbs: bool,
-    /// How a picture tells of it.
+    /// How the diagram shows it.
     pub shown: Shown,
 }
 
-/// How a picture tells of a fault.
+/// How the diagram shows a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// What comes of it is seen.
+    /// Only through its effects.
     ByItsEffects,
-    /// By a sign at the moment when it strikes.
+    /// As a mark at the time of injection.
     AtOnce,
     /// Beside the crash that it belongs to.
     WithCrashes,
@@ -154,7 +153,7 @@ pub fn kinds() -> impl Iterator<Item = &'static Kind> {
         .chain(catalog::MEMBERSHIP)
 }
 
-/// How strong each kind is in this run, in percent of its range; zero is off.
+/// The intensity of each fault kind in a run, in percent. Zero disables it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "IntensityMap", try_from = "IntensityMap")]
 pub struct Intensities([u64; COUNT]);
@@ -175,8 +174,7 @@ impl Intensities {
         faults.sort_unstable();
         for fault in faults {
             let on = draw.percent(50);
-            // Low intensities are as telling as high ones: a cluster that cannot commit for long
-            // shows little.
+            // Favor low intensities, since a cluster that rarely commits exercises little.
             let intensity = draw.between(1, 10) * draw.between(1, 10);
             if on {
                 dials.set(fault, intensity);
@@ -185,7 +183,7 @@ impl Intensities {
         dials
     }
 
-    /// Turns one.
+    /// Sets the intensity of `fault`.
     pub const fn set(&mut self, fault: Fault, percent: u64) {
         assert!(percent <= 100, "an intensity over 100 %");
         self.0[fault as usize] = percent;
@@ -203,7 +201,7 @@ impl Intensities {
         self.0[fault.into().index()]
     }
 
-    /// These, with some turned.
+    /// Returns these intensities with the overrides in `turned`.
     #[must_use]
     pub fn with(mut self, turned: &[(Fault, u64)]) -> Self {
         for &(fault, percent) in turned {
@@ -212,19 +210,19 @@ impl Intensities {
         self
     }
 
-    /// How strong; zero is off.
+    /// The intensity of `fault` in percent.
     #[must_use]
     pub const fn of(&self, fault: Fault) -> u64 {
         self.0[fault as usize]
     }
 
-    /// Whether it happens at all.
+    /// Whether `fault` is enabled.
     #[must_use]
     pub const fn on(&self, fault: Fault) -> bool {
         self.of(fault) > 0
     }
 
-    /// `full` at full intensity, less at less; zero when off.
+    /// Scales `full` by the intensity of `fault`.
     #[must_use]
     pub const fn scale(&self, fault: Fault, full: u64) -> u64 {
         full * self.of(fault) / 100
@@ -297,12 +295,12 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// One more.
+    /// Counts one occurrence of `fault`.
     pub const fn count(&mut self, fault: Fault) {
         self.0[fault as usize] += 1;
     }
 
-    /// How often this one did.
+    /// How often `fault` occurred.
     #[must_use]
     pub const fn of(&self, fault: Fault) -> u64 {
         self.0[fault as usize]
@@ -326,7 +324,7 @@ impl Counters {
         }
     }
 
-    /// All together.
+    /// The total over all kinds.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.0.iter().sum()

@@ -30,7 +30,7 @@ pub enum Place {
 }
 
 impl Place {
-    /// The same place once the node at `gone` is no more; `None` where it was there.
+    /// This place after removing node `gone`, or `None` if it involves that node.
     #[must_use]
     pub fn without(self, gone: usize) -> Option<Self> {
         Some(match self {
@@ -41,7 +41,7 @@ impl Place {
     }
 }
 
-/// The seat of who was at `seat`, once that of `gone` is no more; `None` of `gone` itself.
+/// The index of `seat` after removing node `gone`, or `None` for `gone` itself.
 #[must_use]
 pub fn seat_without(seat: usize, gone: usize) -> Option<usize> {
     (seat != gone).then(|| seat - usize::from(seat > gone))
@@ -90,15 +90,15 @@ impl FromStr for Place {
     }
 }
 
-/// An occasion for a fault to happen on.
+/// An opportunity for a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Occasion {
     /// Which fault.
     pub fault: Fault,
-    /// Where.
+    /// Where it occurs.
     pub place: Place,
-    /// The so-many-th time: names the stream that its particulars are drawn from.
+    /// The sequence number, which selects the random stream for its details.
     pub count: u64,
 }
 
@@ -205,9 +205,9 @@ pub struct FaultSchedule {
     pub dials: Intensities,
     /// How often each kind happened.
     pub counters: Counters,
-    /// What happens; chance decides where nothing is planned.
+    /// The planned faults, or `None` if they are random.
     planned: Option<BTreeSet<AnyOccasion>>,
-    /// What happened and when, where it is remembered.
+    /// The faults that occurred and when, if they are being recorded.
     happened: Option<Vec<(Time, Occasion)>>,
     /// The same for the kinds that [`Fault`] does not have.
     pub(crate) happened_added: Vec<(Time, AnyOccasion)>,
@@ -216,7 +216,7 @@ pub struct FaultSchedule {
 }
 
 impl FaultSchedule {
-    /// Chance, as the dials have it.
+    /// A schedule of random faults with the intensities `dials`.
     #[must_use]
     pub fn of_chance(dials: Intensities) -> Self {
         Self {
@@ -229,7 +229,7 @@ impl FaultSchedule {
         }
     }
 
-    /// Only these occasions.
+    /// A schedule of exactly these `occasions`.
     #[must_use]
     pub fn planned(dials: Intensities, occasions: BTreeSet<Occasion>) -> Self {
         Self {
@@ -243,19 +243,19 @@ impl FaultSchedule {
         self.planned.get_or_insert_default().extend(occasions);
     }
 
-    /// From now on what happens is remembered.
+    /// Starts recording the faults that occur.
     pub fn remember(&mut self) {
         self.happened = Some(Vec::new());
     }
 
-    /// What happened since, in order.
+    /// The recorded faults, in order.
     #[must_use]
     pub fn happened(&self) -> &[(Time, Occasion)] {
         self.happened.as_deref().unwrap_or_default()
     }
 
-    /// Whether `fault` may happen on this occasion: as `chance` had it, or as planned. Where it
-    /// does, [`note`](Self::note) is to be told, or [`remember_one`](Self::remember_one).
+    /// Whether `fault` may occur here, according to the plan or else to `chance`. If it does, call
+    /// [`note`](Self::note) or [`remember_one`](Self::remember_one).
     #[must_use]
     pub fn allow(&self, fault: impl Into<FaultId>, place: Place, count: u64, chance: bool) -> bool {
         match &self.planned {
@@ -264,14 +264,14 @@ impl FaultSchedule {
         }
     }
 
-    /// A fault that was allowed shows its effect.
+    /// Records and counts a fault that took effect.
     pub fn note(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
         let fault = fault.into();
         self.counters.record(fault);
         self.remember_one(fault, place, count);
     }
 
-    /// A fault was allowed whose effects, if any, are counted as they show.
+    /// Records a fault whose effects, if any, are counted later.
     pub fn remember_one(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
         if let Some(happened) = &mut self.happened {
             let occasion = AnyOccasion::new(fault, place, count);
@@ -282,7 +282,7 @@ impl FaultSchedule {
         }
     }
 
-    /// Both at once: whether `fault` happens here, now.
+    /// Decides whether `fault` occurs here, and records and counts it if so.
     pub fn strikes(
         &mut self,
         fault: impl Into<FaultId>,
@@ -298,7 +298,7 @@ impl FaultSchedule {
         strikes
     }
 
-    /// Whether `fault` befalls what is here, now. What shows of it is to be counted.
+    /// Decides whether `fault` occurs here, and records it if so. The caller counts its effects.
     pub fn befalls(
         &mut self,
         fault: impl Into<FaultId>,
@@ -314,7 +314,7 @@ impl FaultSchedule {
         befalls
     }
 
-    /// An effect of a fault that was decided about before.
+    /// Counts an effect of a fault that was recorded earlier.
     pub const fn count(&mut self, fault: Fault) {
         self.counters.count(fault);
     }
@@ -325,7 +325,7 @@ impl FaultSchedule {
         self.planned = None;
     }
 
-    /// What decides about one place at one time.
+    /// The schedule for one place and sequence number.
     pub const fn at(&mut self, place: Place, count: u64) -> FaultSite<'_> {
         FaultSite {
             fates: self,
@@ -335,7 +335,7 @@ impl FaultSchedule {
     }
 }
 
-/// The fates of one place at one time.
+/// The fault schedule for one place and sequence number.
 #[derive(Debug)]
 pub struct FaultSite<'a> {
     fates: &'a mut FaultSchedule,
@@ -350,14 +350,14 @@ impl FaultSite<'_> {
         &self.fates.dials
     }
 
-    /// Chance, for a fault that is a property of what it strikes: where it is on, every other time
-    /// at least, and the stronger it is the more often.
+    /// Draws whether `fault` applies. If it is enabled, the probability is at least one half and
+    /// rises with its intensity.
     pub fn chance(&self, fault: Fault, draw: &mut Draw) -> bool {
         let dial = self.fates.dials.of(fault);
         draw.percent(if dial > 0 { 50 + dial / 2 } else { 0 })
     }
 
-    /// Whether this [chance](Self::chance) comes true here. What shows of it is to be counted.
+    /// Decides on `fault` by [chance](Self::chance) or by plan. The caller counts its effects.
     pub fn befalls(&mut self, fault: Fault, draw: &mut Draw) -> bool {
         let chance = self.chance(fault, draw);
         self.fates.befalls(fault, self.place, self.count, chance)

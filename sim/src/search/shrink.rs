@@ -34,7 +34,7 @@ pub struct Shrink {
     /// How it fails.
     pub failure: Failure,
     tries: AtomicU64,
-    /// Hashes of plans that do not fail as this one does: a run of them would show nothing new.
+    /// Hashes of plans known not to reproduce the failure.
     in_vain: Mutex<HashSet<u128>>,
     look: Instrumentation,
     end: Instant,
@@ -43,19 +43,19 @@ pub struct Shrink {
 /// Smaller plans that may be tried.
 type Candidates = Vec<Plan>;
 
-/// What happened in a run until it failed, and how it did.
+/// The plan of a run up to its failure, and that failure.
 type Failed = (Plan, Failure);
 
 impl Shrink {
-    /// About to make `plan` smaller, within `limit`; `None` where it holds. With a `mark`, what is
-    /// made smaller is the way to that.
+    /// Prepares to minimize `plan` within `limit`, or returns `None` if it passes. With a `mark`,
+    /// reaching that mark counts as the failure.
     #[must_use]
     pub fn new(plan: &Plan, mark: Option<Mark>, limit: Duration) -> Option<Self> {
         let look = Instrumentation {
             mark,
             ..Instrumentation::default()
         };
-        // A try is not broken off: the rest is for the last one, and for telling of the result.
+        // An attempt cannot be interrupted, so leave time for the last one and for the report.
         let end = Instant::now() + limit / 10 * 9;
         let (report, plan) = replanned(plan, look);
         let mut shrink = Self {
@@ -76,8 +76,8 @@ impl Shrink {
         self.tries.load(Ordering::Relaxed)
     }
 
-    /// With everything looked at all the time, where it is seen now and then: otherwise whatever is
-    /// left out moves what breaks away from the looks.
+    /// For a property that is only sampled, checks as often as possible. Otherwise any removal
+    /// could move the violation between two samples.
     fn watched(&mut self) {
         if SEEN_NOW_AND_THEN.contains(&self.failure.violation.id) {
             let mut plan = self.plan.clone();
@@ -86,10 +86,10 @@ impl Shrink {
         }
     }
 
-    /// Makes it as small as it gets. `told` hears of each round.
+    /// Minimizes the plan, calling `told` after each round.
     ///
-    /// Each round looks at smaller pieces than the one before: whatever goes makes the next try
-    /// shorter, and most of what can go does so in large pieces.
+    /// Each round removes smaller pieces than the one before. Most of a plan goes in large pieces,
+    /// and every removal speeds up later attempts.
     pub fn run(&mut self, told: impl Fn(&Self)) {
         self.with_early_checkpoints();
         self.with_shorter_runs();
@@ -115,7 +115,7 @@ impl Shrink {
         }
     }
 
-    /// What shows after a checkpoint only shows sooner, whatever else is left out.
+    /// Tries frequent checkpoints, which expose sooner any failure that needs one.
     fn with_early_checkpoints(&mut self) {
         let mut plan = self.plan.clone();
         plan.knobs.config.checkpoint_interval = Duration::from_millis(100);
@@ -125,9 +125,8 @@ impl Shrink {
         }
     }
 
-    /// What often goes wrong does so in a short run with other chances as well, and to find one of
-    /// those takes less time than to leave out what a long one does not need. A third of the time
-    /// goes to that at most.
+    /// Looks for a shorter run of another seed with the same failure, for up to a third of the
+    /// time. For a common failure this is faster than shrinking a long run.
     fn with_shorter_runs(&mut self) {
         let now = Instant::now();
         let end = self.end;
@@ -145,7 +144,7 @@ impl Shrink {
                 shorter.run.seed = options.run.seed.wrapping_add(n);
                 shorter.operations = options.operations / u64::from(part);
                 if n % 2 == 0 {
-                    // As much time, with less in it: some things need elections, and little else.
+                    // Keep the duration, since some failures need elections and little else.
                     shorter.think *= part;
                 }
                 shorter
@@ -166,8 +165,8 @@ impl Shrink {
         Instant::now() >= self.end
     }
 
-    /// Takes the first of `candidates` that fails as the plan did, or rather what happened of it
-    /// until then: much comes at other times than before, or not at all. Tells which it was.
+    /// Adopts the first candidate that reproduces the failure, as it actually ran, and returns its
+    /// index.
     fn take(&mut self, candidates: Candidates) -> Option<usize> {
         let found = self.first(&candidates, |plan| {
             let name = xxh3_128(plan.to_string().as_bytes());
@@ -190,7 +189,7 @@ impl Shrink {
         Some(place)
     }
 
-    /// What happened in a run that was tried, if it failed as the plan did.
+    /// The plan and failure of an attempt, if it violated the same property.
     fn failed(&self, (report, happened): (Report, Plan)) -> Option<Failed> {
         self.tries.fetch_add(1, Ordering::Relaxed);
         let id = self.failure.violation.id;
@@ -232,7 +231,7 @@ impl Shrink {
         found.into_inner().expect("no thread panics with it")
     }
 
-    /// Without kinds of faults: all of them first.
+    /// Removes whole fault kinds, trying all of them first.
     fn without_kinds(&mut self) {
         self.without(
             usize::MAX,
@@ -248,8 +247,8 @@ impl Shrink {
         );
     }
 
-    /// A crash on the so-many-th write moves with all writes before it. One at its time does not,
-    /// and lets go of them.
+    /// Replaces crashes at the n-th write with crashes at a fixed time, so that earlier writes can
+    /// be removed.
     fn with_timed_crashes(&mut self) {
         loop {
             let faults = self.plan.faults.iter().map(|planned| planned.fault.fault);
@@ -273,8 +272,8 @@ impl Shrink {
         }
     }
 
-    /// A fault that comes with the so-many-th message or write needs all those before it. Perhaps
-    /// an earlier one does as well.
+    /// Tries faults on earlier occasions, since one on the n-th message or write needs all the
+    /// earlier ones.
     fn with_earlier_faults(&mut self) {
         if self.plan.faults.len() > EARLIER_TRIED {
             return;
@@ -345,7 +344,7 @@ impl Shrink {
         );
     }
 
-    /// Where a watch begins is a number of writes: it moves with those before it.
+    /// Removes writes, and lowers the start indexes of later watches to match.
     fn without_history(&mut self, parts: usize) {
         let mut operations = self.plan.operations.iter_mut();
         if operations.all(|operation| since(operation).is_none()) {
@@ -364,7 +363,7 @@ impl Shrink {
         );
     }
 
-    /// Delta debugging: without pieces of a list, large ones first, down to one of `parts`.
+    /// Delta debugging: removes pieces of a list, from the largest down to one in `parts`.
     fn without(
         &mut self,
         parts: usize,
@@ -374,7 +373,7 @@ impl Shrink {
         let smallest = (len(&self.plan) / parts).max(1);
         let mut piece = len(&self.plan);
         while piece >= smallest {
-            // From the end: what comes last matters least to what comes before.
+            // Start at the end, since removing later items does not affect earlier ones.
             let mut end = len(&self.plan);
             while end > 0 && !self.is_over() {
                 let starts: Vec<usize> = (0..4)
@@ -397,7 +396,7 @@ impl Shrink {
         }
     }
 
-    /// Time itself, with all that happens in it. What comes later comes earlier by so much.
+    /// Removes spans of time with everything in them, and moves later items forward.
     fn without_time(&mut self, parts: usize) {
         self.without(parts, slices, |plan, range| {
             let [from, to] = [range.start, range.end].map(|n| Time(n as u64 * SLICE_OF_TIME));
@@ -405,7 +404,7 @@ impl Shrink {
         });
     }
 
-    /// As they ship, one by one; and healed earlier.
+    /// Resets parameters to their defaults one by one, then starts the heal phase earlier.
     fn with_plain_knobs(&mut self) {
         for plain in PLAIN {
             let mut plan = self.plan.clone();
@@ -424,10 +423,10 @@ impl Shrink {
     }
 }
 
-/// What is seen on forked disks, and where whole stores are compared with the model.
+/// The properties that are only sampled, on copied disks or in whole-store comparisons.
 const SEEN_NOW_AND_THEN: [&str; 4] = ["R11", "B2", "E5", "W6"];
 
-/// Knobs turned back.
+/// Each function resets parameters to their defaults.
 const PLAIN: [fn(&mut Knobs); 18] = [
     |knobs| knobs.births = false,
     |knobs| knobs.turn = Duration::ZERO,
@@ -452,7 +451,7 @@ const PLAIN: [fn(&mut Knobs); 18] = [
     },
 ];
 
-/// `plan` with time left at its end: with less in it, it may fail later than it did.
+/// `plan` with extra time at its end, since a smaller plan may fail later.
 fn patient(plan: &Plan) -> Plan {
     let mut plan = plan.clone();
     if let End::Cut(at) = &mut plan.end {
@@ -461,14 +460,13 @@ fn patient(plan: &Plan) -> Plan {
     plan
 }
 
-/// Crashes that come with the so-many-th effect or write.
+/// The crashes that occur at the n-th effect or write.
 const COUNTED_CRASHES: [Fault; 2] = [Fault::D11, Fault::P2];
 
 /// How many of them are tried in one go.
 const COUNTED_TRIED: usize = 4;
 
-/// A crash at a time may cut the power or only end the process, and last longer or shorter: so many
-/// are tried.
+/// How many variants of a timed crash are tried. They differ in power loss and downtime.
 const CRASHES_TRIED: u64 = 8;
 
 /// How many shorter runs are tried, of each length.
@@ -484,11 +482,10 @@ fn unused_crash(plan: &Plan) -> u64 {
     crashes.map(|fault| fault.count + 1).max().unwrap_or(0)
 }
 
-/// What time is cut out by, in nanoseconds.
+/// The unit in which time is removed, in nanoseconds.
 const SLICE_OF_TIME: u64 = 50_000_000;
 
-/// Leaves out what happens between `from` and `to`, and the time itself. What is there from the
-/// beginning stays there.
+/// Removes the span from `from` to `to` and everything in it. Items at time zero stay.
 fn cut_out(plan: &mut Plan, from: Time, to: Time) {
     let stays = |at: Time| at.0 == 0 || at < from || at >= to;
     let moved = |at: Time| {
@@ -544,7 +541,7 @@ fn writes(operation: &PlannedOperation) -> bool {
     matches!(operation.wanted.wish, Wish::Write(_))
 }
 
-/// Where it begins to watch, if it says so.
+/// The start index of a watch, if it has one.
 fn since(operation: &mut PlannedOperation) -> Option<&mut Revision> {
     match &mut operation.wanted.wish {
         Wish::Watch { since, .. } => since.as_mut(),
@@ -552,7 +549,7 @@ fn since(operation: &mut PlannedOperation) -> Option<&mut Revision> {
     }
 }
 
-/// The kinds of faults in `plan`, or that its dials turn on.
+/// The fault kinds that `plan` contains or enables.
 fn kinds_in(plan: &Plan) -> Vec<FaultId> {
     let released = plan.faults.iter().map(|it| it.fault.fault.into());
     let added = plan.added_faults.iter().map(|(_, it)| it.fault);
@@ -567,7 +564,7 @@ fn clients(plan: &Plan) -> Vec<usize> {
     clients.into_iter().collect()
 }
 
-/// How many pieces there are, of whatever has most.
+/// The largest of the numbers of time slices, faults and operations.
 fn longest(plan: &Plan) -> usize {
     let slices = slices(plan);
     let faults = plan.faults.len().max(plan.added_faults.len());
@@ -584,7 +581,7 @@ mod tests {
     use super::*;
     use crate::run::{planned, run_plan};
 
-    /// The smallest way to `mark` that is found from `run`, and its look.
+    /// The minimized plan that reaches `mark` from `run`, and its instrumentation.
     fn way_to(mark: Mark, run: &str) -> (Plan, Instrumentation) {
         let (_, plan) = planned(
             Options::new(run.parse().expect("a run")),

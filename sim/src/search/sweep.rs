@@ -13,12 +13,12 @@ use crate::run::{Failure, Instrumentation, Report, run};
 use crate::trace::coverage::{Marks, SEEDS};
 use crate::trace::log::LAST;
 
-/// What came of a sweep.
+/// The totals of a sweep.
 #[derive(Debug, Default)]
 pub struct Totals {
-    /// Seeds that held.
+    /// Seeds that passed.
     pub passed: u64,
-    /// Seeds that did not.
+    /// Seeds that failed.
     pub failed: u64,
     /// Events.
     pub steps: u64,
@@ -32,11 +32,11 @@ pub struct Totals {
     pub entries: u64,
     /// Snapshots installed.
     pub snapshots: u64,
-    /// What was judged from outside.
+    /// The black-box checker's partition counts.
     pub tally: Tally,
     /// Faults.
     pub counters: Counters,
-    /// Rare situations.
+    /// The coverage marks reached.
     pub marks: Marks,
 }
 
@@ -58,8 +58,8 @@ impl Totals {
         self.marks.merge(&report.marks);
     }
 
-    /// What so many seeds of the default mix must have reached, and did not: marks and faults, by
-    /// name. Nothing where there were too few.
+    /// The names of the required marks and faults that were not reached. Empty if the sweep was too
+    /// short to require them.
     #[must_use]
     pub fn lacking(&self) -> Vec<String> {
         if self.passed + self.failed < SEEDS {
@@ -132,7 +132,7 @@ pub fn sweep(
     totals.into_inner().expect("no thread panics with it")
 }
 
-/// A failure with lines: `again` is the same run once more.
+/// Reruns a failure through `again` with logging enabled, to add its last events.
 #[must_use]
 pub fn explained(failure: &Failure, again: impl FnOnce(Instrumentation) -> Report) -> Failure {
     let look = Instrumentation {

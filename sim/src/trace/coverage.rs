@@ -5,18 +5,18 @@ use std::str::FromStr;
 
 use crate::marks::{NAMES as ADDED_NAMES, Reached};
 
-/// Whether a sweep can be asked for a mark.
+/// Whether a sweep must reach a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// A sweep of [`SEEDS`] must reach it.
     Due,
-    /// Only the profile `beyond` leads there; a test of its own looks for it.
+    /// Only the `beyond` profile reaches it, which a separate test checks.
     Beyond,
-    /// Nothing leads there yet.
+    /// No run can reach it yet.
     NotYet,
 }
 
-/// So many seeds of the default mix must reach all marks that are due, and all faults.
+/// A sweep of this many seeds of the default mix must reach all required marks and all faults.
 pub const SEEDS: u64 = 1_000;
 
 /// A row of the table.
@@ -24,11 +24,11 @@ pub const SEEDS: u64 = 1_000;
 pub struct Row {
     /// Its mark.
     pub mark: Mark,
-    /// How it is called.
+    /// Its name.
     pub name: &'static str,
     /// The situation.
     pub what: &'static str,
-    /// Whether it is asked for.
+    /// Whether it is required.
     pub reach: Reach,
 }
 
@@ -140,7 +140,7 @@ impl FromStr for Mark {
 /// The number of marks: those of [`TABLE`], then the [added ones](crate::marks).
 const COUNT: usize = TABLE.len() + ADDED_NAMES.len();
 
-/// Whether each was reached in a run; in how many of them, in a sweep.
+/// For each mark, the number of runs that reached it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Marks([u64; COUNT]);
 
@@ -151,12 +151,12 @@ impl Default for Marks {
 }
 
 impl Marks {
-    /// It is reached.
+    /// Records `mark` as reached.
     pub const fn add(&mut self, mark: Mark) {
         self.add_if(true, mark);
     }
 
-    /// It is reached, where `is_so`.
+    /// Records `mark` as reached if `is_so`.
     pub const fn add_if(&mut self, is_so: bool, mark: Mark) {
         self.0[mark as usize] |= is_so as u64;
     }
@@ -197,13 +197,13 @@ impl Marks {
             .zip(self.0)
     }
 
-    /// In how many runs it was.
+    /// The number of runs that reached `mark`.
     #[must_use]
     pub const fn of(&self, mark: Mark) -> u64 {
         self.0[mark as usize]
     }
 
-    /// Whether it was.
+    /// Whether `mark` was reached.
     #[must_use]
     pub const fn contains(&self, mark: Mark) -> bool {
         self.of(mark) > 0
@@ -222,7 +222,7 @@ impl Marks {
         self.0.iter().filter(|&&times| times > 0).count()
     }
 
-    /// Those that were not, of this reach, by name.
+    /// The names of the unreached marks of this `reach`.
     #[must_use]
     pub fn missing(&self, reach: Reach) -> Vec<&'static str> {
         let missing = TABLE.iter().filter(|row| !self.contains(row.mark));
@@ -231,7 +231,7 @@ impl Marks {
     }
 }
 
-/// In how many runs each was reached, and a line for each kind of those that were not.
+/// Lists the reached marks with their counts, then the unreached ones by kind.
 impl fmt::Display for Marks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "marks reached: {} of {COUNT}", self.reached())?;

@@ -24,33 +24,33 @@ use crate::workload::{Memory, Wish, contend, v3, wish};
 /// Open watches of one client; one more closes the oldest.
 const STREAMS_MAX: usize = 4;
 
-/// K5: so long the slowest watchers read.
+/// The time that the slowest watchers take to read (K5).
 const SLOWEST_MILLIS: u64 = 1_000;
 
-/// So often an operation is tried.
+/// The maximum number of attempts per operation.
 const ATTEMPTS_MAX: u64 = 12;
 
 /// One client.
 #[derive(Debug)]
 pub struct Client {
-    /// Which.
+    /// The client's number.
     pub number: usize,
     /// Operations begun.
     pub begun: u64,
-    /// What it waits for.
+    /// Its operation in flight.
     pub pending: Option<Pending>,
     /// Its watches, by stream.
     pub streams: BTreeMap<u64, Stream>,
     /// What it has seen.
     pub memory: Memory,
     pub(crate) v3: v3::Memory,
-    /// Of its numbered requests: the last one.
+    /// The sequence number of its last numbered request.
     sequence: u64,
-    /// K4: so often it died.
+    /// How often it has died (K4).
     lives: u64,
     /// The node it asks first.
     pub favourite: usize,
-    /// The client apart: it does not give up a request that it may repeat, and repeats no other.
+    /// Whether this is the probe client, which retries forever with a request ID and never without.
     is_persistent: bool,
 }
 
@@ -59,9 +59,9 @@ pub struct Client {
 pub struct Pending {
     /// Its number, unique in the run.
     pub operation: u64,
-    /// What is asked.
+    /// The request.
     pub asked: Asked,
-    /// Which try.
+    /// The attempt's number.
     pub attempt: u64,
     /// The node asked.
     pub seat: usize,
@@ -75,26 +75,26 @@ impl Pending {
     }
 }
 
-/// One try of an operation, on its way to a node and back. It goes on its way whether its client
-/// still waits for it or not.
+/// One attempt of an operation, in transit to a node or back. It travels on even if its client has
+/// given up.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// Whose.
+    /// The client that sent it.
     pub client: usize,
     /// The number of the operation.
     pub operation: u64,
-    /// Which try.
+    /// The attempt's number.
     pub attempt: u64,
     /// The node asked.
     pub seat: usize,
-    /// What is asked.
+    /// The request.
     pub asked: Asked,
-    /// It came twice, and nobody waits for an answer to this one.
+    /// Whether this is a duplicate whose response the client does not await.
     pub is_needless: bool,
 }
 
 impl Pending {
-    /// The letter of `client` that asks for it now.
+    /// The current attempt of this operation by `client`.
     #[must_use]
     pub fn letter(&self, client: usize, is_needless: bool) -> Attempt {
         Attempt {
@@ -111,33 +111,33 @@ impl Pending {
 /// One stream of events, over any number of watches.
 #[derive(Clone, Debug)]
 pub struct Stream {
-    /// What it wants.
+    /// The keys watched.
     pub filter: Filter,
-    /// Where it goes on; `None` is now.
+    /// The index at which to resume, or `None` to start from now.
     pub next: Option<Revision>,
-    /// One event is enough.
+    /// Whether it ends after one event.
     pub once: bool,
     /// How often it was opened.
     pub opened: u64,
     /// The watch that is open now, and where.
     pub open: Option<(WatchId, usize)>,
-    /// Events that may still come before it says that it has read on.
+    /// The remaining credit in events.
     pub credit: u32,
-    /// How much it takes at a time, and how long it reads.
+    /// The credit granted at a time, and the time taken to read it.
     pub pace: (u32, Duration),
-    /// It asks for more when so much may still come.
+    /// More credit is requested when this much remains.
     pub early: u32,
 }
 
 /// What a client does next.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Asks again.
+    /// Retry the operation.
     Ask {
-        /// After that long.
+        /// The delay before the retry.
         after: Duration,
     },
-    /// It is over: known, or unknown for good.
+    /// The operation is over, with a known or unknown outcome.
     Over,
 }
 
@@ -159,7 +159,7 @@ impl Client {
         }
     }
 
-    /// Draws what it wants next.
+    /// Generates the client's next operation.
     pub fn wants(
         &mut self,
         seed: Seed,
@@ -235,7 +235,7 @@ impl Client {
                 if slow == SLOWEST_MILLIS && !dials.on(Fault::K5) {
                     pace.1 = Duration::ZERO;
                 }
-                // Some do not wait until nothing may come any more.
+                // Some watchers renew their credit before it runs out.
                 if apart.percent(50) {
                     early =
                         u32::try_from(apart.below(u64::from(take))).expect("less than it takes");
@@ -259,8 +259,7 @@ impl Client {
         }
     }
 
-    /// Begins what it wants: an operation, which is pending then, or a stream, which is to be
-    /// opened.
+    /// Begins `wanted`, as a pending operation or as a stream to open.
     pub fn begin(&mut self, wanted: Wanted) -> Begun {
         self.begun = wanted.number;
         let operation = ((self.number as u64) << 32) | self.begun;
@@ -303,7 +302,7 @@ impl Client {
         Begun::Operation { seat }
     }
 
-    /// Wants the first event from `since` on, whatever it is. Returns the stream.
+    /// Creates a stream for the first event from `since` on, at any key, and returns its number.
     pub fn looks_back(&mut self, since: Revision) -> u64 {
         self.begun += 1;
         let number = ((self.number as u64) << 32) | self.begun;
@@ -324,7 +323,7 @@ impl Client {
         number
     }
 
-    /// The answer to the try under way, and what the client does next.
+    /// Handles the response to the current attempt, and returns the next step.
     pub fn answered(
         &mut self,
         result: &Result<Response, RequestError>,
@@ -356,7 +355,7 @@ impl Client {
         }
     }
 
-    /// The try under way ended without an answer: its outcome is unknown.
+    /// Handles an attempt that ended without a response, so that its outcome is unknown.
     pub fn lost(&mut self, options: &Options, mut here: FaultSite<'_>, draw: &mut Draw) -> Step {
         let Some(pending) = &self.pending else {
             return Step::Over;
@@ -384,13 +383,13 @@ impl Client {
         }
     }
 
-    /// The node did not take the request in at all.
+    /// Handles an attempt that the node did not accept.
     pub fn refused(&mut self, options: &Options, draw: &mut Draw) -> Step {
         self.favourite = draw.place(options.members);
         self.again(options.config.heartbeat_interval, draw)
     }
 
-    /// K4: what it waited for and knew is gone; it goes on as another.
+    /// Kills the client (K4). It loses its state and continues as a new client.
     pub fn dies(&mut self) {
         self.pending = None;
         self.memory = Memory::default();
@@ -399,7 +398,7 @@ impl Client {
         self.lives += 1;
     }
 
-    /// An event came for `stream`. Returns what follows.
+    /// Handles an event for `stream`, and returns what the watcher does next.
     pub fn notified(&mut self, stream: u64, event: &Event) -> Read {
         let Some(state) = self.streams.get_mut(&stream) else {
             return Read::On;
@@ -418,7 +417,7 @@ impl Client {
         }
     }
 
-    /// A watch of `stream` ended. Whether it is to be opened again.
+    /// Handles the end of a watch of `stream`, and returns whether to reopen it.
     pub fn ended(&mut self, stream: u64, reason: EndReason, resume: Revision) -> bool {
         let Some(state) = self.streams.get_mut(&stream) else {
             return false;
@@ -429,7 +428,7 @@ impl Client {
                 state.next = Some(resume);
                 true
             }
-            // What was cleared is gone, and too many are too many.
+            // Retrying does not help with cleared history or too many watches.
             EndReason::Cleared { .. } | EndReason::Busy => {
                 self.streams.remove(&stream);
                 false
@@ -441,7 +440,7 @@ impl Client {
         let Some(pending) = &mut self.pending else {
             return Step::Over;
         };
-        // Whoever probes for progress asks anew, of whom it chooses.
+        // The heal phase resends its own probes, to the member that it chooses.
         let is_over = match self.is_persistent {
             true => !pending.is_named(),
             false => pending.attempt >= ATTEMPTS_MAX,
@@ -494,24 +493,24 @@ impl Client {
     }
 }
 
-/// What a client wants.
+/// A generated client operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Wanted {
-    /// Its so-many-th wish.
+    /// Its sequence number at the client.
     pub number: u64,
     /// The node to ask first. A watch is opened anywhere.
     pub seat: usize,
-    /// Of a watcher: how much it takes at a time, and how long it reads.
+    /// For a watch: the credit granted at a time, and the time taken to read it.
     pub pace: (u32, Duration),
-    /// Of a watcher: it asks for more when so much may still come.
+    /// For a watch: more credit is requested when this much remains.
     #[serde(default)]
     pub early: u32,
-    /// What.
+    /// The operation.
     pub wish: Wish,
 }
 
 impl Wanted {
-    /// K5: whether it watches, and is slow.
+    /// Whether this is a slow watcher (K5).
     #[must_use]
     pub fn is_slow(&self) -> bool {
         let slowest = Duration::from_millis(SLOWEST_MILLIS);
@@ -524,7 +523,7 @@ impl Wanted {
 pub enum Begun {
     /// An operation at this node.
     Operation {
-        /// Which.
+        /// The node's index.
         seat: usize,
     },
     /// A stream; perhaps another is closed for it.
@@ -547,7 +546,7 @@ pub enum Read {
     Pause(Duration),
 }
 
-/// The bytes that stand for an answer in the trace.
+/// A hash of a response, for the trace.
 #[must_use]
 pub fn digest(result: &Result<Response, RequestError>) -> u64 {
     let text = match result {

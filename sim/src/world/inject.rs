@@ -20,13 +20,13 @@ use crate::rng::{Draw, Purpose};
 use crate::world::event::Event;
 use crate::world::node::ProcessState;
 
-/// A fault that strikes, for the `count`-th time.
+/// The `count`-th injection of a fault.
 struct Injection {
     fault: Fault,
     count: u64,
-    /// Whom a plan names.
+    /// The target that a plan names.
     victim: Option<usize>,
-    /// Whom chance would.
+    /// The randomly drawn target.
     drawn: usize,
     draw: Draw,
 }
@@ -201,13 +201,13 @@ impl World {
         Ok(())
     }
 
-    /// Whom a plan names, or the leader now and then, or whom chance has it.
+    /// The planned target, or else the leader (60%) or a random node.
     fn leader_mostly(&self, stroke: &mut Injection) -> usize {
         let leader = self.leader().filter(|_| stroke.draw.percent(60));
         stroke.victim.or(leader).unwrap_or(stroke.drawn)
     }
 
-    /// Whether somebody at this node would notice.
+    /// Whether the node is not paused.
     pub(super) fn is_awake(&self, seat: usize) -> bool {
         self.nodes[seat].paused_until <= self.now
     }
@@ -217,7 +217,7 @@ impl World {
             .note(stroke.fault, Place::Node(seat), stroke.count);
     }
 
-    /// P1.
+    /// Crashes a node (P1).
     fn strike_down(&mut self, mut stroke: Injection) {
         let seat = stroke.seat();
         if self.nodes[seat].process().is_none() {
@@ -231,7 +231,7 @@ impl World {
         }
     }
 
-    /// P2.
+    /// Arms a crash between two effects or during a WAL write (P2).
     fn light_fuse(&mut self, mut stroke: Injection) {
         let seat = self.leader_mostly(&mut stroke);
         let (effects, at_log) = (stroke.draw.below(12), stroke.draw.percent(50));
@@ -246,32 +246,32 @@ impl World {
         }
     }
 
-    /// P4.
+    /// Cuts power to all nodes (P4).
     fn cut_power(&mut self, mut stroke: Injection) {
         let unit = nanos(self.options.unit());
         self.fates.note(stroke.fault, Place::Cluster, stroke.count);
         for seat in 0..self.nodes.len() {
             let downtime = Duration::from_nanos(stroke.draw.below(unit));
-            // A machine whose process is gone still had to write out what that wrote.
+            // A machine whose process is down can still have unsynced writes.
             let is_down = matches!(self.nodes[seat].life, ProcessState::Down);
             self.crash(seat, (!is_down).then_some(downtime));
         }
     }
 
-    /// P5.
+    /// Pauses a process (P5).
     fn suspend_process(&mut self, mut stroke: Injection) {
         let seat = stroke.seat();
         if self.nodes[seat].process().is_none() {
             return;
         }
         self.note(&stroke, seat);
-        // A machine that is suspended meanwhile stays so.
+        // Do not shorten a suspension in progress.
         let until = self.now + process::pause(self.options.unit(), &mut stroke.draw);
         let node = &mut self.nodes[seat];
         node.paused_until = node.paused_until.max(until);
     }
 
-    /// P5: `event` is for a node that stands still, and waits behind what came before.
+    /// Defers `event` until the node's pause (P5) ends.
     pub(super) fn hold_back(&mut self, seat: usize, event: Event) {
         let node = &mut self.nodes[seat];
         if node.held_back.is_empty() {
@@ -280,7 +280,7 @@ impl World {
         node.held_back.push(event);
     }
 
-    /// What waited for the end of a pause happens, if it is over: in order, and before all else.
+    /// If the pause is over, runs the deferred events in order, before all others.
     pub(crate) fn resume(&mut self, seat: usize) {
         let node = &mut self.nodes[seat];
         if node.paused_until > self.now {
@@ -292,7 +292,7 @@ impl World {
         }
     }
 
-    /// C5.
+    /// Suspends a machine together with its clock (C5).
     fn suspend_machine(&mut self, mut stroke: Injection) {
         let seat = self.leader_mostly(&mut stroke);
         if self.nodes[seat].process().is_none() {
@@ -300,13 +300,13 @@ impl World {
         }
         self.note(&stroke, seat);
         let (unit, draw) = (self.options.unit(), &mut stroke.draw);
-        // Longer than it takes to elect another, mostly.
+        // Usually long enough for another leader to be elected.
         let span = process::pause(unit, draw) + unit;
         let until = (self.now + span).max(self.nodes[seat].paused_until);
         self.nodes[seat].clock.suspend(self.now, until);
         self.checks.suspends(until);
         self.nodes[seat].paused_until = until;
-        // It does not know how long it was gone, and nobody can tell it at once.
+        // It does not know how long it was suspended, and may not hear from its peers at once.
         let told = until + Duration::from_nanos(draw.below(2 * nanos(unit)));
         match draw.below(3) {
             0 => {}
@@ -315,7 +315,7 @@ impl World {
         }
     }
 
-    /// P7.
+    /// Injects a message from an unknown peer (P7).
     fn meet_stranger(&mut self, mut stroke: Injection) -> Verdict {
         let seat = stroke.seat();
         if !self.is_awake(seat) {
@@ -338,7 +338,7 @@ impl World {
         self.input(seat, Input::Shutdown)
     }
 
-    /// M8.
+    /// Requests a leadership transfer (M8).
     fn transfer(&mut self, mut stroke: Injection) -> Verdict {
         // Some requests go to any node, or name any node, and must then be refused.
         let (any, kind) = (stroke.draw.place(self.nodes.len()), stroke.draw.below(8));
@@ -355,13 +355,13 @@ impl World {
         Ok(())
     }
 
-    /// C1, C2.
+    /// Makes the wall clock jump (C1, C2).
     fn jump_clock(&mut self, stroke: &Injection) {
         // A member has no wall clock: core cannot ask for the time of day.
         self.note(stroke, stroke.seat());
     }
 
-    /// C3.
+    /// Changes a clock's rate (C3).
     fn change_rate(&mut self, mut stroke: Injection) {
         let seat = stroke.seat();
         self.note(&stroke, seat);
@@ -371,18 +371,17 @@ impl World {
         self.set_alarm_anew(seat);
     }
 
-    /// D12.
+    /// Fills a disk for a while (D12).
     fn fill_disk(&mut self, mut stroke: Injection) {
         let (seat, unit) = (stroke.seat(), nanos(self.options.unit()));
         self.fates
             .remember_one(stroke.fault, Place::Node(seat), stroke.count);
         self.nodes[seat].disk.borrow_mut().set_full(true);
         let mut until = self.now + Duration::from_nanos(stroke.draw.skewed(2 * unit));
-        // Some operators take their time: long enough for a leader to be without a successor, and
-        // to refuse.
+        // Sometimes keep it full long enough for a leader to find no successor and refuse writes.
         let place = (1 << 36) | seat as u64;
         let mut draw = self.seed.draw(Purpose::Fault, place, stroke.count);
-        // Who is alone can hand over to nobody: it refuses until then.
+        // A single member cannot transfer leadership, so it refuses writes until then.
         let longest = if self.nodes.len() == 1 { 150 } else { 30 };
         if draw.one_in(2) {
             until = until + Duration::from_nanos(draw.skewed(longest * unit));
@@ -390,7 +389,7 @@ impl World {
         self.queue.push(until, Event::Unfull { seat });
     }
 
-    /// N11.
+    /// Resets a connection (N11).
     fn reset_connection(&mut self, mut stroke: Injection) -> Verdict {
         if self.nodes.len() < 2 {
             return Ok(());
@@ -408,7 +407,7 @@ impl World {
         self.reset_transfers(seat, other)
     }
 
-    /// N6 and those that follow.
+    /// Injects a partition or another scheduled link fault.
     fn cut_links(&mut self, mut stroke: Injection) {
         if self.nodes.len() > 1 {
             let (fault, victim) = (stroke.fault, Some(stroke.seat()));
@@ -419,12 +418,12 @@ impl World {
         }
     }
 
-    /// Every 2 E the leader goes.
+    /// Kills or partitions the leader, every 2 E.
     pub(super) fn kill_leader(&mut self, count: u64) -> Verdict {
         let unit = self.options.unit();
         let strands = self.options.run.profile == Profile::Rot;
         if !strands {
-            // T4.
+            // Keys must expire despite the leader changes (T4).
             self.checks.churned(self.now, unit * 20)?;
         }
         let victim = self.script.as_ref();
@@ -447,8 +446,8 @@ impl World {
         Ok(())
     }
 
-    /// A leader is cut off, and what it appends from now on is nowhere else. Mostly it crashes
-    /// before it is back: its log then ends where others may have gone on.
+    /// Partitions a leader, so that its new entries exist nowhere else. It usually crashes before
+    /// it reconnects, leaving a log tail that may conflict with the others'.
     pub(super) fn strand(&mut self, seat: usize, draw: &mut Draw) {
         let unit = nanos(self.options.unit());
         let away = draw.between(unit / 2, 2 * unit);

@@ -13,7 +13,7 @@ use crate::faults::schedule::{FaultSchedule, Place};
 use crate::rng::Purpose;
 use crate::world::event::Event;
 
-/// So many looks at forked disks load the tables once.
+/// The tables are loaded in one of this many checks.
 const TABLES_EVERY: u64 = 8;
 /// One look in this many also tries a forced recovery.
 const RECOVERY_EVERY: u64 = 4;
@@ -32,7 +32,7 @@ impl World {
         );
     }
 
-    /// Now and then all might lose power.
+    /// Runs a power-cut check and schedules the next.
     pub(super) fn fork(&mut self, count: u64) -> Verdict {
         self.schedule_fork(count + 1);
         self.look_at_forks(count)?;
@@ -66,9 +66,9 @@ impl World {
         }
     }
 
-    /// R11: what if all lost power now, for the `count`-th time?
+    /// Runs the `count`-th check that a power cut now would lose no acknowledged write (R11).
     pub(super) fn look_at_forks(&self, count: u64) -> Verdict {
-        // Beyond the fault atlas there may be no whole copy of what was acknowledged.
+        // Beyond the fault model, an acknowledged write may have no intact copy.
         if !self.checks.are_on() || self.options.goes_beyond() {
             return Ok(());
         }
@@ -88,7 +88,8 @@ impl World {
         self.without_the_end(seat, count, &images[seat])
     }
 
-    /// D10: what if it could not read the end of its log then? Without that it starts with `whole`.
+    /// Repeats the recovery of `seat` with an unreadable WAL tail (D10). Without that fault it
+    /// recovers `whole`.
     fn without_the_end(&self, seat: usize, count: u64, whole: &Image) -> Verdict {
         let node = &self.nodes[seat];
         let mut draw = self.seed.draw(Purpose::Fork, count, 0);
@@ -97,12 +98,12 @@ impl World {
         };
         match self.after_power_cut(seat, count, Some(bad)) {
             Ok(found) if !node.impaired => misses_its_end(seat, &found, whole),
-            // Who notices does not start, and is replaced.
+            // A member that detects the loss refuses to start, and is replaced.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// What a member would start from if it lost power now, and this sector with it.
+    /// The state that `seat` would recover after a power cut now, with sector `bad` unreadable.
     fn after_power_cut(
         &self,
         seat: usize,
@@ -114,7 +115,7 @@ impl World {
         }
         let node = &self.nodes[seat];
         let mut draw = self.seed.draw(Purpose::Fork, count, seat as u64 + 1);
-        // It loses all that it may, whatever power cuts take in this run.
+        // Enable every kind of loss, regardless of this run's faults.
         let losses = [Fault::D3, Fault::D4, Fault::D5, Fault::D13].map(|fault| (fault, 100));
         let mut fates = FaultSchedule::of_chance(Intensities::off().with(&losses));
         let here = fates.at(Place::Node(seat), 0);
@@ -123,7 +124,7 @@ impl World {
             disk.borrow_mut().lose(bad);
         }
         let (birth, limits, impaired) = (&self.birth, self.limits, node.impaired);
-        // Tables are the same whatever a disk loses: now and then is enough to load them.
+        // A power cut does not affect the tables, so loading them occasionally is enough.
         if count.is_multiple_of(TABLES_EVERY)
             || self.options.fork_every == 0
             || self.options.has_churn()

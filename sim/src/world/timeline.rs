@@ -21,16 +21,16 @@ use crate::world::event::Event;
 use crate::world::node::{Node, ProcessState};
 
 impl World {
-    /// From here on somebody looks.
+    /// Starts recording the timeline.
     pub(crate) fn show(&mut self, span: Span) {
         self.scene = Timeline::of(span);
-        // What was asked when the world was made.
+        // Record the requests issued when the world was created.
         for client in 0..self.clients.len() {
             self.see_asked(client, Duration::ZERO);
         }
     }
 
-    /// How things stand after an event.
+    /// Records the nodes' states after an event.
     pub(crate) fn see(&mut self) {
         if !self.scene.is_on() {
             return;
@@ -56,7 +56,7 @@ impl World {
         film.carries(carried);
     }
 
-    /// The run is over: what is on its way, and how things stand.
+    /// Records the final states and the messages still in flight.
     pub(crate) fn see_end(&mut self) {
         self.see();
         self.see_withheld();
@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    /// What a node was about to send when it was found that it must not.
+    /// Records the message whose sending was a violation, if any.
     fn see_withheld(&mut self) {
         let leaving = self.scene.film().and_then(|film| film.leaving.take());
         let Some((from, to, withheld)) = leaving else {
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// The faults that lie over nodes for a while.
+    /// The lasting faults that affect each node now.
     fn lying(&self) -> Vec<(BandName, Time, String)> {
         let mut lying = Vec::new();
         for (seat, node) in self.nodes.iter().enumerate() {
@@ -120,7 +120,7 @@ impl World {
                 lying.push(((Fault::D12, seat, Time(0)), Time(u64::MAX), text));
             }
             if node.is_impaired() {
-                // It may have been D7 or D8 as well: the crash before says what was counted.
+                // The fault may also be D7 or D8. The preceding crash shows which.
                 let text = "corrupt log: cannot vote until repaired";
                 lying.push(((Fault::D6, seat, Time(0)), Time(u64::MAX), text.to_owned()));
             }
@@ -146,7 +146,7 @@ impl World {
         carried.collect()
     }
 
-    /// A packet leaves; some arrive never.
+    /// Records a packet that is lost when sent.
     pub(super) fn see_sent(
         &mut self,
         from: usize,
@@ -167,7 +167,7 @@ impl World {
         if !is_lost {
             return;
         }
-        // What its link lost on its own was counted a moment ago.
+        // If a queue overflow dropped it, that counter has just risen.
         let overflows = std::mem::replace(&mut film.overflows, overflows);
         let lost = if overflows < film.overflows {
             Fault::N10
@@ -184,7 +184,7 @@ impl World {
         }
     }
 
-    /// A packet arrives, or would.
+    /// Records the delivery of a packet, or its loss on arrival.
     pub(super) fn see_delivery(
         &mut self,
         from: usize,
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// A node hands something to its disk.
+    /// Records a submitted WAL write.
     pub(super) fn see_write(&mut self, seat: usize, write: &Write) {
         let vote = write.hard_state.vote.and_then(|id| self.seat_of(id));
         let Some(film) = self.scene.film() else {
@@ -246,14 +246,14 @@ impl World {
         film.writes(seat, Job::Log, write.seq.0, text, indexes);
     }
 
-    /// What was handed over is durable.
+    /// Records that `writes` became durable.
     pub(super) fn see_durable(&mut self, seat: usize, writes: &[Write]) {
         if let (Some(film), Some(last)) = (self.scene.film(), writes.last()) {
             film.written(seat, Job::Log, last.seq.0, true);
         }
     }
 
-    /// A fault strikes a node, at one moment.
+    /// Records a fault that has no duration.
     pub(super) fn see_strike(&mut self, fault: Fault, seat: usize) {
         let is_moment = fault.kind().shown == Shown::AtOnce;
         if let Some(film) = self.scene.film().filter(|_| is_moment) {
@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// A snapshot took the place of a node's tables.
+    /// Records an installed snapshot.
     pub(super) fn see_installed(&mut self, seat: usize, last: LogId) {
         if let Some(film) = self.scene.film() {
             film.mark(
@@ -273,7 +273,7 @@ impl World {
         }
     }
 
-    /// A client asks, after that long.
+    /// Records an attempt that `client` sends after the delay `after`.
     pub(super) fn see_asked(&mut self, client: usize, after: Duration) {
         let at = self.now + after;
         let (Some(film), Some(pending)) = (self.scene.film(), &self.clients[client].pending) else {
@@ -293,7 +293,7 @@ impl World {
         }
     }
 
-    /// A question reaches its node, which may not run.
+    /// Records a request's arrival at its node, which may be down.
     pub(super) fn see_arrived(&mut self, seat: usize, operation: u64, attempt: u64) {
         let (now, is_up) = (self.now, self.nodes[seat].process().is_some());
         if let Some(film) = self.scene.film()
@@ -307,7 +307,7 @@ impl World {
         }
     }
 
-    /// A node answers.
+    /// Records that a node sent a response.
     pub(super) fn see_reply(&mut self, operation: u64, attempt: u64) {
         let now = self.now;
         if let Some(film) = self.scene.film()
@@ -317,7 +317,7 @@ impl World {
         }
     }
 
-    /// An answer reaches its client.
+    /// Records a response's arrival at its client.
     pub(super) fn see_answer(
         &mut self,
         operation: u64,
@@ -344,7 +344,7 @@ impl World {
         }
     }
 
-    /// A client hears nothing.
+    /// Records an attempt that timed out or lost its connection.
     pub(super) fn see_loss(&mut self, operation: u64, attempt: u64, patience: bool) {
         let now = self.now;
         let Some(film) = self.scene.film() else {
@@ -421,8 +421,7 @@ fn standing(node: &Node, seat_of: impl Fn(NodeId) -> Option<usize>) -> Standing 
     }
 }
 
-/// The faults of processes and disks that were counted in between: why a node is down, and what
-/// that did to its disk.
+/// The process and disk faults counted between `before` and `after`, which explain a crash.
 fn reason(before: &Counters, after: &Counters) -> String {
     let faults = kinds().filter(|kind| kind.shown == Shown::WithCrashes);
     let happened = faults
@@ -471,7 +470,7 @@ fn see_disk(film: &mut Recording, seat: usize, node: &Node) {
     film.works(seat, Job::Install, install, in_tables);
 }
 
-/// What a cut is for a node: whom it does not reach, and who does not reach it.
+/// Describes which peers `cut` keeps `seat` from sending to or receiving from.
 fn seen_from(cut: &Cut, seat: usize, seats: usize) -> Option<String> {
     let others = || (0..seats).filter(|&other| other != seat);
     let out = |other: &usize| cut.links[seat * seats + other];

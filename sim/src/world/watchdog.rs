@@ -13,13 +13,13 @@ use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Counters, Fault, kinds};
 use crate::world::event::Event;
 
-/// What is remembered of who leads, and of whom they hear.
+/// The observed leaders and their contact with peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Watchdog {
     seats: Vec<Seat>,
-    /// How often what keeps others from leading had happened at the last look.
+    /// The number of faults that can delay an election, at the last check.
     disturbances: u64,
-    /// The last look at which something was wrong but for one disk.
+    /// The last check that found a fault other than a single bad disk.
     disturbed: Time,
 }
 
@@ -29,15 +29,15 @@ struct Seat {
     leads: Option<(Term, Time)>,
     /// When it last heard from each of the others.
     heard: Vec<Time>,
-    /// It stood still until then.
+    /// Until when it was paused or its timer was late.
     still: Time,
-    /// The write it was seen at, and since when.
+    /// The WAL write last seen in progress, and since when.
     writing: Option<(u64, Time)>,
     /// Since when its disk was seen to be full.
     full: Option<Time>,
-    /// The last look at which nobody else held all of its log: leadership is handed to who does.
+    /// The last check at which no peer held its whole log, so that it had no transfer target.
     ahead: Time,
-    /// When its process last heard of a leader, or of a quorum, by its own clock and word.
+    /// Its reported last contact with a leader or quorum, by its own clock.
     told: Option<Instant>,
 }
 
@@ -81,11 +81,11 @@ impl Watchdog {
 }
 
 impl World {
-    /// Looks at everybody.
+    /// Runs the periodic checks on all nodes.
     pub(super) fn watch_over(&mut self) -> Verdict {
         let unit = self.options.unit();
         if self.heal.is_some() || !self.checks.are_on() {
-            // The event itself happens, looked at or not.
+            // Schedule the event regardless, so that checking does not change the run.
             self.queue.push(self.now + unit / 4, Event::Watchdog);
             return Ok(());
         }
@@ -161,7 +161,7 @@ impl World {
         aged(seat, age, self.now.since(heard))
     }
 
-    /// How old what a member knows may be, as it says.
+    /// The staleness that a member reports.
     pub(crate) fn age(&self, seat: usize) -> Option<Duration> {
         let node = &self.nodes[seat];
         let raft = node.process()?.replica.raft();
@@ -171,7 +171,7 @@ impl World {
     fn look_at(&mut self, seat: usize) {
         let lasts = self.nodes.iter().map(|node| {
             let raft = node.process()?.replica.raft();
-            // Who lost some of its log cannot take over.
+            // A member that needs repair cannot take over.
             raft.repairing().is_none().then_some(raft.last().index)
         });
         let lasts: Vec<_> = lasts.collect();
@@ -202,7 +202,7 @@ impl World {
         };
     }
 
-    /// Whether all are well, but for at most one disk that hangs, or is full.
+    /// Records whether there is any fault other than one stalled or full disk.
     fn look_at_disturbances(&mut self) {
         let disturbances = disturbances(&self.fates.counters);
         let hangs = |seat: &usize| {
@@ -219,7 +219,7 @@ impl World {
             || self.network.is_disturbed(self.now)
             || seats.clone().filter(hangs).count() > 1
             || !seats.clone().all(well)
-            // Who is alone can hand over to nobody.
+            // A single member cannot transfer leadership.
             || seats.len() < 2;
         self.watchdog.disturbances = disturbances;
         if wrong {

@@ -10,20 +10,20 @@ use crate::rng::Purpose;
 use crate::world::World;
 
 impl World {
-    /// What falls due while the leader is alone goes into its log, after what clients ask for.
+    /// Grants a TTL that expires while the leader is isolated, adding an entry after the clients'.
     pub(super) fn begin_alone(&mut self, heal: &mut Heal, leader: usize) {
         self.ask_apart(self.short_lived(), leader);
         self.advance(heal, Stage::Alone(leader));
     }
 
-    /// It is cut off; the others go on and write less than it has.
+    /// Isolates the leader. The others continue, and append fewer entries than it does.
     pub(super) fn alone(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
         if heal.core.contains(&seat) {
             self.network.isolate(seat, false, false);
             heal.core.retain(|&other| other != seat);
             for client in 0..self.options.clients {
                 self.ask_as(client, self.fresh(client), seat);
-                // What nobody waits for does not come again elsewhere.
+                // Duplicates are not retried at other members.
                 (0..3).for_each(|_| self.ask_needlessly(client));
             }
             self.advance(heal, Stage::Alone(seat));
@@ -40,7 +40,7 @@ impl World {
         Ok(())
     }
 
-    /// Now and then it dies meanwhile, and of what it wrote last something is damaged.
+    /// Sometimes crashes the isolated leader and corrupts the end of its log.
     fn damage_end(&mut self, seat: usize) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 7);
         if draw.percent(60) && self.can_repair(seat) {
@@ -50,7 +50,8 @@ impl World {
         }
     }
 
-    /// V5, V9: nobody waits any more, and it is whole. Then it is asked to lead again.
+    /// Waits until all requests finish (V5) and `seat` is repaired (V9), then transfers leadership
+    /// to it.
     pub(super) fn back(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
         let unit = self.options.unit();
         let leader = self.leader_of(&heal.core);
@@ -68,7 +69,7 @@ impl World {
         let waited = waited.saturating_sub(heal.backlog);
         let states = || self.states(&heal.core);
         liveness::elected(&heal.core, leader, waited, unit, states)?;
-        // Whose member died may not have noticed.
+        // A client may not have noticed that its member died.
         if waited > unit * 20 + self.options.patience {
             liveness::answered(waits)?;
             liveness::repaired(seat, owes)?;
@@ -76,7 +77,8 @@ impl World {
         Ok(())
     }
 
-    /// T2: where it does, what is due goes. V2: a slow disk does not cost it the lead.
+    /// If `seat` leads again, tests that it expires keys (T2) and keeps leading with a slow disk
+    /// (V2).
     pub(super) fn again(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
         let unit = self.options.unit();
         if waited < unit * 2 {
@@ -93,7 +95,7 @@ impl World {
         Ok(())
     }
 
-    /// It has led for a while, and nothing else was asked for.
+    /// Checks that the leader stays stable and expires keys while idle.
     pub(super) fn due(&mut self, heal: &mut Heal, led: Leader, waited: Duration) -> Verdict {
         liveness::steady(&heal.core, Some(led), self.leader_of(&heal.core))?;
         if waited < self.options.unit() * 8 + heal.backlog {

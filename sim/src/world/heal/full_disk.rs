@@ -11,14 +11,14 @@ use crate::rng::Purpose;
 use crate::world::World;
 use crate::world::node::LogTask;
 
-/// Room for some elections.
+/// Enough segments for a few elections.
 const FEW_VOTES: usize = 4;
 
-/// Where nobody has room, the lead goes from one to the next, and each time takes some.
+/// Enough segments for when all disks are full, and leadership keeps moving.
 pub(super) const MANY_VOTES: usize = 200;
 
 impl World {
-    /// D12: now and then a disk is full for a while. Its member leads, or is asked to.
+    /// Sometimes fills the disk of a member (D12) that leads or is asked to.
     pub(super) fn begin_full(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 4);
         let (wanted, seat) = (draw.percent(40), *draw.pick(&self.voters()));
@@ -53,12 +53,12 @@ impl World {
         Ok(())
     }
 
-    /// Another one leads before long, if there is one; and questions are answered.
+    /// Checks that another member soon leads, if there is one, and that reads succeed.
     pub(super) fn full(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
         let unit = self.options.unit();
         let all = self.voters();
         let leader = self.leader_of(&all).map(|(_, leader)| leader);
-        // It may take the lead first, and a request to take it is lost.
+        // It may become leader first, and one transfer message is lost.
         let is_left = waited > unit * 2 && leader.is_some_and(|leader| leader != seat);
         let is_left = all.len() == 1 || is_left;
         if is_left && heal.probes == 0 {
@@ -66,7 +66,7 @@ impl World {
         }
         let mut draw = self.seed.draw(Purpose::Heal, 0, 6);
         if is_left && heal.probes > 0 && all.len() > 2 && draw.percent(50) {
-            // P10: it has got something that it has no room for, and is asked to stop all the same.
+            // Shut it down (P10) while it holds a write for which it has no space.
             return match heal.probes {
                 1 if self.clients[self.options.clients].pending.is_none() => {
                     self.ask_apart(self.fresh(self.options.clients), leader.unwrap_or(seat));
@@ -91,8 +91,8 @@ impl World {
         Ok(())
     }
 
-    /// Nobody but the leader has room when a write reaches them, and then the leader dies, or has
-    /// none either. Questions are answered all the same, and time goes on.
+    /// All followers' disks are full when a write arrives, and then the leader dies or fills up
+    /// too. Reads must still succeed and cluster time must advance.
     pub(super) fn cramped(&mut self, heal: &mut Heal, led: usize, waited: Duration) -> Verdict {
         let unit = self.options.unit();
         if !self.nodes[led].dead && !heal.core.contains(&led) {
@@ -128,7 +128,7 @@ impl World {
         self.fill(led, MANY_VOTES)
     }
 
-    /// A question for `seat`, unless one is open.
+    /// Sends a read to `seat`, unless a probe is pending.
     fn question(&mut self, seat: usize) {
         if self.clients[self.options.clients].pending.is_none() {
             let query = Query {
@@ -140,8 +140,8 @@ impl World {
         }
     }
 
-    /// From now on `seat` has no room but for votes, in so many segments: of two members, none
-    /// leads without that of the other.
+    /// Fills the disk of `seat`, leaving `segments` for votes. In a two-member cluster, neither can
+    /// lead without the other's vote.
     pub(super) fn fill(&mut self, seat: usize, segments: usize) -> Verdict {
         let room = self.room(segments);
         let node = &mut self.nodes[seat];

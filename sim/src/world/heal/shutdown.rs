@@ -14,13 +14,13 @@ use crate::faults::kind::Fault;
 use crate::rng::Purpose;
 use crate::world::World;
 
-/// What a question or a write takes at most: ten messages and their turns, and two syncs, each of
-/// which may wait for another.
+/// The maximum latency of a read or write: ten messages with their processing, and two syncs, each
+/// of which may wait for another.
 const PROMPT: Duration = Duration::from_millis(25);
 
 impl World {
-    /// Where a heartbeat is long enough to be told from a few messages and syncs, the same is asked
-    /// as before.
+    /// Repeats the probes for latency, if a heartbeat interval is long enough to be distinguished
+    /// from a few messages and syncs.
     pub(super) fn begin_prompt(&mut self, heal: &mut Heal) -> Verdict {
         let all = self.voters();
         let is_too_short = self.options.config.heartbeat_interval < PROMPT * 2;
@@ -33,7 +33,7 @@ impl World {
         Ok(())
     }
 
-    /// V3: each is answered after a few messages and syncs, and waits for no timer.
+    /// Checks that each probe completes without waiting for a timer (V3).
     pub(super) fn prompt(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
         let all = self.voters();
         let leader = self.leader_of(&all);
@@ -50,7 +50,8 @@ impl World {
         }
     }
 
-    /// V5, V6, and a last look at everything. Then, now and then, a transfer, a full disk, a stop.
+    /// Runs the final checks, including that requests finished (V5) and watches caught up (V6).
+    /// Further scenarios may follow.
     pub(super) fn end(&mut self, heal: &mut Heal) -> Verdict {
         let all = self.voters();
         liveness::answered(self.still_waits(&all))?;
@@ -86,14 +87,14 @@ impl World {
             return self.begin_apart(heal);
         }
         self.advance(heal, Stage::HandOver((term, to)));
-        // What is asked of others meanwhile must not lengthen the log that the next one lacks.
+        // Concurrent writes must not keep the target from catching up.
         let other = all.into_iter().find(|&seat| seat != leader && seat != to);
         self.ask_apart(self.fresh(self.options.clients), other.unwrap_or(to));
         let to = self.nodes[to].id;
         self.transfer_leadership(leader, to)
     }
 
-    /// M8: the leader was `asked` to hand over.
+    /// Checks the progress of a leadership transfer (M8).
     pub(super) fn hand_over(
         &mut self,
         heal: &mut Heal,
@@ -114,8 +115,8 @@ impl World {
         Ok(())
     }
 
-    /// P10: somebody is asked to stop, or nobody. Now and then it is cut off before, while a client
-    /// waits for what can never be done there.
+    /// May shut a member down (P10). Sometimes it is partitioned first, while a client waits for a
+    /// request that it can never serve.
     pub(super) fn begin_stop(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 3);
         let (wanted, is_full) = (draw.percent(50), draw.percent(50));
@@ -130,7 +131,7 @@ impl World {
         }
         if self.voters().len() > 1 && draw.percent(30) {
             self.advance(heal, Stage::CutOff(seat));
-            // Where it still hears, it knows who leads after it.
+            // If it can still receive, it learns of its successor.
             self.network.isolate(seat, draw.percent(50), false);
             let asked = match draw.percent(50) {
                 true => self.fresh(self.options.clients),
@@ -150,7 +151,7 @@ impl World {
             return Ok(());
         }
         let led = self.led_and_can_hand_over(&all, seat);
-        // D12: its disk may have become full, with or without room in reserve.
+        // Its disk may be full (D12), with or without the reserve.
         let mut disk = self.nodes[seat].disk.borrow_mut();
         match is_full && draw.percent(50) {
             true => disk.fill(0),
@@ -160,9 +161,8 @@ impl World {
         self.ask_to_stop(heal, seat, led)
     }
 
-    /// Where all clocks go alike, the leader dies for ever, and every message takes the same time
-    /// from now on: the others miss it at the same moment, and but for their drawing lots they
-    /// would ask for votes at the same moment for ever (Raft §5.2).
+    /// If all clocks are identical, kills the leader and makes latency constant. The others then
+    /// time out together, and only randomized timeouts prevent endless split votes (Raft §5.2).
     fn begin_orphans(&mut self, heal: &mut Heal) {
         let differs = [Fault::C3, Fault::C4, Fault::C6];
         let all = self.voters();
@@ -180,7 +180,7 @@ impl World {
         self.advance(heal, Stage::Orphans);
     }
 
-    /// They elect another one.
+    /// Checks that the survivors elect a leader.
     pub(super) fn orphans(&mut self, heal: &Heal, waited: Duration) -> Verdict {
         let leader = self.leader_of(&heal.core);
         let states = || self.states(&heal.core);
@@ -209,8 +209,8 @@ impl World {
         self.input(seat, Input::Shutdown)
     }
 
-    /// One dies for ever, `seat` or the next, and whoever leads is to stop: it must not offer the
-    /// lead to the dead.
+    /// Kills `seat` or the next member, before the leader is shut down. It must not transfer
+    /// leadership to the dead member.
     fn begin_bereft(&mut self, heal: &mut Heal, seat: usize) {
         let all = self.voters();
         let Some((_, leader)) = self.leader_of(&all) else {
