@@ -62,10 +62,10 @@ use crate::rng::Rng;
 use crate::store::{Header, Store, StoreError, WatchOutput, Watches};
 use crate::time::{ClusterTime, Instant};
 
-/// What a member starts from: what recovery found on its disk.
+/// The recovered state from which a replica starts.
 #[derive(Clone, Debug)]
 pub struct Opening {
-    /// Who founded the cluster.
+    /// The bootstrap record.
     pub birth: BirthRecord,
     /// This member's ID: that of an initial member, or the one in its join ticket.
     pub node: NodeId,
@@ -75,21 +75,24 @@ pub struct Opening {
     pub store: Store,
     /// The entry just before `entries`; at most the last one the store has applied.
     pub log_start: LogId,
-    /// The log: contiguous, and through the last entry the store has applied, at least.
+    /// The contiguous log, which must reach at least the last entry that the store has applied.
     pub entries: Vec<Entry>,
-    /// The last write on disk.
+    /// The last durable write.
     pub persisted: WriteSeq,
-    /// After damage: the highest index the log had held. The member neither votes nor counts until
-    /// the leader has repaired its log through there.
+    /// After corruption, the highest index that the log once held. The member neither votes nor
+    /// counts toward a quorum until the leader has repaired its log through that index.
     pub held: Option<Index>,
-    /// Where election timeouts come from. Different at each start.
+    /// The seed for election timeouts and random IDs. It must differ at each start.
     pub seed: u64,
 }
 
-/// A member of the cluster: everything it decides, and nothing of how the world does it.
+/// The state machine of one cluster member. It makes all decisions and does no I/O.
 ///
-/// Invariants: the store has applied exactly the committed entries in order; what is acknowledged
-/// is committed; each request gets one answer; one checkpoint is in flight at most.
+/// Invariants:
+/// - The store applies exactly the committed entries, in order.
+/// - A write is acknowledged only after it is committed.
+/// - Each request gets exactly one reply.
+/// - At most one checkpoint is in flight.
 #[derive(Clone, Debug)]
 pub struct Replica {
     config: Config,
@@ -99,30 +102,30 @@ pub struct Replica {
     pub(crate) raft: Raft,
     pub(crate) store: Store,
     pub(crate) watches: Watches,
-    /// How things stood when watches were asked for that have not been answered yet.
+    /// The store's position when each v2 watch was opened, until its first output.
     openings: BTreeMap<WatchId, Header>,
     requests: Requests,
     policy: Policy,
     v3: V3State,
     /// Results that the released interface returns apart from their replies.
     pub(crate) unclaimed: BTreeMap<RequestId, ReplyBody>,
-    /// Writes that another member has to put into the log.
+    /// Writes that are being forwarded to the leader.
     forwards: Forwards,
-    /// Questions that the leader has to vouch for.
+    /// Linearizable reads that wait for a read index.
     rounds: Rounds,
     expiry: Expiry,
     fitness: Fitness,
     schedule: Schedule,
-    /// A snapshot that was received, until it is installed or of no use.
+    /// A received snapshot, until it is installed or dropped.
     arrived: Option<Box<Store>>,
-    /// The last entry that is in the tables, durably.
+    /// The last entry in a durable checkpoint.
     checkpointed: LogId,
-    /// The log on disk begins here.
+    /// The index below which the driver was last told to trim the WAL.
     trimmed: Index,
-    /// Cluster time as it was last shown: what is left of a time to live never rises.
+    /// The latest cluster time reported in a header, so that a remaining TTL never increases.
     shown: ClusterTime,
     stopping: bool,
-    /// While stopping: what is open is waited for until then. `None` once that is over.
+    /// During shutdown, the deadline for pending writes. `None` once draining has ended.
     drain_until: Option<Instant>,
     outbox: VecDeque<Output>,
 }
@@ -131,7 +134,7 @@ impl Replica {
     /// Opens an initial member that never raises the cluster format.
     ///
     /// # Panics
-    /// Where `opening` contradicts itself: recovery has the duty to refuse such a disk.
+    /// If `opening` is inconsistent. Recovery must refuse such a data directory.
     #[must_use]
     pub fn new(config: Config, opening: Opening, now: Instant) -> Self {
         let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
@@ -162,7 +165,7 @@ impl Replica {
             held,
             seed,
         } = opening;
-        // The log may begin before what the store has applied: the store's clock is ahead of it.
+        // The log may start before the last applied entry, so the store's clock can be too late.
         let start_stamp = entries
             .first()
             .map_or(store.clock(), |entry| entry.stamp.min(store.clock()));
@@ -193,7 +196,7 @@ impl Replica {
             store.applied().index,
             now,
         );
-        // The seed is Raft's; what is drawn here has a stream of its own.
+        // Raft uses `seed` itself, so derive an independent stream.
         let mut rng = Rng::new(!seed);
         let mut replica = Self {
             forwards: Forwards::new(&config, rng.next_u64()),
@@ -235,7 +238,7 @@ impl Replica {
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         self.propose_due_entries(now);
         match input {
-            // Timers are left to `poll`, which looks at the clock itself.
+            // `poll_output` fires the timers.
             Input::Deadline => {
                 self.raft.resume_delivery();
                 self.record_backlog();
@@ -382,12 +385,11 @@ impl Replica {
         }
     }
 
-    /// When to pass [`Input::Deadline`] if nothing else happens first. In the past where there is
-    /// work left that should not hold up what has come in meanwhile.
+    /// When to pass [`Input::Deadline`] if nothing else happens first. It is in the past while
+    /// incremental work remains, so that the driver can handle new inputs between the steps.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        // A laggard's history is scanned a chunk at a time, and the log forgotten so: what came
-        // meanwhile goes first.
+        // History scans, log trimming and large removals proceed in steps, between other inputs.
         let is_behind =
             self.watches.has_work() || self.raft.is_trimming() || self.store.has_backlog();
         let timers = [
@@ -408,7 +410,7 @@ impl Replica {
         timers.into_iter().flatten().min()
     }
 
-    /// The member at this moment. Changes nothing.
+    /// Reports the member's current state, without side effects.
     #[must_use]
     pub fn status(&self) -> Status {
         let (raft, store) = (&self.raft, &self.store);
@@ -447,24 +449,24 @@ impl Replica {
         &self.store
     }
 
-    /// This member's Raft: for the simulator's checks.
+    /// This member's Raft state, for the simulator's checkers.
     #[must_use]
     pub const fn raft(&self) -> &Raft {
         &self.raft
     }
 
-    /// This member's watches: for the simulator's checks.
+    /// This member's watches, for the simulator's checkers.
     #[must_use]
     pub const fn watches(&self) -> &Watches {
         &self.watches
     }
 
-    /// Writes without an answer.
+    /// The number of pending writes.
     fn writes(&self) -> usize {
         self.requests.proposals() + self.forwards.len()
     }
 
-    /// Questions without an answer.
+    /// The number of pending reads.
     fn reads(&self) -> usize {
         self.requests.questions() + self.rounds.len()
     }
@@ -516,7 +518,7 @@ impl Replica {
         self.raft.trim(applied.index.next());
     }
 
-    /// Handles what Raft says to the rest of the replica; passes on what it says to the world.
+    /// Handles an output of Raft, or converts it into one for the driver.
     fn on_raft(&mut self, now: Instant, output: RaftOutput) -> Option<Output> {
         match output {
             RaftOutput::Persist(write) => return Some(Output::Persist(write)),
@@ -554,7 +556,7 @@ impl Replica {
             }
             RaftOutput::NeedsSnapshot { to } => return Some(Output::SendSnapshot { to }),
             RaftOutput::LostLeadership => {
-                // They may still be committed; but who takes in nothing more will not learn of it.
+                // Pending proposals may still commit, but a closed member will not learn of it.
                 if self.is_closed() {
                     self.drop_proposals();
                 }
@@ -563,7 +565,7 @@ impl Replica {
         None
     }
 
-    /// Applies one committed entry, and answers whoever proposed it here.
+    /// Applies one committed entry, and replies to this member's requests that wait for it.
     fn apply(&mut self, now: Instant, entry: &Entry) {
         let before = self.store.applied();
         assert_eq!(
@@ -608,11 +610,13 @@ impl Replica {
         self.schedule
             .freed(live_bytes.saturating_sub(self.store.live_bytes()));
         self.watches.applied(&self.store);
-        // What an older leader stamped counts from this one's first entry (`Payload::Renew`).
+        // TTLs from earlier terms are handled at this leader's first entry (`Payload::Renew`).
         let is_own = self.raft.is_leader() && entry.id.term == self.raft.hard_state().term;
         if is_own && entry.id.term > before.term {
             let after = self.raft.cluster_time(now).since(entry.stamp);
-            // Whoever waits for what others left may wait elsewhere.
+            // Keys must not expire early as counted from the client's response. Clients of
+            // inherited writes may wait at followers, which learn of the commit later, so allow
+            // twice this leader's commit delay.
             self.expiry.inherits(self.store.last_lease(), after * 2);
             self.expiry.term_start = entry.stamp;
         }
@@ -659,7 +663,7 @@ impl Replica {
         }
     }
 
-    /// What the clock has made due.
+    /// Runs timers and periodic work.
     fn tick(&mut self, now: Instant) {
         self.raft.tick(now);
         self.assess_fitness(now);
@@ -679,7 +683,7 @@ impl Replica {
         }
     }
 
-    /// When nodes are to be removed whose time is over; never again once the member is stopping.
+    /// When to propose the next expiry entry. A member that is stopping proposes none.
     fn expiry_deadline(&self) -> Option<Instant> {
         if self.stopping {
             return None;
@@ -687,9 +691,9 @@ impl Replica {
         self.expiry.deadline(&self.raft, &self.store)
     }
 
-    /// When the next checkpoint is due: not while there is a snapshot to install, which takes the
-    /// place of the tables, or while the store has a backlog. A removed member creates no files,
-    /// because an installer may already be emptying its directory.
+    /// When the next checkpoint is due. None starts while a snapshot is about to replace the
+    /// tables, or while the store has a backlog. A removed member creates no files, because an
+    /// installer may already be emptying its directory.
     fn checkpoint_deadline(&self) -> Option<Instant> {
         let is_free =
             self.arrived.is_none() && !self.raft.is_installing() && !self.store.has_backlog();
@@ -751,15 +755,16 @@ impl Replica {
         }
     }
 
-    /// The store when the watch was asked for, if that has not been said yet: what is applied
-    /// before the answer is polled is still to be delivered. The store as it is now, otherwise.
+    /// The header for a watch's output. Its first output reports the position at which it was
+    /// opened, because events applied since then are still to be delivered. Later outputs report
+    /// the current position.
     fn opening(&mut self, now: Instant, watch: WatchId) -> Header {
         let opening = self.openings.remove(&watch);
         opening.unwrap_or_else(|| self.header(now))
     }
 
     fn header(&mut self, now: Instant) -> Header {
-        // The estimate falls where an entry took longer on its way than the one before it.
+        // The estimate can step back when an entry was delayed longer than its predecessor.
         let estimate = self.raft.cluster_time(now).max(self.store.clock());
         self.shown = self.shown.max(estimate);
         Header {

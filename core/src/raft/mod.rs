@@ -58,14 +58,18 @@ use role::RoleState;
 use rollback::Witnessed;
 use timers::{Timer, Timers};
 
-/// A message of a term so far ahead comes from no honest member: with an election each millisecond
-/// it would take seven weeks. Whoever followed it could not count on for long.
+/// How far a message's term may be ahead of this member's. No correct peer exceeds it, since that
+/// would take seven weeks of one election per millisecond. Adopting such terms could exhaust the
+/// term counter.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// One member's Raft.
+/// The Raft state machine of one member.
 ///
-/// Invariants: `applied <= delivered <= committed <= last`; `persisted <= last`; terms never fall;
-/// a leader never cuts its own log (Raft §5.3); nothing of a term leaves before the disk holds it.
+/// Invariants:
+/// - `applied <= delivered <= committed <= last`, and `persisted <= last`.
+/// - Terms never decrease.
+/// - A leader never truncates its own log (Raft §5.3).
+/// - No message is sent in a term before that term is durable.
 #[derive(Clone, Debug)]
 pub struct Raft {
     id: NodeId,
@@ -88,33 +92,34 @@ pub struct Raft {
     ttl_appends: BTreeMap<Index, Instant>,
 
     committed: Index,
-    /// Given out as [`RaftOutput::Commit`] through here.
+    /// The last index emitted in a [`RaftOutput::Commit`].
     delivered: Index,
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
     /// Checkpoints are too far behind to take more data.
     is_throttled: bool,
     applied: LogId,
-    /// After damage: the highest index the log had held, until it is on disk through there again.
+    /// After corruption, the highest index that the log once held. Cleared when the log is durable
+    /// through it again.
     held: Option<Index>,
     /// After a rollback: a committed entry that the log must hold again.
     missing: LogId,
     rollback: Option<Rollback>,
     witnessed: BTreeMap<NodeId, Witnessed>,
     trimming: Trimming,
-    /// When the leader of the time was last heard from; or, once leadership was lost, a quorum.
+    /// The last contact with a leader or, while this member was leader, with a quorum.
     heard: Option<Instant>,
     disk_full: bool,
     allowance: Allowance,
-    /// It shall not lead any more.
+    /// The member is shutting down and must not lead.
     stopping: bool,
-    /// It takes in nothing more, not even as a follower.
+    /// The member accepts no more entries, even as a follower.
     closed: bool,
-    /// The idle log shall be sealed now.
+    /// The log is idle and must be sealed now.
     seal_due: bool,
-    /// Leadership was lost when this much was committed; not yet said.
+    /// The commit index at which leadership was lost, until `LostLeadership` is emitted.
     lost: Option<Index>,
-    /// What to say besides what is computed when polled.
+    /// Queued outputs, other than those that `poll` computes on demand.
     outputs: VecDeque<RaftOutput>,
 }
 
@@ -125,7 +130,7 @@ impl Raft {
         self.timers.deadline()
     }
 
-    /// The clock reached the deadline. Harmless at any time.
+    /// Fires the timers that are due. Harmless at any time.
     pub fn tick(&mut self, now: Instant) {
         for timer in Timer::ALL {
             if self.timers.expire(timer, now) {
@@ -141,7 +146,7 @@ impl Raft {
         self.check_invariants();
     }
 
-    /// A message came. Whatever it says, it cannot make this panic.
+    /// Handles a message from a peer. No message can cause a panic.
     pub fn receive(&mut self, now: Instant, from: NodeId, message: Message) {
         if let Err(fault) = self.admit(from, &message) {
             return self.fault(from, fault);
@@ -149,12 +154,12 @@ impl Raft {
         self.witness_term(from, &message);
         let Message { term, body, .. } = message;
         match body {
-            // These two speak of the term that would be: they change no term here (thesis §9.6).
+            // These two carry a proposed term, which must not change ours (thesis §9.6).
             MessageBody::PreVote { last } => self.on_pre_vote(now, from, term, last),
             MessageBody::PreVoteReply { granted: true } => {
                 self.on_pre_vote_granted(now, from, term);
             }
-            // Leader stickiness comes before the term (thesis §4.2.3).
+            // `on_vote` must check for an active leader before adopting the term (thesis §4.2.3).
             MessageBody::Vote { last, transfer } => self.on_vote(now, from, term, last, transfer),
             MessageBody::Append {
                 previous,
@@ -233,12 +238,14 @@ impl Raft {
         self.check_invariants();
     }
 
-    /// Appends to the log of a leader, and tells where.
+    /// Appends an entry to the leader's log and returns its ID.
     ///
     /// # Errors
-    /// `Stopping`, `NotLeader`, `DiskFull`, or `Busy` where a limit is reached, leadership is being
-    /// handed over, or a change of configuration is still under way: nothing was done.
-    /// `Store` with `InvalidTransition` for a configuration that cannot follow the current one.
+    /// Nothing is appended after an error:
+    /// - `Stopping`, `NotLeader` or `DiskFull`.
+    /// - `Busy` if a limit is reached, or a leadership transfer or configuration change is in
+    ///   progress.
+    /// - `Store` with `InvalidTransition` if a configuration cannot follow the current one.
     pub fn propose(&mut self, now: Instant, payload: Payload) -> Result<LogId, RequestError> {
         if self.stopping {
             return Err(RequestError::Stopping);
@@ -272,11 +279,11 @@ impl Raft {
         Ok(id)
     }
 
-    /// Asks from which index on this leader may answer a question that came now (thesis §6.4).
-    /// Pairs with one `ReadReady` or `ReadLost`.
+    /// Requests a read index for a linearizable read on the leader (thesis §6.4). Exactly one
+    /// `ReadReady` or `ReadLost` output follows.
     ///
     /// # Errors
-    /// `Stopping`, `NotLeader`, or `Busy` where too many wait already.
+    /// `Stopping`, `NotLeader`, or `Busy` if too many reads are pending.
     pub fn read_index(&mut self, request: RequestId) -> Result<(), RequestError> {
         if self.stopping {
             return Err(RequestError::Stopping);
@@ -292,43 +299,43 @@ impl Raft {
         Ok(())
     }
 
-    /// What to ask the leader instead, where another member leads.
+    /// Builds the request with which a follower gets a read index from its leader.
     #[must_use]
     pub fn read_index_question(&self, nonce: u64) -> MessageBody {
         MessageBody::ReadIndex {
             nonce,
-            // One that may have forgotten a vote cannot vouch for a leader.
+            // A member under repair may have forgotten a vote, so it cannot confirm a leader.
             counts: self.held.is_none(),
         }
     }
 
-    /// The leader, if that is another member and may be told something now: what is said of a term
-    /// waits until the disk holds it.
+    /// The leader, if it is another member and the current term is durable, so that messages may be
+    /// sent to it.
     #[must_use]
     pub fn leader_to_ask(&self) -> Option<NodeId> {
         let leader = self.leader().filter(|leader| *leader != self.id);
         leader.filter(|_| self.durability.holds(self.hard_state))
     }
 
-    /// A message to `to`, a member, in this term.
+    /// Builds a message to the member `to` in the current term.
     ///
     /// # Panics
-    /// Where the disk of `to` is not known.
+    /// If the disk ID of `to` is unknown.
     #[must_use]
     pub fn message_to(&self, to: NodeId, body: MessageBody) -> Message {
         self.message(to, self.hard_state.term, body)
     }
 
-    /// Every write through `through` is on disk.
+    /// Reports that all writes through `through` are durable.
     ///
     /// # Panics
-    /// Where it was never asked for: the driver's word is not a peer's.
+    /// If that write was never issued. Unlike a peer, the driver is trusted.
     pub fn persisted(&mut self, now: Instant, through: WriteSeq) {
         if !self.durability.complete(through) {
             return;
         }
         if self.held.is_some_and(|held| self.is_repaired(held)) {
-            // Whole again: everything this member ever acknowledged is back.
+            // Repair is complete: the log again covers all that this member acknowledged.
             self.held = None;
         }
         if !self.disk_full {
@@ -344,10 +351,10 @@ impl Raft {
         self.check_invariants();
     }
 
-    /// The caller has applied what was committed through `through`.
+    /// Reports that the caller has applied the committed entries through `through`.
     ///
     /// # Panics
-    /// Where that was not given out, or is behind what was applied before.
+    /// If that entry was not delivered, or precedes one that was already applied.
     pub fn applied(&mut self, through: LogId) {
         assert!(
             through.index <= self.delivered,
@@ -366,11 +373,11 @@ impl Raft {
         self.applied = through;
     }
 
-    /// The next thing to do. To be called until `None` after anything else was.
+    /// Returns the next action. After any other call, poll until this returns `None`.
     ///
-    /// Lost leadership is told first, between what was committed before and what came after: the
-    /// next leader's entries may stand where proposals of this one did. Then the disk, since it is
-    /// the slowest.
+    /// A loss of leadership comes first, exactly between the entries committed before and after it,
+    /// because the next leader's entries may replace this one's proposals. Writes come next,
+    /// because the disk is slowest.
     pub fn poll(&mut self, now: Instant) -> Option<RaftOutput> {
         if let Some(committed) = self.lost {
             return Some(self.poll_commit(committed).unwrap_or_else(|| {
@@ -388,7 +395,7 @@ impl Raft {
             .or_else(|| self.outputs.pop_front())
     }
 
-    /// When the first of what the log grants a time to live after `after` is due.
+    /// The earliest deadline among the TTLs granted by the entries after `after`.
     pub(crate) fn first_to_end_after(&self, after: Index) -> Option<ClusterTime> {
         let entries = (after.0 + 1..=self.log.last().index.0).map(Index);
         let deadlines = entries.filter_map(|index| {
@@ -420,7 +427,7 @@ impl Raft {
         self.delivery_paused
     }
 
-    /// What is committed through `through` and was not given out yet.
+    /// Delivers the next batch of committed entries, through `through` at most.
     fn poll_commit(&mut self, through: Index) -> Option<RaftOutput> {
         if self.delivery_paused {
             return None;
@@ -430,7 +437,7 @@ impl Raft {
         Some(RaftOutput::Commit(entries))
     }
 
-    /// The next write, if the disk is free and there is something to write.
+    /// Issues the next write, if none is in flight and there is something to write.
     fn poll_write(&mut self, now: Instant) -> Option<Write> {
         if self.durability.is_writing() {
             return None;
@@ -473,11 +480,15 @@ impl Raft {
         self.durability.begin(now, self.hard_state, entries)
     }
 
-    /// Through where a full disk takes the log: it has room for terms and votes, which cost
-    /// nothing, and for what the cluster itself adds. The entry that begins a leader's term is such
-    /// a one, and until a quorum has that, nobody could even answer reads: so what older terms left
-    /// before it is taken too, if that is little. So is what a leader took in before it knew, or
-    /// all that it adds would wait behind that. Other new data needs the [`Allowance`].
+    /// The last index that may be written to a full disk.
+    ///
+    /// Terms, votes and the cluster's own entries are always written, but may wait behind client
+    /// writes. Those are written too in the following cases:
+    /// - They are from earlier terms and fit `LEFTOVER_BYTES_MAX`. They precede the leader's first
+    ///   entry, and no read can be served until a quorum has that.
+    /// - This member accepted them as leader before its disk filled, and they fit the same limit.
+    /// - The leader has asked this follower to drain them.
+    /// - The [`Allowance`] covers them.
     fn through_on_full_disk(&self, persisted: Index) -> Index {
         let last = self.log.last();
         let older = LogId {
@@ -503,7 +514,7 @@ impl Raft {
         through
     }
 
-    /// The next message that may leave.
+    /// The next message that is ready to send.
     fn poll_message(&mut self) -> Option<(NodeId, Message)> {
         self.maybe_begin_round();
         if let Some((to, term, body)) = self.durability.release(self.hard_state) {
@@ -518,13 +529,13 @@ impl Raft {
         Some((to, self.message(to, self.hard_state.term, body)))
     }
 
-    /// Whether the message may be heard at all.
+    /// Validates a message's identity, term and consistency before it is handled.
     pub(crate) fn admit(&self, from: NodeId, message: &Message) -> Result<(), PeerFault> {
         let Some(&disk) = self.disks.get(&from) else {
             return Err(PeerFault::NotAMember);
         };
         let own = self.disks.get(&self.id).copied();
-        // A wiped disk is another member, whatever it calls itself.
+        // A member with a wiped disk must not act under its old ID.
         if from == self.id
             || message.birth != self.birth
             || message.from_disk != disk
@@ -547,8 +558,8 @@ impl Raft {
             .map_err(|what| PeerFault::Malformed { what })
     }
 
-    /// Raft §5.1: a higher term makes a follower; a lower one is not heard. Whether the message is
-    /// of the current term.
+    /// Steps down on seeing a higher term (Raft §5.1). Returns whether `term` is now the current
+    /// one; messages of lower terms must be ignored.
     fn observe_term(&mut self, now: Instant, term: Term) -> bool {
         if term > self.hard_state.term {
             self.become_follower(now, term);
@@ -556,7 +567,7 @@ impl Raft {
         term == self.hard_state.term
     }
 
-    /// Keeps a message until this term and vote are on disk.
+    /// Queues a message until the current term and vote are durable.
     fn hold(&mut self, to: NodeId, term: Term, body: MessageBody) {
         if self.disks.contains_key(&to) {
             self.durability.hold(to, term, body);
@@ -584,7 +595,7 @@ impl Raft {
         }
     }
 
-    /// What must hold between any two calls, whatever peers say.
+    /// Asserts the invariants that must hold between calls, whatever peers send.
     fn check_invariants(&self) {
         let last = self.log.last();
         assert!(

@@ -21,40 +21,40 @@ use crate::rng::Rng;
 use crate::thresholds::Thresholds;
 use crate::time::{ClusterTime, Instant};
 
-/// What a member begins with: what its disk held.
+/// The recovered state from which Raft starts.
 #[derive(Clone, Debug)]
 pub struct RaftOpening {
-    /// Who it is.
+    /// This member's ID.
     pub id: NodeId,
-    /// The hash of the birth record.
+    /// The hash of the bootstrap record.
     pub birth: u128,
-    /// Everyone's disk, its own included.
+    /// The disk ID of each member, including this one.
     pub disks: BTreeMap<NodeId, DiskId>,
     /// The configuration in force at `log_start`.
     pub configuration: Configuration,
-    /// Term and vote.
+    /// The durable term and vote.
     pub hard_state: HardState,
-    /// The place just before the first entry.
+    /// The ID just before the first entry.
     pub log_start: LogId,
-    /// The stamp there.
+    /// The cluster time at `log_start`.
     pub start_stamp: ClusterTime,
-    /// The log: contiguous from `log_start`, and on disk.
+    /// The durable log, contiguous from `log_start`.
     pub entries: Vec<Entry>,
-    /// The last entry in the tables: in the log, or `log_start`.
+    /// The last entry in the tables. It must be in `entries` or equal `log_start`.
     pub applied: LogId,
-    /// The last write on disk.
+    /// The last durable write.
     pub persisted: WriteSeq,
-    /// After damage: the highest index the log had held.
+    /// After corruption, the highest index that the log once held.
     pub held: Option<Index>,
-    /// The whole future of its election timeouts.
+    /// The seed for election timeouts.
     pub seed: u64,
 }
 
 impl Raft {
-    /// Opens with what the disk held. The only voter of a cluster campaigns at once.
+    /// Starts from recovered state. A sole voter campaigns immediately.
     ///
     /// # Panics
-    /// Where the opening contradicts itself; recovery has checked it.
+    /// If `opening` is inconsistent, which recovery must rule out.
     #[must_use]
     pub fn new(config: &Config, opening: RaftOpening, now: Instant) -> Self {
         let base = Arc::new(Membership::anonymous(opening.configuration.clone()));
@@ -73,8 +73,9 @@ impl Raft {
         config.check();
         let log = Log::new(opening.log_start, opening.start_stamp, opening.entries);
         let last = log.last();
-        // What a majority holds can be in the tables before its term is on this disk. Nothing was
-        // said in that term, then: all that is said waits for the disk.
+        // A committed entry can reach the tables, through a snapshot, before its term is durable
+        // here. It is safe to adopt that term without a vote: messages wait for the term to be
+        // durable, so none was sent in it.
         let mut hard_state = opening.hard_state;
         if hard_state.term < last.term {
             assert_eq!(last, opening.log_start, "an entry of a term never seen");

@@ -12,16 +12,16 @@ use crate::raft::timers::Timer;
 use crate::raft::{AppendOutcome, Entry, Forwarded, MessageBody, Payload, Raft, RaftOutput};
 use crate::time::Instant;
 
-/// How a follower's log stands to an append.
+/// The result of matching an append against a follower's log.
 enum Reconciled {
-    /// It now holds every entry of it; whether any was new.
+    /// The log now holds all its entries. `is_news` is whether any were appended.
     Agrees { is_news: bool },
-    /// It has no entry like the previous one, and may agree at `hint` at the highest.
+    /// The log lacks the previous entry, and matches the leader's at `hint` at most.
     Conflicts { hint: LogId },
 }
 
 impl Raft {
-    /// A leader of this term sends entries, or says that it leads.
+    /// Handles an append from the leader of this term.
     pub(super) fn on_append(
         &mut self,
         now: Instant,
@@ -35,7 +35,7 @@ impl Raft {
             return self.fault(from, fault);
         }
         if self.closed {
-            // It takes in nothing new: under load the log would never come to rest.
+            // Accept no more entries during shutdown, or under load the log would never be sealed.
             return;
         }
         self.track_lag(now, committed);
@@ -57,8 +57,8 @@ impl Raft {
                     .last()
                     .map_or(previous.index, |entry| entry.id.index);
                 following.matched = following.matched.max(through);
-                // What is new is acknowledged when it is on disk; a round cannot wait for that.
-                // One that came under repair is still to be vouched for.
+                // New entries are acknowledged once they are durable, but a read round must not
+                // wait for the disk. A round that arrived during repair is still unconfirmed.
                 let is_owed = self.held.is_none() && round > following.vouched;
                 if !is_news || round > following.round || is_owed {
                     following.answer = Some(Answer::Matched);
@@ -72,7 +72,7 @@ impl Raft {
             "matched {} past {last}",
             following.matched
         );
-        // Raft §5.3: what follows the last entry known to match may be another leader's leavings.
+        // Raft §5.3: entries after the last known match may be stale ones from another leader.
         let committed = committed.min(following.matched);
         self.commit_to(committed);
         if self.disk_full {
@@ -80,13 +80,13 @@ impl Raft {
         }
     }
 
-    /// Raft §5.1: tells the leader of an older term about the current one, and nothing more.
+    /// Replies to the leader of an older term, only to inform it of the current one (Raft §5.1).
     ///
-    /// Without this a member whose term ran ahead would stay cut off: with pre-vote and stickiness
-    /// nobody else ever learns its term.
+    /// Otherwise a member whose term ran ahead could never rejoin: peers with an active leader
+    /// ignore its pre-votes, and so never learn its term.
     pub(super) fn refuse_old_leader(&mut self, from: NodeId) {
-        // It may lead the current term by the time it hears this: so it names no place but one that
-        // every leader's log has.
+        // The receiver may be the leader of the current term by the time this arrives, so use a
+        // position that is valid for any leader's log.
         let outcome = AppendOutcome::Conflict {
             refused: Index(1),
             hint: LogId::ZERO,
@@ -95,9 +95,9 @@ impl Raft {
         self.hold(from, term, MessageBody::AppendReply { outcome, round: 0 });
     }
 
-    /// The acknowledgement that is due to the leader, as far as the disk is done.
+    /// The pending reply to the leader's appends, if any. It acknowledges only durable entries.
     pub(super) fn poll_acknowledgement(&mut self) -> Option<(NodeId, MessageBody)> {
-        // Also a heartbeat's answer speaks of the term, which must not be forgotten after it.
+        // Even the reply to a heartbeat carries the term, which must therefore be durable.
         if !self.durability.holds(self.hard_state) {
             return None;
         }
@@ -120,7 +120,7 @@ impl Raft {
                 }
             }
         };
-        // One that may have forgotten a vote cannot vouch for a leader either.
+        // A member under repair may have forgotten a vote, so it cannot confirm a leader.
         let round = if is_repairing { 0 } else { following.round };
         following.vouched = round;
         Some((
@@ -129,7 +129,7 @@ impl Raft {
         ))
     }
 
-    /// A member answers an append of this term.
+    /// Handles a peer's reply to an append of this term.
     pub(super) fn on_append_reply(
         &mut self,
         now: Instant,
@@ -174,15 +174,16 @@ impl Raft {
         self.maybe_commit(now);
         self.maybe_finish_round();
         if is_short {
-            // It held more than anybody does now, which nobody committed. It is whole when its log
-            // is as long again: without writes it would never vote nor count any more.
+            // The peer once held uncommitted entries beyond the end of this log. Its repair ends
+            // only when its log is that long again, so without client writes it would never vote or
+            // count toward a quorum.
             for _ in 0..self.thresholds.repair_padding {
                 drop(self.propose(now, Payload::Empty));
             }
         }
     }
 
-    /// A member passes on what its clients ask for. What is not taken in it may pass on again.
+    /// Appends forwarded writes, and reports refused ones so that the sender can retry.
     pub(super) fn on_propose(&mut self, now: Instant, from: NodeId, requests: Vec<Forwarded>) {
         let mut tickets = Vec::new();
         for Forwarded { ticket, command } in requests {
@@ -190,14 +191,14 @@ impl Raft {
                 tickets.push(ticket);
             }
         }
-        // If it cannot be said at once, the sender's patience says it.
+        // If the refusal cannot be sent now, the sender retries after its timeout instead.
         if !tickets.is_empty() && self.durability.holds(self.hard_state) {
             let term = self.hard_state.term;
             self.hold(from, term, MessageBody::ProposeRefused { tickets });
         }
     }
 
-    /// The next message that a peer of this leader is due.
+    /// The next append that is due to any peer.
     pub(super) fn poll_append(&mut self) -> Option<(NodeId, MessageBody)> {
         let (last, start) = (self.log.last().index, self.log.start().index);
         let limits = self.batch_limits();
@@ -237,7 +238,7 @@ impl Raft {
         None
     }
 
-    /// Time to say who leads.
+    /// Schedules a heartbeat to every peer and runs the leader's periodic checks.
     pub(super) fn on_heartbeat_timer(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &mut self.role else {
             unreachable!("only a leader sends heartbeats");
@@ -252,8 +253,8 @@ impl Raft {
         self.maybe_trim();
     }
 
-    /// The entry a leader would append now. Its stamp never falls: it grows from that of the last
-    /// entry (TTLs in docs/guarantees.md).
+    /// Builds the leader's next entry. Stamps never decrease, because each is estimated from that
+    /// of the last entry (TTLs in docs/guarantees.md).
     pub(super) fn next_entry(&self, now: Instant, payload: Payload) -> Entry {
         let id = LogId {
             term: self.hard_state.term,
@@ -266,7 +267,7 @@ impl Raft {
         }
     }
 
-    /// Appends an entry of its own to a leader's log.
+    /// Appends an entry that this leader created.
     pub(super) fn lead_entry(&mut self, now: Instant, entry: Entry) {
         let RoleState::Leader(leadership) = &mut self.role else {
             unreachable!("only a leader appends by itself");
@@ -289,7 +290,7 @@ impl Raft {
         let configuration = self.configurations.in_force();
         let through = quorum::reached(configuration, |node| {
             if node == self.id {
-                // Its own disk is one of the quorum, and may be its last (thesis §10.2.1).
+                // The leader counts only its durable entries, and may lag (thesis §10.2.1).
                 return self.durability.persisted();
             }
             leadership
@@ -305,16 +306,16 @@ impl Raft {
         self.maybe_leave(now);
     }
 
-    /// Whether the leader has committed an entry of its own term, so that it knows all that is
-    /// committed (Raft §8; thesis §6.4).
+    /// Whether the leader has committed an entry of its own term, which makes its commit index
+    /// current (Raft §8; thesis §6.4).
     pub(super) fn has_committed_in_term(&self) -> bool {
         self.log.term_at(self.committed) == Some(self.hard_state.term)
     }
 
-    /// Makes the log hold what an append says, as far as it is honest.
+    /// Checks an append against the log and stores its new entries, truncating conflicting ones.
     ///
     /// # Errors
-    /// How the append contradicts what is known; nothing was changed.
+    /// Describes how the append violates the protocol. The log is unchanged in that case.
     fn reconcile(
         &mut self,
         now: Instant,
@@ -324,7 +325,7 @@ impl Raft {
         let last = self.log.last().index;
         match self.log.term_at(previous.index) {
             Some(term) if term == previous.term => {}
-            // Below the log's start all is committed, so every leader's log is the same there.
+            // Entries before the log's start are committed, so they match any leader's.
             None if previous.index < self.log.start().index => {}
             Some(_) if previous.index <= self.committed => {
                 return Err("a previous entry that contradicts what is committed");
@@ -356,7 +357,7 @@ impl Raft {
         Ok(Reconciled::Agrees { is_news: true })
     }
 
-    /// The entries from the first one on that the log does not hold.
+    /// The suffix of `entries` from the first one that the log lacks, if any.
     fn first_new<'a>(&self, entries: &'a [Entry]) -> Option<&'a [Entry]> {
         let start = self.log.start().index;
         let known = entries.iter().take_while(|entry| {
@@ -366,7 +367,7 @@ impl Raft {
         (!new.is_empty()).then_some(new)
     }
 
-    /// Whether the log may go on with `entry` in its place.
+    /// Checks that `entry` may be stored at its index.
     fn check_new(&self, entry: &Entry) -> Result<(), &'static str> {
         let RoleState::Follower(Some(following)) = &self.role else {
             unreachable!("only a follower is sent entries");
@@ -437,7 +438,7 @@ impl Raft {
         self.committed = through;
     }
 
-    /// Keeps a progress for each other member whose disk is known, and only for those.
+    /// Tracks progress for exactly the other members whose disk ID is known.
     pub(super) fn meet_members(&mut self, now: Instant, next: Index) {
         let members: Vec<NodeId> = self
             .configurations

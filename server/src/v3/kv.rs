@@ -22,6 +22,7 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     if call.app().local_reads == LocalReads::Never {
         make_linearizable(&mut op);
     }
+    // Reserve before reading, so that many large reads at once cannot exhaust memory.
     let _reservation = if is_unbounded(&op) {
         Some(call.api.reserve_scan().await?)
     } else {
@@ -46,6 +47,7 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         Response::ResponseDeleteRange(message) => format.encode(&message),
         Response::ResponseTxn(message) => format.encode(&message),
     };
+    // Encoding a large result on this thread would delay other requests and Raft's heartbeats.
     if is_small {
         encode()
     } else {
@@ -63,6 +65,7 @@ pub(super) async fn compact(
     })
 }
 
+/// Applies `--local-reads never`, including to the ranges inside a transaction.
 fn make_linearizable(op: &mut Op) {
     match op {
         Op::Range(range) => range.serializable = false,

@@ -15,7 +15,7 @@ use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 
 impl Checks {
-    /// A message of a peer is about to be absorbed.
+    /// Records a peer message before the replica handles it.
     pub fn hears(
         &mut self,
         now: Time,
@@ -66,9 +66,9 @@ impl Checks {
         }
     }
 
-    /// A message is about to be absorbed: the term that it tells, and, where that is an older one
-    /// or a campaign that is not to be heard, what it must leave alone. Where a timer is due `now`,
-    /// that may change something meanwhile.
+    /// Call before the replica handles `message`. Returns the term to adopt and, if the message
+    /// must be ignored, the state that must not change. A timer due `now` may change that state, so
+    /// none is returned then.
     #[must_use]
     pub fn before(
         &self,
@@ -79,7 +79,7 @@ impl Checks {
         let raft = replica.raft();
         let is_notice = matches!(message.body, MessageBody::Membership(_));
         let is_stale = message.term < raft.hard_state().term && !is_notice;
-        // Thesis §4.2.3: who has a leader does not hear who campaigns.
+        // A node with a live leader ignores vote requests (thesis §4.2.3).
         let has_leader = raft.is_leader()
             || raft.leader().is_some()
                 && raft
@@ -97,10 +97,10 @@ impl Checks {
         (election::told(message), untouched)
     }
 
-    /// It was absorbed.
+    /// Checks the replica after it handled a message, given the result of `before`.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with R3 if it did not adopt a later term, or R16 if an ignored message had an effect.
     pub fn after(
         &self,
         seat: usize,
@@ -117,17 +117,17 @@ impl Checks {
         }
     }
 
-    /// A message that is none of its cluster's is about to be absorbed: the same.
+    /// Captures the state that a message from an unknown peer must not change.
     #[must_use]
     pub fn strange(&self, now: Instant, replica: &Replica) -> Option<Untouched> {
         let is_due = replica.deadline().is_some_and(|due| due <= now);
         (self.on && !is_due).then(|| untouched(replica))
     }
 
-    /// Such a message was absorbed.
+    /// Checks the replica after it handled a message from an unknown peer.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with P7 if its state changed.
     pub fn spoke(&self, seat: usize, before: Option<Untouched>, replica: &Replica) -> Verdict {
         match before {
             None => Ok(()),
@@ -135,10 +135,10 @@ impl Checks {
         }
     }
 
-    /// A message of a node is so many bytes long.
+    /// Checks the encoded size of a message.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with B5 if it exceeds its accounted size.
     pub fn sent(&self, seat: usize, body: &MessageBody, bytes: usize) -> Verdict {
         if !self.on {
             return Ok(());
@@ -146,10 +146,10 @@ impl Checks {
         traffic::weighs(seat, body, bytes)
     }
 
-    /// A message leaves a node.
+    /// Checks a message that a node sends.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn sends(
         &mut self,
         now: Time,
@@ -173,10 +173,10 @@ impl Checks {
         Ok(())
     }
 
-    /// `seat`, whose log ends at `last`, asks `to` to take the lead.
+    /// Checks a leadership transfer from `seat`, whose log ends at `last`, to `to`.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with M8 if the target lacks entries.
     pub fn hands_over(&self, seat: usize, to: usize, last: LogId) -> Verdict {
         if !self.on {
             return Ok(());
@@ -184,10 +184,10 @@ impl Checks {
         self.durability.hands_over(seat, to, last)
     }
 
-    /// A node answers; `open` questions of others it has taken in and not answered.
+    /// Checks a node's response. `open` is the number of other reads pending there.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn replies(
         &mut self,
         now: Time,
@@ -238,10 +238,10 @@ impl Checks {
         self.names.replies(seat, request);
     }
 
-    /// A node answers a try whose client has gone on.
+    /// Checks the response to an attempt that the client has abandoned.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn overheard(
         &mut self,
         operation: u64,
@@ -257,10 +257,10 @@ impl Checks {
             .overhears(operation, seat, asked, result, ledger, model)
     }
 
-    /// An event reaches a watcher.
+    /// Checks an event delivered to `watch`.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn notified(&mut self, watch: WatchId, event: &Event) -> Verdict {
         if !self.on {
             return Ok(());
@@ -274,10 +274,10 @@ impl Checks {
         self.streams.delivers(watch, event, original, &self.model)
     }
 
-    /// A watcher is told of all that concerns it below `next`.
+    /// Checks a progress notification, which says that all matches below `next` were delivered.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn marked(&mut self, watch: WatchId, next: Revision) -> Verdict {
         if !self.on {
             return Ok(());
@@ -285,10 +285,10 @@ impl Checks {
         self.streams.marks(watch, next, &self.model)
     }
 
-    /// A watch ends.
+    /// Checks the end of `watch`.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn watch_ends(&mut self, watch: WatchId, reason: EndReason, resume: Revision) -> Verdict {
         if !self.on {
             return Ok(());
@@ -302,10 +302,10 @@ impl Checks {
         self.streams.ends(watch, reason, resume, &self.model)
     }
 
-    /// Looks at the watches of a node with nothing left to say, which `reads` history back or not.
+    /// Checks the watches of an idle node. `reads` says whether it is reading history from disk.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with W3 if a live watch missed an event, or V6 if a watch is stuck.
     pub fn watches_meet(&mut self, seat: usize, replica: &Replica, reads: bool) -> Verdict {
         if !self.on {
             return Ok(());
@@ -320,7 +320,7 @@ impl Checks {
         self.streams.meet(seat, counter, is_live, goes_on, model)
     }
 
-    /// How much `core` has said so far.
+    /// The traffic counters of `core` at the start of an idle period.
     #[must_use]
     pub fn quiet(&self, now: Time, core: &[usize]) -> Quiet {
         Quiet {
@@ -330,13 +330,13 @@ impl Checks {
         }
     }
 
-    /// Since then `core` had nothing to do but what fell due.
+    /// Checks the traffic of `core` in the idle period that began at `before`.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with B6 if it sent too many messages.
     pub fn was_quiet(&self, now: Time, core: &[usize], before: &Quiet) -> Verdict {
         if self.drifts {
-            // C4: some think that it was longer.
+            // Clocks beyond the drift bound (C4) may send more heartbeats.
             return Ok(());
         }
         let traffic = Traffic {

@@ -91,32 +91,32 @@ use traffic::{Orders, Windows};
 use ttl::{Answers, Outages, Reported};
 use watch::Streams;
 
-/// What an entry weighs besides its command, at most.
+/// An upper bound on an entry's weight beyond its command's.
 const ENTRY_BYTES: usize = 256;
 
 /// All checkers of a run.
 #[derive(Clone, Debug)]
 pub struct Checks {
-    /// Whether they look at all. What happens does not depend on it (X5).
+    /// Whether checking is enabled. The run must not depend on it (X5).
     on: bool,
-    /// Whole stores are compared with the model all the time, not now and then.
+    /// Whether whole stores are compared with the model after every step.
     closely: bool,
-    /// C4: no clock can be relied on, nor what a time to live promises.
+    /// Whether clocks drift beyond the bound (C4), so that TTL guarantees do not hold.
     drifts: bool,
-    /// C5: until then the clock of some machine stands still.
+    /// Until when some machine's clock is suspended (C5).
     suspended: Time,
-    /// Whether it is remembered what would make no two pasts of a search alike: `exhaust` does
-    /// without.
+    /// Whether to keep counters and timestamps. The exhaustive search turns this off, since they
+    /// would make every state distinct.
     counts: bool,
-    /// What is committed.
+    /// The committed entries.
     pub ledger: Ledger,
-    /// What it leads to.
+    /// The reference model of the ledger.
     pub model: Model,
     /// Client operations.
     pub witness: Witness,
-    /// What members pass on.
+    /// Forwarded writes.
     names: Forwarding,
-    /// What they ask their leader, and it asks them.
+    /// Read-index requests and rounds.
     questions: ReadRounds,
     /// Watches.
     pub streams: Streams,
@@ -127,7 +127,7 @@ pub struct Checks {
     states: States,
     events: Events,
     windows: Windows,
-    /// When a leader last had an answer of a peer, since it leads.
+    /// When each leader last got a response from each peer in its current term.
     heard: BTreeMap<(usize, NodeId), Time>,
     orders: Orders,
     outages: Outages,
@@ -138,105 +138,105 @@ pub struct Checks {
     machines: Vec<Machine>,
     /// The limits of all members.
     config: Config,
-    /// Who votes from the beginning.
+    /// The initial configuration.
     founders: Configuration,
     /// The ID of the node at each seat.
     ids: Vec<NodeId>,
     membership: membership::Changes,
     decisions: decisions::State,
-    /// The last entry that took what was due, and whether there may have been more.
+    /// The last expiry entry, and whether it reached its limit.
     expired: (LogId, ClusterTime, bool),
-    /// The longest step of a clock.
+    /// The coarsest clock resolution.
     grain: Duration,
-    /// What a new leader looks back over for times to live (T1).
+    /// How recent a TTL grant must be for a new leader to renew it (T1).
     window: Duration,
 }
 
-/// What the checks remember of a node.
+/// The checkers' state for one process of a node.
 #[derive(Clone, Debug, Default)]
 struct Seat {
     /// The term in which it leads, if it does.
     leads: Option<Term>,
     /// The start and end of its log when its configuration was last checked.
     bounds: Option<(Index, LogId)>,
-    /// The index before its log's first entry when it was looked at.
+    /// The index before its log's first entry at the last check.
     start: Index,
-    /// What it knew to be committed then.
+    /// Its commit index at the last check.
     committed: Index,
-    /// Its last index then.
+    /// Its last log index at the last check.
     last: Index,
-    /// The last entry applied when its store was looked at.
+    /// Its applied index at the last check.
     applied: Index,
     /// Its store was just loaded, and has not been compared yet.
     loaded: bool,
-    /// It just came as a snapshot, and has not been compared yet.
+    /// Whether its store was just installed from a snapshot, and has not been compared yet.
     installed: bool,
-    /// It has ever come as a snapshot: what was read for the one before may still arrive.
+    /// Whether it ever installed a snapshot. Reads started for the old store may still complete.
     replaced: bool,
     /// When its whole store was last compared with the model.
     audited: Index,
-    /// What history it kept then.
+    /// The history that it retained then.
     kept: Kept,
-    /// What was handed to its disk, durable or not.
+    /// The image that would result if all its submitted writes were durable.
     handed: Image,
-    /// Its counter when its events were looked at.
+    /// Its v2 index when its events were last checked.
     counter: Revision,
-    /// What its statistics do not count of that, since they began later.
+    /// The operations missing from its statistics, which start at zero in each process.
     uncounted: Option<Tally>,
-    /// What they count.
+    /// Its statistics at the last check.
     tally: Tally,
-    /// What waited in it when it was looked at.
+    /// Its queue lengths at the last check.
     queues: Queues,
-    /// What was not committed when it became leader.
+    /// Its uncommitted bytes when it became leader.
     led_with: usize,
-    /// A checkpoint is durable through here, and the log has not been forgotten so far.
+    /// The index of a durable checkpoint through which the log has not been trimmed yet.
     needless: Option<Index>,
     /// Peers that it sends snapshots to.
     sending: BTreeSet<NodeId>,
-    /// What it has said of times to live.
+    /// The remaining TTLs that it has reported.
     reported: Reported,
-    /// The oldest event it kept when it last got one, or did not.
+    /// Its oldest retained event when a history read last completed or failed.
     oldest: Revision,
-    /// What it has still to do unasked.
+    /// Its outstanding checkpoint and WAL seal work.
     upkeep: Maintenance,
-    /// What it had to pass on when it was asked for a write just now.
+    /// The size of its forward queue before the write that it just received.
     passed_on: Option<usize>,
-    /// Writes without an answer that it had no reason to refuse.
+    /// Pending writes that it had no reason to refuse as busy.
     welcome: BTreeSet<RequestId>,
     quota: quota::Writes,
     decisions: decisions::Member,
-    /// In which term it was asked to stop, and when.
+    /// The term and time at which its shutdown began.
     stops_in: Option<Term>,
     stops_at: Time,
-    /// It takes in nothing more.
+    /// Whether it has closed to new input for shutdown.
     closed: bool,
-    /// What is on disk has just become durable.
+    /// Whether a checkpoint has just become durable.
     saved: bool,
-    /// D12: it was told that its disk is full.
+    /// Whether it knows that its disk is full (D12).
     full: bool,
     /// It refuses requests because it has fallen behind.
     is_lagging: bool,
     /// It was told that disk space is short.
     is_under_pressure: bool,
-    /// A snapshot is taking the place of its tables.
+    /// Whether a snapshot is replacing its tables.
     switching: bool,
     v3: v3::Member,
 }
 
 impl Seat {
-    /// What its log has got beyond where it ended when it was looked at.
+    /// The entries appended since the last check.
     fn new_entries<'a>(&self, raft: &'a Raft) -> impl Iterator<Item = &'a Entry> + use<'a> {
         let known = self.last.max(raft.log_start().index);
         (known.0 + 1..=raft.last().index.0).filter_map(|index| raft.entry(Index(index)))
     }
 }
 
-/// What the checks remember of a node over all of its processes.
+/// The checkers' state for a node that outlives its restarts.
 #[derive(Clone, Debug, Default)]
 struct Machine {
     /// Its log on disk.
     written: Written,
-    /// What the log is to give up, in order.
+    /// Pending WAL trim requests, in order.
     trims: Vec<Index>,
     /// The highest entry it ever began to write, also where a crash came before the end.
     highest: Index,
@@ -247,8 +247,7 @@ struct Machine {
 }
 
 impl Checks {
-    /// Checks of the nodes that `founders` names, whose limits `config` says, and whose clocks have
-    /// no steps longer than `grain`.
+    /// Creates checkers for the nodes in `founders`. `grain` is the coarsest clock resolution.
     #[must_use]
     pub fn new(on: bool, founders: Configuration, grain: Duration, config: Config) -> Self {
         // With fixed members a quorum is just a count, so the order of the IDs does not matter.
@@ -303,16 +302,15 @@ impl Checks {
         }
     }
 
-    /// Nothing is counted: who searches all orders tells pasts apart by what they may lead to, and
-    /// counts would make no two of them alike.
+    /// Disables counters and timestamps, so that an exhaustive search can merge equivalent states.
     pub const fn count_nothing(&mut self) {
         self.counts = false;
     }
 
-    /// `seat` leads in `term`, and wants a peer to be sent a snapshot.
+    /// Records that `seat`, the leader of `term`, requests a snapshot for `to`.
     ///
     /// # Errors
-    /// B5.
+    /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
     pub fn wants_snapshot(&mut self, now: Time, seat: usize, to: NodeId, term: Term) -> Verdict {
         if !self.on {
             return Ok(());
@@ -320,7 +318,7 @@ impl Checks {
         self.orders.wants(now, seat, to, term)
     }
 
-    /// Whether `seat`, which was asked to stop, may have lost patience with what it has begun.
+    /// Whether `seat` has been shutting down long enough to give up its pending requests.
     #[must_use]
     pub fn has_waited(&self, seat: usize, now: Time) -> bool {
         let patience = (self.config.election_timeout / 2).saturating_sub(self.grain);
@@ -332,26 +330,26 @@ impl Checks {
         self.closely = true;
     }
 
-    /// C4: from now on times to live mean nothing.
+    /// Disables the checks that rely on bounded clock drift (C4).
     pub const fn distrust_clocks(&mut self) {
         self.drifts = true;
     }
 
-    /// C5: the clock of a machine stands still until then.
+    /// Records that a machine's clock is suspended until `until` (C5).
     pub fn suspends(&mut self, until: Time) {
         self.suspended = self.suspended.max(until);
     }
 
-    /// Whether they look at all.
+    /// Whether checking is enabled.
     #[must_use]
     pub const fn are_on(&self) -> bool {
         self.on
     }
 
-    /// A node starts with what its disk held.
+    /// Checks the state that a node recovered from its disk.
     ///
     /// # Errors
-    /// R3, R4, R7, R11.
+    /// Fails with R3 or R11 if durable state was lost, and with R4 or R7 if its log is wrong.
     pub fn restarted(
         &mut self,
         now: Time,
@@ -483,11 +481,11 @@ impl Checks {
         state.quota.is_exact &= matches!(input, Input::SetPolicy(_));
     }
 
-    /// Under leaders that were killed every 2 E, nothing that was granted `least` or more has
-    /// outlived its time three times over.
+    /// Checks that keys expire although leaders were killed every 2 E.
     ///
     /// # Errors
-    /// T4.
+    /// Fails with T4 if one has lived longer than three times its TTL or `least`, whichever is
+    /// longer.
     pub fn churned(&self, now: Time, least: Duration) -> Verdict {
         if !self.on {
             return Ok(());
@@ -495,10 +493,10 @@ impl Checks {
         ttl::churned(&self.model, &self.ledger, now, least)
     }
 
-    /// At rest: what a node holds, path by path, hidden ones too.
+    /// Compares every path of an idle node's store with the model, including hidden ones.
     ///
     /// # Errors
-    /// E5.
+    /// Fails with E5 if they differ.
     pub fn holds_everything(&self, seat: usize, replica: &Replica) -> Verdict {
         let store = replica.store();
         if !self.on || store.is_mid_entry() {
@@ -519,7 +517,7 @@ impl Checks {
     }
 }
 
-/// Entries of the first term that say nothing.
+/// Empty entries of the first term.
 #[cfg(test)]
 fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
     let entry = |index| Entry {

@@ -18,21 +18,20 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// What a record of the log takes besides what its entries weigh: its frame and header, what each
-/// batch repeats, and filling.
+/// A WAL record's overhead beyond its entries' weight: framing, headers and padding.
 const RECORD_BYTES: u64 = 160;
 
-/// The log's other files together, whatever the size of a page: the list of segments, and seals.
+/// The total size of the WAL's segment list and seal files, for any page size.
 const SMALL_FILES_BYTES: u64 = 256 << 10;
 
-/// What disks give at a time.
+/// The disk's allocation unit.
 const PAGE_BYTES: u64 = 4 << 10;
 
-/// A member has forgotten what it needs no longer: of its log, which starts after `start`, nothing
-/// below `own` is needed by itself. `bytes` is what the log weighs.
+/// Checks a trimmed log of `bytes` that starts after `start`. The member itself needs only the
+/// entries from `own` on.
 ///
 /// # Errors
-/// B2: it keeps more for its peers than it may.
+/// Fails with B2 if it retains more than `most` for its peers.
 pub fn retained(seat: usize, start: Index, own: Index, bytes: usize, most: usize) -> Verdict {
     ensure(start.next() >= own || bytes <= most, "B2", &[seat], || {
         format!(
@@ -43,10 +42,10 @@ pub fn retained(seat: usize, start: Index, own: Index, bytes: usize, most: usize
     })
 }
 
-/// A member has just forgotten `gone` bytes that a peer may still need, and keeps `bytes`.
+/// Checks a trim of `gone` bytes that a peer may still need, which leaves `bytes`.
 ///
 /// # Errors
-/// B2: with them it would not have had more than the `least` that it is to keep for its peers.
+/// Fails with B2 if the log was within the `least` that must be retained for peers.
 pub fn forgotten(seat: usize, gone: usize, bytes: usize, least: usize) -> Verdict {
     ensure(bytes + gone > least, "B2", &[seat], || {
         format!(
@@ -56,42 +55,41 @@ pub fn forgotten(seat: usize, gone: usize, bytes: usize, least: usize) -> Verdic
     })
 }
 
-/// All members have the same, and `seat` leads them and keeps log for so many that it sent a
-/// snapshot.
+/// Checks the leader of a converged cluster, which retains log for `sending` snapshot transfers.
 ///
 /// # Errors
-/// B2: there is such a one, and it would keep twice as much for ever.
+/// Fails with B2 if there is one, since it would keep its doubled retention forever.
 pub fn sent_all(seat: usize, sending: usize) -> Verdict {
     ensure(sending == 0, "B2", &[seat], || {
         format!("n{seat} still retains log for {sending} finished snapshot transfers")
     })
 }
 
-/// A member says that its log weighs `said` bytes.
+/// Compares the log size that a member reports, `said`, with the actual one.
 ///
 /// # Errors
-/// B2: it weighs something else, and too much of it is forgotten, or too little.
+/// Fails with B2 if they differ, since the member would trim too much or too little.
 pub fn counted(seat: usize, said: usize, weighs: usize) -> Verdict {
     ensure(said == weighs, "B2", &[seat], || {
         format!("n{seat} accounts {said} bytes for a log of {weighs}")
     })
 }
 
-/// The log of one member on disk, as far as its writes tell.
+/// The expected size of one member's WAL, derived from its writes.
 #[derive(Clone, Debug, Default)]
 pub struct Written {
-    /// Of each write since the first that is needed: the last entry in it, and its bytes.
+    /// The last index and size of each write that is still needed.
     writes: VecDeque<(Index, u64)>,
     /// The sum of these bytes, and the longest of these writes.
     bytes: u64,
     longest: u64,
-    /// A full disk kept segments from being given up, until that is tried again.
+    /// Whether a full disk delayed the removal of segments.
     is_behind: bool,
 }
 
 impl Written {
-    /// A log that was found on disk: the last entry, its bytes, and those of the longest write that
-    /// may be in it. Such a write has a segment of its own.
+    /// A recovered WAL: its last index, its size, and the largest write that it may hold. Such a
+    /// write has a segment of its own.
     #[must_use]
     pub fn found(last: Index, bytes: u64, longest: u64) -> Self {
         Self {
@@ -102,7 +100,7 @@ impl Written {
         }
     }
 
-    /// This is on disk from now on.
+    /// Records a durable write.
     pub fn adds(&mut self, write: &Write) {
         if write.install.is_some() {
             (self.bytes, self.writes) = (0, VecDeque::new());
@@ -117,7 +115,7 @@ impl Written {
         self.longest = self.longest.max(bytes);
     }
 
-    /// Nothing below `below` is needed any more; on a `full` disk it stays for the time being.
+    /// Records a trim below `below`, which a `full` disk delays.
     pub fn trims(&mut self, below: Index, full: bool) {
         self.is_behind = full;
         while let Some(&(last, bytes)) = self.writes.front()
@@ -128,12 +126,11 @@ impl Written {
         }
     }
 
-    /// `seat` has so many bytes of log on disk, in segments of `segment` bytes.
+    /// Checks a WAL that takes `bytes` on disk, in segments of `segment` bytes.
     ///
     /// # Errors
-    /// B2: more than what was written since the first entry that is needed, twice, since the end of
-    /// a segment may stay empty; and the one before it, the one that stands ready, and the one
-    /// being written.
+    /// Fails with B2 if it exceeds twice the needed writes (a segment's end may stay empty), plus
+    /// spare segments: the preceding one, the preallocated one and the one being written.
     pub fn holds(&self, seat: usize, bytes: u64, segment: u64) -> Verdict {
         // A segment may be rounded up to pages.
         let segment = segment.max(self.longest).next_multiple_of(PAGE_BYTES);
@@ -151,11 +148,11 @@ pub fn weight(write: &Write) -> u64 {
     RECORD_BYTES + entries as u64
 }
 
-/// The files of a member, each with its length; its log has `log` bytes of segments, and may have
-/// `spare` more to be used again. These slices of history are `listed` by something.
+/// Checks a member's `files`, given with their lengths. Its WAL takes `log` bytes and may keep
+/// `spare` more for recycling. The `listed` history slices are still referenced.
 ///
 /// # Errors
-/// B3: there are more segments than that, a slice that nothing lists, or a file that nobody needs.
+/// Fails with B3 for excess segments, an unreferenced slice or any other stray file.
 pub fn disk(
     seat: usize,
     files: &[(u64, String)],
@@ -183,10 +180,10 @@ pub fn disk(
     })
 }
 
-/// `seat` has so many snapshots beside its tables: one may be being installed, and one wait.
+/// Checks the number of received snapshots at `seat`: one being installed and one waiting at most.
 ///
 /// # Errors
-/// B3: more than that.
+/// Fails with B3 if there are more.
 pub fn snapshots(seat: usize, waiting: usize) -> Verdict {
     ensure(waiting <= 2, "B3", &[seat], || {
         format!("n{seat} keeps {waiting} received snapshots")
@@ -199,7 +196,7 @@ fn needless_log_goes(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         return Ok(());
     };
     let own = needless.min(raft.persisted_index()).next();
-    // What came after it had forgotten enough, it may keep until it looks again.
+    // Entries appended since the trim may stay until the next one.
     let new: usize = state.new_entries(raft).map(Entry::weight).sum();
     let is_followed = !state.sending.is_empty() || !raft.sending().is_empty();
     let times = if is_followed { 2 } else { 1 };
@@ -218,7 +215,7 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     if !has_trimmed || step.leads != step.led {
         return Ok(());
     }
-    // Who does not lead does not know what others have, and who is silent may be gone for ever.
+    // Only a leader knows its peers' progress, and it need not retain log for silent peers.
     let is_heard = |peer: &NodeId| {
         let heard = checks.heard.get(&(seat, *peer));
         heard.is_some_and(|&heard| step.now.since(heard) < checks.config.election_timeout / 2)
@@ -231,7 +228,7 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let gone = (lowest.max(state.start).0 + 1..=start.0).map(Index);
     let gone = gone.filter_map(|index| checks.ledger.get(index));
     let gone = gone.map(|entry| entry.entry().weight()).sum();
-    // What follows a snapshot on its way is worth more.
+    // More is retained for a peer that is receiving a snapshot.
     let is_followed = raft.sending().values().any(|last| last.next() >= start);
     // A member that is short of space may keep only an eighth.
     let most = checks.config.log_bytes_max / if state.is_under_pressure { 8 } else { 1 };

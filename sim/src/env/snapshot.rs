@@ -17,7 +17,7 @@ use crate::env::disk::SimFiles;
 use crate::env::tables::{Rows, SLICE_PART, Tables, read_slice};
 use crate::rng::Draw;
 
-/// A snapshot on its way, or beside the tables of who received it.
+/// A snapshot in transit, or stored beside its receiver's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotData {
     /// The tables.
@@ -27,10 +27,10 @@ pub struct SnapshotData {
 }
 
 impl SnapshotData {
-    /// The tables as they are, with the slices they list.
+    /// Packs the tables and the history slices that they list.
     ///
     /// # Errors
-    /// A slice that is listed and not there.
+    /// Fails if a listed slice cannot be read.
     pub fn pack(tables: &Tables, disk: &SimFiles) -> Result<Self, FileError> {
         let read = |&id: &SliceId| {
             let name = slice::file_name(id);
@@ -66,7 +66,7 @@ impl SnapshotData {
         self.files.extend(other.files);
     }
 
-    /// How much has to travel, in bytes.
+    /// The size of the transfer in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let rows = self.tables.rows.iter();
         let rows: usize = rows.map(|(key, row)| key.len() + row.len()).sum();
@@ -74,7 +74,7 @@ impl SnapshotData {
         rows + files
     }
 
-    /// D14: another one than was sent. Whether it is: what is empty cannot be damaged.
+    /// Corrupts the snapshot (D14), and returns whether it changed. An empty one cannot.
     pub fn damage(&mut self, draw: &mut Draw) -> bool {
         let before = self.clone();
         if !self.files.is_empty() && draw.percent(40) {
@@ -101,18 +101,17 @@ impl SnapshotData {
         *self != before
     }
 
-    /// Puts the slices on the disk of who received them; those that are there already are equal.
-    /// One that was damaged on its way takes nobody's place.
+    /// Writes the slices to the receiver's disk, skipping corrupt ones and those already there.
     ///
     /// # Errors
-    /// A full disk.
+    /// Fails if the disk is full.
     pub fn unpack(&self, disk: &mut SimFiles) -> Result<(), FileError> {
         for (name, bytes) in &self.files {
             let is_there = slice::id_of(name).is_some_and(|id| read_slice(disk, id).is_ok());
             if is_there || !is_whole(name, bytes) {
                 continue;
             }
-            // In one piece: a checkpoint may be about to list a slice of that name.
+            // Write atomically, since a checkpoint may be about to list a slice of that name.
             disk.allocate(SLICE_PART, bytes.len() as u64)?;
             disk.write_at(SLICE_PART, 0, bytes)?;
             disk.sync(SLICE_PART)?;
@@ -140,7 +139,7 @@ impl CheckpointReader for &SnapshotData {
     }
 }
 
-/// Whether these bytes are the slice of that name.
+/// Whether `bytes` are an intact slice file for `name`.
 fn is_whole(name: &str, bytes: &[u8]) -> bool {
     let mut files = MemoryFiles::new();
     let put = files
@@ -185,7 +184,7 @@ impl Outgoing {
     }
 }
 
-/// A snapshot as it arrives. What has come stays when its stream breaks off.
+/// A partly received snapshot, which is kept if its stream is interrupted.
 #[derive(Clone, Debug)]
 pub struct Incoming {
     /// The transfer that last brought a part of it.
@@ -193,7 +192,7 @@ pub struct Incoming {
     /// Holds the header. Only the released `accept` advances it.
     pub(crate) assembly: Assembly,
     files: BTreeMap<SliceId, Vec<u8>>,
-    /// Those of them that are said to be complete.
+    /// The slices that are complete.
     whole: BTreeSet<SliceId>,
     rows: Rows,
 }
@@ -218,7 +217,7 @@ impl Incoming {
         self.assembly.header()
     }
 
-    /// Whether anything of it has come.
+    /// Whether any data has arrived.
     #[must_use]
     pub fn has_begun(&self) -> bool {
         !self.files.is_empty() || !self.rows.is_empty()
@@ -248,7 +247,7 @@ impl Incoming {
         }
     }
 
-    /// What came.
+    /// The received snapshot.
     #[must_use]
     pub fn into_parcel(self) -> SnapshotData {
         let tables = Tables {
@@ -256,7 +255,7 @@ impl Incoming {
             slices: self.slices().collect(),
             rows: Rc::new(self.rows),
         };
-        // What was not said to be complete was never synced.
+        // Incomplete slices were never synced.
         let whole = |(id, _): &(SliceId, _)| self.whole.contains(id);
         let files = self.files.into_iter().filter(whole);
         let files = files.map(|(id, bytes)| (slice::file_name(id), bytes));
@@ -302,7 +301,7 @@ mod tests {
         }
     }
 
-    /// Lets `frames` frames travel, if there are so many. Returns whether that was all.
+    /// Transfers up to `frames` frames, and returns whether the snapshot is complete.
     fn travels(source: &mut Source, incoming: &mut Incoming, frames: usize) -> bool {
         (0..frames).any(|_| incoming.accept(source.frame()).expect("what comes next"))
     }

@@ -6,18 +6,18 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::env::clock::Time;
 
-/// A replica hands a write to its disk. This and what follows is no event of the queue, whose kinds
-/// are below.
+/// A replica submits a write to its disk. This kind and the following ones are not queue events,
+/// whose kinds have lower numbers.
 pub const PERSISTS: u8 = 100;
-/// It sends a message.
+/// A replica sends a message.
 pub const SENDS: u8 = 101;
-/// It tells watches of a change.
+/// A replica delivers an event to watches.
 pub const NOTIFIES: u8 = 102;
-/// A process of a member is gone.
+/// A member's process ends.
 pub const ENDS: u8 = 103;
-/// It answers a request.
+/// A replica responds to a request.
 pub const ANSWERS: u8 = 104;
-/// The cluster was founded.
+/// The bootstrap simulation has run.
 pub const FOUNDED: u8 = 105;
 /// A restricted client or one of its tasks acts.
 pub(crate) const SESSION: u8 = 140;
@@ -30,7 +30,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Nothing happened yet.
+    /// Creates an empty trace.
     #[must_use]
     pub fn new() -> Self {
         Self {

@@ -17,11 +17,11 @@ use crate::rng::{Draw, Purpose};
 use crate::world::event::Event;
 use crate::world::node::{Checkpointing, LogTask, Process, Retry, Writing};
 
-/// Tells the occasions on which a slice of history is read back from those on which a log is found.
+/// Separates the occasions of history reads from those of WAL recovery.
 const SLICES: u64 = 1 << 42;
 
 impl World {
-    /// The thread of the log begins what waits for it, if it is idle.
+    /// Starts the WAL thread's next job, if it is idle.
     pub(crate) fn kick_log(&mut self, seat: usize) -> Verdict {
         if self.nodes[seat]
             .process()
@@ -65,7 +65,7 @@ impl World {
                     self.disk_latency(seat, LatencyModel::sync_latency) + self.dawdles(seat);
 
                 if burns {
-                    // P2: in the midst of a write.
+                    // Crash in the middle of the write (P2).
                     let mut draw =
                         self.seed
                             .draw(Purpose::Fault, (1 << 34) | seat as u64, incarnation);
@@ -156,7 +156,7 @@ impl World {
         self.see_durable(seat, &writing.writes);
         self.marking.durable(seat, &writing.writes);
         if writing.replaces {
-            // P2: what was there before must not come back.
+            // Crash soon (P2), to check that overwritten entries do not come back.
             self.burn_within(seat, self.options.unit() / 4, 50, 1 << 37);
         }
         if changed {
@@ -181,7 +181,7 @@ impl World {
         }
     }
 
-    /// D12: the log's thread tries a full disk again before long.
+    /// Schedules the WAL thread to retry on a full disk (D12).
     pub(super) fn look_for_room_soon(&mut self, seat: usize) {
         let incarnation = self.nodes[seat].incarnation;
         let process = self.nodes[seat].process_mut().expect("its log spoke");
@@ -192,7 +192,7 @@ impl World {
         }
     }
 
-    /// It is time for that.
+    /// Runs that retry.
     pub(super) fn look_for_room(&mut self, seat: usize, incarnation: u64) -> Verdict {
         if !self.is(seat, incarnation) {
             return Ok(());
@@ -244,7 +244,7 @@ impl World {
         }
         let node = &mut self.nodes[seat];
         let process = node.process_mut().expect("it is this incarnation");
-        // The end of the faults may have hurried it.
+        // The heal phase may have completed this job early.
         let Some(Checkpointing {
             job,
             changes,
@@ -273,10 +273,10 @@ impl World {
         self.input(seat, Input::Checkpointed { applied })
     }
 
-    /// A slice of history was read back, or cannot be: D10.
+    /// Completes the read of a history slice, which may fail (D10).
     pub(super) fn slice_read(&mut self, seat: usize, slice: SliceId) -> Verdict {
         let node = &mut self.nodes[seat];
-        // The end of the faults may have hurried it.
+        // The heal phase may have completed this job early.
         let is_awaited = |process: &mut Process| process.reading.remove(&slice);
         if !node.process_mut().is_some_and(is_awaited) {
             return Ok(());
@@ -295,7 +295,7 @@ impl World {
         self.input(seat, Input::HistoryRead { slice, events })
     }
 
-    /// B3: nothing is left on disk that nobody needs.
+    /// Checks that the disk holds no stray files (B3).
     pub(crate) fn look_at_files(&self, seat: usize) -> Verdict {
         let node = &self.nodes[seat];
         let Some(process) = node.process().filter(|_| self.checks.are_on()) else {

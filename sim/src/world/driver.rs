@@ -28,7 +28,7 @@ use crate::world::event::Event;
 use crate::world::heal::Heal;
 use crate::world::node::{Caller, LogTask, ProcessState};
 
-/// So many turns a replica is given to find out which history a watch needs.
+/// The most turns that a replica gets to find the history that a watch needs.
 const SCANS_MAX: usize = 10;
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
         if is_lost || self.heal.as_ref().is_some_and(|heal| heal.loses(sent)) {
             return Ok(());
         }
-        // M8: what was asked for in chaos deposes nobody afterwards.
+        // A leadership transfer from the fault phase (M8) must not depose the new leader.
         if kind == TIMEOUT_NOW && self.heal.as_mut().is_some_and(Heal::loses_lead) {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl World {
         self.take_turn(to)
     }
 
-    /// A replica absorbs an input, and is polled now or soon.
+    /// Feeds `input` to a replica, and polls it now or soon.
     pub(crate) fn input(&mut self, seat: usize, input: Input) -> Verdict {
         self.absorb(seat, input);
         self.take_turn(seat)
@@ -131,7 +131,7 @@ impl World {
             return Ok(());
         };
         self.checks.observe(self.now, seat, &process.replica)?;
-        // Who stands still has its turn when the pause is over.
+        // A paused node is polled when its pause ends.
         if turn.is_zero() && is_awake {
             return self.turn(seat);
         }
@@ -153,7 +153,7 @@ impl World {
         self.turn(seat)
     }
 
-    /// Has a replica find out, for a watch that just came, which history it needs.
+    /// Polls a replica until it has found the history that a new watch needs.
     pub(super) fn scan_history(&mut self, seat: usize) -> Verdict {
         for _ in 0..SCANS_MAX {
             self.turn(seat)?;
@@ -209,8 +209,7 @@ impl World {
         self.maybe_stop(seat)
     }
 
-    /// No more wait than may, and whoever asked this member alone is answered as soon as it has got
-    /// so far.
+    /// Checks the limits on pending requests, and that local reads are served as soon as possible.
     fn look_at_who_waits(&self, seat: usize) -> Verdict {
         let Some(process) = self.nodes[seat].process().filter(|_| self.checks.are_on()) else {
             return Ok(());
@@ -233,7 +232,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever has lost patience was told at once how things stand.
+    /// Checks that cancelled requests got an immediate response.
     fn cancelled_are_answered(&mut self, seat: usize) -> Verdict {
         let Some(process) = self.nodes[seat].process_mut() else {
             return Ok(());
@@ -244,7 +243,8 @@ impl World {
         liveness::told_at_once(seat, open)
     }
 
-    /// P10: whoever was asked to stop and is done has told everybody, and goes.
+    /// Ends a process whose graceful shutdown (P10) is complete, and checks that it left nothing
+    /// open.
     fn maybe_stop(&mut self, seat: usize) -> Verdict {
         let Some(process) = self.nodes[seat].process() else {
             return Ok(());
@@ -252,7 +252,7 @@ impl World {
         if !process.is_finished() {
             return Ok(());
         }
-        // A question that nobody waits for any more may stay without an answer.
+        // A request that its client has abandoned needs no response.
         let is_open = |caller: &Caller| self.awaits(&caller.letter);
         let open = process.requests.iter().find(|(_, caller)| is_open(caller));
         let open = open.map(|(&request, _)| request);
@@ -473,7 +473,8 @@ impl World {
         let Some(deadline) = process.replica.deadline() else {
             return;
         };
-        // What is due already was done when polled: a clock with coarse steps may tie.
+        // Anything already due ran in the last poll. A coarse clock can give a deadline equal to
+        // now.
         let at = node.clock.when(deadline).max(Time(now.0 + 1_000));
         let (set, number) = &mut process.alarm;
         if set.is_none_or(|set| set <= now || at < set) {
@@ -485,7 +486,7 @@ impl World {
         }
     }
 
-    /// What the alarm was set by is no longer so.
+    /// Recomputes the timer, after a change to the node's clock.
     pub(crate) fn set_alarm_anew(&mut self, seat: usize) {
         if let Some(process) = self.nodes[seat].process_mut() {
             process.alarm.0 = None;
@@ -493,7 +494,7 @@ impl World {
         self.set_alarm(seat);
     }
 
-    /// C7: when the timer of this number fires, which should at `due`.
+    /// The time at which timer `number` fires, which may be later than `due` (C7).
     fn oversleep(&mut self, seat: usize, number: u64, due: Time) -> Time {
         if !self.fates.dials.on(Fault::C7) {
             return due;
@@ -525,7 +526,7 @@ impl World {
     }
 }
 
-/// N13.
+/// Corrupts a frame by flipping one bit (N13).
 fn with_a_bit_flipped(packet: &[u8], how: u64) -> Vec<u8> {
     let mut bytes = packet.to_vec();
     let place = usize::try_from(how >> 3).unwrap_or(0) % bytes.len().max(1);

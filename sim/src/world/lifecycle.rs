@@ -20,7 +20,7 @@ use crate::workload::client::Attempt;
 use crate::world::event::Event;
 use crate::world::node::{Caller, Process, ProcessState, Waiting};
 
-/// Names the crashes while a log is repaired.
+/// Separates the occasions of crashes during log repair from the others.
 const REPAIR: u64 = 1 << 32;
 /// Separates sync errors during recovery from those of WAL jobs.
 const RECOVERY: u64 = 1 << 45;
@@ -41,7 +41,8 @@ impl World {
         node.clock = Clock::new(self.now, here, &mut clock_draw);
         let (birth, id, limits) = (&self.birth, node.id, self.limits);
         if node.impaired {
-            // What is given up needs a new segment: whoever starts it has made room.
+            // Discarding corrupt entries needs a new segment, so assume that the operator freed
+            // space.
             node.disk.borrow_mut().set_full(false);
         }
         let (impaired, own) = (node.impaired, draw.next_u64());
@@ -92,7 +93,7 @@ impl World {
 
     pub(super) fn started(&mut self, seat: usize, incarnation: u64) -> Verdict {
         let node = &mut self.nodes[seat];
-        // The end of the faults may have hurried it.
+        // The heal phase may have completed this job early.
         if node.incarnation != incarnation || !matches!(node.life, ProcessState::Starting { .. }) {
             return Ok(());
         }
@@ -127,7 +128,7 @@ impl World {
         }
         self.fail_repair(seat, incarnation);
         if !self.nodes[seat].disk.borrow_mut().hold_reserve() {
-            // D12: the process before it gave the reserve back, and there is still no room.
+            // The previous process released the reserve, and the disk is still full (D12).
             let process = self.nodes[seat].process_mut().expect("it was just made");
             process.disk_full = true;
             self.host_mut(seat).space.full_disk.on_no_space();
@@ -137,8 +138,8 @@ impl World {
         self.take_turn(seat)
     }
 
-    /// P2: a crash while something is done that takes so long, or soon after, `often` times in a
-    /// hundred; `what` keeps its draws apart.
+    /// With a probability of `often` percent, schedules a crash (P2) within `latency`. `what`
+    /// selects the random stream.
     pub(super) fn burn_within(&mut self, seat: usize, latency: Duration, often: u64, what: u64) {
         let node = &self.nodes[seat];
         let (incarnation, count) = (node.incarnation, what | node.jobs);
@@ -153,7 +154,7 @@ impl World {
         }
     }
 
-    /// P3: recovery is not over as long as the log has to be repaired, and may be cut short.
+    /// May schedule a crash during log repair, which counts as part of recovery (P3).
     fn fail_repair(&mut self, seat: usize, incarnation: u64) {
         let mut draw = self
             .seed
@@ -168,7 +169,7 @@ impl World {
         }
     }
 
-    /// P3 strikes, if recovery goes on until now.
+    /// Crashes the node (P3) if it is still recovering.
     pub(super) fn fail_start(&mut self, seat: usize, incarnation: u64) {
         if self.nodes[seat].incarnation != incarnation {
             return;
@@ -187,7 +188,7 @@ impl World {
         self.end_process(seat, true, downtime);
     }
 
-    /// Ends a process; its machine loses power, or goes on.
+    /// Ends a process, with a power loss if `power` is set.
     fn end_process(&mut self, seat: usize, power: bool, downtime: Option<Duration>) {
         let incarnation = self.nodes[seat].incarnation;
         let mut draw = self.seed.draw(Purpose::DiskCrash, seat as u64, incarnation);
@@ -218,7 +219,7 @@ impl World {
                 attempt,
                 ..
             } = *letter;
-            // A connection that breaks is noticed by some; others wait until they lose patience.
+            // Some clients notice the broken connection, and the others time out.
             if draw.percent(50) {
                 let at = self.now + Duration::from_millis(draw.below(20));
                 self.queue.push(
@@ -244,8 +245,7 @@ impl World {
         }
     }
 
-    /// A member does not start from what is left of its disk, rather than to lie. Its operator
-    /// would replace it.
+    /// Records that a member refuses to start from a corrupt disk. An operator would replace it.
     fn refuses(&mut self, seat: usize, what: &str) {
         self.log.line(self.now, self.trace.steps(), &[seat], || {
             format!("n{seat} refuses to start: {what}")
@@ -258,8 +258,8 @@ impl World {
         self.end_process(seat, false, None);
     }
 
-    /// D6 to D10: what a node that is down finds on its disk when it comes back. A majority is
-    /// spared, so that what is committed is somewhere, unless the run goes beyond that.
+    /// May corrupt the disk of a stopped node (D6 to D10). Except in the `beyond` profile, a
+    /// majority is spared so that committed entries survive.
     fn damage(&mut self, seat: usize, incarnation: u64) {
         for fault in [Fault::D6, Fault::D7, Fault::D8, Fault::D9, Fault::D10] {
             let mut draw = self.seed.draw(
@@ -281,14 +281,14 @@ impl World {
         }
     }
 
-    /// D11: a write or its sync failed, and the process ends at once, as it must.
+    /// Ends the process after a failed write or fsync (D11), as production does.
     pub(super) fn gives_up(&mut self, seat: usize) {
         let downtime = self.downtime(seat, 1 << 39);
         self.marking.failed(seat);
         self.end_process(seat, false, Some(downtime));
     }
 
-    /// D12: a start found no room on its disk. It ends, and is tried again once there is some.
+    /// Ends a start that found the disk full (D12), and retries later.
     fn has_no_room(&mut self, seat: usize) {
         let disk = &self.nodes[seat].disk;
         let job = disk.borrow_mut().take_job();
@@ -302,13 +302,13 @@ impl World {
         self.crash(seat, Some(downtime));
     }
 
-    /// The process is killed, and its machine goes on.
+    /// Kills the process without a power loss.
     pub(super) fn kill(&mut self, seat: usize) {
         let downtime = self.downtime(seat, 1 << 43);
         self.end_process(seat, false, Some(downtime));
     }
 
-    /// How long the process that ends now stays away; `why` keeps its draws apart.
+    /// The downtime of the process that ends now. `why` selects the random stream.
     fn downtime(&self, seat: usize, why: u64) -> Duration {
         let incarnation = self.nodes[seat].incarnation;
         let mut draw = self

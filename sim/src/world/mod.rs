@@ -79,15 +79,15 @@ use transfers::Transfer;
 use upgrade::Version;
 use watchdog::Watchdog;
 
-/// A run that takes more steps than this goes round in circles.
+/// A run with more steps than this is reported as a livelock.
 const STEPS_MAX: u64 = 20_000_000;
 
-/// What decides about faults and operations.
+/// The source of faults and operations.
 #[derive(Clone, Copy, Debug)]
 pub enum FaultSource<'a> {
-    /// Chance.
+    /// Random choice.
     Chance,
-    /// Chance, and it is noted for a plan.
+    /// Random choice, recorded as a plan.
     Noted,
     /// A plan.
     Planned(&'a Plan),
@@ -97,16 +97,16 @@ pub enum FaultSource<'a> {
 #[derive(Debug)]
 pub struct World {
     pub(crate) seed: Seed,
-    /// The knobs.
+    /// The run's parameters.
     pub options: Options,
-    /// The faults that happen.
+    /// The fault schedule.
     pub fates: FaultSchedule,
     pub(crate) birth: BirthRecord,
     pub(crate) limits: WalLimits,
     /// True time.
     pub now: Time,
     pub(crate) queue: Agenda,
-    /// What happened.
+    /// The trace hash.
     pub trace: Trace,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node>,
@@ -127,39 +127,39 @@ pub struct World {
     /// The clients; the last one only configures and probes.
     pub(crate) clients: Vec<Client>,
     paths: Vec<Path>,
-    /// What must hold.
+    /// The checkers.
     pub checks: Checks,
-    /// What clients asked and were told.
+    /// The clients' requests and responses, for the black-box checker.
     pub(crate) history: History,
-    /// How much of it was judged.
+    /// The black-box checker's partition counts.
     pub tally: Tally,
     /// Operations begun.
     pub issued: u64,
     watches: u64,
-    /// Snapshots sent, or come again.
+    /// The number of snapshots sent or replayed.
     snapshots: u64,
-    /// Snapshots that took the place of tables.
+    /// The number of snapshots installed.
     pub installed: u64,
     transfers: BTreeMap<u64, Transfer>,
-    /// Those that will come again.
+    /// Snapshots kept for replay.
     parcels: Vec<Rc<SnapshotData>>,
     watchdog: Watchdog,
-    /// Rare situations.
+    /// Coverage marks.
     pub(crate) marking: CoverageTracker,
     pub(crate) heal: Option<Heal>,
     pub(crate) finished: bool,
-    /// What fails the run as soon as it is reached.
+    /// A mark that fails the run when it is reached.
     pub(crate) unwanted: Option<Mark>,
     fails_at: Option<CoverageMark>,
-    /// What it follows, where it was planned.
+    /// The plan being followed, if any.
     script: Option<Script>,
-    /// What clients began, where a plan is to be made of it.
+    /// The operations begun, if a plan is being recorded.
     begun: Option<Vec<PlannedOperation>>,
     /// When chaos ended.
     pub(crate) chaos_ended: Option<Time>,
-    /// Lines for people, if anyone reads them.
+    /// The event log.
     pub log: Log,
-    /// What is seen, if anyone looks.
+    /// The timeline for the diagram.
     pub scene: Timeline,
 }
 
@@ -210,7 +210,7 @@ impl World {
             }
         });
         let nodes: Vec<Node> = nodes.collect();
-        // P6: one node thinks slowly, and so takes in much at a time.
+        // With a slow CPU (P6), one node handles many inputs per turn.
         let ponders = Place::Node(members - 1);
         let ponders = fates.strikes(Fault::P6, ponders, 0, options.dials.on(Fault::P6));
         let mut world = Self {
@@ -280,10 +280,10 @@ impl World {
         world
     }
 
-    /// Runs until the end, or until something does not hold.
+    /// Runs to the end, or for `until` steps.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Fails with the first violation found.
     pub fn run(&mut self, until: Option<u64>) -> Verdict {
         if self.trace.steps() == 0 {
             let births = self.options.births;
@@ -329,10 +329,10 @@ impl World {
         }
     }
 
-    /// What clients were told must make sense by itself.
+    /// Runs the black-box checker on the clients' history.
     fn judge(&mut self) -> Verdict {
         if self.options.dials.on(Fault::C4) {
-            // Nobody knows when anything may expire.
+            // Expiry times are unbounded under this drift.
             return Ok(());
         }
         let clocks = Clocks::new(grain(&self.options.dials), &self.checks.ledger);
@@ -341,7 +341,7 @@ impl World {
         judge(&self.history, &clocks, changes, whole, &mut self.tally)
     }
 
-    /// The next event.
+    /// Handles the next event.
     fn step(&mut self) -> Verdict {
         let Some((time, due)) = self.queue.pop() else {
             return Err(Violation::new(
@@ -373,8 +373,7 @@ impl World {
             self.hold_back(seat, event);
             return Ok(());
         }
-        // A strike without effect is not in the plan, so that a run by the plan lacks it: strikes
-        // stay out of the hash, their effects are in it.
+        // A plan omits injections that had no effect, so only their effects are hashed.
         if !event.is_strike() {
             let (kind, place) = event.place();
             self.trace.event(time, kind, place, event.payload());
@@ -401,7 +400,7 @@ impl World {
         self.schedule_fork(0);
         self.begin_sessions();
         self.queue.push(Time(0), Event::Watchdog);
-        // Named, so that it is asked for until it is done.
+        // The request ID makes the client retry until it succeeds.
         let configure = Command {
             client: Some(ClientRequest::Opaque("settings".into())),
             admitted: None,
@@ -463,7 +462,7 @@ impl World {
     /// A plan of what happened so far.
     #[must_use]
     pub fn plan(&self) -> Plan {
-        // What did not hold shows in the step of this moment: the end comes after it.
+        // End after the current step, in which any violation occurred.
         let now = self.now + Duration::from_nanos(1);
         let end = self.chaos_ended.map_or(End::Cut(now), End::Heal);
         let faults = self.fates.happened().iter();
@@ -614,7 +613,7 @@ impl World {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// Who leads the latest term, of those that run.
+    /// The running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<usize> {
         let leaders = self.nodes.iter().enumerate().filter_map(|(seat, node)| {
             let raft = node.process()?.replica.raft();

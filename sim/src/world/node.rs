@@ -40,17 +40,17 @@ pub struct Node {
     pub clock: Clock,
     /// How fast its disk is.
     pub pace: LatencyModel,
-    /// Counts its processes: what was meant for an earlier one never reaches a later one.
+    /// The number of its current process. Events for earlier processes are ignored.
     pub incarnation: u64,
-    /// Counts its jobs: names the stream that tells how long each takes.
+    /// The number of disk jobs so far, which selects the random stream for their latency.
     pub jobs: u64,
-    /// P5: nothing reaches it before.
+    /// The end of its pause (P5), before which it handles no events.
     pub paused_until: Time,
-    /// P5: what waits for the end of that, in order.
+    /// The events deferred by the pause, in order.
     pub held_back: Vec<Event>,
-    /// D6 to D10: its log was damaged, and may not be whole again.
+    /// Whether its log was corrupted (D6 to D10) and may still need repair.
     pub impaired: bool,
-    /// Nobody starts it, for now.
+    /// Whether it is kept from starting.
     pub dead: bool,
     /// Its process.
     pub life: ProcessState,
@@ -59,9 +59,9 @@ pub struct Node {
 /// Whether a process runs.
 #[derive(Debug)]
 pub enum ProcessState {
-    /// None.
+    /// No process runs.
     Down,
-    /// Recovery has read the disk, and what it repairs is on its way there.
+    /// Recovery has read the disk, and its repairs are being written.
     Starting {
         /// What it writes.
         job: Job,
@@ -77,17 +77,17 @@ pub enum ProcessState {
 /// A running member.
 #[derive(Debug)]
 pub struct Process {
-    /// What decides.
+    /// The production replica.
     pub replica: Replica,
     /// The log, on a thread of its own.
     pub wal: Wal<SimFiles>,
-    /// What waits for that thread.
+    /// The tasks queued for that thread.
     pub backlog: VecDeque<LogTask>,
     /// What that thread is doing.
     pub writing: Option<Writing>,
-    /// The replica was told that there is no room.
+    /// Whether the replica was told that the disk is full.
     pub disk_full: bool,
-    /// When the log's thread looks for room on a full disk again.
+    /// When the WAL thread retries on a full disk.
     pub retry: Retry,
     /// What the checkpoint thread is doing.
     pub checkpoint: Option<Checkpointing>,
@@ -95,75 +95,75 @@ pub struct Process {
     pub abandoned: BTreeSet<SliceId>,
     /// Slices of history that are being read back.
     pub reading: BTreeSet<SliceId>,
-    /// The snapshot that arrives, or whose stream broke off.
+    /// The snapshot being received, or whose transfer was interrupted.
     pub incoming: Option<Incoming>,
-    /// Snapshots that are being put on disk, each with what that does to it.
+    /// Received snapshots being written to disk.
     pub storing: Vec<Storing>,
     /// Snapshots in tables of their own, beside the current ones.
     pub received: Vec<Rc<SnapshotData>>,
-    /// A received snapshot is taking the place of the tables; what the log is told then.
+    /// A snapshot that is replacing the tables, and the WAL write that follows.
     pub switching: Option<(Rc<SnapshotData>, Write)>,
-    /// When it will be woken, and a number that makes earlier alarms void.
+    /// The next timer, and a number that invalidates earlier ones.
     pub alarm: (Option<Time>, u64),
     /// It will poll soon (see `Options::turn`).
     pub turn_pending: bool,
-    /// P2: so many effects from now, it crashes.
+    /// The number of effects after which it crashes (P2).
     pub fuse: Option<u64>,
     /// P2: it crashes in the midst of its next write to the log.
     pub log_fuse: bool,
     /// P10: it was asked to stop.
     pub stopping: bool,
-    /// Requests taken in: they are numbered anew in each process.
+    /// The number of requests received by this process.
     pub taken: u64,
-    /// Requests whose callers have lost patience: the next time it is polled they are answered.
+    /// Cancelled requests, which must get a response in the next poll.
     pub cancelled: BTreeSet<RequestId>,
-    /// Requests taken in before a snapshot was installed, which may hide what became of them.
+    /// The number of requests received before the last snapshot, which may hide their outcomes.
     pub hidden: u64,
-    /// What it last asked its leader under.
+    /// The nonce of its last read-index request.
     pub nonce: u64,
-    /// P7: so many messages it was given are to be complained about.
+    /// The number of injected messages (P7) that it is still expected to report.
     pub strangers: u32,
-    /// Whose answers are due, by request.
+    /// The pending requests.
     pub requests: BTreeMap<RequestId, Caller>,
-    /// Whose events these are: client and stream, by watch.
+    /// The client and stream of each watch.
     pub watches: BTreeMap<WatchId, (usize, u64)>,
 }
 
-/// Who waits for an answer.
+/// A pending request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// What it asked.
+    /// The client's attempt.
     pub letter: Rc<Attempt>,
-    /// Of a change: how it was handed in.
+    /// For a write, its submission number.
     pub handed: Option<u64>,
 }
 
-/// Who waited for a process that is gone.
+/// The requests and watches of a process that has ended.
 #[derive(Clone, Debug, Default)]
 pub struct Waiting {
-    /// For answers.
+    /// The pending requests.
     pub callers: Vec<Caller>,
-    /// For events: watch, client and stream.
+    /// The open watches, with client and stream.
     pub watchers: Vec<(WatchId, (usize, u64))>,
 }
 
-/// When the log's thread looks for room again.
+/// When the WAL thread retries on a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// There is room.
+    /// The disk is not full.
     Never,
-    /// Before long.
+    /// A retry is scheduled.
     Soon,
-    /// It is time to.
+    /// A retry is due.
     Now,
 }
 
 /// Something for the log's thread to do.
 #[derive(Debug)]
 pub enum LogTask {
-    /// Make it durable.
+    /// Append and sync this write.
     Append(Write),
-    /// Give up what is below.
+    /// Trim the log below this index.
     Trim(Index),
     /// A checkpoint met a full disk.
     NoRoom,
@@ -178,11 +178,11 @@ pub struct Writing {
     pub job: Job,
     /// What is durable afterwards.
     pub writes: Vec<Write>,
-    /// So often it was told what to give up, and whether there was room to.
+    /// The number of trim requests, and whether there was space to trim.
     pub trims: (usize, bool),
-    /// The disk is full: that is said until room is held in reserve again.
+    /// Whether the disk is full, which is reported until the reserve is restored.
     pub full: bool,
-    /// Entries of the log are written over.
+    /// Whether it overwrites log entries.
     pub replaces: bool,
     /// D11: its sync will fail.
     pub fails: bool,
@@ -195,11 +195,11 @@ pub struct Storing {
     pub number: u64,
     /// What it does to the disk: slices of history.
     pub job: Job,
-    /// What came.
+    /// The data received.
     pub parcel: Rc<SnapshotData>,
     /// What was sent.
     pub sent: Rc<SnapshotData>,
-    /// D14: that is something else.
+    /// Whether it was corrupted in transit (D14).
     pub is_damaged: bool,
     /// The disk was full before all of it was written.
     pub full: bool,
@@ -250,7 +250,7 @@ impl Node {
         }
     }
 
-    /// Whether it runs and has all of its log: who lost some of it neither leads nor votes.
+    /// Whether it runs with an intact log. A member that needs repair neither leads nor votes.
     #[must_use]
     pub fn may_lead(&self) -> bool {
         let process = self.process();
@@ -265,15 +265,14 @@ impl Node {
         }
     }
 
-    /// Whether its log was damaged and is not whole again: it neither votes nor counts.
+    /// Whether its log still needs repair, so that it neither votes nor counts towards a quorum.
     #[must_use]
     pub fn is_impaired(&self) -> bool {
         let whole = |process: &Process| process.replica.raft().repairing().is_none();
         self.impaired && !self.process().is_some_and(whole)
     }
 
-    /// The process is gone, at once; of what it had not synced the disk keeps what it likes.
-    /// Returns who waited for answers and for events.
+    /// Crashes the process, which may lose unsynced data. Returns its open requests and watches.
     pub fn crash(&mut self, power: bool, here: FaultSite<'_>, draw: &mut Draw) -> Waiting {
         self.impaired = self.is_impaired();
         let mut jobs = Vec::new();
@@ -286,7 +285,7 @@ impl Node {
                 if let Some(checkpoint) = process.checkpoint {
                     let written = draw.percent(50) && !checkpoint.fails;
                     if written {
-                        // It was done, and had not said so yet.
+                        // The checkpoint completed without being acknowledged.
                         self.disk.borrow_mut().complete(checkpoint.job);
                         self.tables.put(&checkpoint.changes);
                     } else {
@@ -304,7 +303,7 @@ impl Node {
             }
         }
         self.incarnation += 1;
-        // Whoever starts it again has made room first.
+        // Assume that the operator frees space before the restart.
         self.disk.borrow_mut().set_full(false);
         self.disk.borrow_mut().crash(jobs, power, here, draw);
         waiting
@@ -404,7 +403,7 @@ impl Process {
                 .count()
     }
 
-    /// Whether it reads history back, or may ask for some in the turn that it is about to take.
+    /// Whether it is reading history, or may start to in its next turn.
     #[must_use]
     pub fn reads_history(&self) -> bool {
         self.turn_pending || !self.reading.is_empty()
@@ -445,10 +444,10 @@ impl Process {
                 LogTask::NoRoom => _ = on_no_space(),
             }
         }
-        // First, since it may make the room that the writes need.
+        // Trim first, since that may free the space that the writes need.
         let mut has_room = true;
         if let Some(&below) = below.iter().max() {
-            // On a full disk they stay: the next checkpoint asks again.
+            // On a full disk the segments stay until the next checkpoint trims again.
             has_room = or_full(self.wal.trim(below))?;
         }
         let replaces = self.replaces(&writes);
@@ -491,7 +490,7 @@ impl Process {
         first.map(|entry| entry.id.index).any(|index| index <= last)
     }
 
-    /// P10: everything begun is finished.
+    /// Whether a graceful shutdown (P10) has finished all its work.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.stopping
@@ -503,10 +502,10 @@ impl Process {
     }
 }
 
-/// Whether there was room.
+/// Maps a full disk to `false` and success to `true`.
 ///
 /// # Errors
-/// Anything else that went wrong.
+/// Fails with any other WAL error.
 fn or_full(outcome: Result<(), WalError>) -> Result<bool, WalError> {
     match outcome {
         Ok(()) => Ok(true),
@@ -542,7 +541,7 @@ pub(super) fn identity(seat: usize) -> Founder {
     }
 }
 
-/// The record of a cluster of so many members. Their disks are numbered from 1.
+/// The bootstrap record for `members` members, whose disks are numbered from 1.
 #[must_use]
 pub fn birth(members: usize) -> BirthRecord {
     BirthRecord::new("sim".to_owned(), (0..members).map(identity).collect())

@@ -76,7 +76,7 @@ impl World {
         Ok(())
     }
 
-    /// What a client does next: what is planned, or what it will.
+    /// The client's next operation, from the plan or the generator.
     fn wanted(&mut self, client: usize) -> Option<Wanted> {
         if let Some(script) = &mut self.script {
             let next = script.operations.get_mut(&client)?.pop_front()?;
@@ -97,12 +97,12 @@ impl World {
         Some(self.clients[client].wants(self.seed, options, dials, &self.paths))
     }
 
-    /// The client apart from the others asks.
+    /// Sends a request from the probe client.
     pub(crate) fn ask_apart(&mut self, asked: Asked, seat: usize) {
         self.ask_as(self.options.clients, asked, seat);
     }
 
-    /// A client that waits for nothing asks.
+    /// Sends a request from an idle client.
     pub(crate) fn ask_as(&mut self, client: usize, asked: Asked, seat: usize) {
         self.clients[client].begun += 1;
         let number = ((client as u64) << 32) | self.clients[client].begun;
@@ -116,7 +116,7 @@ impl World {
         self.ask(client, Duration::ZERO);
     }
 
-    /// What a client waits for is asked once more at the same member, by somebody who gives up at
+    /// Sends a duplicate of the client's pending request to the same member, and abandons it at
     /// once.
     pub(crate) fn ask_needlessly(&mut self, client: usize) {
         if let Some(pending) = &self.clients[client].pending {
@@ -169,7 +169,7 @@ impl World {
             let after = Duration::from_nanos(draw.skewed(nanos(self.options.unit()) / 8));
             self.queue.push(at + after, arrive);
         }
-        // Whoever probes for progress waits until the time for that is over.
+        // The probe client waits until the heal phase's deadline.
         let probes = client == self.options.clients;
         let waits = match self.chaos_ended {
             _ if probes => 100,
@@ -196,7 +196,7 @@ impl World {
         self.queue.push(at, timeout);
     }
 
-    /// Chaos is over: whoever waits longer than clients do otherwise no longer does.
+    /// Restores the normal timeout for pending requests at the end of the fault phase.
     pub(crate) fn lose_patience(&mut self) {
         if self.options.waits == 1 {
             return;
@@ -229,7 +229,7 @@ impl World {
         self.see_arrived(seat, operation, attempt);
         let is_awaited = self.awaits(letter);
         if !is_awaited && !is_needless && self.chaos_ended.is_some() {
-            // What outlived its client's patience in chaos is gone.
+            // Drop requests that timed out in the fault phase.
             return Ok(());
         }
         let incarnation = self.nodes[seat].incarnation;
@@ -260,7 +260,7 @@ impl World {
         self.checks
             .before_request(self.now, seat, request, asked, &process.replica);
         if is_needless || !is_awaited && attempt.is_multiple_of(2) {
-            // Its connection is closed already, which some nodes learn soon.
+            // Its connection is already closed, which some nodes notice soon.
             let cancel = Event::Cancel {
                 seat,
                 incarnation,
@@ -383,8 +383,8 @@ impl World {
         Ok(())
     }
 
-    /// A member says that it does not know what became of a write. It cannot if nobody waits any
-    /// more, or it stops; and a snapshot hides what has no id.
+    /// Checks a report of an unknown outcome. It is justified if the request was cancelled, the
+    /// member is shutting down, or a snapshot may hide a write without a request ID.
     fn dropped(&self, seat: usize, request: RequestId, handed: u64) -> Verdict {
         let process = self.nodes[seat].process().expect("it just replied");
         let witness = &self.checks.witness;
@@ -413,7 +413,7 @@ impl World {
             ..
         } = *letter;
         if !self.awaits(letter) {
-            // Nobody hears it, and it is as true as any.
+            // The client has given up, but the response must still be correct.
             return self.checks.overheard(operation, seat, asked, result);
         }
         self.see_answer(operation, attempt, result);
@@ -454,7 +454,7 @@ impl World {
         };
         let seat = pending.seat;
         let open = self.open_requests(seat, client, operation, attempt);
-        // V5: without faults patience has no end; what a member has taken in it answers.
+        // After the faults end, clients keep waiting: every accepted request must finish (V5).
         if patience && self.chaos_ended.is_some() && !open.is_empty() {
             let at = self.now + self.options.patience;
             self.time_out(at, client, operation, attempt);
@@ -481,7 +481,7 @@ impl World {
         Ok(())
     }
 
-    /// A member learns that nobody waits for the answer to a request any more.
+    /// Tells a member that a client has cancelled its request.
     pub(super) fn cancel(&mut self, seat: usize, incarnation: u64, request: RequestId) -> Verdict {
         if !self.is(seat, incarnation) {
             return Ok(());
@@ -512,7 +512,7 @@ impl World {
         self.follow(client, operation, Step::Over)
     }
 
-    /// What a member has taken in of this try and not answered.
+    /// The member's pending requests for this attempt.
     fn open_requests(
         &self,
         seat: usize,

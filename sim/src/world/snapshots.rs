@@ -25,7 +25,7 @@ use crate::trace::coverage::Mark;
 use crate::world::event::Event;
 use crate::world::node::{LogTask, Storing};
 
-/// The names of looks at forked disks around installs.
+/// Separates the power-cut checks around snapshot installations from the others.
 const INSTALLS: u64 = 1 << 40;
 
 impl World {
@@ -93,7 +93,7 @@ impl World {
         Ok(())
     }
 
-    /// It is durable there, and is looked at closely.
+    /// Verifies a snapshot that has become durable, and passes it to the replica.
     pub(super) fn snapshot_stored(
         &mut self,
         seat: usize,
@@ -147,7 +147,7 @@ impl World {
         let comes_again = draw.percent(self.fates.dials.scale(Fault::N4, 60));
         let place = Place::Snapshot(number);
         if self.fates.befalls(Fault::N4, place, 0, comes_again) {
-            // It comes once more, when it is old.
+            // Replay it later, when it is stale.
             let after = draw.skewed(nanos(self.options.unit()) * 12);
             self.parcels.push(sent);
             let at = self.now + Duration::from_nanos(after);
@@ -157,7 +157,7 @@ impl World {
         let process = self.nodes[seat].process_mut().expect("it is up");
         process.received.push(parcel);
         let store = Box::new(store);
-        // What its watches have seen must be enough for them afterwards.
+        // Check the watches now, before the snapshot replaces the history.
         if let Some(process) = self.nodes[seat].process() {
             let reads = process.reads_history();
             self.checks.watches_meet(seat, &process.replica, reads)?;
@@ -165,7 +165,7 @@ impl World {
         self.input(seat, Input::SnapshotReceived { store })
     }
 
-    /// What was received is of no use.
+    /// Discards a received snapshot.
     pub(super) fn drop_snapshot(&mut self, seat: usize, last: LogId) -> Verdict {
         self.take_received(seat, last)?;
         self.host_mut(seat).receiver.on_discarded();
@@ -173,7 +173,7 @@ impl World {
         Ok(())
     }
 
-    /// The log shall begin anew after a snapshot: that has to be in the place of the tables first.
+    /// Installs a snapshot. It must replace the tables before the WAL restarts after it.
     pub(super) fn install(&mut self, seat: usize, last: LogId, write: Write) -> Verdict {
         let parcel = self.take_received(seat, last)?;
         let incarnation = self.nodes[seat].incarnation;
@@ -191,7 +191,7 @@ impl World {
         self.look_at_forks(INSTALLS | (2 * self.installed))
     }
 
-    /// They are, durably: now the log.
+    /// The snapshot has durably replaced the tables, so submit the WAL write.
     pub(super) fn switched(&mut self, seat: usize, incarnation: u64) -> Verdict {
         if !self.is(seat, incarnation) {
             return Ok(());
@@ -208,7 +208,7 @@ impl World {
             return Ok(());
         };
         process.backlog.push_back(LogTask::Append(write));
-        // P2: between the two is where it hurts.
+        // A crash between the two steps is the hard case (P2).
         let (burns, place) = (draw.percent(burns), Place::Node(seat));
         if self.fates.befalls(Fault::P2, place, count, burns) {
             process.log_fuse = true;

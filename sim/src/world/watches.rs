@@ -14,10 +14,10 @@ use crate::trace::labels;
 use crate::workload::client::Read;
 use crate::world::event::Event;
 
-/// How long a watcher waits before it asks how far it is, again and again.
+/// The interval between a watcher's progress requests.
 const MARK_INTERVAL: Duration = Duration::from_millis(700);
 
-/// Where more slices than that are read at a time, few runs have enough of them for a crowd.
+/// With a higher limit on concurrent slice reads, few runs have enough slices to exceed it.
 const CROWDED_SLICES_MAX: usize = 2;
 
 impl World {
@@ -103,7 +103,7 @@ impl World {
                 self.absorb(seat, Input::Unwatch { watch });
             }
             Read::Pause(pause) => {
-                // Once chaos has ended, nobody is slow.
+                // No watcher is slow after the fault phase.
                 let pause = if self.chaos_ended.is_some() {
                     Duration::ZERO
                 } else {
@@ -123,7 +123,7 @@ impl World {
         Ok(())
     }
 
-    /// Has the watcher of `watch` ask in a while how far it is.
+    /// Schedules the next progress request of `watch`.
     pub(super) fn plan_mark(&mut self, seat: usize, watch: WatchId) {
         if let Some((client, stream)) = self.watcher(seat, watch) {
             let mark = Event::Mark {
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// A watcher is told how far it is, and goes on from there wherever it goes on.
+    /// Handles a progress notification, which advances the stream's resume index.
     pub(super) fn mark(&mut self, seat: usize, watch: WatchId, next: Revision) -> Verdict {
         self.checks.marked(watch, next)?;
         if let Some((client, stream)) = self.watcher(seat, watch)
@@ -200,7 +200,7 @@ impl World {
         Ok(())
     }
 
-    /// K4, K6, K7: what befalls clients.
+    /// Injects a client death (K4), a watch resumed elsewhere (K6) or a mass reconnect (K7).
     pub(super) fn strike_clients(&mut self, fault: Fault, draw: &mut Draw) -> Verdict {
         let client = draw.place(self.options.clients);
         let (clients, slowest) = if fault == Fault::K7 {
@@ -239,8 +239,8 @@ impl World {
         Ok(())
     }
 
-    /// Watches want more slices of history of `seat` than it reads at a time. One that waits for
-    /// the last of them leaves; the other must get it all the same.
+    /// Opens watches that need more history slices than `seat` reads at once. One of two that wait
+    /// for the last slice leaves, and the other must still get it.
     pub(crate) fn crowd(&mut self, seat: usize) -> Verdict {
         let at_a_time = self.options.config.cold_slices_max;
         let Some(process) = self.nodes[seat].process() else {

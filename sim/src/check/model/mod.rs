@@ -30,18 +30,18 @@ pub(crate) use v3::{V3Response, returns_keys};
 
 use crate::marks::Reached;
 
-/// What a command is answered.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// This event: its v2 index.
+    /// It made the event with this v2 index.
     Changed(u64),
     /// Done, without an event.
     Done,
-    /// Refused, when the counter stood there.
+    /// It was rejected, at this v2 index.
     Refused(Refusal, u64),
 }
 
-/// Each from the entry on that made it; `None` is nothing.
+/// A path's versions, each with the entry that made it. `None` is a deletion.
 type Versions = Vec<(Index, Option<Node>)>;
 
 /// The model.
@@ -49,28 +49,28 @@ type Versions = Vec<(Index, Option<Node>)>;
 pub struct Model {
     /// Every version of every path: from the entry on, until the next.
     versions: BTreeMap<Path, Versions>,
-    /// The place of the event with v2 index `i` is `i - 1`.
+    /// The event with v2 index `i` is at position `i - 1`.
     changes: Vec<Change>,
-    /// What each entry's command was answered; the first entry is at 0.
+    /// The result of each entry's command, with the first entry at position 0.
     answers: Vec<Option<Answer>>,
-    /// Whether each entry's command was more than a repetition of an earlier one.
+    /// Whether each entry's command was executed, rather than skipped as a duplicate.
     done: Vec<bool>,
-    /// The counter after each entry; before the first one at 0.
+    /// The v2 index after each entry, with the initial one at position 0.
     revisions: Vec<u64>,
     clock: ClusterTime,
     settings: Settings,
-    /// The entry that changed them.
+    /// The entry that last changed the settings.
     configured: Index,
-    /// The oldest event to be kept after each entry, as far as their number decides.
+    /// The oldest event that the count limit retains after each entry.
     counted: Vec<u64>,
     requests: Requests,
-    /// What was counted after each entry; before the first one at 0.
+    /// The statistics after each entry, with the initial ones at position 0.
     tallies: Vec<Tally>,
-    /// How many answers are kept after each entry; before the first one at 0.
+    /// The number of cached responses after each entry, with the initial one at position 0.
     kept: Vec<usize>,
-    /// What was made known of each member, and by which entry.
+    /// The attributes that each member published, with their entries.
     members: BTreeMap<NodeId, Vec<(Index, Publish)>>,
-    /// Users and roles, from each change on.
+    /// Every version of the users and roles.
     users: Vec<Users>,
     /// One for each of `users`.
     grants: Vec<permissions::Grants>,
@@ -99,7 +99,7 @@ pub struct Model {
 pub struct Users {
     /// The entry that changed them.
     pub changed: Index,
-    /// Whether they count.
+    /// Whether authentication is enabled.
     pub enabled: bool,
     /// Users by name.
     pub users: BTreeMap<String, User>,
@@ -183,11 +183,11 @@ impl Model {
         };
         self.requests.forget(stamp, &self.settings);
         self.kept.push(self.requests.kept.len());
-        // What was dropped does not come back when more may be kept.
+        // Raising the limit does not bring evicted events back.
         let before = self.counted.last().copied().unwrap_or_default();
         let by_count = match self.settings.history_events {
             0 => 0,
-            // What just happened stays, for those who have seen all before it.
+            // The current entry's events stay, for watchers that are caught up.
             most => (self.revision() + 1).saturating_sub(most).min(first),
         };
         self.counted.push(before.max(by_count));
@@ -201,7 +201,7 @@ impl Model {
         self.tallies.last_mut().expect("one more than entries")
     }
 
-    /// What was counted through the entry at `index`.
+    /// The statistics through the entry at `index`.
     #[must_use]
     pub fn tally(&self, index: Index) -> Option<&Tally> {
         self.tallies.get(place(index.0))
@@ -213,33 +213,33 @@ impl Model {
         Index(self.answers.len() as u64)
     }
 
-    /// What the command at `index` was answered.
+    /// The result of the command at `index`.
     #[must_use]
     pub fn answer(&self, index: Index) -> Option<&Answer> {
         self.answers.get(place(index.0.checked_sub(1)?))?.as_ref()
     }
 
-    /// Whether the command at `index` was neither a repetition of an earlier one nor too late.
+    /// Whether the command at `index` was executed, being neither a duplicate nor expired.
     #[must_use]
     pub fn is_done(&self, index: Index) -> bool {
         let done = index.0.checked_sub(1).map(place);
         done.is_some_and(|place| self.done.get(place) == Some(&true))
     }
 
-    /// Whether the command at `index` came too late for its number: it is not done by it.
+    /// Whether the command at `index` was rejected because its request ID had expired.
     #[must_use]
     pub fn is_late(&self, index: Index) -> bool {
         let answer = self.answer(index);
         matches!(answer, Some(Answer::Refused(Refusal::Expired, _)))
     }
 
-    /// The counter now.
+    /// The current v2 index.
     #[must_use]
     pub fn revision(&self) -> u64 {
         *self.revisions.last().expect("one more than entries")
     }
 
-    /// The counter after the entry at `index`.
+    /// The v2 index after the entry at `index`.
     #[must_use]
     pub fn revision_at(&self, index: Index) -> Option<u64> {
         self.revisions.get(place(index.0)).copied()
@@ -269,7 +269,7 @@ impl Model {
         &self.settings
     }
 
-    /// What was last made known of each member at `index`.
+    /// Each member's published attributes at `index`.
     pub fn members(&self, index: Index) -> impl Iterator<Item = &Publish> {
         self.members.values().filter_map(move |known| {
             let known = known.iter().rev().find(|(at, _)| *at <= index);
@@ -284,20 +284,20 @@ impl Model {
         known.expect("none are there from the beginning")
     }
 
-    /// The oldest event to be kept at `index`, as far as their number decides.
+    /// The oldest event that the count limit retains at `index`.
     #[must_use]
     pub fn counted(&self, index: Index) -> Option<u64> {
         let place = usize::try_from(index.0).ok()?;
         self.counted.get(place).copied()
     }
 
-    /// How many answers are kept for retries at `index`.
+    /// The number of cached responses at `index`.
     #[must_use]
     pub fn kept(&self, index: Index) -> Option<usize> {
         self.kept.get(place(index.0)).copied()
     }
 
-    /// The entry that put them in force.
+    /// The entry that set the current settings.
     #[must_use]
     pub const fn configured(&self) -> Index {
         self.configured
@@ -348,10 +348,10 @@ impl Model {
             .chain(leases)
     }
 
-    /// The answer to a question at `at`.
+    /// Reads `path` as of the entry at `at`.
     ///
     /// # Errors
-    /// What the store would refuse with.
+    /// Fails with the error that the store would return.
     pub fn get(&self, at: Index, path: &Path, recursive: bool) -> Result<Found, Refusal> {
         self.walk(at, path)?;
         let node = self
@@ -403,7 +403,7 @@ impl Model {
         ))
     }
 
-    /// Refuses where a key stands on the way to `path`.
+    /// Fails if an ancestor of `path` is a key.
     fn walk(&self, at: Index, path: &Path) -> Result<(), Refusal> {
         let mut parents: Vec<_> = path.ancestors().collect();
         parents.reverse();

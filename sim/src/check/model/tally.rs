@@ -2,7 +2,7 @@
 
 use quorate_core::store::{Operation, Scope, StoreStats, When};
 
-/// Writes of one kind in one place: set, create, update, compareAndSwap, delete, compareAndDelete.
+/// Counts of writes in the order set, create, update, compareAndSwap, delete, compareAndDelete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     done: [u64; 6],
@@ -11,7 +11,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// What a member says.
+    /// The statistics that a member reports.
     #[must_use]
     pub fn of(stats: &StoreStats) -> Self {
         let kinds = [

@@ -36,7 +36,7 @@ impl Model {
         if let Some(at) = command.admitted
             && at != self.users(self.here()).changed
         {
-            // Nothing is kept, so that it can come again with newer leave.
+            // The response is not cached, so that the request can be retried once reauthorized.
             *self.done.last_mut().expect("of this entry") = false;
             return Answer::Refused(Refusal::AuthChanged, self.revision());
         }
@@ -161,7 +161,7 @@ impl Model {
                 None
             }
             (Content::Value(value), _) => Some(value.clone()),
-            // A key stays one; what it held is overwritten by nothing.
+            // A key stays a key, and its value becomes empty.
             (Content::Directory, Action::Update | Action::CompareAndSwap) if !is_directory => {
                 Some(Value::default())
             }
@@ -269,7 +269,7 @@ impl Model {
         limit
     }
 
-    /// What was granted since then is granted anew.
+    /// Restarts the TTLs granted at or after `since`.
     pub(super) fn renew(&mut self, since: ClusterTime) {
         let recent = self
             .leased()

@@ -23,13 +23,13 @@ use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
 use media::{Media, NameChange, Platter, Written};
 
-/// What a crash never tears apart, unless D4 is on.
+/// The unit of atomic writes, unless writes are torn (D4).
 pub const SECTOR: usize = 512;
 
-/// The room held in reserve: a few of the smaller segments, or what most checkpoints take.
+/// The reserved space: enough for a few small segments or for most checkpoints.
 const RESERVE_BYTES: usize = 20_000;
 
-/// Where the log says how far it had come when it rested.
+/// The file in which an idle WAL records its last write.
 const SEALS: &str = "wal.seals";
 
 type Inode = u64;
@@ -40,30 +40,30 @@ pub type Sector = (Inode, usize);
 /// The disk of one node.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
-    /// As the program sees it.
+    /// The files as the process sees them.
     view: View,
-    /// As it is.
+    /// The state of the device.
     media: Media,
-    /// What the job under way has done so far.
+    /// The operations of the job being built.
     job: Job,
     inodes: Inode,
     /// D10: sectors that cannot be read until they are written.
     unreadable: BTreeSet<(Inode, usize)>,
-    /// D11: what a sync has dropped is read once more, and then no longer.
+    /// Whether data dropped by a failed fsync (D11) stays readable for only one more start.
     forgets: bool,
     /// D11: the number of syncs that succeed before one fails.
     syncs_left: Option<usize>,
     /// D11: the length of the job when a sync failed.
     failed_at: Option<usize>,
-    /// D12.
+    /// Whether the disk is full (D12).
     full: bool,
-    /// Room that was held in reserve and is given back: what is left of it.
+    /// The remainder of the reserved space, once it has been released.
     given_back: Option<usize>,
-    /// Where the record of the log begins that last superseded entries before it.
+    /// The start of the last WAL record that overwrote earlier entries.
     seam: Option<(Inode, usize)>,
-    /// Whether it was damaged.
+    /// Whether that record has been corrupted.
     seam_struck: bool,
-    /// The last record of the log was damaged: its number.
+    /// The write number of the WAL's last record, if it was corrupted.
     end_struck: Option<u64>,
 }
 
@@ -73,7 +73,7 @@ pub type Job = Vec<Operation>;
 /// One operation on a disk.
 #[derive(Clone, Debug)]
 pub enum Operation {
-    /// A file of zeros is made.
+    /// Creates a file of zeros.
     Allocate {
         /// The file.
         inode: Inode,
@@ -86,18 +86,18 @@ pub enum Operation {
     Write {
         /// The file.
         inode: Inode,
-        /// Where.
+        /// The byte offset.
         offset: usize,
-        /// What.
+        /// The data.
         bytes: Vec<u8>,
     },
     /// A file becomes durable.
     Sync(Inode),
-    /// Names become durable.
+    /// The directory is synced.
     SyncNames,
     /// A file gets another name.
     Rename(String, String),
-    /// A name goes.
+    /// A file is removed.
     Remove(String),
 }
 
@@ -107,7 +107,7 @@ struct View {
     files: BTreeMap<Inode, Vec<u8>>,
 }
 
-/// A handle for the program.
+/// A process's handle to a disk.
 #[derive(Clone, Debug)]
 pub struct SimFiles(Rc<RefCell<Disk>>);
 
@@ -120,19 +120,19 @@ impl SimFiles {
 }
 
 impl Disk {
-    /// Takes what the program has done since the last call: a job that is under way from now on.
+    /// Takes the operations since the last call as a job, which is then in progress.
     pub fn take_job(&mut self) -> Job {
         std::mem::take(&mut self.job)
     }
 
-    /// The job is complete: what it wrote is on the platters, what it synced is durable.
+    /// Completes `job`: its writes reach the device, and its syncs make them durable.
     pub fn complete(&mut self, job: Job) {
         for operation in job {
             self.media.play(operation);
         }
     }
 
-    /// What a power cut could still take: a name, or what a file holds.
+    /// Describes a directory entry or file that a power cut could still change, if any.
     #[must_use]
     pub fn volatile(&self) -> Option<String> {
         let mut names = self.media.volatile_names.iter();
@@ -143,14 +143,14 @@ impl Disk {
         let names = self.media.names_seen();
         let found = names.iter().find(|(name, inode)| {
             let file = self.media.files.get(inode);
-            // A segment that nothing was written to may be as it likes.
+            // The length of an unwritten segment need not be durable.
             let is_short = |file: &Platter| !is_segment(name) && file.synced_len < file.bytes.len();
             file.is_some_and(|file| !file.volatile.is_empty() || is_short(file))
         });
         found.map(|(name, _)| name.clone())
     }
 
-    /// D12: allocation fails from now on, or no longer.
+    /// Sets whether allocation fails (D12).
     pub const fn set_full(&mut self, full: bool) {
         self.full = full;
     }
@@ -161,18 +161,18 @@ impl Disk {
         self.full
     }
 
-    /// D12: nothing is left but room for `bytes`, and none is held in reserve.
+    /// Fills the disk (D12), leaving `bytes` free and no reserve.
     pub const fn fill(&mut self, bytes: usize) {
         (self.full, self.given_back) = (true, Some(bytes));
     }
 
-    /// Whether there is no room for anything, not even in tables.
+    /// Whether there is no space at all, even for the tables.
     #[must_use]
     pub fn is_stuffed(&self) -> bool {
         self.full && self.given_back == Some(0)
     }
 
-    /// Gives back the room held in reserve, for what is begun.
+    /// Releases the reserved space, so that work in progress can finish.
     pub fn release_reserve(&mut self) {
         self.given_back.get_or_insert(RESERVE_BYTES);
     }
@@ -182,7 +182,7 @@ impl Disk {
         !self.full || self.given_back.is_none()
     }
 
-    /// Whether room is held in reserve, from now on or since long.
+    /// Reserves space again if possible, and returns whether it is reserved.
     pub const fn hold_reserve(&mut self) -> bool {
         if !self.full {
             self.given_back = None;
@@ -190,15 +190,15 @@ impl Disk {
         self.given_back.is_none()
     }
 
-    /// The node stops in the midst of `jobs`, and loses power or only its process. Afterwards the
-    /// program sees what survived: all of it durable, or all that was written, durable or not.
+    /// Crashes the node in the middle of `jobs`. With `power` loss only durable data is sure to
+    /// survive. Without it, the next process sees all completed writes, synced or not.
     pub fn crash(&mut self, jobs: Vec<Job>, power: bool, here: FaultSite<'_>, draw: &mut Draw) {
         self.job.clear();
         self.media.stop(jobs, power, here, draw);
         self.see();
     }
 
-    /// A program begins to read.
+    /// Resets the process's view to the device's contents.
     fn see(&mut self) {
         let bytes = |(&inode, platter): (&Inode, &Platter)| (inode, platter.bytes.clone());
         self.view = View {
@@ -207,8 +207,8 @@ impl Disk {
         };
     }
 
-    /// What a power cut in the midst of `jobs` would leave: a disk to read, and to write on as far
-    /// as a start does. What is written there is never durable.
+    /// A copy of the disk after a power cut in the middle of `jobs`. Recovery may write to the
+    /// copy, but those writes never become durable.
     #[must_use]
     pub fn after_power_cut(&self, jobs: Vec<Job>, here: FaultSite<'_>, draw: &mut Draw) -> Self {
         let mut media = self.media.without_records();
@@ -265,8 +265,7 @@ impl Disk {
         }
     }
 
-    /// D11: memory gives up what a failed sync has dropped, if it ever will. From now on a program
-    /// reads what the platters hold.
+    /// May evict the data that a failed fsync dropped (D11) from the page cache.
     pub fn forget(&mut self) {
         if std::mem::take(&mut self.forgets) {
             self.media.forget();
@@ -274,10 +273,9 @@ impl Disk {
         }
     }
 
-    /// D6 to D10: a durable record of the log is no longer what was written, on a disk whose node
-    /// is down. Never the last one before it is sealed: to lose that is to lose what nobody can
-    /// miss. `seams` times in a hundred it is where the
-    /// log was last written over. Whether there was one to damage.
+    /// Corrupts a durable WAL record of a stopped node (D6 to D10), and returns whether there was
+    /// one. An unsealed last record is spared, because its loss would be undetectable. With a
+    /// probability of `seams` percent, the target is where the log was last overwritten.
     pub fn damage(&mut self, fault: Fault, seams: u64, draw: &mut Draw) -> bool {
         let mut records = self.log_records();
         let Some(last) = records.pop() else {
@@ -286,8 +284,8 @@ impl Disk {
         if fault == Fault::D10 {
             return self.end_struck != Some(last.0) && self.cannot_read(&records, last, draw);
         }
-        // Who cannot read some of the log needs its last record: a seal does not tell whether any
-        // came after it.
+        // Recovery from an unreadable sector needs the last record, since a seal does not show
+        // whether more records followed.
         let end = last.0;
         let mut files = records.iter().map(|(_, inode, _)| *inode).chain([last.1]);
         let is_read = !files.any(|file| self.unreadable.iter().any(|(bad, _)| *bad == file));
@@ -305,7 +303,7 @@ impl Disk {
         };
         let at = match self.last_seam(&records) {
             Some(seam) if seams > 0 && draw.percent(seams) => {
-                // It, or what came before it: there the log is still what it was.
+                // Hit that record or the one before it, which still holds the old entries.
                 let is_before = self.seam_struck || draw.percent(50);
                 self.seam_struck |= !is_before;
                 seam.saturating_sub(usize::from(is_before))
@@ -326,7 +324,7 @@ impl Disk {
         let other = self.media.files[&from].bytes[other.range].to_vec();
         let platter = self.media.files.get_mut(&inode).expect("it has records");
         if fault == Fault::D7 {
-            // A run of them: what follows in the file goes, too.
+            // Zero a run of consecutive records in the file.
             let run = records[at..].iter().take(run);
             for (.., record) in run.filter(|(_, file, _)| *file == inode) {
                 platter.bytes[record.range.clone()].fill(0);
@@ -365,7 +363,7 @@ impl Disk {
         records
     }
 
-    /// The newest record of the log supersedes entries before it.
+    /// Records that the newest WAL record overwrites earlier entries.
     pub fn seam(&mut self) {
         let records = self.log_records();
         self.seam_struck = false;
@@ -383,15 +381,14 @@ impl Disk {
         records.iter().position(is_seam)
     }
 
-    /// When the log was last sealed, among all that was written, as far as that is durable.
+    /// The write number of the last durable seal.
     fn sealed(&self) -> Option<u64> {
         let seals = self.media.files.get(self.media.names.get(SEALS)?)?;
         seals.records.iter().map(|seal| seal.number).max()
     }
 
-    /// D10: a sector before the `last` record of the log cannot be read: who cannot read the end
-    /// does not start. One after it is not of the log: a file that is used again holds records of
-    /// its earlier use.
+    /// Makes a sector before the `last` record unreadable (D10). A member cannot start with an
+    /// unreadable tail, and later sectors hold only records from a recycled segment's earlier use.
     fn cannot_read(
         &mut self,
         records: &[(u64, Inode, Written)],

@@ -11,7 +11,7 @@ use crate::world::event::Event;
 use crate::world::node::ProcessState;
 
 impl World {
-    /// Chaos ends.
+    /// Ends the fault phase.
     pub(crate) fn begin_heal(&mut self) {
         self.fates.end();
         self.network.heal();
@@ -70,7 +70,7 @@ impl World {
         self.advance(heal, if is_stuck { Stage::Stuck } else { Stage::Elect });
     }
 
-    /// No fault strikes a node any more, nor lasts.
+    /// Ends all faults at `seat`.
     fn mend(&mut self, seat: usize) {
         self.nodes[seat].disk.borrow_mut().set_full(false);
         self.nodes[seat].paused_until = Time(0);
@@ -90,12 +90,12 @@ impl World {
             process.fuse = None;
             process.log_fuse = false;
         }
-        // C7: a timer that is late may be by two election timeouts, and its leader is deposed then.
+        // A timer can be two election timeouts late (C7), which would depose a leader.
         self.set_alarm_anew(seat);
         self.end_stalls(seat);
     }
 
-    /// D2: no stall outlasts the faults.
+    /// Completes any stalled disk jobs (D2).
     fn end_stalls(&mut self, seat: usize) {
         let incarnation = self.nodes[seat].incarnation;
         if matches!(self.nodes[seat].life, ProcessState::Starting { .. }) {
@@ -130,9 +130,9 @@ impl World {
         }
     }
 
-    /// A node is not of the core.
+    /// Excludes a node from the healthy majority.
     fn leave_out(&mut self, seat: usize, draw: &mut Draw) {
-        // Dead, or cut off in one direction or both, for ever: where election livelocks live.
+        // Kill it or partition it in one or both directions, which can provoke election livelocks.
         match draw.below(4) {
             0 => self.decommission(seat),
             1 => self.network.isolate(seat, false, false),
