@@ -10,6 +10,7 @@ const OFFLINE = [
   '--no-first-run', '--disable-quic',
 ];
 
+/** @param {string[]} flags */
 function options(flags) {
   const candidates = (process.env.PATH ?? '').split(delimiter).map(it => join(it, 'chromium'));
   const executablePath = process.env.CHROMIUM ?? candidates.find(existsSync);
@@ -19,7 +20,12 @@ function options(flags) {
 
 export const launchBrowser = () => chromium.launch(options([]));
 
-/** Launches with the preferences in `profile` and the certificate database in `home`. */
+/**
+ * Launches with the preferences in `profile` and the certificate database in `home`.
+ * @param {string} profile
+ * @param {string} home
+ * @param {string[]} flags
+ */
 export const launchProfile = (profile, home, flags) =>
   chromium.launchPersistentContext(profile, {
     ...options(flags), env: { ...process.env, HOME: home },
