@@ -79,7 +79,7 @@ pub(crate) fn count(value: u64) -> String {
 }
 
 /// A row that compares single measurements of quorate and etcd.
-pub(crate) fn comparison(name: &str, values: &[f64], unit: &str, goal: f64) -> String {
+pub(crate) fn comparison(name: &str, values: &[f64], unit: &str) -> String {
     let (ours, etcd, ratio) = (number(values[0]), number(values[1]), values[0] / values[1]);
-    format!("{name} | {ours} {unit} | {etcd} {unit} | {ratio:.2} | ≤ {goal}")
+    format!("{name} | {ours} {unit} | {etcd} {unit} | {ratio:.2}")
 }

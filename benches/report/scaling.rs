@@ -52,13 +52,13 @@ pub(crate) fn keys(settings: &Settings) -> io::Result<String> {
     }
     let largest = table(
         &format!(
-            "{} keys, one run | quorate | {etcd} | Ratio | Goal",
+            "{} keys, one run | quorate | {etcd} | Ratio",
             count(settings.keys)
         ),
         &[
-            comparison("Resident memory after loading", &loaded, "MiB", 0.1),
-            comparison("Restart after `kill -9`", &seconds, "s", 0.2),
-            comparison("Resident memory after the restart", &restarted, "MiB", 0.3),
+            comparison("Resident memory after loading", &loaded, "MiB"),
+            comparison("Restart after `kill -9`", &seconds, "s"),
+            comparison("Resident memory after the restart", &restarted, "MiB"),
         ],
     );
     let by_size = table(

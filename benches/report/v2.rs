@@ -12,42 +12,29 @@ use crate::sample::Metric::{self, Cpu, P50, P99, P999, Rate};
 use crate::sample::interleave;
 use crate::settings::Settings;
 
-/// A name, a load, and the metrics to report with the goal for their ratio to etcd.
-type Scenario = (&'static str, Plan, &'static [(Metric, &'static str)]);
+/// A name, a load, and the metrics to report.
+type Scenario = (&'static str, Plan, &'static [Metric]);
 
 fn scenarios(settings: &Settings, members: usize) -> Vec<Scenario> {
     let put = |clients| settings.plan(Workload::Put, clients);
     let mut get = settings.plan(Workload::Get, 64);
-    let fan_out: Scenario = ("500 watchers", settings.fan_out(1, 500), &[(Rate, "≥ 2.0")]);
+    let fan_out: Scenario = ("500 watchers", settings.fan_out(1, 500), &[Rate]);
     if members == 1 {
-        return vec![
-            ("put", put(64), &[(Rate, "≥ 2.5")]),
-            ("get", get, &[(Rate, "≥ 2.1")]),
-            fan_out,
-        ];
+        return vec![("put", put(64), &[Rate]), ("get", get, &[Rate]), fan_out];
     }
     get.query = "?quorum=true";
     // Tail latency needs a run that is long enough to include checkpoints.
     let mut long_put = put(64);
     long_put.duration *= 3;
     vec![
-        ("put, 1 client", put(1), &[(P50, "≤ 0.75")]),
-        (
-            "put",
-            long_put,
-            &[
-                (Rate, "≥ 3.3"),
-                (P99, "≤ 0.4"),
-                (P999, "≤ 0.5"),
-                (Cpu, "≤ 0.3"),
-            ],
-        ),
-        ("put, 256 clients", put(256), &[(Rate, "≥ 3.3")]),
-        ("quorum get", get, &[(Rate, "≥ 5")]),
+        ("put, 1 client", put(1), &[P50]),
+        ("put", long_put, &[Rate, P99, P999, Cpu]),
+        ("put, 256 clients", put(256), &[Rate]),
+        ("quorum get", get, &[Rate]),
         (
             "90% get, 10% put",
             settings.plan(Workload::Mixed, 64),
-            &[(Rate, "≥ 2.4")],
+            &[Rate],
         ),
         fan_out,
     ]
@@ -82,10 +69,10 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
                 }
                 contender.measure(Api::V2, &plan)
             })?;
-            for (metric, goal) in metrics {
+            for metric in metrics {
                 let values = metric.compare(&samples[0], &samples[1]);
                 let no_op = metric.ratio(&samples[2], &samples[1]);
-                let mut row = format!("{label} | {} | {values} | {goal} | {no_op}", metric.name());
+                let mut row = format!("{label} | {} | {values} | {no_op}", metric.name());
                 if let Some(baseline) = samples.get(3) {
                     row += &format!(" | {}", metric.ratio(&samples[0], baseline));
                 }
@@ -98,7 +85,7 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
             }
         }
     }
-    let mut heading = format!("Workload | Measure | quorate | {etcd} | Ratio | Goal | No-op ratio");
+    let mut heading = format!("Workload | Measure | quorate | {etcd} | Ratio | No-op ratio");
     if settings.baseline.is_some() {
         heading += &format!(" | quorate ÷ {}", settings.baseline_name);
     }
@@ -119,11 +106,11 @@ pub(crate) fn memory(settings: &Settings) -> io::Result<String> {
         resident.push(contender.memory(Server::resident)?);
     }
     let heading = format!(
-        "After {} puts to {} keys | quorate | {} | Ratio | Goal",
+        "After {} puts to {} keys | quorate | {} | Ratio",
         count(settings.puts),
         count(plan.keys),
         etcd_name(&settings.etcd)?
     );
-    let row = comparison("Resident memory, sum of 3 members", &resident, "MiB", 0.8);
+    let row = comparison("Resident memory, sum of 3 members", &resident, "MiB");
     Ok(table(&heading, &[row]) + "\nOne run.")
 }

@@ -38,20 +38,17 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
             let samples = interleave(settings.rounds, &contenders, |contender| {
                 run_tool(settings, contender, name, arguments).map_err(about(&contender.name))
             })?;
-            for (metric, goal) in [(Rate, "≥ 1.5"), (Cpu, "≤ 0.4")] {
+            for metric in [Rate, Cpu] {
                 let values = metric.compare(&samples[0], &samples[1]);
                 let no_op = metric.ratio(&samples[2], &samples[1]);
-                rows.push(format!(
-                    "{label} | {} | {values} | {goal} | {no_op}",
-                    metric.name()
-                ));
+                rows.push(format!("{label} | {} | {values} | {no_op}", metric.name()));
             }
             chart.add(label, |server| {
                 [Rate, P99].map(|metric| metric.of(&samples[server]))
             });
         }
     }
-    let heading = format!("Workload | Measure | quorate | {etcd} | Ratio | Goal | No-op ratio");
+    let heading = format!("Workload | Measure | quorate | {etcd} | Ratio | No-op ratio");
     let requests = count(settings.v3_requests);
     let method = format!(
         "Medians of {} rounds of {requests} requests.",
@@ -135,10 +132,10 @@ pub(crate) fn pages(settings: &Settings) -> io::Result<String> {
         })?;
         for metric in [P50, Cpu] {
             let values = metric.compare(&samples[0], &samples[1]);
-            rows.push(format!("{label} | {} | {values} | ≤ 2", metric.name()));
+            rows.push(format!("{label} | {} | {values}", metric.name()));
         }
     }
     let [large, small] = sizes.map(count);
-    let heading = format!("Revision | Measure | {large} keys | {small} keys | Ratio | Goal");
+    let heading = format!("Revision | Measure | {large} keys | {small} keys | Ratio");
     Ok([table(&heading, &rows), method(settings)].join("\n"))
 }
