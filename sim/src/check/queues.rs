@@ -1,11 +1,11 @@
 //! B1, B4, D12: queues stay within the limits of [`Config`] and [`Settings`].
 
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::store::{Content, Operation, Put, Settings};
+use quorate_core::store::Settings;
 use quorate_core::{Config, Index, Queues};
 
+use super::decisions::is_new_data;
 use super::rule::{Apply, Rest, Rules, Step};
-use super::v3::request::{adds_data, call_in};
 use super::{Checks, Verdict, ensure};
 
 pub(super) const RULES: Rules = Rules {
@@ -121,19 +121,7 @@ pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
     let Payload::Command(command) = &entry.payload else {
         return Ok(());
     };
-    let is_write = match call_in(command) {
-        Some(call) => adds_data(&call.request),
-        None => !matches!(
-            command.operation,
-            Operation::Delete(_)
-                | Operation::Publish(_)
-                | Operation::Put(Put {
-                    content: Content::Kept,
-                    ..
-                })
-        ),
-    };
-    ensure(!is_write, "D12", &[seat], || {
+    ensure(!is_new_data(command), "D12", &[seat], || {
         format!("leader n{seat} accepts {} with a full disk", entry.id)
     })
 }

@@ -10,7 +10,7 @@ use quorate_core::{NodeId, RequestError, RequestId};
 
 use super::World;
 use super::deferred::is_deferred;
-use super::session::task_of;
+use super::session::{may_share_id, task_of};
 use crate::check::linearizability::{Asked, is_refusal};
 use crate::check::session::Answer;
 use crate::check::v3::request::Access;
@@ -368,7 +368,9 @@ impl World {
         if let Some(handed) = handed.filter(|_| not_done && self.checks.are_on()) {
             self.checks.witness.refuses(handed)?;
         }
-        if let Some(handed) = handed.filter(|_| result == Err(RequestError::Dropped)) {
+        if let Some(handed) = handed.filter(|_| result == Err(RequestError::Dropped))
+            && !may_share_id(&letter)
+        {
             self.dropped(seat, request, handed)?;
         }
         if task_of(operation).is_some() {

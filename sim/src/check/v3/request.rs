@@ -71,18 +71,11 @@ pub(crate) fn call_in(command: &Command) -> Option<&Call> {
 
 /// Whether a member made this command itself: a batch of keepalives, or an automatic compaction.
 pub(crate) fn is_internal(command: &Command) -> bool {
-    matches!(
-        call_in(command),
-        Some(
-            Call {
-                request: Request::Renew(_),
-                ..
-            } | Call {
-                user: None,
-                request: Request::Compact(_)
-            }
-        )
-    )
+    call_in(command).is_some_and(|call| {
+        let is_automatic = call.user.is_none() && command.admitted.is_none();
+        matches!(call.request, Request::Renew(_))
+            || is_automatic && matches!(call.request, Request::Compact(_))
+    })
 }
 
 /// Whether a full disk or the quota may refuse it.

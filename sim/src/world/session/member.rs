@@ -23,6 +23,13 @@ use crate::world::World;
 use crate::world::event::Event;
 use crate::world::node::Caller;
 
+/// Whether this is a task's write with an ID. Such a write may get the result of an earlier
+/// submission, which was a different command if it was authorized under other permissions.
+pub(in crate::world) fn may_share_id(letter: &Attempt) -> bool {
+    task_of(letter.operation).is_some()
+        && matches!(&letter.asked, Asked::Write(command) if command.client.is_some())
+}
+
 fn digest(notification: &Notification) -> u64 {
     let position = match &notification.update {
         WatchUpdate::Events(batch) => batch.revision(),
@@ -178,9 +185,7 @@ impl World {
 
     /// Checks the real-time order of a response, and passes it to its task.
     pub(in crate::world) fn answer_task(&mut self, letter: &Attempt, answer: Answer) -> Verdict {
-        // A write with an ID may be answered by the entry of an earlier submission.
-        let has_id = matches!(&letter.asked, Asked::Write(command) if command.client.is_some());
-        if self.checks.are_on() && !has_id {
+        if self.checks.are_on() && !may_share_id(letter) {
             let (ledger, model) = (&self.checks.ledger, &self.checks.model);
             let witness = &mut self.checks.witness;
             witness.answers(letter.operation, letter.seat, &answer.result, ledger, model)?;

@@ -22,6 +22,7 @@ use quorate_core::session::{Pacer, StreamLimits, Ticket};
 use quorate_core::store::Auth;
 
 pub(super) use link::task_of;
+pub(super) use member::may_share_id;
 
 use super::World;
 use super::agenda::Due;
