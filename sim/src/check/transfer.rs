@@ -1,4 +1,4 @@
-//! S1 to S3: the decisions at both ends of a snapshot transfer.
+//! H1 to H3: the decisions at both ends of a snapshot transfer.
 //!
 //! Each type wraps one of core's machines, and records what really happened to it.
 
@@ -13,7 +13,7 @@ use quorate_core::{Instant, LogId};
 
 use super::{Verdict, Violation, ensure};
 
-/// S1: a sender reports the true result, keeps to its pace, and gives up only after its limit of
+/// H1: a sender reports the true result, keeps to its pace, and gives up only after its limit of
 /// streams without progress.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedSender {
@@ -60,7 +60,7 @@ impl CheckedSender {
             Some(result) => finish_of(&step) == Some(result),
             None => matches!(step, SendStep::Stream(_)),
         };
-        ensure(is_right, "S1", &[self.seat], || {
+        ensure(is_right, "H1", &[self.seat], || {
             format!("a snapshot sender responds to {reply:?} with {step:?}")
         })?;
         Ok(step)
@@ -84,7 +84,7 @@ impl CheckedSender {
             true => matches!(step, SendStep::Reconnect { pause } if pause == expected),
             false => finish_of(&step) == Some((false, expected)),
         };
-        ensure(is_right, "S1", &[self.seat], || {
+        ensure(is_right, "H1", &[self.seat], || {
             format!("after {stalled} streams without progress, a snapshot sender does {step:?}")
         })?;
         self.streams.push(None);
@@ -98,7 +98,7 @@ impl CheckedSender {
             let nanos = bytes as u64 * 1_000_000_000 / self.limits.bytes_per_second;
             now.max(at + Duration::from_nanos(nanos))
         });
-        ensure(at.0.abs_diff(allowed.0) < 1_000, "S1", &[self.seat], || {
+        ensure(at.0.abs_diff(allowed.0) < 1_000, "H1", &[self.seat], || {
             format!("a snapshot frame is sent at {at}, but its rate allows it at {allowed}")
         })?;
         self.sent = Some((at, bytes));
@@ -124,7 +124,7 @@ impl CheckedSender {
             }
             SnapshotFrame::Header(_) | SnapshotFrame::End { .. } => true,
         };
-        ensure(fits, "S1", &[self.seat], || {
+        ensure(fits, "H1", &[self.seat], || {
             format!("a snapshot frame does not keep to the size of {limit} bytes")
         })
     }
@@ -149,7 +149,7 @@ struct Partial {
     interrupted: Option<Instant>,
 }
 
-/// S2: a receiver takes one snapshot at a time, refuses only for cause, resumes where its data
+/// H2: a receiver takes one snapshot at a time, refuses only for cause, resumes where its data
 /// ends, and asks for exactly the history that it lacks and has space for.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedReceiver {
@@ -177,7 +177,7 @@ impl CheckedReceiver {
     }
 
     fn ensure(&self, holds: bool, what: impl FnOnce() -> String) -> Verdict {
-        ensure(holds, "S2", &[self.seat], || {
+        ensure(holds, "H2", &[self.seat], || {
             format!("a snapshot receiver {}", what())
         })
     }
@@ -360,7 +360,7 @@ fn next_slice(partial: &Partial, place: u32) -> Cursor {
     next.map_or(rows, |(place, _)| Cursor::Slice { place, offset: 0 })
 }
 
-/// S3: `header` has verified `store`, so it must reject every alteration of itself or a slice.
+/// H3: `header` has verified `store`, so it must reject every alteration of itself or a slice.
 pub(crate) fn verification_is_strict(
     seat: usize,
     header: &SnapshotHeader,
@@ -381,7 +381,7 @@ pub(crate) fn verification_is_strict(
         }
     }
     is_strict &= altered.iter().all(|it| it.verify(store, &sum_of).is_err());
-    ensure(is_strict, "S3", &[seat], || {
+    ensure(is_strict, "H3", &[seat], || {
         format!("n{seat} misjudges an altered copy of the snapshot {header:?}")
     })
 }

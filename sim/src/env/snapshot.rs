@@ -179,7 +179,7 @@ impl Outgoing {
         let frame = framer.next_frame(&self.header, &mut &*self.data);
         let frame = frame.unwrap_or_else(|| Err("it stops before the end".into()));
         frame.map_err(|what| {
-            Violation::new("S1", &[seat], format!("cannot send a snapshot: {what}"))
+            Violation::new("H1", &[seat], format!("cannot send a snapshot: {what}"))
         })
     }
 }

@@ -170,7 +170,7 @@ impl Drill<'_> {
         let is_intact = received == snapshot.data.with_only(&self.requested);
         let mut reader = &*snapshot.data;
         let is_over = framer.next_frame(&snapshot.header, &mut reader).is_none();
-        ensure(is_intact && is_over, "S2", &[], || {
+        ensure(is_intact && is_over, "H2", &[], || {
             format!("{:?} was sent, but {received:?} arrived", snapshot.data)
         })?;
         rejects_invalid_positions(snapshot)?;
@@ -212,7 +212,7 @@ fn invalid_variants(snapshot: &Outgoing, frame: &SnapshotFrame) -> Vec<SnapshotF
     invalid
 }
 
-/// S1: a position outside the snapshot is an error, which ends the stream.
+/// H1: a position outside the snapshot is an error, which ends the stream.
 fn rejects_invalid_positions(snapshot: &Outgoing) -> Verdict {
     let ends = snapshot.header.slices.iter().map(|file| file.bytes);
     for (place, end) in (0..).zip(ends.chain([None])) {
@@ -221,7 +221,7 @@ fn rejects_invalid_positions(snapshot: &Outgoing) -> Verdict {
         let mut reader = &*snapshot.data;
         let mut next = || framer.next_frame(&snapshot.header, &mut reader);
         let found = (next(), next());
-        ensure(matches!(found, (Some(Err(_)), None)), "S1", &[], || {
+        ensure(matches!(found, (Some(Err(_)), None)), "H1", &[], || {
             format!("a sender makes {found:?} of slice {place} at {offset}, which does not exist")
         })?;
     }
