@@ -18,25 +18,26 @@ from_npm() {
     npm install --silent --ignore-scripts --no-audit --no-fund --prefix "$@"
 }
 
-# Unpacks packages of Debian 13, without changing the system's sources or packages.
-from_trixie() {
-    local state=$scratch/apt mirror package
+# from_debian DIRECTORY SUITE PACKAGE...: unpacks packages of another suite, without changing the
+# system's sources or packages.
+from_debian() {
+    local suite=$2 state=$scratch/apt-$2 mirror package
     local apt=(apt-get -qq -o "Dir::State::Lists=$state/lists" -o "Dir::Cache=$state/cache")
     mkdir -p "$1" "$state/lists/partial" "$state/cache"
     # shellcheck disable=SC2016 # apt expands the field.
     mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' | grep '/debian/$')
-    echo "deb ${mirror%%$'\n'*} trixie main" >"$scratch/trixie.list"
-    apt+=(-o "Dir::Etc::SourceList=$scratch/trixie.list" -o Dir::Etc::SourceParts=-)
+    echo "deb ${mirror%%$'\n'*} $suite main" >"$scratch/$suite.list"
+    apt+=(-o "Dir::Etc::SourceList=$scratch/$suite.list" -o Dir::Etc::SourceParts=-)
     "${apt[@]}" update --error-on=any
-    for package in "${@:2}"; do
-        (cd "$state" && "${apt[@]}" download "$package/trixie")
+    for package in "${@:3}"; do
+        (cd "$state" && "${apt[@]}" download "$package/$suite")
         dpkg-deb --extract "$state/$package"_*.deb "$1"
     done
 }
 
 # The next three functions change PATH. Gates declare it local, because others expect etcd 3.4.
 need_etcd_3_5() {
-    cached etcd-3.5 from_trixie etcd-server etcd-client
+    cached etcd-3.5 from_debian trixie etcd-server etcd-client
     PATH=$tools/etcd-3.5/usr/bin:$PATH
 }
 
@@ -111,7 +112,9 @@ gate_v3_import() {
 
 gate_certificate_chains() {
     local PATH=$PATH
-    need_etcd_3_5
+    # Debian 13's etcd is built with an older Go, which ignores some violated name constraints.
+    cached etcd-sid from_debian sid etcd-server etcd-client
+    PATH=$tools/etcd-sid/usr/bin:$PATH
     cached aioquic-1 from_pypi 'aioquic>=1.2,<2'
     timeout 600 "$tools/aioquic-1/bin/python" server/tests/chains/compare.py "$quorate"
 }

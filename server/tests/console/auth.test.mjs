@@ -89,6 +89,7 @@ scenario('a user with v2 patterns sees those keys and their TTLs', async ({ db, 
   await ui.sees('v2 clients can write keys without signing in');
 });
 
+// Use would extend a `simple` token, so polling with one would keep it valid.
 scenario('renews an expired token without asking', async ({ page, db, ui }) => {
   await db.put('/key', 'old');
   await enableAuth(db, []);
@@ -101,7 +102,7 @@ scenario('renews an expired token without asking', async ({ page, db, ui }) => {
   await eventually(() => assert.rejects(db.get('/key'), /invalid auth token/));
   await ui.submit('Save');
   await ui.sees('renewed', ui.region('Details'));
-}, { flags: ['--auth-token-ttl', '3'] });
+}, { flags: ['--auth-token', 'jwt,ttl=3s'] });
 
 scenario('guides a user who is identified without signing in', async ({ page, db, ui }) => {
   await db.put('/app/key', 'stored');
