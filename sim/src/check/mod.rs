@@ -433,7 +433,8 @@ impl Checks {
             Input::Unwatch { watch } => state.v3.watches.close(*watch),
             Input::CloseStream { stream } => state.v3.watches.close_stream(*stream),
             Input::Checkpointed { applied } => {
-                state.needless = Some(applied.index);
+                // A trim keeps the entries that the WAL does not hold yet, until the next trim.
+                state.needless = Some(applied.index.min(replica.raft().persisted_index()));
                 state.upkeep.saved();
                 state.saved = true;
             }

@@ -199,7 +199,9 @@ impl World {
         let pause = match outage.phase {
             // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
             Phase::During if outage.backs_off => {
-                (self.now.since(outage.since) * 3 / 5).min(outage.ttl)
+                // The guarantee requires a retry within the TTL and 30 election timeouts.
+                let pause_max = outage.ttl.min(self.options.config.election_timeout * 30);
+                (self.now.since(outage.since) * 3 / 5).min(pause_max)
             }
             Phase::Grant | Phase::Before | Phase::During | Phase::After | Phase::Abandoned => {
                 Duration::ZERO
