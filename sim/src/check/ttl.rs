@@ -478,8 +478,10 @@ fn may_span_outage(checks: &Checks, before: &Committed, entry: &Committed) -> bo
     let mut progress = checks.leader_progress.iter().rev();
     let last = progress.find(|&&(at, term, _)| at < before.stamped && term == before.id.term);
     let config = &checks.config;
-    let tick = config.election_timeout.max(config.seal_after * 4);
-    last.is_none_or(|&(.., stamp)| entry.stamp.since(stamp) >= tick + tick / 4)
+    let tick = config
+        .election_timeout
+        .max(config.seal_after.saturating_mul(4));
+    last.is_none_or(|&(.., stamp)| entry.stamp.since(stamp) >= tick.saturating_add(tick / 4))
 }
 
 fn record_leader_progress(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
