@@ -51,8 +51,8 @@ fn main() -> ExitCode {
 fn run(keys: usize, rate: Option<usize>) -> io::Result<bool> {
     let mut cluster = Cluster::quorate(&[])?;
     let leader = leader(&cluster)?;
-    let laggard = (leader + 1) % cluster.members.len();
-    cluster.members[laggard].kill()?;
+    let lagging_follower = (leader + 1) % cluster.members.len();
+    cluster.members[lagging_follower].kill()?;
     let at = [cluster.members[leader].address];
     let fill = Load {
         kind: Kind::Put(VALUE_BYTES),
@@ -73,7 +73,7 @@ fn run(keys: usize, rate: Option<usize>) -> io::Result<bool> {
 
     let peak = Peak::watch(cluster.members[leader].process());
     let began = Instant::now();
-    cluster.members[laggard].revive()?;
+    cluster.members[lagging_follower].revive()?;
     let is_there = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&is_there);
     let loading = thread::spawn(move || -> io::Result<Vec<Report>> {
@@ -83,7 +83,7 @@ fn run(keys: usize, rate: Option<usize>) -> io::Result<bool> {
         }
         Ok(reports)
     });
-    let took = caught_up(&cluster, leader, laggard, began);
+    let took = caught_up(&cluster, leader, lagging_follower, began);
     is_there.store(true, Ordering::Relaxed);
     let reports = loading.join().map_err(|_| io::Error::other("panicked"))??;
     let took = took?;
@@ -102,8 +102,8 @@ fn run(keys: usize, rate: Option<usize>) -> io::Result<bool> {
     );
     println!(
         "follower resident: {} MiB at most, {} after",
-        mib(cluster.members[laggard].peak()?),
-        mib(cluster.members[laggard].resident()?)
+        mib(cluster.members[lagging_follower].peak()?),
+        mib(cluster.members[lagging_follower].resident()?)
     );
     let growth = during.quantile(0.99).as_secs_f64() / before.quantile(0.99).as_secs_f64();
     println!("the 99th percentile grew {growth:.2} times");
@@ -161,11 +161,11 @@ fn show(when: &str, report: &Report) {
 fn caught_up(
     cluster: &Cluster,
     leader: usize,
-    laggard: usize,
+    lagging_follower: usize,
     began: Instant,
 ) -> io::Result<Duration> {
     while began.elapsed() < CATCHUP_MAX {
-        let reached = cluster.members[laggard].applied().unwrap_or(0);
+        let reached = cluster.members[lagging_follower].applied().unwrap_or(0);
         if reached + NEAR >= cluster.members[leader].applied()? {
             return Ok(began.elapsed());
         }

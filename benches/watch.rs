@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use quorate_benches::fixture::{Applier, key, put};
 use quorate_core::store::{Filter, WatchOutput, Watches};
-use quorate_core::{Revision, WatchId};
+use quorate_core::{V2Index, WatchId};
 
 const VALUE_BYTES: usize = 100;
 
@@ -58,7 +58,7 @@ fn live(criterion: &mut Criterion) {
 }
 
 /// A watch that replays the whole history without finding a match.
-fn laggard(criterion: &mut Criterion) {
+fn lagging_follower(criterion: &mut Criterion) {
     let mut applier = Applier::new(1, VALUE_BYTES);
     let first = applier.store.revision().next();
     for number in 0..5000 {
@@ -91,7 +91,7 @@ fn open(
     applier: &Applier,
     number: u64,
     filter: Filter,
-    since: Option<Revision>,
+    since: Option<V2Index>,
 ) {
     watches.open(&applier.store, WatchId(number), filter, since, u32::MAX);
 }
@@ -110,5 +110,5 @@ fn tell(watches: &mut Watches, applier: &Applier) -> usize {
     told
 }
 
-criterion_group!(watch, live, laggard);
+criterion_group!(watch, live, lagging_follower);
 criterion_main!(watch);

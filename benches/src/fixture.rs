@@ -7,8 +7,8 @@ use quorate_core::store::{
     Command, Content, Delete, Operation, Path, Put, Scope, Settings, Store, When,
 };
 use quorate_core::{
-    BirthRecord, ClusterTime, Config, DiskId, Duration, Founder, HardState, Index, Input, Instant,
-    LogId, NodeId, Opening, Output, Replica, RequestId, Term, WriteSeq,
+    BootstrapRecord, ClusterTime, Config, DiskId, Duration, HardState, Index, Input, Instant,
+    LogId, MemberIdentity, NodeId, Output, RecoveredState, Replica, RequestId, Term, WriteSeq,
 };
 
 /// Keys in one directory.
@@ -133,7 +133,7 @@ impl Applier {
 #[derive(Debug)]
 pub struct Cluster {
     replicas: Vec<Replica>,
-    letters: VecDeque<(NodeId, NodeId, Message)>,
+    packets: VecDeque<(NodeId, NodeId, Message)>,
     now: Instant,
     leader: usize,
     requests: u64,
@@ -144,17 +144,17 @@ impl Cluster {
     /// Creates a cluster of `members` and elects a leader.
     #[must_use]
     pub fn new(members: u8) -> Self {
-        let founders = (1..=members).map(|disk| Founder {
+        let initial_members = (1..=members).map(|disk| MemberIdentity {
             name: format!("m{disk}"),
             peer_urls: Vec::new(),
             disk: DiskId(disk.into()),
             key: [disk; 32],
         });
-        let birth = BirthRecord::new("bench".into(), founders.collect());
-        let nodes: Vec<NodeId> = birth.nodes().map(|(node, _)| node).collect();
+        let bootstrap = BootstrapRecord::new("bench".into(), initial_members.collect());
+        let nodes: Vec<NodeId> = bootstrap.nodes().map(|(node, _)| node).collect();
         let replicas = nodes.iter().zip(1..).map(|(&node, seed)| {
-            let opening = Opening {
-                birth: birth.clone(),
+            let opening = RecoveredState {
+                birth: bootstrap.clone(),
                 node,
                 hard_state: HardState::default(),
                 store: Store::new(),
@@ -168,7 +168,7 @@ impl Cluster {
         });
         let mut cluster = Self {
             replicas: replicas.collect(),
-            letters: VecDeque::new(),
+            packets: VecDeque::new(),
             now: Instant(1),
             leader: 0,
             requests: 0,
@@ -223,7 +223,7 @@ impl Cluster {
                     self.handle(member, output);
                 }
             }
-            let Some((from, to, message)) = self.letters.pop_front() else {
+            let Some((from, to, message)) = self.packets.pop_front() else {
                 return;
             };
             let receiver = self.replicas.iter_mut().find(|r| r.raft().id() == to);
@@ -241,7 +241,7 @@ impl Cluster {
             }
             Output::Send { to, message } => {
                 let from = replica.raft().id();
-                self.letters.push_back((from, to, message));
+                self.packets.push_back((from, to, message));
             }
             Output::Checkpoint(changes) => {
                 let applied = changes.applied;

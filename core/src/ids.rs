@@ -52,8 +52,8 @@ number! {
 }
 number! {
     /// The v2 index. It grows by one for each v2 event, and for each key that v3 changes. The first
-    /// change is 1. The v3 revision is a separate counter.
-    Revision, "{}"
+    /// change is 1. [`V3Revision`] is a separate counter.
+    V2Index, "{}"
 }
 number! {
     /// Matches a reply to its request within one process. It is distinct from the client's own
@@ -69,7 +69,11 @@ number! {
     LeaseId, "{:x}"
 }
 
-impl Revision {
+/// The v3 revision. It grows by one for each write that changes keys, however many, and is 1 in an
+/// empty store. It is signed, as in etcd's API, where 0 or less selects the current revision.
+pub type V3Revision = i64;
+
+impl V2Index {
     /// Returns this index advanced by `by`.
     #[must_use]
     pub const fn plus(self, by: u64) -> Self {
@@ -121,7 +125,7 @@ impl fmt::Display for LogId {
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct ChangeId {
     /// The v2 index of the command.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// The number within the command, from 0.
     pub sub: u32,
 }
@@ -129,14 +133,14 @@ pub struct ChangeId {
 impl ChangeId {
     /// The position before the first change.
     pub const ZERO: Self = Self {
-        revision: Revision::ZERO,
+        revision: V2Index::ZERO,
         sub: 0,
     };
 
     /// The v2 index of a v2-visible change.
     #[must_use]
-    pub const fn index(self) -> Revision {
-        Revision(self.revision.0 + self.sub as u64)
+    pub const fn index(self) -> V2Index {
+        V2Index(self.revision.0 + self.sub as u64)
     }
 }
 

@@ -18,7 +18,7 @@
 //! | [`codec`] | Encoding of messages, writes and snapshots |
 //! | [`snapshot`] | The resumable snapshot transfer protocol, its sender and its receiver |
 //! | [`space`] | The disk-space policy: eviction, compaction, the reserve and the quota alarm |
-//! | [`BirthRecord`] | The bootstrap record, which lists the initial members |
+//! | [`BootstrapRecord`] | The bootstrap record, which lists the initial members |
 //!
 //! [`Input`] and [`Output`] at the crate's root are the released predecessors of the types in
 //! [`replica`]. They keep working, but gain nothing new.
@@ -45,15 +45,15 @@
 //! use quorate_core::store::{HistoryLost, Store, v3};
 //! use quorate_core::*;
 //!
-//! let member = Founder {
+//! let member = MemberIdentity {
 //!     name: "solo".into(),
 //!     peer_urls: vec!["http://127.0.0.1:2380".into()],
 //!     disk: DiskId(7),
 //!     key: [0; 32],
 //! };
-//! let record = BirthRecord::new("token".into(), vec![member]);
+//! let record = BootstrapRecord::new("token".into(), vec![member]);
 //! // What a real driver recovers from its disk.
-//! let recovered = Opening {
+//! let recovered = RecoveredState {
 //!     node: record.node_of(DiskId(7)).expect("an initial member"),
 //!     birth: record,
 //!     hard_state: HardState::default(),
@@ -106,7 +106,7 @@ extern crate alloc;
 #[cfg(any(test, feature = "arbitrary"))]
 extern crate std;
 
-mod birth;
+mod bootstrap;
 pub mod codec;
 mod compat;
 mod config;
@@ -125,14 +125,26 @@ mod thresholds;
 pub mod time;
 pub mod wal;
 
-pub use birth::{Birth, BirthError, BirthInput, BirthOutput, BirthState, Confirmation};
+pub use bootstrap::{
+    Bootstrap, BootstrapInput, BootstrapOutput, BootstrapState, Confirmation, InitialClusterError,
+};
 pub use compat::{Input, Output};
 pub use config::Config;
 pub use ids::{
-    ChangeId, DiskId, Index, LeaseId, LogId, NodeId, RequestId, Revision, Term, WatchId, WriteSeq,
+    ChangeId, DiskId, Index, LeaseId, LogId, NodeId, RequestId, Term, V2Index, V3Revision, WatchId,
+    WriteSeq,
 };
-pub use membership::{BirthRecord, Founder};
+pub use membership::{BootstrapRecord, MemberIdentity};
 pub use protocol::{EndReason, HardState, PeerFault, RequestError, Write};
-pub use replica::{AutoCompaction, Opening, Policy, Queues, Replica};
+pub use replica::{AutoCompaction, Policy, Queues, RecoveredState, Replica};
 pub use thresholds::Thresholds;
 pub use time::{ClusterTime, Duration, Instant};
+
+// The names of the first releases.
+#[doc(hidden)]
+pub use {
+    Bootstrap as Birth, BootstrapInput as BirthInput, BootstrapOutput as BirthOutput,
+    BootstrapRecord as BirthRecord, BootstrapState as BirthState,
+    InitialClusterError as BirthError, MemberIdentity as Founder, RecoveredState as Opening,
+    V2Index as Revision,
+};

@@ -21,10 +21,10 @@ mod outage;
 mod output;
 mod policy;
 mod queues;
+mod read_index;
 mod reads;
 mod reply;
 mod requests;
-mod rounds;
 mod shutdown;
 mod snapshot;
 mod v3;
@@ -38,7 +38,7 @@ use cluster::ClusterView;
 pub use compaction::AutoCompaction;
 use coordinator::Coordinator;
 use expiry::Expiry;
-use forward::{Fate, Forwards};
+use forward::{Forwards, WriteOutcome};
 use impairment::Fitness;
 pub use impairment::Impairment;
 pub use input::Input;
@@ -47,15 +47,17 @@ use member_requests::MemberRequests;
 pub use output::Output;
 pub use policy::Policy;
 pub use queues::Queues;
+use read_index::Rounds;
 use reads::Read;
 pub use reply::{Reply, ReplyBody};
 use requests::{Proposal, Requests};
-use rounds::Rounds;
 use v3::V3State;
 
 use crate::config::Config;
 use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
-use crate::membership::{BirthRecord, ClusterFormat, ClusterOptions, ClusterSecret, Membership};
+use crate::membership::{
+    BootstrapRecord, ClusterFormat, ClusterOptions, ClusterSecret, Membership,
+};
 use crate::protocol::{HardState, PeerMessage, RequestError};
 use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
@@ -64,9 +66,9 @@ use crate::time::{ClusterTime, Instant};
 
 /// The recovered state from which a replica starts.
 #[derive(Clone, Debug)]
-pub struct Opening {
+pub struct RecoveredState {
     /// The bootstrap record.
-    pub birth: BirthRecord,
+    pub birth: BootstrapRecord,
     /// This member's ID: that of an initial member, or the one in its join ticket.
     pub node: NodeId,
     /// Term and vote of the newest write.
@@ -136,7 +138,7 @@ impl Replica {
     /// # Panics
     /// If `opening` is inconsistent. Recovery must refuse such a data directory.
     #[must_use]
-    pub fn new(config: Config, opening: Opening, now: Instant) -> Self {
+    pub fn new(config: Config, opening: RecoveredState, now: Instant) -> Self {
         let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
         options.format_max = ClusterFormat::V1;
         Self::with_cluster(config, opening, options, now)
@@ -149,13 +151,13 @@ impl Replica {
     #[must_use]
     pub fn with_cluster(
         config: Config,
-        opening: Opening,
+        opening: RecoveredState,
         options: ClusterOptions,
         now: Instant,
     ) -> Self {
         config.check();
-        let Opening {
-            birth,
+        let RecoveredState {
+            birth: bootstrap,
             node,
             hard_state,
             store,
@@ -169,18 +171,18 @@ impl Replica {
         let start_stamp = entries
             .first()
             .map_or(store.clock(), |entry| entry.stamp.min(store.clock()));
-        let applied = Membership::applied(&birth, &store);
+        let applied = Membership::applied(&bootstrap, &store);
         let joined = options.ticket.iter().map(|ticket| &ticket.membership);
         let known = joined
             .chain([&applied])
             .flat_map(|known| known.identities());
-        let initial = birth.nodes().map(|(id, member)| (id, member.disk));
+        let initial = bootstrap.nodes().map(|(id, member)| (id, member.disk));
         let disks = initial.chain(known.map(|(id, identity)| (id, identity.disk)));
         let raft = Raft::open(
             &config,
             RaftOpening {
                 id: node,
-                birth: birth.hash(),
+                birth: bootstrap.hash(),
                 disks: disks.collect(),
                 configuration: applied.configuration().clone(),
                 hard_state,
@@ -203,7 +205,7 @@ impl Replica {
             rounds: Rounds::new(rng.next_u64(), config.election_timeout),
             member_requests: MemberRequests::new(rng),
             coordinator: Coordinator::default(),
-            cluster: ClusterView::new(birth, options, applied, now + config.election_timeout),
+            cluster: ClusterView::new(bootstrap, options, applied, now + config.election_timeout),
             arrived: None,
             drain_until: None,
             fitness: Fitness::default(),
@@ -367,8 +369,8 @@ impl Replica {
             if self.send_change(now)
                 || !self.raft.is_delivery_paused() && self.coordinate(now)
                 || self.query_removal(now)
-                || self.pass_on(now)
-                || self.ask_leader(now)
+                || self.forward_proposals(now)
+                || self.request_read_index(now)
                 || self.serve_next_read(now)
                 || self.maybe_install(now)
                 || self.refuse_stalled_reads()
@@ -397,7 +399,7 @@ impl Replica {
             self.raft.deadline(),
             self.expiry_deadline(),
             self.checkpoint_deadline(),
-            self.leader_to_tell().and(self.forwards.deadline()),
+            self.leader_to_notify().and(self.forwards.deadline()),
             self.leader_to_ask().and(self.rounds.deadline()),
             self.leader_to_ask().and(self.member_requests.deadline()),
             self.removal_query_deadline(),
@@ -468,7 +470,7 @@ impl Replica {
 
     /// The number of pending reads.
     fn reads(&self) -> usize {
-        self.requests.questions() + self.rounds.len()
+        self.requests.reads() + self.rounds.len()
     }
 
     fn on_cancel(&mut self, request: RequestId) {
@@ -478,10 +480,10 @@ impl Replica {
         let result = if self.requests.cancel_proposal(request) || self.v3.keepalives.cancel(request)
         {
             Err(RequestError::Dropped)
-        } else if let Some(fate) = self.forwards.cancel(request) {
-            match fate {
-                Fate::NotDone => not_leader,
-                Fate::Unknown => Err(RequestError::Dropped),
+        } else if let Some(outcome) = self.forwards.cancel(request) {
+            match outcome {
+                WriteOutcome::NotDone => not_leader,
+                WriteOutcome::Unknown => Err(RequestError::Dropped),
             }
         } else if let Some(was_sent) = self.member_requests.cancel(request) {
             match was_sent {
@@ -490,7 +492,7 @@ impl Replica {
             }
         } else if self.rounds.cancel(request) {
             not_leader
-        } else if self.requests.cancel_question(request) {
+        } else if self.requests.cancel_read(request) {
             Err(RequestError::Dropped)
         } else {
             return;
@@ -500,8 +502,8 @@ impl Replica {
 
     fn on_unreachable(&mut self, peer: NodeId) {
         if self.raft.leader() == Some(peer) {
-            self.forwards.hurry();
-            self.rounds.hurry();
+            self.forwards.retry_now();
+            self.rounds.retry_now();
         }
         self.raft.unreachable(peer);
     }
@@ -547,7 +549,7 @@ impl Replica {
                     self.requests.wait_for_index(index, request, read);
                 }
             }
-            RaftOutput::ReadLost { request: _ } => self.rounds.hurry(),
+            RaftOutput::ReadLost { request: _ } => self.rounds.retry_now(),
             RaftOutput::Refused { tickets } => {
                 let due = now + self.config.heartbeat_interval;
                 for ticket in tickets {
@@ -576,7 +578,7 @@ impl Replica {
         );
         let proposal = self.requests.committed(entry.id);
         for Proposal { request, command } in self.requests.superseded(entry.id) {
-            self.propose_anew(request, command, before.index);
+            self.propose_again(request, command, before.index);
         }
         let live_bytes = self.store.live_bytes();
         let result = match &entry.payload {

@@ -296,11 +296,11 @@ mod tests {
     use alloc::vec;
 
     use super::*;
-    use crate::ids::{ChangeId, Revision};
+    use crate::ids::{ChangeId, V2Index};
 
     fn slice(revision: u64, bytes: Option<u64>) -> SliceFile {
         let id = ChangeId {
-            revision: Revision(revision),
+            revision: V2Index(revision),
             sub: 0,
         };
         SliceFile { id, bytes }
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_slice_is_told() {
+    fn the_end_of_a_slice_is_reported() {
         let mut assembly = Assembly::new(header(), vec![2]).expect("a sound header");
         let last = |part| match part {
             Ok(Part::Slice { is_last, .. }) => is_last,
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_stream_goes_on_where_it_ended() {
+    fn a_broken_stream_resumes_where_it_ended() {
         let mut assembly = Assembly::new(header(), vec![]).expect("a sound header");
         assembly
             .accept(piece(0, 0, b"ab"))

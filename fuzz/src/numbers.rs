@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::store::{
     Append, ClientRequest, Command, Compare, Delete, Operation, Put, Scope, Settings, When,
 };
@@ -63,7 +63,7 @@ pub(crate) fn near(command: &mut Command) {
 }
 
 fn near_compare(compare: &mut Compare) {
-    compare.modified = compare.modified.map(|index| Revision(small(index.0)));
+    compare.modified = compare.modified.map(|index| V2Index(small(index.0)));
 }
 
 fn near_settings(settings: &mut Settings) {

@@ -10,7 +10,7 @@ use quorate_core::store::{
     Applied, Changes, Command, Filter, HistoryLost, Path, SliceEvents, SliceId, Store, WatchOutput,
     Watches,
 };
-use quorate_core::{ClusterTime, LogId, Revision, Term, WatchId};
+use quorate_core::{ClusterTime, LogId, Term, V2Index, WatchId};
 
 use crate::numbers::{near, small};
 
@@ -25,12 +25,12 @@ const WATCHES_MAX: usize = 8;
 /// events in order and within its credit.
 pub fn store(data: &[u8]) {
     let mut u = Unstructured::new(data);
-    let _ = Life::new().run(&mut u);
+    let _ = Harness::new().run(&mut u);
 }
 
 /// One fuzzed action.
 #[derive(Debug, Arbitrary)]
-enum Act {
+enum Action {
     /// A log entry is applied, `millis` after the previous one.
     Apply { millis: u16, entry: Entry },
     /// A checkpoint is taken; it succeeds at once, or fails when the next one is due.
@@ -65,7 +65,7 @@ enum Entry {
     Skip { terms: u8 },
 }
 
-struct Life {
+struct Harness {
     store: Store,
     /// A store with the same entries applied, but loaded from a checkpoint along the way.
     loaded: Store,
@@ -85,10 +85,10 @@ struct Life {
 struct Watcher {
     filter: Filter,
     credit: u64,
-    next: Revision,
+    next: V2Index,
 }
 
-impl Life {
+impl Harness {
     fn new() -> Self {
         let store = Store::new();
         Self {
@@ -118,21 +118,21 @@ impl Life {
         Ok(())
     }
 
-    fn act(&mut self, act: Act) {
+    fn act(&mut self, act: Action) {
         match act {
-            Act::Apply { millis, entry } => self.apply(millis, entry),
-            Act::Checkpoint { done, hot_bytes } => self.checkpoint(done, hot_bytes.into()),
-            Act::Load => self.load(),
-            Act::Get { path, recursive } => {
+            Action::Apply { millis, entry } => self.apply(millis, entry),
+            Action::Checkpoint { done, hot_bytes } => self.checkpoint(done, hot_bytes.into()),
+            Action::Load => self.load(),
+            Action::Get { path, recursive } => {
                 let found = self.store.get(&path, recursive);
                 assert_eq!(found, self.loaded.get(&path, recursive), "{path}");
             }
-            Act::Watch {
+            Action::Watch {
                 filter,
                 since,
                 credit,
             } => self.watch(filter, since, credit % 8),
-            Act::Credit { watch, events } => {
+            Action::Credit { watch, events } => {
                 let watch = WatchId(u64::from(watch) % self.next_watch.0);
                 if let Some(watcher) = self.watchers.get_mut(&watch) {
                     watcher.credit += u64::from(events % 8);
@@ -140,16 +140,16 @@ impl Life {
                 let events = u32::from(events % 8);
                 self.watches.credit(&self.store, watch, events);
             }
-            Act::Progress { watch } => {
+            Action::Progress { watch } => {
                 let watch = WatchId(u64::from(watch) % self.next_watch.0);
                 self.watches.progress(&self.store, watch);
             }
-            Act::Unwatch { watch } => {
+            Action::Unwatch { watch } => {
                 let watch = WatchId(u64::from(watch) % self.next_watch.0);
                 self.watchers.remove(&watch);
                 self.watches.unwatch(watch);
             }
-            Act::Read { found } => {
+            Action::Read { found } => {
                 for slice in std::mem::take(&mut self.reading) {
                     let events = self.slices.get(&slice).cloned();
                     let events = events.filter(|_| found).ok_or(HistoryLost);
@@ -234,7 +234,7 @@ impl Life {
     fn watch(&mut self, filter: Filter, since: Option<u64>, credit: u8) {
         let watch = self.next_watch;
         self.next_watch = watch.next();
-        let since = since.map(|index| Revision(small(index)));
+        let since = since.map(|index| V2Index(small(index)));
         let watcher = Watcher {
             filter: filter.clone(),
             credit: credit.into(),

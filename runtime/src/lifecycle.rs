@@ -40,7 +40,7 @@ use crate::util::clock::Clock;
 use crate::workers::Workers;
 use crate::workers::checkpoint::Checkpointer;
 use crate::workers::history::HistoryReader;
-use crate::workers::reclaim::SpaceKeeper;
+use crate::workers::reclaim::SpaceManager;
 use crate::workers::wal::WalWriter;
 
 /// How long to wait for the workers after the driver stops. A failing disk can block them forever.
@@ -192,7 +192,7 @@ fn live(
     let shared = Arc::new(Shared {
         inbox: Arc::clone(inbox),
         id: start.opening.node,
-        birth: start.opening.birth.clone(),
+        bootstrap: start.opening.birth.clone(),
         metrics,
         watch_credit: options.watch_credit,
         auth_changes: watch::Sender::new(()),
@@ -284,7 +284,7 @@ fn run(
         Arc::clone(&workers.checkpoints),
         Arc::clone(&workers.log),
         Arc::clone(shared),
-        SpaceKeeper::new(
+        SpaceManager::new(
             data_dir.history(),
             data_dir.space(),
             Arc::clone(shared),
@@ -380,9 +380,9 @@ fn close_transport(transport: Transport, runtime: &Handle) {
 }
 
 /// Waits up to `patience` for all `threads` to finish, and returns whether they did.
-fn end_in_time(threads: &[JoinHandle<()>], patience: Duration) -> bool {
+fn end_in_time(threads: &[JoinHandle<()>], timeout: Duration) -> bool {
     const PAUSE: Duration = Duration::from_millis(2);
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     while threads.iter().any(|thread| !thread.is_finished()) {
         if Instant::now() >= end {
             return false;

@@ -54,12 +54,12 @@ const REMOVED_GRACE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Server {
     serving: Serving,
-    behind: Behind,
+    behind: Mode,
 }
 
 /// The backend that the listeners serve.
 #[derive(Debug)]
-enum Behind {
+enum Mode {
     Member(Running),
     /// The member learned during startup that it was removed, and has stopped.
     Removed,
@@ -164,7 +164,7 @@ impl Server {
             let cluster = &mut options.cluster;
             cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
         } else if !is_initialized {
-            match founders(&options).await? {
+            match initial_members(&options).await? {
                 Some(cluster) => options.cluster = cluster,
                 None => return Self::proxy(&options, serving, &router, &tls).await,
             }
@@ -192,11 +192,11 @@ impl Server {
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, told) => {}
             ended = running.ended() => {
                 ended?;
-                return Ok(Self { serving, behind: Behind::Removed });
+                return Ok(Self { serving, behind: Mode::Removed });
             }
         }
         router.open_member(App::new(node, &options, log_level), &options);
-        let behind = Behind::Member(running);
+        let behind = Mode::Member(running);
         Ok(Self { serving, behind })
     }
 
@@ -217,7 +217,7 @@ impl Server {
         let (proxy, tasks) = Proxy::start(options, serving.addresses.clone()).await?;
         info!(read_only = options.proxy.is_read_only, "proxy started");
         router.open(Backend::Proxy(proxy));
-        let behind = Behind::Proxy(tasks);
+        let behind = Mode::Proxy(tasks);
         Ok(Self { serving, behind })
     }
 
@@ -265,13 +265,13 @@ impl Server {
             info!(%address, "serving metrics");
         }
         let mut running = match self.behind {
-            Behind::Member(running) => {
+            Mode::Member(running) => {
                 // Test containers wait for this phrase of etcd.
                 info!("ready to serve client requests");
                 running
             }
-            Behind::Removed => return Ok(()),
-            Behind::Proxy(_following) => {
+            Mode::Removed => return Ok(()),
+            Mode::Proxy(_following) => {
                 stop.await;
                 info!("stopping");
                 self.serving.stop.send_replace(true);
@@ -382,7 +382,7 @@ fn peers(
 
 /// Determines the initial members. Returns `None` if this process is to be a proxy, by
 /// configuration or because discovery found the cluster full.
-async fn founders(options: &Options) -> Result<Option<Cluster>, BootstrapError> {
+async fn initial_members(options: &Options) -> Result<Option<Cluster>, BootstrapError> {
     let cluster = &options.cluster;
     if options.proxy.is_wanted {
         if !proxy::memory(&options.data_dir).exists() {
@@ -395,7 +395,7 @@ async fn founders(options: &Options) -> Result<Option<Cluster>, BootstrapError> 
         info!("starting as a proxy: discovery found the cluster full on an earlier start");
         return Ok(None);
     }
-    match bootstrap::founders(cluster, &runtime_options(options)).await {
+    match bootstrap::initial_members(cluster, &runtime_options(options)).await {
         Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. })) if may_be_late => {
             warn!("{full} and --data-dir; falling back to proxy mode");
             Ok(None)
@@ -419,7 +419,7 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
     let mut pause = ANNOUNCE_PAUSE;
     while let Ok(view) = node.view().await {
         let leader = view.status.leader;
-        let Some(operation) = unsaid(&node, &view, &options) else {
+        let Some(operation) = pending_announcement(&node, &view, &options) else {
             // Catch up, so that clients are authorized by current users and roles, not a
             // checkpoint's.
             if leader.is_some() && node.catch_up().await.is_ok() {
@@ -462,7 +462,7 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
 }
 
 /// The next operation needed to make the replicated state match the flags, if any.
-fn unsaid(node: &Node, view: &View, options: &Options) -> Option<Operation> {
+fn pending_announcement(node: &Node, view: &View, options: &Options) -> Option<Operation> {
     let settings = options.settings(&view.settings);
     if settings != view.settings {
         return Some(Operation::Configure(settings));

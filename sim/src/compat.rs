@@ -16,7 +16,7 @@ pub use crate::world::event;
 pub use crate::world::heal;
 pub use crate::world::queue;
 
-pub mod birth {
+pub mod bootstrap {
     pub use crate::world::bootstrap::{BootstrapStats as Founded, *};
 }
 
@@ -88,12 +88,12 @@ impl crate::check::Checks {
     pub fn absorbs(
         &mut self,
         now: crate::env::clock::Time,
-        seat: usize,
+        node_index: usize,
         input: &quorate_core::Input,
         replica: &quorate_core::Replica,
     ) {
         if let Ok(input) = input.clone().try_into() {
-            self.before_input(now, seat, &input, replica);
+            self.before_input(now, node_index, &input, replica);
         }
     }
 }
@@ -105,16 +105,16 @@ pub(crate) mod trace_log {
     use crate::trace::log::{input_line, output_line};
 
     #[must_use]
-    pub fn describe_input(seat: usize, input: &Input) -> String {
+    pub fn describe_input(node_index: usize, input: &Input) -> String {
         match input.clone().try_into() {
-            Ok(input) => input_line(seat, &input),
-            Err(_) => format!("n{seat} < {input:?}"),
+            Ok(input) => input_line(node_index, &input),
+            Err(_) => format!("n{node_index} < {input:?}"),
         }
     }
 
     #[must_use]
-    pub fn describe(seat: usize, output: &Output) -> String {
-        output_line(seat, &output.clone().into())
+    pub fn describe(node_index: usize, output: &Output) -> String {
+        output_line(node_index, &output.clone().into())
     }
 }
 

@@ -205,7 +205,7 @@ impl Plan {
         for fault in released.chain(plan.added_faults.iter().map(|it| it.1)) {
             let fault: AnyOccasion = fault;
             let is_there = match fault.place {
-                Place::Node(seat) => seat < members,
+                Place::Node(node_index) => node_index < members,
                 Place::Link(from, to) => from < members && to < members,
                 Place::Cluster | Place::Request(_) | Place::Snapshot(_) => true,
             };
@@ -311,8 +311,8 @@ impl Script {
                 place,
                 count,
             } = fault;
-            if let Place::Node(seat) = place {
-                script.victims.insert((fault, count), seat);
+            if let Place::Node(node_index) = place {
+                script.victims.insert((fault, count), node_index);
             }
             if fault == Fault::P1 && count >= KILLS {
                 script.kills.push((at, count - KILLS));
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_of_a_plan_does_not_happen() {
+    fn items_removed_from_a_plan_do_not_happen() {
         let run = "swarm:6".parse().expect("a run");
         let (report, mut plan) = planned(Options::new(run), look());
         assert!(report.counters.total() > 0 && report.operations > 0);

@@ -17,7 +17,7 @@ fn check(arguments: &str, status: i32, words: &str) {
 }
 
 #[test]
-fn a_sweep_tells_its_pace_also_where_there_is_no_terminal() {
+fn a_sweep_reports_its_rate_without_a_terminal() {
     check("sweep --seeds 2 --profile whole", 0, " seeds/s\n");
 }
 
@@ -38,7 +38,7 @@ fn a_plan_is_written_run_and_drawn() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_and_named() {
+fn invalid_arguments_are_refused_and_named() {
     check("run gale:1", 2, "unknown profile `gale`");
     check("run 1 --trace --node 7", 2, "invalid --node 7");
     check("run --plan nowhere.json", 2, "nowhere.json");

@@ -2,7 +2,7 @@
 
 use alloc::boxed::Box;
 
-use crate::ids::{LogId, NodeId, RequestId, Revision, WatchId, WriteSeq};
+use crate::ids::{LogId, NodeId, RequestId, V2Index, WatchId, WriteSeq};
 use crate::raft::Message;
 use crate::replica;
 use crate::store::{Changes, Command, Filter, HistoryLost, Query, SliceEvents, SliceId, Store};
@@ -31,7 +31,7 @@ pub enum Input {
     Watch {
         watch: WatchId,
         filter: Filter,
-        since: Option<Revision>,
+        since: Option<V2Index>,
         credit: u32,
     },
     Credit {

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use super::{Input, Output};
-use crate::ids::{DiskId, Index, NodeId, RequestId, Revision, WatchId};
+use crate::ids::{DiskId, Index, NodeId, RequestId, V2Index, WatchId};
 use crate::membership::{ClusterFormat, MembershipChange};
 use crate::protocol::RequestError;
 use crate::replica::{self, Policy, Replica, Reply, ReplyBody};
@@ -141,7 +141,7 @@ impl Replica {
     }
 
     /// As [`replica::Input::HistoryEvicted`].
-    pub fn history_evicted(&mut self, through: Revision) {
+    pub fn history_evicted(&mut self, through: V2Index) {
         self.store.history_evicted(through);
     }
 

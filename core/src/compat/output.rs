@@ -3,7 +3,7 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::ids::{Index, LogId, NodeId, RequestId, Revision, WatchId};
+use crate::ids::{Index, LogId, NodeId, RequestId, V2Index, WatchId};
 use crate::protocol::{EndReason, Message, PeerFault, PeerMessage, RequestError, Write};
 use crate::replica::{self, Reply, ReplyBody};
 use crate::store::{Body, Changes, Event, Header, Response, SliceId};
@@ -44,12 +44,12 @@ pub enum Output {
     },
     Progress {
         watch: WatchId,
-        next: Revision,
+        next: V2Index,
     },
     WatchEnd {
         watch: WatchId,
         reason: EndReason,
-        resume: Revision,
+        resume: V2Index,
         header: Header,
     },
     Fault {

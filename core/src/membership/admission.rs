@@ -8,7 +8,7 @@
 use alloc::string::String;
 use core::ops::RangeInclusive;
 
-use super::{ClusterFormat, ClusterSecret, Founder, PeerHandle, PeerId, Roster};
+use super::{ClusterFormat, ClusterSecret, MemberIdentity, PeerHandle, PeerId, Roster};
 use crate::ids::NodeId;
 
 /// A hello whose sender has proved that it holds `sender.key`, and the state of its recipient.
@@ -16,7 +16,7 @@ use crate::ids::NodeId;
 #[non_exhaustive]
 pub struct Handshake {
     /// The sender's name, URLs, disk ID and key.
-    pub sender: Founder,
+    pub sender: MemberIdentity,
     /// Its `--initial-cluster-token`.
     pub token: String,
     /// The hash of its bootstrap record, once it is initialized.
@@ -42,7 +42,7 @@ pub struct Handshake {
 impl Handshake {
     /// The hello of an uninitialized member, to a recipient without a leader.
     #[must_use]
-    pub const fn new(sender: Founder, token: String) -> Self {
+    pub const fn new(sender: MemberIdentity, token: String) -> Self {
         Self {
             sender,
             token,
@@ -140,7 +140,7 @@ impl Roster {
         if hello.is_own_process {
             return Err(Rejection::OwnProcess);
         }
-        let initial = || cluster?.birth.node_of(hello.sender.disk);
+        let initial = || cluster?.bootstrap.node_of(hello.sender.disk);
         let node = hello.node.or_else(initial);
         if let Some(node) = node.filter(|node| self.removed.contains(node)) {
             return Err(Rejection::Removed(node));

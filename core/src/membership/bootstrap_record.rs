@@ -11,7 +11,7 @@ use crate::ids::{DiskId, NodeId};
 
 /// The identity of an initial member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Founder {
+pub struct MemberIdentity {
     /// Its unique name in `--initial-cluster`.
     pub name: String,
     /// The URLs at which its peers reach it.
@@ -27,27 +27,32 @@ pub struct Founder {
 ///
 /// Invariant: `founders` is sorted by name, and the names are distinct.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BirthRecord {
+pub struct BootstrapRecord {
     /// `--initial-cluster-token`.
     pub token: String,
     /// The initial members.
-    pub founders: Vec<Founder>,
+    pub founders: Vec<MemberIdentity>,
 }
 
-impl BirthRecord {
+impl BootstrapRecord {
     /// Creates a record from the initial members, given in any order.
     ///
     /// # Panics
     /// If `founders` is empty or repeats a name. The caller must validate operator input first.
     #[must_use]
-    pub fn new(token: String, mut founders: Vec<Founder>) -> Self {
-        founders.sort();
-        assert!(!founders.is_empty(), "a cluster without members");
+    pub fn new(token: String, mut initial_members: Vec<MemberIdentity>) -> Self {
+        initial_members.sort();
+        assert!(!initial_members.is_empty(), "a cluster without members");
         assert!(
-            founders.windows(2).all(|pair| pair[0].name < pair[1].name),
+            initial_members
+                .windows(2)
+                .all(|pair| pair[0].name < pair[1].name),
             "a name twice"
         );
-        Self { token, founders }
+        Self {
+            token,
+            founders: initial_members,
+        }
     }
 
     /// The hash that identifies this record in every peer message.
@@ -65,7 +70,9 @@ impl BirthRecord {
     /// Whether `disk` belongs to an initial member.
     #[must_use]
     pub fn names(&self, disk: DiskId) -> bool {
-        self.founders.iter().any(|founder| founder.disk == disk)
+        self.founders
+            .iter()
+            .any(|initial_member| initial_member.disk == disk)
     }
 
     /// Checks the invariant on a record received from a peer.
@@ -79,27 +86,30 @@ impl BirthRecord {
     #[must_use]
     pub fn node_of(&self, disk: DiskId) -> Option<NodeId> {
         self.nodes()
-            .find(|(_, founder)| founder.disk == disk)
+            .find(|(_, initial_member)| initial_member.disk == disk)
             .map(|(node, _)| node)
     }
 
     /// Returns the initial member with the ID `node`, if any.
     #[must_use]
-    pub fn founder(&self, node: NodeId) -> Option<&Founder> {
+    pub fn founder(&self, node: NodeId) -> Option<&MemberIdentity> {
         self.nodes()
             .find(|&(id, _)| id == node)
-            .map(|(_, founder)| founder)
+            .map(|(_, initial_member)| initial_member)
     }
 
     /// Iterates over the initial members and their IDs, in name order.
-    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Founder)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &MemberIdentity)> {
         let record = self.encode();
-        self.founders.iter().zip(1..).map(move |(founder, seat)| {
-            (
-                NodeId(xxh3_64_with_seed(&record, seat << 8).max(1)),
-                founder,
-            )
-        })
+        self.founders
+            .iter()
+            .zip(1..)
+            .map(move |(initial_member, seat)| {
+                (
+                    NodeId(xxh3_64_with_seed(&record, seat << 8).max(1)),
+                    initial_member,
+                )
+            })
     }
 
     /// The initial configuration, in which every member votes.

@@ -21,7 +21,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use admission::{Admission, Handshake, Rejection};
-pub use bootstrap_record::{BirthRecord, Founder};
+pub use bootstrap_record::{BootstrapRecord, MemberIdentity};
 pub use change::MembershipChange;
 pub use configuration::Configuration;
 pub use error::MembershipError;
@@ -111,8 +111,8 @@ pub struct Membership {
 impl Membership {
     /// The membership of a cluster that has just been bootstrapped.
     #[must_use]
-    pub fn initial(birth: &BirthRecord) -> Self {
-        let members = birth.nodes().map(|(id, member)| {
+    pub fn initial(bootstrap: &BootstrapRecord) -> Self {
+        let members = bootstrap.nodes().map(|(id, member)| {
             let info = MemberInfo {
                 peer_urls: member.peer_urls.clone(),
                 identity: Some(Identity::new(member.name.clone(), member.disk, member.key)),
@@ -122,7 +122,7 @@ impl Membership {
         });
         Self {
             members: members.collect(),
-            ..Self::anonymous(birth.configuration())
+            ..Self::anonymous(bootstrap.configuration())
         }
     }
 

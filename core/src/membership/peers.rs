@@ -6,7 +6,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{BirthRecord, ClusterFormat, Founder, Membership};
+use super::{BootstrapRecord, ClusterFormat, MemberIdentity, Membership};
 use crate::ids::{DiskId, Index, NodeId};
 use crate::time::Duration;
 
@@ -27,7 +27,7 @@ impl fmt::Debug for ClusterSecret {
 #[non_exhaustive]
 pub struct JoinTicket {
     /// The cluster's bootstrap record.
-    pub birth: BirthRecord,
+    pub birth: BootstrapRecord,
     /// The ID of the joining member.
     pub node: NodeId,
     /// A committed membership that includes the claim.
@@ -71,7 +71,7 @@ impl ClusterOptions {
 #[non_exhaustive]
 pub struct PeerDirectory {
     /// The other started members, including those whose addition or removal is uncommitted.
-    pub peers: BTreeMap<NodeId, Founder>,
+    pub peers: BTreeMap<NodeId, MemberIdentity>,
     /// Members whose removal is committed.
     pub removed: BTreeSet<NodeId>,
     /// The cluster secret. One from an uncommitted entry counts too: only members have seen it, and
@@ -91,7 +91,7 @@ impl PeerDirectory {
         for membership in [committed].into_iter().chain(later) {
             secret = secret.or(membership.secret);
             for (id, identity) in membership.identities().filter(|&(id, _)| id != own) {
-                let peer = Founder {
+                let peer = MemberIdentity {
                     name: identity.name.clone(),
                     peer_urls: membership.members[&id].peer_urls.clone(),
                     disk: identity.disk,

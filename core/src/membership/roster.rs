@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::change::MEMBERS_MAX;
-use super::{BirthRecord, ClusterSecret, Founder, PeerDirectory};
+use super::{BootstrapRecord, ClusterSecret, MemberIdentity, PeerDirectory};
 use crate::ids::{DiskId, NodeId};
 
 /// A member ID and the data directory that owns it.
@@ -26,7 +26,7 @@ pub struct PeerId {
 impl PeerId {
     /// The identity of `member` under the ID `node`.
     #[must_use]
-    pub const fn new(node: NodeId, member: &Founder) -> Self {
+    pub const fn new(node: NodeId, member: &MemberIdentity) -> Self {
         Self {
             node,
             disk: member.disk,
@@ -68,7 +68,7 @@ impl RosterEntry {
 /// The cluster of an initialized member.
 #[derive(Clone, Debug)]
 pub(super) struct Cluster {
-    pub(super) birth: BirthRecord,
+    pub(super) bootstrap: BootstrapRecord,
     pub(super) hash: u128,
     pub(super) node: NodeId,
 }
@@ -76,7 +76,7 @@ pub(super) struct Cluster {
 /// The peers of one member. [`Roster::admit`] decides which of them a connection belongs to.
 #[derive(Clone, Debug)]
 pub struct Roster {
-    pub(super) me: Founder,
+    pub(super) me: MemberIdentity,
     pub(super) token: String,
     pub(super) cluster: Option<Cluster>,
     /// This member takes no part in a bootstrap, so it admits no peer until it is initialized.
@@ -86,7 +86,7 @@ pub struct Roster {
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) secret: Option<ClusterSecret>,
     /// The peers as of the last update.
-    listed: BTreeMap<NodeId, Founder>,
+    listed: BTreeMap<NodeId, MemberIdentity>,
     handles: u64,
 }
 
@@ -98,7 +98,7 @@ impl Roster {
     /// empty. Unlisted peers are admitted only while there are fewer than `peers_max` entries.
     #[must_use]
     pub fn new(
-        me: Founder,
+        me: MemberIdentity,
         token: String,
         initial: &BTreeMap<String, Vec<String>>,
         peers_max: usize,
@@ -150,14 +150,14 @@ impl Roster {
     /// Makes this member `node` of the cluster `birth`.
     pub fn initialize(
         &mut self,
-        birth: &BirthRecord,
+        bootstrap: &BootstrapRecord,
         node: NodeId,
-        peers: &BTreeMap<NodeId, Founder>,
+        peers: &BTreeMap<NodeId, MemberIdentity>,
     ) {
-        self.token.clone_from(&birth.token);
+        self.token.clone_from(&bootstrap.token);
         self.cluster = Some(Cluster {
-            birth: birth.clone(),
-            hash: birth.hash(),
+            bootstrap: bootstrap.clone(),
+            hash: bootstrap.hash(),
             node,
         });
         self.list(peers);
@@ -195,7 +195,7 @@ impl Roster {
     }
 
     /// Ensures that each of `members` has an entry with its identity and URLs.
-    fn list(&mut self, members: &BTreeMap<NodeId, Founder>) {
+    fn list(&mut self, members: &BTreeMap<NodeId, MemberIdentity>) {
         for (&node, member) in members {
             let id = PeerId::new(node, member);
             // An uncommitted claim may have been overwritten by that of another data directory.

@@ -12,7 +12,7 @@ use super::auth::AuthEdit;
 use super::path::Path;
 use super::v3::Call;
 use super::value::Value;
-use crate::ids::{Index, NodeId, Revision};
+use crate::ids::{Index, NodeId, V2Index};
 use crate::time::Duration;
 
 /// A write request, as stored in the log.
@@ -101,7 +101,7 @@ impl Command {
 /// The encoded form of a command. Variants are only appended. The first two match, byte for byte,
 /// the encoding of commands without an `admitted` field.
 #[derive(Serialize, Deserialize)]
-enum Written<C, O> {
+enum EncodedCommand<C, O> {
     Plain(O),
     Named(C, O),
     Admitted(Index, Option<C>, O),
@@ -110,9 +110,9 @@ enum Written<C, O> {
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let written = match (self.admitted, &self.client) {
-            (None, None) => Written::Plain(&self.operation),
-            (None, Some(client)) => Written::Named(client, &self.operation),
-            (Some(at), client) => Written::Admitted(at, client.as_ref(), &self.operation),
+            (None, None) => EncodedCommand::Plain(&self.operation),
+            (None, Some(client)) => EncodedCommand::Named(client, &self.operation),
+            (Some(at), client) => EncodedCommand::Admitted(at, client.as_ref(), &self.operation),
         };
         written.serialize(serializer)
     }
@@ -120,10 +120,10 @@ impl Serialize for Command {
 
 impl<'de> Deserialize<'de> for Command {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (admitted, client, operation) = match Written::deserialize(deserializer)? {
-            Written::Plain(operation) => (None, None, operation),
-            Written::Named(client, operation) => (None, Some(client), operation),
-            Written::Admitted(at, client, operation) => (Some(at), client, operation),
+        let (admitted, client, operation) = match EncodedCommand::deserialize(deserializer)? {
+            EncodedCommand::Plain(operation) => (None, None, operation),
+            EncodedCommand::Named(client, operation) => (None, Some(client), operation),
+            EncodedCommand::Admitted(at, client, operation) => (Some(at), client, operation),
         };
         Ok(Self {
             client,
@@ -286,7 +286,7 @@ pub struct Compare {
     /// The expected value.
     pub value: Option<Value>,
     /// The expected v2 `modifiedIndex`.
-    pub modified: Option<Revision>,
+    pub modified: Option<V2Index>,
 }
 
 /// Creates a child of `directory`, named after the v2 index of this change in 20 decimal digits.

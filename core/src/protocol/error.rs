@@ -5,7 +5,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{Header, Path, Value};
-use crate::ids::{NodeId, Revision, Term};
+use crate::ids::{NodeId, Term, V2Index};
 use crate::membership::MembershipError;
 
 /// A request that the store refused. An error also reveals state, so it carries the v2 index.
@@ -14,7 +14,7 @@ pub struct StoreError {
     /// Why the request was refused.
     pub reason: Refusal,
     /// The v2 index at the time of the refusal.
-    pub revision: Revision,
+    pub revision: V2Index,
 }
 
 /// Why the store refused a request. Refusals are stored as responses for retries, so variant
@@ -28,7 +28,7 @@ pub enum Refusal {
         /// The expected and the actual value, if they differ.
         value: Option<(Value, Value)>,
         /// The expected and the actual modified index, if they differ.
-        modified: Option<(Revision, Revision)>,
+        modified: Option<(V2Index, V2Index)>,
     },
     /// The path is a directory, but a key is required (v2 code 102). `None` if etcd gives no cause.
     NotAKey(Option<Path>),
@@ -160,7 +160,7 @@ pub enum EndReason {
     /// The next index that the watch needs is no longer in the history.
     Cleared {
         /// The oldest index kept.
-        oldest: Revision,
+        oldest: V2Index,
     },
     /// History could not be read back from disk.
     HistoryLost,

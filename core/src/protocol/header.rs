@@ -1,6 +1,6 @@
 //! The position in the log to which a response belongs.
 
-use crate::ids::{Index, LogId, NodeId, Revision, Term};
+use crate::ids::{Index, LogId, NodeId, Term, V2Index};
 use crate::time::ClusterTime;
 
 /// The point in the log that a response reflects, and the member that produced it.
@@ -13,7 +13,7 @@ pub struct Header {
     /// The last applied entry. For a write, this is the write's own entry.
     pub applied: LogId,
     /// The v2 index. For a write, this is the index after it.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// This member's estimate of the current cluster time, from which remaining TTLs are computed.
     pub now: ClusterTime,
 }

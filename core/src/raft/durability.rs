@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn truncating_what_is_on_disk_takes_it_back_at_once() {
+    fn truncation_lowers_the_persisted_index_at_once() {
         let mut disk = Durability::new(WriteSeq(0), state(1), Index(9));
         disk.begin(Instant(0), state(1), entries(10..=10, 1));
         disk.truncate(Index(5));
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_written_before_what_follows_it() {
+    fn a_snapshot_is_written_before_later_entries() {
         let mut disk = Durability::new(WriteSeq(0), state(1), Index(3));
         disk.begin(Instant(0), state(1), entries(4..=9, 1));
         let last = LogId {

@@ -34,7 +34,7 @@ impl Raft {
         tally.record(self.id, true);
         self.role = RoleState::PreCandidate(tally);
         let last = self.log.last();
-        self.ask_voters(self.hard_state.term.next(), &MessageBody::PreVote { last });
+        self.request_votes(self.hard_state.term.next(), &MessageBody::PreVote { last });
         self.count_pre_votes(now);
     }
 
@@ -52,8 +52,8 @@ impl Raft {
 
     /// Handles a granted pre-vote for `term`.
     pub(super) fn on_pre_vote_granted(&mut self, now: Instant, from: NodeId, term: Term) {
-        let is_asked = term == self.hard_state.term.next();
-        if let (RoleState::PreCandidate(tally), true) = (&mut self.role, is_asked) {
+        let is_requested = term == self.hard_state.term.next();
+        if let (RoleState::PreCandidate(tally), true) = (&mut self.role, is_requested) {
             tally.record(from, true);
             self.count_pre_votes(now);
         }
@@ -78,7 +78,7 @@ impl Raft {
         });
         self.role = RoleState::Candidate(Tally::default());
         let last = self.log.last();
-        self.ask_voters(self.hard_state.term, &MessageBody::Vote { last, transfer });
+        self.request_votes(self.hard_state.term, &MessageBody::Vote { last, transfer });
         self.arm_election(now);
     }
 
@@ -144,7 +144,7 @@ impl Raft {
     /// Steps down if no quorum has responded for an election timeout (thesis §6.2), so that clients
     /// look for another leader.
     pub(super) fn on_check_quorum(&mut self, now: Instant) {
-        let heard = self.quorum_heard(now);
+        let heard = self.quorum_responded(now);
         let heard = heard.expect("only a leader checks its quorum");
         if now.since(heard) >= self.config.election_timeout {
             self.become_follower(now, self.hard_state.term);
@@ -155,7 +155,7 @@ impl Raft {
     }
 
     /// The latest time since which a quorum has responded, or `None` if this member is not leader.
-    pub(super) fn quorum_heard(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn quorum_responded(&self, now: Instant) -> Option<Instant> {
         let RoleState::Leader(leadership) = &self.role else {
             return None;
         };
@@ -175,7 +175,7 @@ impl Raft {
         if term > self.hard_state.term {
             self.enter_term(HardState { term, vote: None });
         }
-        self.heard = self.quorum_heard(now).or(self.heard);
+        self.heard = self.quorum_responded(now).or(self.heard);
         if let RoleState::Leader(leadership) =
             mem::replace(&mut self.role, RoleState::Follower(None))
         {
@@ -378,7 +378,7 @@ impl Raft {
         self.durability.drop_messages();
     }
 
-    fn ask_voters(&mut self, term: Term, question: &MessageBody) {
+    fn request_votes(&mut self, term: Term, question: &MessageBody) {
         let configuration = self.configurations.in_force();
         let voters: Vec<NodeId> = configuration
             .members()

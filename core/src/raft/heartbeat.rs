@@ -127,7 +127,7 @@ impl Raft {
             return self.fault(from, PeerFault::Malformed { what });
         }
         if let Some(progress) = self.progress_mut(from) {
-            progress.on_heard(now, round);
+            progress.on_contact(now, round);
             progress.health.disk_full = disk_full;
             self.update_quorum_full(now);
             self.maybe_finish_round();

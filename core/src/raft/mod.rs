@@ -51,11 +51,11 @@ use clock::Anchor;
 use durability::Durability;
 use log::{BatchLimits, Log};
 use membership::Configurations;
-use read::Asker;
+use read::ReadOrigin;
 use reserve::Allowance;
 use retention::Trimming;
 use role::RoleState;
-use rollback::Witnessed;
+use rollback::PeerDurability;
 use timers::{Timer, Timers};
 
 /// How far a message's term may be ahead of this member's. No correct peer exceeds it, since that
@@ -73,7 +73,7 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 #[derive(Clone, Debug)]
 pub struct Raft {
     id: NodeId,
-    birth: u128,
+    bootstrap: u128,
     disks: BTreeMap<NodeId, DiskId>,
     config: Config,
     pub(crate) thresholds: Thresholds,
@@ -105,7 +105,7 @@ pub struct Raft {
     /// After a rollback: a committed entry that the log must hold again.
     missing: LogId,
     rollback: Option<Rollback>,
-    witnessed: BTreeMap<NodeId, Witnessed>,
+    witnessed: BTreeMap<NodeId, PeerDurability>,
     trimming: Trimming,
     /// The last contact with a leader or, while this member was leader, with a quorum.
     heard: Option<Instant>,
@@ -295,7 +295,7 @@ impl Raft {
         if leadership.reads.own() >= self.config.reads_max {
             return Err(RequestError::Busy);
         }
-        leadership.reads.push(Asker::Own(request));
+        leadership.reads.push(ReadOrigin::Own(request));
         Ok(())
     }
 
@@ -537,7 +537,7 @@ impl Raft {
         let own = self.disks.get(&self.id).copied();
         // A member with a wiped disk must not act under its old ID.
         if from == self.id
-            || message.birth != self.birth
+            || message.birth != self.bootstrap
             || message.from_disk != disk
             || Some(message.to_disk) != own
         {
@@ -580,7 +580,7 @@ impl Raft {
 
     fn message(&self, to: NodeId, term: Term, body: MessageBody) -> Message {
         Message {
-            birth: self.birth,
+            birth: self.bootstrap,
             from_disk: self.disks[&self.id],
             to_disk: self.disks[&to],
             term,

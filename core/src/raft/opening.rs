@@ -96,7 +96,7 @@ impl Raft {
         let persisted = last.index;
         let mut raft = Self {
             id: opening.id,
-            birth: opening.birth,
+            bootstrap: opening.birth,
             disks: opening.disks,
             config: config.clone(),
             rng: Rng::new(opening.seed),

@@ -24,16 +24,16 @@ pub(super) struct Progress {
     /// The latest read round that it has acknowledged (thesis §6.4).
     round: u64,
     /// The read round and commit index last sent to it.
-    told_round: u64,
-    told_committed: Index,
+    sent_round: u64,
+    sent_committed: Index,
     /// An append is due as a heartbeat, even without entries.
     ping: bool,
     /// The heartbeat timer has fired, and nothing has been sent since.
     control_ping: bool,
     /// What the last `Heartbeat` said about disk space.
-    told_quorum_full: bool,
+    sent_quorum_full: bool,
     /// The start of the leader's log in the last `Heartbeat`.
-    told_trimmed: Index,
+    sent_trimmed: Index,
     /// The end of the batch sent with the current probe.
     probed: Index,
     pub(super) health: Health,
@@ -91,19 +91,19 @@ impl Progress {
             repairing: false,
             heard,
             round: 0,
-            told_round: 0,
-            told_committed: Index::ZERO,
+            sent_round: 0,
+            sent_committed: Index::ZERO,
             ping: false,
             control_ping: false,
-            told_quorum_full: false,
-            told_trimmed: Index::ZERO,
+            sent_quorum_full: false,
+            sent_trimmed: Index::ZERO,
             probed: Index::ZERO,
             health: Health::new(heard, next),
         }
     }
 
     /// Records a response from the peer.
-    pub(super) fn on_heard(&mut self, now: Instant, round: u64) {
+    pub(super) fn on_contact(&mut self, now: Instant, round: u64) {
         self.heard = now;
         self.health.on_response(now);
         self.round = self.round.max(round);
@@ -136,11 +136,11 @@ impl Progress {
     /// that the peer once acknowledged is accepted, because corruption can lose entries and
     /// lowering `matched` is always safe.
     pub(super) fn on_conflict(&mut self, refused: Index, agreement: Option<Index>) -> bool {
-        if !self.is_asked(refused) {
+        if !self.is_requested(refused) {
             return false;
         }
         let Some(agreement) = agreement else {
-            return self.ask_for_snapshot();
+            return self.request_snapshot();
         };
         assert!(
             agreement < refused,
@@ -180,16 +180,16 @@ impl Progress {
             State::Snapshot(_) => false,
         };
         self.control_ping && (is_busy || quorum_full || self.health.disk_full)
-            || is_busy && self.told_round < round
-            || self.told_quorum_full != quorum_full
-            || self.control_ping && self.told_trimmed < trimmed
+            || is_busy && self.sent_round < round
+            || self.sent_quorum_full != quorum_full
+            || self.control_ping && self.sent_trimmed < trimmed
     }
 
     pub(super) fn on_heartbeat_sent(&mut self, round: u64, quorum_full: bool, trimmed: Index) {
         self.control_ping = false;
-        self.told_trimmed = trimmed;
-        self.told_round = round;
-        self.told_quorum_full = quorum_full;
+        self.sent_trimmed = trimmed;
+        self.sent_round = round;
+        self.sent_quorum_full = quorum_full;
     }
 
     /// Switches to snapshot mode, because the entry at `next` was trimmed.
@@ -244,11 +244,11 @@ impl Progress {
 
     /// What to send now, if anything.
     pub(super) fn due(&self, last: Index, committed: Index, round: u64) -> Option<Due> {
-        let asked = self.ping || self.told_round < round;
+        let asked = self.ping || self.sent_round < round;
         match self.state {
             State::Probe { sent: false } => Some(Due::Entries),
             State::Replicate { in_flight: None } if self.next <= last => Some(Due::Entries),
-            State::Replicate { in_flight: None } if self.told_committed < committed => {
+            State::Replicate { in_flight: None } if self.sent_committed < committed => {
                 Some(Due::Bare)
             }
             State::Probe { sent: true } | State::Replicate { .. } | State::Snapshot(_) => {
@@ -274,8 +274,8 @@ impl Progress {
     pub(super) fn on_sent(&mut self, due: Due, entries: u64, committed: Index, round: u64) {
         self.ping = false;
         self.control_ping = false;
-        self.told_round = round;
-        self.told_committed = committed;
+        self.sent_round = round;
+        self.sent_committed = committed;
         match (&mut self.state, due) {
             (State::Probe { sent }, Due::Entries) => {
                 *sent = true;
@@ -364,7 +364,7 @@ impl Progress {
     }
 
     /// Marks a snapshot as requested. Returns `false` if it already was.
-    fn ask_for_snapshot(&mut self) -> bool {
+    fn request_snapshot(&mut self) -> bool {
         match self.state {
             State::Snapshot(Sending::Asked | Sending::Through(_)) => false,
             State::Snapshot(Sending::Due) | State::Probe { .. } | State::Replicate { .. } => {
@@ -375,7 +375,7 @@ impl Progress {
     }
 
     /// Whether an outstanding append may have `refused` as its previous index.
-    fn is_asked(&self, refused: Index) -> bool {
+    fn is_requested(&self, refused: Index) -> bool {
         let bare = refused.next() == self.next;
         match self.state {
             State::Replicate {

@@ -11,7 +11,7 @@ use crate::raft::{MessageBody, Raft, RaftOutput, quorum};
 
 /// The origin of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asker {
+pub(super) enum ReadOrigin {
     /// This member.
     Own(RequestId),
     /// A peer, with the nonce of its request.
@@ -24,7 +24,7 @@ pub(super) enum Asker {
 pub(super) struct Reads {
     /// Reads that arrived after the current round began, so they need a later one. Each peer has at
     /// most one here, because it batches the reads of its clients.
-    waiting: Vec<Asker>,
+    waiting: Vec<ReadOrigin>,
     in_flight: Option<Round>,
     /// The number of the latest round, or 0 before the first.
     round: u64,
@@ -35,17 +35,18 @@ pub(super) struct Reads {
 pub(super) struct Round {
     /// The read index, which the store must have applied before it serves them.
     pub(super) index: Index,
-    pub(super) askers: Vec<Asker>,
+    pub(super) origins: Vec<ReadOrigin>,
 }
 
 impl Reads {
     /// Queues a read. A peer's new request replaces its waiting one, which it has abandoned.
-    pub(super) fn push(&mut self, asker: Asker) {
-        if let Asker::Peer(node, _) = asker {
-            let is_same = |other: &Asker| matches!(other, Asker::Peer(peer, _) if *peer == node);
+    pub(super) fn push(&mut self, origin: ReadOrigin) {
+        if let ReadOrigin::Peer(node, _) = origin {
+            let is_same =
+                |other: &ReadOrigin| matches!(other, ReadOrigin::Peer(peer, _) if *peer == node);
             self.waiting.retain(|other| !is_same(other));
         }
-        self.waiting.push(asker);
+        self.waiting.push(origin);
     }
 
     /// Starts a round if reads are waiting and none is in flight, and returns whether it did. For
@@ -56,10 +57,10 @@ impl Reads {
             return false;
         }
         self.round += 1;
-        let askers = mem::take(&mut self.waiting);
+        let origins = mem::take(&mut self.waiting);
         self.in_flight = Some(Round {
             index: committed,
-            askers,
+            origins,
         });
         true
     }
@@ -77,10 +78,10 @@ impl Reads {
     /// Returns this member's own pending reads after leadership is lost. Peers retry theirs when
     /// they see the leader change.
     pub(super) fn into_requests(self) -> impl Iterator<Item = RequestId> {
-        let asked = self.in_flight.into_iter().flat_map(|round| round.askers);
-        asked.chain(self.waiting).filter_map(|asker| match asker {
-            Asker::Own(request) => Some(request),
-            Asker::Peer(..) => None,
+        let asked = self.in_flight.into_iter().flat_map(|round| round.origins);
+        asked.chain(self.waiting).filter_map(|origin| match origin {
+            ReadOrigin::Own(request) => Some(request),
+            ReadOrigin::Peer(..) => None,
         })
     }
 
@@ -96,17 +97,17 @@ impl Reads {
 
     /// The number of pending reads.
     pub(super) fn len(&self) -> usize {
-        self.askers().count()
+        self.origins().count()
     }
 
     /// The number of pending reads from this member itself.
     pub(super) fn own(&self) -> usize {
-        let own = |asker: &&Asker| matches!(asker, Asker::Own(_));
-        self.askers().filter(own).count()
+        let own = |origin: &&ReadOrigin| matches!(origin, ReadOrigin::Own(_));
+        self.origins().filter(own).count()
     }
 
-    fn askers(&self) -> impl Iterator<Item = &Asker> {
-        let asked = self.in_flight.iter().flat_map(|round| &round.askers);
+    fn origins(&self) -> impl Iterator<Item = &ReadOrigin> {
+        let asked = self.in_flight.iter().flat_map(|round| &round.origins);
         asked.chain(&self.waiting)
     }
 }
@@ -139,16 +140,16 @@ impl Raft {
             }
             leadership.progress.get(&node).map_or(0, Progress::round)
         });
-        let Some(Round { index, askers }) = leadership.reads.finish(through) else {
+        let Some(Round { index, origins }) = leadership.reads.finish(through) else {
             return;
         };
         let term = self.hard_state.term;
-        for asker in askers {
-            match asker {
-                Asker::Own(request) => self
+        for origin in origins {
+            match origin {
+                ReadOrigin::Own(request) => self
                     .outputs
                     .push_back(RaftOutput::ReadReady { request, index }),
-                Asker::Peer(node, nonce) => {
+                ReadOrigin::Peer(node, nonce) => {
                     self.hold(node, term, MessageBody::ReadIndexReply { nonce, index });
                 }
             }
@@ -175,7 +176,7 @@ impl Raft {
                 let (term, index) = (self.hard_state.term, self.committed);
                 self.hold(from, term, MessageBody::ReadIndexReply { nonce, index });
             } else {
-                leadership.reads.push(Asker::Peer(from, nonce));
+                leadership.reads.push(ReadOrigin::Peer(from, nonce));
             }
         }
     }
@@ -195,51 +196,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_is_only_served_by_a_round_that_began_after_it() {
+    fn a_read_is_only_served_by_a_later_round() {
         let mut reads = Reads::default();
         reads.maybe_begin(Index(3));
         assert_eq!(reads.round(), 0, "nothing waits");
-        reads.push(Asker::Own(RequestId(1)));
-        reads.push(Asker::Own(RequestId(2)));
+        reads.push(ReadOrigin::Own(RequestId(1)));
+        reads.push(ReadOrigin::Own(RequestId(2)));
         reads.maybe_begin(Index(4));
-        reads.push(Asker::Own(RequestId(3)));
+        reads.push(ReadOrigin::Own(RequestId(3)));
         reads.maybe_begin(Index(9));
         assert_eq!((reads.round(), reads.len()), (1, 3));
 
         assert_eq!(reads.finish(0), None);
         let first = Round {
             index: Index(4),
-            askers: [Asker::Own(RequestId(1)), Asker::Own(RequestId(2))].into(),
+            origins: [ReadOrigin::Own(RequestId(1)), ReadOrigin::Own(RequestId(2))].into(),
         };
         assert_eq!(reads.finish(1), Some(first));
         assert_eq!(reads.finish(1), None, "served once");
         reads.maybe_begin(Index(9));
         let second = Round {
             index: Index(9),
-            askers: [Asker::Own(RequestId(3))].into(),
+            origins: [ReadOrigin::Own(RequestId(3))].into(),
         };
         assert_eq!(reads.finish(2), Some(second));
     }
 
     #[test]
-    fn all_open_questions_are_given_back() {
+    fn all_pending_reads_are_returned() {
         let mut reads = Reads::default();
-        reads.push(Asker::Own(RequestId(1)));
-        reads.push(Asker::Peer(NodeId(7), 1));
+        reads.push(ReadOrigin::Own(RequestId(1)));
+        reads.push(ReadOrigin::Peer(NodeId(7), 1));
         reads.maybe_begin(Index(1));
-        reads.push(Asker::Own(RequestId(2)));
+        reads.push(ReadOrigin::Own(RequestId(2)));
         assert!(reads.into_requests().eq([RequestId(1), RequestId(2)]));
     }
 
     #[test]
-    fn a_peer_that_asks_again_is_answered_once() {
+    fn a_repeated_request_gets_one_response() {
         let mut reads = Reads::default();
-        reads.push(Asker::Peer(NodeId(7), 1));
-        reads.push(Asker::Peer(NodeId(8), 1));
-        reads.push(Asker::Peer(NodeId(7), 2));
+        reads.push(ReadOrigin::Peer(NodeId(7), 1));
+        reads.push(ReadOrigin::Peer(NodeId(8), 1));
+        reads.push(ReadOrigin::Peer(NodeId(7), 2));
         reads.maybe_begin(Index(1));
-        let asked = reads.finish(1).map(|round| round.askers);
-        let expected = [Asker::Peer(NodeId(8), 1), Asker::Peer(NodeId(7), 2)];
+        let asked = reads.finish(1).map(|round| round.origins);
+        let expected = [
+            ReadOrigin::Peer(NodeId(8), 1),
+            ReadOrigin::Peer(NodeId(7), 2),
+        ];
         assert_eq!(asked, Some(expected.into()));
     }
 }

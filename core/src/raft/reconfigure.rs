@@ -2,7 +2,7 @@
 
 use alloc::sync::Arc;
 
-use crate::ids::{DiskId, NodeId, Revision};
+use crate::ids::{DiskId, NodeId, V2Index};
 use crate::membership::{Membership, MembershipError};
 use crate::protocol::{Header, RequestError};
 use crate::raft::role::RoleState;
@@ -48,7 +48,7 @@ impl Raft {
                 member: self.id,
                 term: self.hard_state.term,
                 applied: self.applied,
-                revision: Revision::ZERO,
+                revision: V2Index::ZERO,
                 now: self.cluster_time(now),
             }),
         )

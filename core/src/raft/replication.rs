@@ -7,7 +7,7 @@ use crate::protocol::PeerFault;
 use crate::raft::clock::Anchor;
 use crate::raft::progress::{Due, Progress};
 use crate::raft::quorum;
-use crate::raft::role::{Answer, RoleState};
+use crate::raft::role::{PendingReply, RoleState};
 use crate::raft::timers::Timer;
 use crate::raft::{AppendOutcome, Entry, Forwarded, MessageBody, Payload, Raft, RaftOutput};
 use crate::time::Instant;
@@ -50,7 +50,7 @@ impl Raft {
         match reconciled {
             Reconciled::Conflicts { hint } => {
                 let refused = previous.index;
-                following.answer = Some(Answer::Conflict { refused, hint });
+                following.answer = Some(PendingReply::Conflict { refused, hint });
             }
             Reconciled::Agrees { is_news } => {
                 let through = entries
@@ -61,7 +61,7 @@ impl Raft {
                 // wait for the disk. A round that arrived during repair is still unconfirmed.
                 let is_owed = self.held.is_none() && round > following.vouched;
                 if !is_news || round > following.round || is_owed {
-                    following.answer = Some(Answer::Matched);
+                    following.answer = Some(PendingReply::Matched);
                 }
             }
         }
@@ -109,9 +109,11 @@ impl Raft {
         let through = following.matched.min(persisted);
         let is_news = through > following.acknowledged;
         let outcome = match following.answer.take() {
-            Some(Answer::Conflict { refused, hint }) => AppendOutcome::Conflict { refused, hint },
+            Some(PendingReply::Conflict { refused, hint }) => {
+                AppendOutcome::Conflict { refused, hint }
+            }
             None if !is_news => return None,
-            Some(Answer::Matched) | None => {
+            Some(PendingReply::Matched) | None => {
                 following.acknowledged = through;
                 if is_repairing {
                     AppendOutcome::Repairing { through }
@@ -152,7 +154,7 @@ impl Raft {
         let Some(progress) = leadership.progress.get_mut(&from) else {
             return;
         };
-        progress.on_heard(now, round);
+        progress.on_contact(now, round);
         let mut is_short = false;
         match outcome {
             AppendOutcome::Matched { through } => {

@@ -9,7 +9,7 @@ use crate::raft::role::RoleState;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trimming {
     /// A durable checkpoint covers the entries below this index.
-    pub(super) needless_below: Index,
+    pub(super) checkpointed_below: Index,
     /// The last log index at the previous trimming step.
     last: Index,
     /// Whether more entries remain to be trimmed.
@@ -20,7 +20,7 @@ impl Raft {
     /// Allows trimming the entries below `below`, which a durable checkpoint covers. Entries that
     /// peers may still need are kept, up to `Config::log_bytes_max`.
     pub fn trim(&mut self, below: Index) {
-        self.trimming.needless_below = self.trimming.needless_below.max(below);
+        self.trimming.checkpointed_below = self.trimming.checkpointed_below.max(below);
         self.maybe_trim();
     }
 
@@ -52,7 +52,11 @@ impl Raft {
     pub(super) fn maybe_trim(&mut self) {
         let unapplied = self.applied.index.next();
         let unwritten = self.durability.persisted().next();
-        let own = self.trimming.needless_below.min(unapplied).min(unwritten);
+        let own = self
+            .trimming
+            .checkpointed_below
+            .min(unapplied)
+            .min(unwritten);
         let wanted = self.wanted_by_peers();
         // Keep more log during a snapshot transfer, which is wasted if the entries after the
         // snapshot are trimmed before the peer has received them.

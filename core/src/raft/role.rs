@@ -41,7 +41,7 @@ pub(super) struct Following {
     /// The latest read round confirmed to the leader. Zero while the log is under repair.
     pub(super) vouched: u64,
     /// The pending reply to the last append.
-    pub(super) answer: Option<Answer>,
+    pub(super) answer: Option<PendingReply>,
     pub(super) heartbeat_reply_due: bool,
     /// When the leader's report of a quorum without disk space expires.
     pub(super) quorum_full_until: Option<Instant>,
@@ -55,7 +55,7 @@ pub(super) struct Following {
 
 /// A pending reply to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum PendingReply {
     /// The logs match. The acknowledged index is determined when the reply is sent.
     Matched,
     /// The logs conflict.

@@ -14,7 +14,7 @@ use crate::time::Instant;
 
 /// What a peer has shown to be on its disk since this process started.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Witnessed {
+pub(super) struct PeerDurability {
     term: Term,
     /// The last committed entry that it acknowledged to this member.
     acknowledged: LogId,

@@ -6,7 +6,7 @@ use crate::ids::{LogId, NodeId};
 use crate::membership::Membership;
 use crate::raft::clock::Anchor;
 use crate::raft::membership::Configurations;
-use crate::raft::role::{Answer, RoleState};
+use crate::raft::role::{PendingReply, RoleState};
 use crate::raft::{Configuration, Raft};
 use crate::time::{ClusterTime, Instant};
 
@@ -61,14 +61,16 @@ impl Raft {
         self.ttl_appends.clear();
         (self.committed, self.delivered) = (last.index, last.index);
         self.applied = last;
-        self.trimming.needless_below = last.index.next();
+        self.trimming.checkpointed_below = last.index.next();
         match &mut self.role {
             RoleState::Follower(Some(following)) => {
                 // Every leader's log contains all committed entries (Raft §5.4).
                 following.matched = last.index;
                 following.acknowledged = following.acknowledged.min(self.durability.persisted());
                 // A pending rejection refers to the replaced log.
-                following.answer = following.answer.filter(|answer| *answer == Answer::Matched);
+                following.answer = following
+                    .answer
+                    .filter(|answer| *answer == PendingReply::Matched);
             }
             RoleState::Follower(None) => {}
             // Its vote requests described the replaced log.

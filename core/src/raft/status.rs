@@ -3,7 +3,7 @@
 use alloc::collections::BTreeMap;
 use core::fmt;
 
-use crate::ids::{Index, LogId, NodeId, Revision, Term};
+use crate::ids::{Index, LogId, NodeId, Term, V2Index};
 use crate::protocol::HardState;
 use crate::raft::role::RoleState;
 use crate::raft::{Configuration, Entry, Raft};
@@ -40,7 +40,7 @@ pub struct Status {
     /// On a leader, the last index known to be durable on each peer.
     pub matched: BTreeMap<NodeId, Index>,
     /// The v2 index.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// Cluster time in the store.
     pub clock: ClusterTime,
     /// The state hash, which is equal on all replicas at the same applied index.
@@ -105,7 +105,7 @@ impl Raft {
     /// has been no such contact since startup.
     #[must_use]
     pub fn age(&self, now: Instant) -> Option<Duration> {
-        let heard = self.quorum_heard(now).or(self.heard);
+        let heard = self.quorum_responded(now).or(self.heard);
         heard.map(|heard| now.since(heard))
     }
 

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_flight_and_what_comes_meanwhile_is_the_next() {
+    fn changes_during_a_checkpoint_go_into_the_next() {
         let mut schedule = schedule();
         schedule.applied(seconds(1), 100);
         schedule.begin(AT);

@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use super::{Output, Replica};
 use crate::ids::{DiskId, NodeId, Term};
 use crate::membership::{
-    BirthRecord, ClusterFormat, ClusterOptions, JoinTicket, MemberProgress, Membership,
+    BootstrapRecord, ClusterFormat, ClusterOptions, JoinTicket, MemberProgress, Membership,
     MembershipError, MembershipMessage, PeerDirectory,
 };
 use crate::protocol::RequestError;
@@ -18,7 +18,7 @@ const INTRODUCED_MAX: usize = 4096;
 
 #[derive(Clone, Debug)]
 pub(super) struct ClusterView {
-    pub(super) birth: BirthRecord,
+    pub(super) bootstrap: BootstrapRecord,
     pub(super) options: ClusterOptions,
     /// The applied membership, or that of the join ticket while it is newer.
     committed: Arc<Membership>,
@@ -31,7 +31,7 @@ pub(super) struct ClusterView {
 
 impl ClusterView {
     pub(super) fn new(
-        birth: BirthRecord,
+        bootstrap: BootstrapRecord,
         mut options: ClusterOptions,
         applied: Arc<Membership>,
         next_query: Instant,
@@ -39,7 +39,7 @@ impl ClusterView {
         options.format_max = options.format_max.min(ClusterFormat::LATEST);
         let ticket = options.ticket.take();
         Self {
-            birth,
+            bootstrap,
             options,
             committed: ticket.map_or(applied, |ticket| ticket.membership),
             directory: Arc::default(),
@@ -77,7 +77,7 @@ impl Replica {
     #[must_use]
     pub fn join_ticket(&self, node: NodeId) -> Option<JoinTicket> {
         self.membership().identity(node).map(|_| JoinTicket {
-            birth: self.cluster.birth.clone(),
+            birth: self.cluster.bootstrap.clone(),
             node,
             membership: self.membership().clone(),
         })
@@ -202,7 +202,7 @@ impl Replica {
 
     /// Adopts the store's membership, at startup and after an entry or a snapshot has changed it.
     pub(super) fn on_membership_applied(&mut self, now: Instant) {
-        let applied = Membership::applied(&self.cluster.birth, &self.store);
+        let applied = Membership::applied(&self.cluster.bootstrap, &self.store);
         if applied.version() >= self.membership().version() {
             self.cluster.committed = applied;
         }
@@ -238,11 +238,11 @@ impl Replica {
     /// When to ask peers whether this member was removed. A voter need not ask: its campaign
     /// draws the same reply.
     pub(super) fn removal_query_deadline(&self) -> Option<Instant> {
-        let must_ask = self.raft.leader().is_none()
+        let must_query = self.raft.leader().is_none()
             && !self.raft.is_promotable()
             && !self.stopping
             && self.cluster.options.format_max >= ClusterFormat::V2;
-        must_ask.then_some(self.cluster.next_query)
+        must_query.then_some(self.cluster.next_query)
     }
 
     /// Returns whether the query was due.

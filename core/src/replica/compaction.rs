@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Replica;
 use super::v3::command;
+use crate::ids::V3Revision;
 use crate::raft::Payload;
 use crate::store::v3::Request;
 use crate::time::{Duration, Instant};
@@ -37,7 +38,7 @@ impl Compactor {
         now: Instant,
         mode: AutoCompaction,
         interval_max: Duration,
-        revision: i64,
+        revision: V3Revision,
     ) -> i64 {
         match mode {
             AutoCompaction::Revisions(count) => {

@@ -49,7 +49,7 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
 pub(super) struct Expiry {
     interval: Duration,
     /// How long after the last stamp an empty entry is appended to advance cluster time.
-    told_after: Duration,
+    tick_interval: Duration,
     limit_max: u32,
     /// The last proposed entry. It is in flight while it is in the log and not yet applied.
     proposed: Option<LogId>,
@@ -75,7 +75,7 @@ impl Expiry {
     pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
             interval: config.expiry_interval,
-            told_after: tick_interval(config),
+            tick_interval: tick_interval(config),
             limit_max: config.expiry_batch_max,
             proposed: None,
             not_before: now,
@@ -121,7 +121,7 @@ impl Expiry {
         let (next, lease, ttl) = self.due_from(store, ClusterTime::ZERO).next()?;
         let goes = self.goes(next, lease);
         let due = goes.max(self.outages.grace_end(next, ttl));
-        let due = due.min(store.clock() + self.told_after);
+        let due = due.min(store.clock() + self.tick_interval);
         Some(raft.reaches(due).max(self.not_before))
     }
 
@@ -144,7 +144,7 @@ impl Expiry {
             let limit = self.limit_max;
             return Some(Payload::Expire { limit, until });
         }
-        (now >= store.clock() + self.told_after).then_some(Payload::Empty)
+        (now >= store.clock() + self.tick_interval).then_some(Payload::Empty)
     }
 
     /// The deadlines of v2 TTLs and v3 leases from `since` on, in order. Clients choose the IDs of
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_took_long_delays_what_is_due_with_it() {
+    fn a_slow_response_delays_expiry() {
         let mut expiry = expiry();
         expiry.answered(ClusterTime(5050), Duration::from_nanos(600));
         assert_eq!(expiry.goes(ClusterTime(4999), OWN), ClusterTime(4999));
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_leader_granted_stays_an_election_timeout_longer() {
+    fn inherited_ttls_last_an_election_timeout_longer() {
         let mut expiry = expiry();
         let due = ClusterTime(5000);
         expiry.inherits(LeaseId(7), Duration::ZERO);

@@ -7,7 +7,7 @@
 use alloc::sync::Arc;
 
 use super::Replica;
-use crate::ids::{Index, Revision};
+use crate::ids::{Index, V2Index};
 use crate::raft::Payload;
 use crate::store::{Command, Content, Delete, Operation, Path, Put, Scope, When};
 use crate::time::Instant;
@@ -17,12 +17,12 @@ impl Replica {
     /// only the first.
     pub(super) fn reserve_first_indexes(&mut self, now: Instant) {
         let revision = self.store.revision();
-        if revision > Revision(1) || !self.policy.reserve_first_indexes || !self.raft.is_leader() {
+        if revision > V2Index(1) || !self.policy.reserve_first_indexes || !self.raft.is_leader() {
             return;
         }
         let path = Path::root().child(b"_quorate_bootstrap");
         // A cluster that has served clients keeps its indexes, even if it has no writes yet.
-        let mut is_new = revision == Revision::ZERO && self.store.members().is_empty();
+        let mut is_new = revision == V2Index::ZERO && self.store.members().is_empty();
         let mut exists = self.store.get(&path, false).is_ok();
         let create = Operation::Put(Put {
             path: path.clone(),

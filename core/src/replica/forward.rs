@@ -41,7 +41,7 @@ pub(super) struct Forwards {
     /// The term and leader to which writes were last sent.
     leader: Option<(Term, NodeId)>,
     /// The minimum time before a write is resent to the same leader.
-    patience: Duration,
+    timeout: Duration,
     pub(super) bytes_per_timeout: usize,
 }
 
@@ -51,12 +51,12 @@ struct Open {
     key: RequestKey,
     due: Instant,
     attempts: u32,
-    fate: Fate,
+    outcome: WriteOutcome,
 }
 
 /// What is known about the outcome of a pending write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum WriteOutcome {
     /// It is in no log, or only at positions that can never commit.
     NotDone,
     /// It may be in the log.
@@ -75,22 +75,22 @@ impl Forwards {
             awaited: BTreeMap::new(),
             bytes: 0,
             leader: None,
-            patience: config.election_timeout,
+            timeout: config.election_timeout,
             bytes_per_timeout: Thresholds::default().forward_bytes_per_timeout,
         }
     }
 
     /// Queues a write that is not in the log at or before `since`. A write without a request ID
-    /// gets one from this process's session, and its `fate` must be `NotDone`.
+    /// gets one from this process's session, and its `outcome` must be `NotDone`.
     pub(super) fn add(
         &mut self,
         request: RequestId,
         command: Arc<Command>,
-        fate: Fate,
+        outcome: WriteOutcome,
         since: Index,
     ) {
         assert!(
-            fate == Fate::NotDone || command.client.is_some(),
+            outcome == WriteOutcome::NotDone || command.client.is_some(),
             "request {request} could be applied twice"
         );
         let command = self.named(command, since);
@@ -105,7 +105,7 @@ impl Forwards {
             key,
             due,
             attempts: 0,
-            fate,
+            outcome,
         };
         let before = self.open.insert(request, open);
         assert!(before.is_none(), "request {request} came twice");
@@ -115,7 +115,7 @@ impl Forwards {
     pub(super) fn are_due(&mut self, now: Instant, leader: (Term, NodeId)) -> bool {
         if self.leader != Some(leader) {
             self.leader = Some(leader);
-            self.hurry();
+            self.retry_now();
         }
         self.deadline().is_some_and(|due| due <= now)
     }
@@ -146,7 +146,7 @@ impl Forwards {
             let doublings = open.attempts.min(DOUBLINGS_MAX);
             let transit = u32::try_from(self.bytes / self.bytes_per_timeout).unwrap_or(u32::MAX);
             let timeouts = transit.saturating_add(1 << doublings);
-            self.schedule(request, now + self.patience.saturating_mul(timeouts));
+            self.schedule(request, now + self.timeout.saturating_mul(timeouts));
             let open = self.open.get_mut(&request).expect("it is due");
             open.attempts += 1;
         }
@@ -156,7 +156,7 @@ impl Forwards {
     /// Records that the write was sent, so it may be in a log.
     pub(super) fn told(&mut self, request: RequestId) {
         if let Some(open) = self.open.get_mut(&request) {
-            open.fate = Fate::Unknown;
+            open.outcome = WriteOutcome::Unknown;
         }
     }
 
@@ -175,7 +175,7 @@ impl Forwards {
     }
 
     /// Makes all writes due immediately, because the leader may not have received them.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn retry_now(&mut self) {
         let requests: Vec<_> = self.due.iter().map(|&(_, request)| request).collect();
         for request in requests {
             self.schedule(request, Instant::default());
@@ -201,7 +201,7 @@ impl Forwards {
     }
 
     /// Removes a write and returns what is known of its outcome, or `None` if it is not pending.
-    pub(super) fn cancel(&mut self, request: RequestId) -> Option<Fate> {
+    pub(super) fn cancel(&mut self, request: RequestId) -> Option<WriteOutcome> {
         let open = self.forget(request)?;
         if let Some(requests) = self.awaited.get_mut(&open.key) {
             requests.remove(&request);
@@ -209,13 +209,14 @@ impl Forwards {
                 self.awaited.remove(&open.key);
             }
         }
-        Some(open.fate)
+        Some(open.outcome)
     }
 
     /// Removes a write only if it certainly had no effect, and returns whether it did.
     pub(super) fn give_up(&mut self, request: RequestId) -> bool {
         let open = self.open.get(&request);
-        open.is_some_and(|open| open.fate == Fate::NotDone) && self.cancel(request).is_some()
+        open.is_some_and(|open| open.outcome == WriteOutcome::NotDone)
+            && self.cancel(request).is_some()
     }
 
     /// All pending writes, oldest first.
@@ -314,7 +315,12 @@ mod tests {
     fn forwards(count: u64) -> Forwards {
         let mut forwards = Forwards::new(&Config::default(), 7);
         for request in 1..=count {
-            forwards.add(RequestId(request), command(None), Fate::NotDone, Index(8));
+            forwards.add(
+                RequestId(request),
+                command(None),
+                WriteOutcome::NotDone,
+                Index(8),
+            );
         }
         forwards
     }
@@ -345,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn patience_grows_with_each_attempt() {
+    fn the_timeout_grows_with_each_attempt() {
         let mut forwards = forwards(1);
         let timeout = Config::default().election_timeout;
         let mut now = Instant(0);
@@ -364,12 +370,17 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_goes_to_all_who_asked_with_one_id() {
+    fn all_requests_with_one_id_get_the_response() {
         let mut forwards = forwards(0);
         let id = ClientRequest::Opaque("x".into());
         for (request, since) in [(1, 8), (2, 9)] {
             let command = command(Some(id.clone()));
-            forwards.add(RequestId(request), command, Fate::NotDone, Index(since));
+            forwards.add(
+                RequestId(request),
+                command,
+                WriteOutcome::NotDone,
+                Index(since),
+            );
         }
         let named = |since| ClientRequest::Passed {
             id: "x".into(),
@@ -388,12 +399,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_answered_is_acknowledged() {
+    fn completed_writes_are_acknowledged() {
         let mut forwards = forwards(3);
         forwards.applied(&numbered(2));
-        forwards.add(RequestId(4), command(None), Fate::NotDone, Index(8));
+        forwards.add(RequestId(4), command(None), WriteOutcome::NotDone, Index(8));
         forwards.applied(&numbered(1));
-        forwards.add(RequestId(5), command(None), Fate::NotDone, Index(8));
+        forwards.add(RequestId(5), command(None), WriteOutcome::NotDone, Index(8));
         let batch = forwards.next(Instant(0), 1 << 20, 9);
         let acked: Vec<_> = batch
             .iter()
@@ -413,16 +424,16 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_learns_whether_it_may_be_done() {
+    fn a_cancellation_reports_whether_the_write_may_commit() {
         let mut forwards = forwards(2);
         let hidden = command(Some(ClientRequest::Opaque("x".into())));
-        forwards.add(RequestId(3), hidden, Fate::Unknown, Index(8));
+        forwards.add(RequestId(3), hidden, WriteOutcome::Unknown, Index(8));
         forwards.told(RequestId(1));
         assert!(!forwards.give_up(RequestId(1)) && !forwards.give_up(RequestId(3)));
-        assert_eq!(forwards.cancel(RequestId(1)), Some(Fate::Unknown));
+        assert_eq!(forwards.cancel(RequestId(1)), Some(WriteOutcome::Unknown));
         assert!(forwards.give_up(RequestId(2)));
         assert_eq!(forwards.cancel(RequestId(2)), None);
-        assert_eq!(forwards.cancel(RequestId(3)), Some(Fate::Unknown));
+        assert_eq!(forwards.cancel(RequestId(3)), Some(WriteOutcome::Unknown));
         assert_eq!(forwards.bytes(), 0);
     }
 }

@@ -15,7 +15,7 @@ use crate::protocol::{MessageBody, RequestError};
 use crate::time::{Duration, Instant};
 
 /// The least unit of the waits below. Clients' timeouts do not shrink with the election timeout.
-const PATIENCE_MIN: Duration = Duration::from_secs(1);
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// A follower steps aside when it lacks an entry that was committed this many units ago.
 const LAG_UNITS: u32 = 2;
@@ -126,13 +126,13 @@ impl Replica {
         }
         if !self.fitness.down.is_subset(&peers) {
             // A peer is starting, and needs time to join an election.
-            self.fitness.leader_expected = Some(now + self.patience() * STARTUP_UNITS);
+            self.fitness.leader_expected = Some(now + self.timeout() * STARTUP_UNITS);
         }
         self.fitness.down = peers;
     }
 
-    fn patience(&self) -> Duration {
-        self.config.election_timeout.max(PATIENCE_MIN)
+    fn timeout(&self) -> Duration {
+        self.config.election_timeout.max(TIMEOUT_MIN)
     }
 
     /// Notes whether a message shows that its sender has no leader.
@@ -156,7 +156,7 @@ impl Replica {
         if !self.policy.steps_aside || self.stopping {
             return;
         }
-        let unit = self.patience();
+        let unit = self.timeout();
         let impairment = match self.raft.leader() {
             Some(_) => self.assess_with_leader(now, unit),
             None => self.assess_without_leader(now, unit),
@@ -169,7 +169,7 @@ impl Replica {
             return self.watches.reopen();
         };
         self.watches.stop(&self.store);
-        let reads = self.rounds.take().chain(self.requests.drop_questions());
+        let reads = self.rounds.take().chain(self.requests.drop_reads());
         let mut refused: Vec<_> = reads.collect();
         // A write that may have reached the leader keeps waiting, since it may still succeed.
         let writes = self.forwards.requests().into_iter();

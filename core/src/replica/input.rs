@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 
 use super::Policy;
-use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Revision, WatchId, WriteSeq};
+use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, V2Index, WatchId, WriteSeq};
 use crate::membership::{ClusterFormat, MembershipChange};
 use crate::protocol::{Command, PeerMessage};
 use crate::session::WatchControl;
@@ -56,7 +56,7 @@ pub enum Input {
         /// The keys to watch.
         filter: Filter,
         /// The first v2 index to deliver; `None` means the next one.
-        since: Option<Revision>,
+        since: Option<V2Index>,
         /// The number of events that may be delivered before more credit is granted.
         credit: u32,
     },
@@ -212,7 +212,7 @@ pub enum Input {
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     HistoryEvicted {
         /// The last v2 index in those slices.
-        through: Revision,
+        through: V2Index,
     },
     /// Whether the disk is short of space even without history. Meanwhile the member checkpoints
     /// sooner and keeps less log.

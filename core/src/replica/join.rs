@@ -2,7 +2,7 @@
 
 use super::Replica;
 use crate::ids::NodeId;
-use crate::membership::{Founder, Identity, JoinTicket, MembershipChange, MembershipError};
+use crate::membership::{Identity, JoinTicket, MemberIdentity, MembershipChange, MembershipError};
 use crate::protocol::RequestError;
 use crate::store::Refusal;
 
@@ -30,7 +30,10 @@ impl Replica {
     ///
     /// # Errors
     /// Why there is nothing to propose.
-    pub fn claim_for(&self, joiner: &Founder) -> Result<(NodeId, MembershipChange), JoinRefusal> {
+    pub fn claim_for(
+        &self,
+        joiner: &MemberIdentity,
+    ) -> Result<(NodeId, MembershipChange), JoinRefusal> {
         if self.raft.leader().is_none() {
             return Err(JoinRefusal::NoLeader);
         }

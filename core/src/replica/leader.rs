@@ -2,7 +2,7 @@
 
 use alloc::sync::Arc;
 
-use super::forward::Fate;
+use super::forward::WriteOutcome;
 use super::{Output, Replica, ReplyBody};
 use crate::ids::{Index, NodeId, RequestId, Term};
 use crate::protocol::RequestError;
@@ -56,24 +56,31 @@ impl Replica {
             self.reply(request, Err(RequestError::Busy));
         } else {
             let since = self.store.applied().index;
-            self.forwards.add(request, command, Fate::NotDone, since);
+            self.forwards
+                .add(request, command, WriteOutcome::NotDone, since);
         }
     }
 
     /// Queues a write for the current leader again, because its entry, which came after `since`,
     /// can no longer commit.
-    pub(super) fn propose_anew(&mut self, request: RequestId, command: Arc<Command>, since: Index) {
+    pub(super) fn propose_again(
+        &mut self,
+        request: RequestId,
+        command: Arc<Command>,
+        since: Index,
+    ) {
         if self.is_closed() {
             self.reply(request, Err(RequestError::Stopping));
         } else {
-            self.forwards.add(request, command, Fate::NotDone, since);
+            self.forwards
+                .add(request, command, WriteOutcome::NotDone, since);
         }
     }
 
     /// Forwards due writes to the leader, or proposes them if this member has become leader.
     /// Returns whether there were any.
-    pub(super) fn pass_on(&mut self, now: Instant) -> bool {
-        let Some(leader) = self.leader_to_tell() else {
+    pub(super) fn forward_proposals(&mut self, now: Instant) -> bool {
+        let Some(leader) = self.leader_to_notify() else {
             return false;
         };
         if !self.forwards.are_due(now, leader) {
@@ -103,7 +110,7 @@ impl Replica {
     }
 
     /// Requests a read index for the waiting reads, and returns whether a request was due.
-    pub(super) fn ask_leader(&mut self, now: Instant) -> bool {
+    pub(super) fn request_read_index(&mut self, now: Instant) -> bool {
         let Some(leader) = self.leader_to_ask() else {
             return false;
         };
@@ -121,10 +128,10 @@ impl Replica {
     /// Refuses the reads that wait for entries which a full disk keeps from arriving. Returns
     /// whether there were any.
     pub(super) fn refuse_stalled_reads(&mut self) -> bool {
-        if self.requests.questions() == 0 || !self.raft.is_stalled_by_full_disk() {
+        if self.requests.reads() == 0 || !self.raft.is_stalled_by_full_disk() {
             return false;
         }
-        for request in self.requests.drop_questions() {
+        for request in self.requests.drop_reads() {
             self.reply(request, Err(RequestError::DiskFull));
         }
         true
@@ -141,7 +148,7 @@ impl Replica {
 
     /// Like `leader_to_ask`, but for writes, which this member does not propose while it is giving
     /// up leadership.
-    pub(super) fn leader_to_tell(&self) -> Option<(Term, NodeId)> {
+    pub(super) fn leader_to_notify(&self) -> Option<(Term, NodeId)> {
         self.leader_to_ask()
             .filter(|_| !self.raft.is_handing_over() && !self.raft.is_leaving())
     }

@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::{Impairment, Reply};
-use crate::ids::{Index, LogId, NodeId, RequestId, Revision, WatchId};
+use crate::ids::{Index, LogId, NodeId, RequestId, V2Index, WatchId};
 use crate::protocol::{EndReason, Header, PeerFault, PeerMessage, RequestError, Write};
 use crate::store::{Changes, Event, SliceEvents, SliceId, v3};
 
@@ -80,7 +80,7 @@ pub enum Output {
         /// The watch's ID.
         watch: WatchId,
         /// The v2 index from which the client can resume.
-        next: Revision,
+        next: V2Index,
     },
     /// A v2 watch has ended. No further output mentions it.
     WatchEnd {
@@ -89,7 +89,7 @@ pub enum Output {
         /// Why it ended.
         reason: EndReason,
         /// The v2 index from which the client can resume, if history still has it.
-        resume: Revision,
+        resume: V2Index,
         /// The store's current position.
         header: Header,
     },

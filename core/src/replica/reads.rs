@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 
 use super::{Replica, ReplyBody};
-use crate::ids::{Index, RequestId, Revision};
+use crate::ids::{Index, RequestId, V2Index};
 use crate::protocol::{Refusal, RequestError, StoreError};
 use crate::store::v3::Call;
 use crate::store::{Consistency, Query};
@@ -30,7 +30,7 @@ impl Read {
         match self {
             Self::V2(query) => query.consistency,
             Self::V3 { call, .. } if call.request.is_local() => Consistency::Local {
-                at_least: Revision::ZERO,
+                at_least: V2Index::ZERO,
             },
             Self::V3 { .. } | Self::LeaseCheck { .. } => Consistency::Linearizable,
         }

@@ -5,7 +5,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::reads::Read;
-use crate::ids::{Index, LogId, RequestId, Revision};
+use crate::ids::{Index, LogId, RequestId, V2Index};
 use crate::store::Command;
 
 /// An index that is never applied, under which parked reads wait.
@@ -29,8 +29,8 @@ pub(super) struct Requests {
     /// Reads that wait for a log index to be applied.
     indexes: BTreeMap<(Index, RequestId), Read>,
     /// Reads that wait for a v2 index.
-    revisions: BTreeMap<(Revision, RequestId), Read>,
-    awaited: BTreeMap<RequestId, Awaited>,
+    revisions: BTreeMap<(V2Index, RequestId), Read>,
+    awaited: BTreeMap<RequestId, ReadCondition>,
     /// The quota that each unanswered write has reserved, and the sum.
     reservations: BTreeMap<RequestId, u64>,
     reserved_bytes: u64,
@@ -38,9 +38,9 @@ pub(super) struct Requests {
 
 /// What a read waits for.
 #[derive(Clone, Copy, Debug)]
-enum Awaited {
+enum ReadCondition {
     Index(Index),
-    Revision(Revision),
+    V2Index(V2Index),
 }
 
 impl Requests {
@@ -103,7 +103,7 @@ impl Requests {
     /// Holds a read until the log index `at` is applied.
     pub(super) fn wait_for_index(&mut self, at: Index, request: RequestId, read: Read) {
         self.indexes.insert((at, request), read);
-        self.awaited.insert(request, Awaited::Index(at));
+        self.awaited.insert(request, ReadCondition::Index(at));
     }
 
     /// Holds a read until [`unpark`](Self::unpark) returns it.
@@ -121,9 +121,9 @@ impl Requests {
         Some((request, read))
     }
 
-    pub(super) fn wait_for_revision(&mut self, at: Revision, request: RequestId, read: Read) {
+    pub(super) fn wait_for_revision(&mut self, at: V2Index, request: RequestId, read: Read) {
         self.revisions.insert((at, request), read);
-        self.awaited.insert(request, Awaited::Revision(at));
+        self.awaited.insert(request, ReadCondition::V2Index(at));
     }
 
     /// Removes a proposal, and returns whether it was pending.
@@ -133,10 +133,10 @@ impl Requests {
     }
 
     /// Removes a read, and returns whether it was pending.
-    pub(super) fn cancel_question(&mut self, request: RequestId) -> bool {
+    pub(super) fn cancel_read(&mut self, request: RequestId) -> bool {
         let read = match self.awaited.remove(&request) {
-            Some(Awaited::Index(at)) => self.indexes.remove(&(at, request)),
-            Some(Awaited::Revision(at)) => self.revisions.remove(&(at, request)),
+            Some(ReadCondition::Index(at)) => self.indexes.remove(&(at, request)),
+            Some(ReadCondition::V2Index(at)) => self.revisions.remove(&(at, request)),
             None => None,
         };
         read.is_some()
@@ -146,7 +146,7 @@ impl Requests {
     pub(super) fn answerable(
         &mut self,
         applied: Index,
-        revision: Revision,
+        revision: V2Index,
     ) -> Option<(RequestId, Read)> {
         if let Some(first) = self.indexes.first_entry()
             && first.key().0 <= applied
@@ -162,13 +162,13 @@ impl Requests {
             self.awaited.remove(&request);
             return Some((request, read));
         }
-        let (waiting, questions) = (self.awaited.len(), self.questions());
-        assert_eq!(waiting, questions, "a question waits for one thing");
+        let (waiting, reads) = (self.awaited.len(), self.reads());
+        assert_eq!(waiting, reads, "a question waits for one thing");
         None
     }
 
     /// Removes all pending reads.
-    pub(super) fn drop_questions(&mut self) -> Vec<RequestId> {
+    pub(super) fn drop_reads(&mut self) -> Vec<RequestId> {
         self.awaited.clear();
         let indexes = core::mem::take(&mut self.indexes).into_keys();
         let revisions = core::mem::take(&mut self.revisions).into_keys();
@@ -182,7 +182,7 @@ impl Requests {
         self.proposals.len()
     }
 
-    pub(super) fn questions(&self) -> usize {
+    pub(super) fn reads(&self) -> usize {
         self.indexes.len() + self.revisions.len()
     }
 
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_term_overtook_is_gone() {
+    fn proposals_overtaken_by_a_later_term_are_dropped() {
         let places = [at(5, 2), at(6, 2), at(6, 4), at(9, 4)];
         let mut waiting = requests(&places);
         assert_eq!(numbers(waiting.superseded(at(4, 2))), [] as [u64; 0]);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_hides_what_it_contains() {
+    fn a_snapshot_hides_the_outcomes_of_its_entries() {
         let mut waiting = requests(&[at(5, 2), at(6, 2), at(7, 2)]);
         assert_eq!(numbers(waiting.hidden(Index(6))), [1, 2]);
         assert!(waiting.cancel_proposal(RequestId(3)));

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use super::Replica;
-use super::forward::Fate;
+use super::forward::WriteOutcome;
 use crate::protocol::RequestError;
 use crate::time::Instant;
 
@@ -15,8 +15,8 @@ impl Replica {
         self.stopping = true;
         self.drain_until = Some(now + 2 * self.config.election_timeout);
         self.raft.retire(now);
-        let questions = self.rounds.take().chain(self.requests.drop_questions());
-        for request in questions.collect::<Vec<_>>() {
+        let reads = self.rounds.take().chain(self.requests.drop_reads());
+        for request in reads.collect::<Vec<_>>() {
             self.reply(request, Err(RequestError::Stopping));
         }
         self.watches.stop(&self.store);
@@ -37,8 +37,8 @@ impl Replica {
         self.drain_until = None;
         for request in self.forwards.requests() {
             let result = match self.forwards.cancel(request) {
-                Some(Fate::NotDone) => Err(RequestError::Stopping),
-                Some(Fate::Unknown) | None => Err(RequestError::Dropped),
+                Some(WriteOutcome::NotDone) => Err(RequestError::Stopping),
+                Some(WriteOutcome::Unknown) | None => Err(RequestError::Dropped),
             };
             self.reply(request, result);
         }

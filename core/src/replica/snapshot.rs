@@ -2,7 +2,7 @@
 
 use alloc::boxed::Box;
 
-use super::forward::Fate;
+use super::forward::WriteOutcome;
 use super::requests::Proposal;
 use super::{Output, Replica};
 use crate::membership::Membership;
@@ -38,7 +38,7 @@ impl Replica {
             return false;
         };
         let last = store.applied();
-        let membership = Membership::applied(&self.cluster.birth, &store);
+        let membership = Membership::applied(&self.cluster.bootstrap, &store);
         if !self.raft.install_with(now, last, store.clock(), membership) {
             self.outbox.push_back(Output::DropSnapshot { last });
             return true;
@@ -57,16 +57,18 @@ impl Replica {
             // retried safely, because the snapshot has its response if it was applied. It was
             // appended after `before`, since it had not been applied here.
             match command.client {
-                Some(_) => self.forwards.add(request, command, Fate::Unknown, before),
+                Some(_) => self
+                    .forwards
+                    .add(request, command, WriteOutcome::Unknown, before),
                 None => self.reply(request, Err(RequestError::Dropped)),
             }
         }
         // Proposals of earlier terms cannot follow the snapshot. Retry them now, because the next
         // entry, which would reveal that, may be a long time away.
         for Proposal { request, command } in self.requests.superseded(last) {
-            self.propose_anew(request, command, before);
+            self.propose_again(request, command, before);
         }
-        self.forwards.hurry();
+        self.forwards.retry_now();
         true
     }
 }

@@ -60,7 +60,7 @@ pub enum Completion<'a> {
 #[derive(Clone, Debug, Default)]
 enum State {
     #[default]
-    Unchecked,
+    RawEvent,
     /// Denied by a version that may be outdated.
     Refused(Index, Denial),
     /// The same, after the member has tried to catch up.
@@ -95,7 +95,7 @@ impl Authorization {
             } if version == current => verdict,
             State::Finished(verdict) => verdict,
             State::Submitted(..) => unreachable!("the submission has not completed"),
-            state @ (State::Unchecked | State::CaughtUp(..) | State::Unconfirmed { .. }) => {
+            state @ (State::RawEvent | State::CaughtUp(..) | State::Unconfirmed { .. }) => {
                 self.state = state;
                 return Step::Identify;
             }
@@ -139,7 +139,7 @@ impl Authorization {
             let gives_up = matches!(need, Need::Call(_)) && self.attempts >= CALL_ATTEMPTS_MAX;
             self.state = match gives_up {
                 true => State::Finished(Err(Denial::Outdated)),
-                false => State::Unchecked,
+                false => State::RawEvent,
             };
             return;
         }

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 
 use super::queue::{Change, Changes, Queue, QueueError, QueueReply, Ticket};
 use super::watch_set::{StreamLimits, WatchLink};
+use crate::ids::V3Revision;
 use crate::protocol::Value;
 use crate::store::v3::{KeyRange, Notification, Op, Range, Reply, Request};
 
@@ -26,7 +27,7 @@ pub struct Contender {
     /// Whether an earlier call with this lease holds the lock, so that the key must stay.
     was_held: bool,
     is_canceled: bool,
-    read_revision: i64,
+    read_revision: V3Revision,
     state: State,
 }
 
@@ -109,12 +110,12 @@ impl Contender {
 
     /// The revision at which the queue was last read. As in etcd, the response carries it.
     #[must_use]
-    pub const fn read_revision(&self) -> i64 {
+    pub const fn read_revision(&self) -> V3Revision {
         self.read_revision
     }
 
     /// Completes [`ContenderStep::Call`] with a reply at `revision`.
-    pub fn on_reply(&mut self, link: &mut impl WatchLink, revision: i64, reply: Reply) {
+    pub fn on_reply(&mut self, link: &mut impl WatchLink, revision: V3Revision, reply: Reply) {
         if let (State::Granting, &Reply::Lease { id, .. }) = (&self.state, &reply) {
             self.ticket = self.queue.ticket(id);
         }

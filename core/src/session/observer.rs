@@ -5,6 +5,7 @@ use alloc::collections::VecDeque;
 use super::permit::{Credentials, Need};
 use super::queue::{Change, Changes, Queue, QueueError, QueueReply};
 use super::watch_set::{StreamLimits, WatchLink};
+use crate::ids::V3Revision;
 use crate::protocol::Value;
 use crate::store::v3::{Batch, KeyValue, Notification, Reply, Request};
 
@@ -70,7 +71,7 @@ impl Observer {
     }
 
     /// Completes [`ObserverStep::Call`] with a reply at `revision`.
-    pub fn on_reply(&mut self, link: &mut impl WatchLink, revision: i64, reply: Reply) {
+    pub fn on_reply(&mut self, link: &mut impl WatchLink, revision: V3Revision, reply: Reply) {
         let first = QueueReply::from(reply).kvs.pop();
         self.leader = first.as_ref().map(|kv| kv.key.clone());
         self.unsent.extend(first.map(|kv| (revision, kv)));

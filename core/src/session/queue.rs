@@ -7,6 +7,7 @@ use alloc::{format, vec};
 
 use super::permit::Denial;
 use super::watch_set::{StreamLimits, WatchLink, WatchSet};
+use crate::ids::V3Revision;
 use crate::protocol::{EndReason, RequestError, Value};
 use crate::store::v3::{
     Batch, Compare, Delete, KeyRange, KeyValue, Notification, Op, OpResult, Put, Range, Relation,
@@ -25,7 +26,7 @@ pub struct Ticket {
     pub key: Value,
     /// The revision that created it. It distinguishes the key from a later one with the same name,
     /// and rises from one holder to the next.
-    pub revision: i64,
+    pub revision: V3Revision,
     /// Its lease.
     pub lease: i64,
 }
@@ -92,7 +93,7 @@ impl Queue {
 impl Ticket {
     /// A ticket that a client presents.
     #[must_use]
-    pub const fn new(key: Value, revision: i64, lease: i64) -> Self {
+    pub const fn new(key: Value, revision: V3Revision, lease: i64) -> Self {
         Self {
             key,
             revision,
@@ -177,7 +178,7 @@ impl Changes {
     pub(super) fn follow(
         &mut self,
         link: &mut impl WatchLink,
-        read_revision: i64,
+        read_revision: V3Revision,
         ranges: impl IntoIterator<Item = KeyRange>,
     ) -> Result<(), QueueError> {
         (0..).zip(ranges).try_for_each(|(id, keys)| {

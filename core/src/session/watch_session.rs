@@ -6,7 +6,7 @@ use core::mem;
 
 use super::permit::{Credentials, Denial, Need};
 use super::watch_set::{StreamLimits, WatchLink, WatchSet};
-use crate::ids::Index;
+use crate::ids::{Index, V3Revision};
 use crate::protocol::{EndReason, RequestError};
 use crate::store::v3::{Batch, KeyRange, Notification, Watch, WatchUpdate};
 
@@ -51,7 +51,7 @@ pub enum WatchResponse {
         /// The watch's ID.
         id: i64,
         /// The member's revision at that moment.
-        revision: i64,
+        revision: V3Revision,
     },
     /// The oldest unanswered create request has failed.
     Rejected(CancelReason),
@@ -69,7 +69,7 @@ pub enum WatchResponse {
         /// The watch's ID, or [`WatchSet::ALL`].
         id: i64,
         /// The revision.
-        revision: i64,
+        revision: V3Revision,
     },
     /// A watch has ended, and its ID is free.
     Canceled {
@@ -298,7 +298,7 @@ impl WatchSession {
         link: &impl WatchLink,
         caller: &impl Credentials,
         id: i64,
-        revision: i64,
+        revision: V3Revision,
     ) {
         let Some(watch) = self.watches.get_mut(&id) else {
             return;

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::mem;
 
 use super::SpaceLimits;
-use crate::ids::Revision;
+use crate::ids::V2Index;
 use crate::store::{Changes, Row, SliceId, SliceInfo, slices_to_evict};
 
 /// A measurement of the disk.
@@ -28,7 +28,7 @@ pub struct Usage {
 #[non_exhaustive]
 pub struct Eviction {
     /// The last v2 index in the slices.
-    pub through: Revision,
+    pub through: V2Index,
     /// The slices, oldest first.
     pub slices: Vec<Arc<SliceInfo>>,
 }
@@ -53,7 +53,7 @@ impl Eviction {
 pub struct Reclaimer {
     limits: SpaceLimits,
     /// The slices through this v2 index are evicted.
-    evicted: Revision,
+    evicted: V2Index,
     is_under_pressure: bool,
     /// A background compaction fits besides the headroom.
     can_compact: bool,
@@ -69,7 +69,7 @@ impl Reclaimer {
     pub const fn new(limits: SpaceLimits) -> Self {
         Self {
             limits,
-            evicted: Revision::ZERO,
+            evicted: V2Index::ZERO,
             is_under_pressure: false,
             can_compact: true,
             was_short: false,

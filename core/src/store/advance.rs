@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use super::backup::INDEX_MAX;
 use super::{Operation, Publish, Store};
-use crate::ids::{NodeId, Revision};
+use crate::ids::{NodeId, V2Index};
 use crate::membership::ClusterFormat;
 
 const PREFIX: &str = "advance-index ";
@@ -17,7 +17,7 @@ impl Operation {
     /// It is encoded as a [`Publish`] by member 0, an ID that no member has, because released
     /// programs match exhaustively on this enum.
     #[must_use]
-    pub fn advance_index(to: Revision) -> Self {
+    pub fn advance_index(to: V2Index) -> Self {
         Self::Publish(Publish {
             member: NodeId::ZERO,
             name: format!("{PREFIX}{to}"),
@@ -28,7 +28,7 @@ impl Operation {
 
 impl Store {
     /// The index that `operation` asks for, if [`Operation::advance_index`] made it.
-    pub(super) fn requested_index(&self, operation: &Operation) -> Option<Revision> {
+    pub(super) fn requested_index(&self, operation: &Operation) -> Option<V2Index> {
         let Operation::Publish(Publish {
             member: NodeId::ZERO,
             name,
@@ -38,7 +38,7 @@ impl Store {
             return None;
         };
         let index: u64 = name.strip_prefix(PREFIX)?.parse().ok()?;
-        (self.cluster_format() >= ClusterFormat::V2).then_some(Revision(index.min(INDEX_MAX)))
+        (self.cluster_format() >= ClusterFormat::V2).then_some(V2Index(index.min(INDEX_MAX)))
     }
 
     /// Moves a restored store to this v2 index, and its v3 revision by the same distance. All older
@@ -46,17 +46,17 @@ impl Store {
     pub fn advance_restored(&mut self, index: u64) {
         let (index, revision) = (index.min(INDEX_MAX), self.v3.revision);
         let distance = index.saturating_sub(self.revision.0);
-        self.advance_index(Revision(index));
+        self.advance_index(V2Index(index));
         if self.has_v3() {
             self.skip_to_revision(revision + distance.cast_signed());
         }
     }
 
-    pub(super) fn advance_index(&mut self, to: Revision) {
+    pub(super) fn advance_index(&mut self, to: V2Index) {
         if to > self.revision {
             self.finish_backlog();
             self.history
-                .skip(&mut self.ledger, self.revision..to, self.applied.index);
+                .skip(&mut self.tracker, self.revision..to, self.applied.index);
             (self.revision, self.before) = (to, to);
             if self.has_v3() {
                 self.skip_to_revision(self.v3.revision + 1);

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 pub use permissions::{NodeKinds, Permissions};
 
-use super::ledger::Ledger;
 use super::row::{Row, RowKey};
+use super::tracker::ChangeTracker;
 use crate::ids::Index;
 use crate::protocol::{AuthEdit, Grant, Role, User};
 use permissions::Coverage;
@@ -135,25 +135,30 @@ impl Auth {
     }
 
     /// Applies the edits of the log entry at `at`.
-    pub(super) fn change(self: &mut Arc<Self>, ledger: &mut Ledger, edits: &[AuthEdit], at: Index) {
+    pub(super) fn change(
+        self: &mut Arc<Self>,
+        tracker: &mut ChangeTracker,
+        edits: &[AuthEdit],
+        at: Index,
+    ) {
         let auth = Arc::make_mut(self);
         let old = auth.head;
         auth.head.changed = at;
         for edit in edits {
-            auth.v3.apply(ledger, edit);
+            auth.v3.apply(tracker, edit);
             match edit {
                 AuthEdit::Enabled(enabled) => auth.head.enabled = *enabled,
                 AuthEdit::User(name, user) => {
                     let new = user.clone().map(Arc::new);
                     let old = replace(&mut auth.users, name, new.clone());
                     let key = RowKey::User(name.clone());
-                    record(ledger, key, old.map(Row::User), new.map(Row::User));
+                    record(tracker, key, old.map(Row::User), new.map(Row::User));
                 }
                 AuthEdit::Role(name, role) => {
                     let new = role.clone().map(Arc::new);
                     let old = replace(&mut auth.roles, name, new.clone());
                     let key = RowKey::Role(name.clone());
-                    record(ledger, key, old.map(Row::Role), new.map(Row::Role));
+                    record(tracker, key, old.map(Row::Role), new.map(Row::Role));
                     auth.index_role(name);
                 }
                 AuthEdit::Grants(name, _) => auth.index_role(name),
@@ -161,7 +166,7 @@ impl Auth {
             }
         }
         let old = (old != AuthHead::default()).then_some(Row::Auth(old));
-        record(ledger, RowKey::Auth, old, Some(Row::Auth(auth.head)));
+        record(tracker, RowKey::Auth, old, Some(Row::Auth(auth.head)));
     }
 
     fn index_role(&mut self, name: &str) {
@@ -213,9 +218,9 @@ fn replace<T>(rows: &mut BTreeMap<String, T>, name: &str, new: Option<T>) -> Opt
 }
 
 /// Records a change of a row, if there is or was one.
-fn record(ledger: &mut Ledger, key: RowKey, old: Option<Row>, new: Option<Row>) {
+fn record(tracker: &mut ChangeTracker, key: RowKey, old: Option<Row>, new: Option<Row>) {
     if old.is_some() || new.is_some() {
-        ledger.change(key, old, new);
+        tracker.change(key, old, new);
     }
 }
 
@@ -245,7 +250,7 @@ mod tests {
 
     fn auth(edits: &[AuthEdit]) -> Arc<Auth> {
         let mut auth = Arc::new(Auth::default());
-        auth.change(&mut Ledger::default(), edits, Index(7));
+        auth.change(&mut ChangeTracker::default(), edits, Index(7));
         assert_eq!(auth.changed(), Index(7));
         auth
     }

@@ -15,10 +15,10 @@ use core::ops::Range;
 
 use super::Store;
 use super::event::{Action, Audience, Event};
-use super::history::Place;
+use super::history::EventLocation;
 use super::keyspace::Descendants;
 use super::tag::{RevisionTag, Visibility};
-use crate::ids::{ChangeId, Index, Revision};
+use crate::ids::{ChangeId, Index, V2Index, V3Revision};
 use crate::protocol::Settings;
 use crate::time::ClusterTime;
 
@@ -29,9 +29,9 @@ pub(super) const BYTES_PER_UNIT: usize = 2048;
 pub(super) struct Backlog {
     tasks: VecDeque<Task>,
     /// While there are tasks: the revision through which history is complete.
-    pub(super) recorded: Revision,
+    pub(super) recorded: V2Index,
     /// The same point as a v3 revision.
-    pub(super) recorded_v3: i64,
+    pub(super) recorded_v3: V3Revision,
     /// Units of work per step; `None` finishes every entry at once.
     pub(super) step: Option<NonZeroUsize>,
 }
@@ -46,13 +46,13 @@ pub(super) enum Task {
         next: ChangeId,
         at: ClusterTime,
         action: Action,
-        v3_revision: Option<i64>,
+        v3_revision: Option<V3Revision>,
     },
     /// Enforce the history limits as of the end of an entry.
     EndOfEntry {
         settings: Arc<Settings>,
         clock: ClusterTime,
-        revisions: Range<Revision>,
+        revisions: Range<V2Index>,
         v3_revisions: Range<i64>,
         index: Index,
     },
@@ -90,14 +90,14 @@ impl Store {
 
     /// The revision through which history is complete, and watches can be served.
     #[must_use]
-    pub fn recorded_revision(&self) -> Revision {
+    pub fn recorded_revision(&self) -> V2Index {
         match self.has_backlog() {
             true => self.backlog.recorded,
             false => self.revision,
         }
     }
 
-    pub(super) fn recorded_v3_revision(&self) -> i64 {
+    pub(super) fn recorded_v3_revision(&self) -> V3Revision {
         match self.has_backlog() {
             true => self.backlog.recorded_v3,
             false => self.v3.revision,
@@ -105,23 +105,23 @@ impl Store {
     }
 
     /// Locates the event of `index`.
-    pub(super) fn place(&self, index: Revision) -> Option<Place<'_>> {
+    pub(super) fn place(&self, index: V2Index) -> Option<EventLocation<'_>> {
         Some(self.recorded_part(self.history.place(index)?))
     }
 
     /// Locates the first row of a v3 revision.
-    pub(super) fn place_v3(&self, revision: i64) -> Place<'_> {
+    pub(super) fn place_v3(&self, revision: V3Revision) -> EventLocation<'_> {
         self.recorded_part(self.history.place_v3(revision))
     }
 
     /// Leaves out the rows of a partly recorded entry.
-    fn recorded_part<'a>(&self, place: Place<'a>) -> Place<'a> {
+    fn recorded_part<'a>(&self, place: EventLocation<'a>) -> EventLocation<'a> {
         match place {
-            Place::Hot(rows) if self.has_backlog() => {
+            EventLocation::Hot(rows) if self.has_backlog() => {
                 let end = rows.partition_point(|row| row.id.revision <= self.backlog.recorded);
-                Place::Hot(&rows[..end])
+                EventLocation::Hot(&rows[..end])
             }
-            Place::Hot(_) | Place::Cold(_) => place,
+            EventLocation::Hot(_) | EventLocation::Cold(_) => place,
         }
     }
 
@@ -182,7 +182,7 @@ impl Store {
                         ))
                     });
                     self.release(&node);
-                    self.keyspace.write_off(&mut self.ledger, &path, taken);
+                    self.keyspace.write_off(&mut self.tracker, &path, taken);
                     let id = advance(next, 1);
                     let event = Event::removal(id, at, action, audience, path, node);
                     self.backlog.tasks.push_front(task);
@@ -196,14 +196,14 @@ impl Store {
                     index,
                 } => {
                     self.backlog.recorded_v3 = v3_revisions.end;
-                    let (ledger, revision) = (&mut self.ledger, revisions.end);
+                    let (tracker, revision) = (&mut self.tracker, revisions.end);
                     self.history
-                        .settle(ledger, &settings, clock, revisions, v3_revisions, index);
+                        .settle(tracker, &settings, clock, revisions, v3_revisions, index);
                     let floor = self.history.first_row().unwrap_or(ChangeId {
                         revision: revision.next(),
                         sub: 0,
                     });
-                    *budget = budget.saturating_sub(1 + self.tombstones.retire(ledger, floor));
+                    *budget = budget.saturating_sub(1 + self.tombstones.retire(tracker, floor));
                     self.backlog.recorded = revision;
                     return true;
                 }
@@ -215,8 +215,8 @@ impl Store {
     }
 
     fn record_now(&mut self, event: Arc<Event>) {
-        self.tombstones.update(&mut self.ledger, &event);
-        self.history.push(&mut self.ledger, event);
+        self.tombstones.update(&mut self.tracker, &event);
+        self.history.push(&mut self.tracker, event);
     }
 }
 

@@ -18,14 +18,14 @@ pub use recovery::safe_index;
 
 use super::cluster::ClusterRow;
 use super::key::Key;
-use super::row::{FORMAT, weigh_encoded};
+use super::row::{FORMAT, hash_encoded};
 use super::tag::Meta;
 use super::v3::{KEY_BYTES_MAX, KeyValue, Revisions, SharedLease};
 use super::{
     Auth, AuthHead, Changed, DirectoryRow, Head, KeyRow, LeaseRow, LoadError, Path, Role, Row,
     RowKey, Store, User, Value, reserved,
 };
-use crate::ids::{ChangeId, Index, LeaseId, LogId, Revision, Term};
+use crate::ids::{ChangeId, Index, LeaseId, LogId, Term, V2Index};
 use crate::membership::ClusterFormat;
 use crate::store::SystemTable;
 use crate::time::{ClusterTime, Duration};
@@ -312,8 +312,8 @@ impl RowBuilder {
                 format: FORMAT,
                 applied: RESTORED_AT,
                 clock: ClusterTime::ZERO,
-                revision: Revision(revision),
-                oldest: Revision(revision.saturating_add(1)),
+                revision: V2Index(revision),
+                oldest: V2Index(revision.saturating_add(1)),
                 hash,
             }))
         };
@@ -374,7 +374,7 @@ impl RowBuilder {
             NonZeroU64::new(id.0)
         });
         let change = |index| ChangeId {
-            revision: Revision(index),
+            revision: V2Index(index),
             sub: 0,
         };
         Ok((
@@ -391,7 +391,7 @@ impl RowBuilder {
     fn hash_row(&mut self, key: &RowKey, row: Vec<u8>) -> EncodedRow {
         self.hash = self
             .hash
-            .wrapping_add(weigh_encoded(key, &row, &mut self.scratch));
+            .wrapping_add(hash_encoded(key, &row, &mut self.scratch));
         (key.encode(), row)
     }
 }

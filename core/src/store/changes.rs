@@ -95,7 +95,7 @@ impl Store {
     pub fn take_changes(&mut self) -> Changes {
         assert!(!self.is_mid_entry(), "an entry is partly applied");
         self.finish_backlog();
-        let mut rows = self.ledger.take();
+        let mut rows = self.tracker.take();
         rows.extend(self.revisions_row().map(|(key, row)| (key, Some(row))));
         rows.insert(
             RowKey::Head,
@@ -120,7 +120,7 @@ impl Store {
             changes.applied
         );
         self.history.merge_back(&changes.closed, &changes.history);
-        self.ledger.merge_back(changes.rows);
+        self.tracker.merge_back(changes.rows);
     }
 
     /// Records that a checkpoint through `applied` is durable. Closed slices that are on disk are
@@ -143,8 +143,8 @@ impl Store {
         let rows = [(RowKey::Head, head)]
             .into_iter()
             .chain(self.revisions_row());
-        rows.fold(self.ledger.hash(), |hash, (key, row)| {
-            hash.wrapping_add(row::weigh(&key, &row, &mut scratch).0)
+        rows.fold(self.tracker.hash(), |hash, (key, row)| {
+            hash.wrapping_add(row::hash_and_size(&key, &row, &mut scratch).0)
         })
     }
 
@@ -154,7 +154,7 @@ impl Store {
         let mut scratch = Vec::new();
         let mut hash = 0_u128;
         for (key, row) in self.rows(0) {
-            hash = hash.wrapping_add(row::weigh_encoded(&key, &row, &mut scratch));
+            hash = hash.wrapping_add(row::hash_encoded(&key, &row, &mut scratch));
         }
         for slice in self.history.slices() {
             hash = hash.wrapping_add(slice.hash);

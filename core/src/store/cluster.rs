@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{KeyRow, Row, RowKey, Store, SystemTable, reserved};
 use crate::encoding;
 use crate::ids::LogId;
-use crate::membership::{BirthRecord, ClusterFormat, Configuration, Membership};
+use crate::membership::{BootstrapRecord, ClusterFormat, Configuration, Membership};
 use crate::protocol::{Entry, Payload};
 use crate::time::ClusterTime;
 
@@ -98,7 +98,7 @@ impl Store {
             membership: None,
         });
         for (id, member) in mem::take(&mut self.members) {
-            self.ledger
+            self.tracker
                 .change(RowKey::Member(id), Some(Row::Member(member)), None);
         }
     }
@@ -106,13 +106,13 @@ impl Store {
     pub(super) fn replace_configuration(&mut self, new: Arc<Configuration>) {
         let old = mem::replace(&mut self.configuration, new.clone());
         let (old, new) = (Row::Configuration(old), Row::Configuration(new));
-        self.ledger
+        self.tracker
             .change(RowKey::Configuration, Some(old), Some(new));
     }
 
     fn replace_cluster(&mut self, new: ClusterRow) {
         if new != self.cluster {
-            self.ledger
+            self.tracker
                 .change(ClusterRow::key(), self.cluster.row(), new.row());
             self.cluster = new;
         }
@@ -122,21 +122,20 @@ impl Store {
 impl Membership {
     /// The latest membership in a recovered store and log, committed or not.
     #[must_use]
-    pub fn recovered(birth: &BirthRecord, store: &Store, entries: &[Entry]) -> Self {
+    pub fn recovered(bootstrap: &BootstrapRecord, store: &Store, entries: &[Entry]) -> Self {
         let applied = store.applied().index;
         let unapplied = entries.iter().filter(|entry| entry.id.index > applied);
-        let latest = unapplied.fold(Self::applied(birth, store), |current, entry| {
+        let latest = unapplied.fold(Self::applied(bootstrap, store), |current, entry| {
             current.after(&entry.payload).unwrap_or(current)
         });
         Arc::unwrap_or_clone(latest)
     }
 
     /// The membership as of the last entry that `store` has applied.
-    pub(crate) fn applied(birth: &BirthRecord, store: &Store) -> Arc<Self> {
-        let mut membership = store
-            .membership()
-            .cloned()
-            .unwrap_or_else(|| Arc::new(Self::initial(birth).in_format(store.cluster_format())));
+    pub(crate) fn applied(bootstrap: &BootstrapRecord, store: &Store) -> Arc<Self> {
+        let mut membership = store.membership().cloned().unwrap_or_else(|| {
+            Arc::new(Self::initial(bootstrap).in_format(store.cluster_format()))
+        });
         let stored = &**store.configuration();
         if !stored.voters.is_empty() && stored != membership.configuration() {
             Arc::make_mut(&mut membership).reconfigure(stored.clone());

@@ -125,13 +125,13 @@ impl ColdSlices {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{ChangeId, Revision};
+    use crate::ids::{ChangeId, V2Index};
 
     const SLOTS: usize = 4;
 
     fn slice(revision: u64) -> SliceId {
         ChangeId {
-            revision: Revision(revision),
+            revision: V2Index(revision),
             sub: 0,
         }
     }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_is_asked_for_once_and_told_to_all_who_wait() {
+    fn a_slice_is_read_once_for_all_waiting_watches() {
         let mut cold = ColdSlices::new(SLOTS);
         assert!(cold.read(slice(1), watch(1)).is_none());
         assert!(cold.read(slice(1), watch(2)).is_none());
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_read_is_not_given_away() {
+    fn a_slice_being_read_is_not_evicted() {
         let mut cold = ColdSlices::new(SLOTS);
         let last = SLOTS as u64 + 1;
         for id in 1..=last {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_before_its_turn_is_not_asked_for() {
+    fn no_slice_is_read_for_a_watch_that_has_left() {
         let mut cold = ColdSlices::new(SLOTS);
         assert!(cold.read(slice(1), watch(1)).is_none());
         cold.leave(slice(1), watch(1));

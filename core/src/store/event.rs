@@ -13,7 +13,7 @@ use crate::time::{ClusterTime, Duration};
 
 /// A change to one key or directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Unchecked")]
+#[serde(try_from = "RawEvent")]
 pub struct Event {
     /// Its position in history.
     pub id: ChangeId,
@@ -34,7 +34,7 @@ pub struct Event {
 
 /// An [`Event`] as it is decoded, before its path is checked.
 #[derive(Deserialize)]
-struct Unchecked {
+struct RawEvent {
     id: ChangeId,
     at: ClusterTime,
     action: Action,
@@ -44,10 +44,10 @@ struct Unchecked {
     previous: Option<NodeState>,
 }
 
-impl TryFrom<Unchecked> for Event {
+impl TryFrom<RawEvent> for Event {
     type Error = &'static str;
 
-    fn try_from(row: Unchecked) -> Result<Self, Self::Error> {
+    fn try_from(row: RawEvent) -> Result<Self, Self::Error> {
         let is_v3_only = matches!(
             (row.audience, row.audience.v2()),
             (Audience::Versioned(_), Audience::Nobody)

@@ -20,9 +20,9 @@ pub(super) use revisions::Segment;
 
 use super::changes::ClosedSlice;
 use super::event::{Audience, Event};
-use super::ledger::Ledger;
-use super::row::{Row, RowKey, weigh_encoded};
-use crate::ids::{ChangeId, Index, LogId, Revision};
+use super::row::{Row, RowKey, hash_encoded};
+use super::tracker::ChangeTracker;
+use crate::ids::{ChangeId, Index, LogId, V2Index, V3Revision};
 use crate::protocol::Settings;
 use crate::time::ClusterTime;
 
@@ -51,7 +51,7 @@ pub struct SliceInfo {
     /// Its last change.
     pub last: ChangeId,
     /// The v2 index of its last v2 event. The first one's is `id.index()`.
-    pub last_index: Revision,
+    pub last_index: V2Index,
     /// The number of rows, including the records of removed descendants.
     pub rows: u64,
     /// The size of the rows in canonical encoding.
@@ -105,7 +105,7 @@ impl SliceSum {
         let mut sum = Self::default();
         for record in records {
             let id = Event::id_in(record)?;
-            let weight = weigh_encoded(&RowKey::Event(id), record, &mut scratch);
+            let weight = hash_encoded(&RowKey::Event(id), record, &mut scratch);
             let (first, _) = sum.ends.unwrap_or((id, id));
             sum.ends = Some((first, id));
             sum.rows += 1;
@@ -161,7 +161,7 @@ fn first(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
 struct Closed {
     info: Arc<SliceInfo>,
     /// The v3 revision at its end; 0 before cluster format 3.
-    revision: i64,
+    revision: V3Revision,
     /// `None` if the events are only on disk.
     events: Option<SliceEvents>,
     /// How many leading rows may be in the tables from when the slice was open.
@@ -188,7 +188,7 @@ struct Open {
 
 /// Where the event of a retained index is stored.
 #[derive(Debug)]
-pub(super) enum Place<'a> {
+pub(super) enum EventLocation<'a> {
     /// In memory: the rows from the command of that index to the end of its slice.
     Hot(&'a [Arc<Event>]),
     /// In this slice, on disk.
@@ -207,11 +207,11 @@ pub(super) struct History {
     closed: VecDeque<Closed>,
     closed_bytes: u64,
     open: Open,
-    oldest: Revision,
+    oldest: V2Index,
     /// The oldest v3 revision that the limits retain.
-    pub(super) v3_floor: i64,
+    pub(super) v3_floor: V3Revision,
     /// This member has deleted the files of the slices through this v2 index. Not replicated.
-    pub(super) evicted: Revision,
+    pub(super) evicted: V2Index,
     /// Slices that have left memory, if the caller wants to free them on another thread.
     pub(super) garbage: Option<Vec<SliceEvents>>,
 }
@@ -222,9 +222,9 @@ impl History {
             closed: VecDeque::new(),
             closed_bytes: 0,
             open: Open::default(),
-            oldest: Revision(1),
+            oldest: V2Index(1),
             v3_floor: 0,
-            evicted: Revision::ZERO,
+            evicted: V2Index::ZERO,
             garbage: None,
         }
     }
@@ -232,8 +232,8 @@ impl History {
     /// Rebuilds history from the saved metadata of closed slices and the rows of the open one. The
     /// caller must [`check`](Self::check) the result.
     pub(super) fn restore(
-        ledger: &mut Ledger,
-        oldest: Revision,
+        tracker: &mut ChangeTracker,
+        oldest: V2Index,
         slices: Vec<Arc<SliceInfo>>,
         rows: Vec<Arc<Event>>,
     ) -> Self {
@@ -242,7 +242,7 @@ impl History {
             ..Self::new()
         };
         for info in slices {
-            ledger.add(info.hash);
+            tracker.add(info.hash);
             history.closed_bytes = history.closed_bytes.saturating_add(info.bytes);
             history.closed.push_back(Closed {
                 info,
@@ -255,7 +255,7 @@ impl History {
             });
         }
         for row in rows {
-            history.push(ledger, row);
+            history.push(tracker, row);
         }
         history.open.fresh = history.open.events.len();
         history.open.stored = history.open.fresh;
@@ -263,7 +263,7 @@ impl History {
     }
 
     /// Checks the invariants that loaded rows could violate. `revision` is the store's v2 index.
-    pub(super) fn check(&self, revision: Revision) -> Result<(), &'static str> {
+    pub(super) fn check(&self, revision: V2Index) -> Result<(), &'static str> {
         let above = |row: &Event| row.id.revision > revision;
         if self.open.events.iter().any(|row| above(row)) {
             return Err("event index exceeds the store's index");
@@ -313,10 +313,10 @@ impl History {
     }
 
     /// Appends one change.
-    pub(super) fn push(&mut self, ledger: &mut Ledger, event: Arc<Event>) {
+    pub(super) fn push(&mut self, tracker: &mut ChangeTracker, event: Arc<Event>) {
         let row = Row::Event(event.clone());
-        let (hash, bytes) = ledger.weigh(&RowKey::Event(event.id), &row);
-        ledger.add(hash);
+        let (hash, bytes) = tracker.hash_and_size(&RowKey::Event(event.id), &row);
+        tracker.add(hash);
         self.open.hash = self.open.hash.wrapping_add(hash);
         self.open.bytes += bytes;
         self.open.events.push(event);
@@ -328,10 +328,10 @@ impl History {
     /// watches that are caught up receive them.
     pub(super) fn settle(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         settings: &Settings,
         clock: ClusterTime,
-        changes: Range<Revision>,
+        changes: Range<V2Index>,
         revisions: Range<i64>,
         at: Index,
     ) {
@@ -344,10 +344,10 @@ impl History {
         let is_old = |first: &Arc<Event>| clock.since(first.at) > slice_age;
         let is_due = self.open.bytes >= slice_bytes || self.open.events.first().is_some_and(is_old);
         if !self.open.events.is_empty() && is_due {
-            self.close(ledger, end, at);
+            self.close(tracker, end, at);
         }
         if settings.history_events > 0 {
-            let by_count = Revision((end.0 + 1).saturating_sub(settings.history_events));
+            let by_count = V2Index((end.0 + 1).saturating_sub(settings.history_events));
             self.oldest = self.oldest.max(by_count.min(start.next()));
         }
         self.limit_revisions(settings, &revisions);
@@ -360,28 +360,28 @@ impl History {
             if self.is_pinned(first, settings, revisions.end) {
                 return self.hide_pinned(settings, clock);
             }
-            self.drop_first(ledger);
+            self.drop_first(tracker);
         }
     }
 
     /// Drops all events, because the entry `at` advances the v2 index over `gap` without any.
-    pub(super) fn skip(&mut self, ledger: &mut Ledger, gap: Range<Revision>, at: Index) {
+    pub(super) fn skip(&mut self, tracker: &mut ChangeTracker, gap: Range<V2Index>, at: Index) {
         if !self.open.events.is_empty() {
-            self.close(ledger, gap.start, at);
+            self.close(tracker, gap.start, at);
         }
         while !self.closed.is_empty() {
-            self.drop_first(ledger);
+            self.drop_first(tracker);
         }
         self.oldest = gap.end.next();
     }
 
     /// The floor: the oldest retained v2 index.
-    pub(super) fn oldest(&self) -> Revision {
+    pub(super) fn oldest(&self) -> V2Index {
         self.oldest
     }
 
     /// The oldest v2 index that is retained and either in memory or on this member's disk.
-    pub(super) fn oldest_available(&self) -> Revision {
+    pub(super) fn oldest_available(&self) -> V2Index {
         self.last_evicted()
             .map_or(self.oldest, |it| self.oldest.max(it.info.last_index.next()))
     }
@@ -399,7 +399,7 @@ impl History {
     }
 
     /// Locates the event of `index`. Returns `None` if there is none to read yet.
-    pub(super) fn place(&self, index: Revision) -> Option<Place<'_>> {
+    pub(super) fn place(&self, index: V2Index) -> Option<EventLocation<'_>> {
         assert!(
             index >= self.oldest,
             "{index} is below the floor {}",
@@ -411,11 +411,11 @@ impl History {
         let rows = match self.closed.get(at) {
             Some(Closed { info, events, .. }) => match events {
                 Some(events) => &events[..],
-                None => return Some(Place::Cold(info)),
+                None => return Some(EventLocation::Cold(info)),
             },
             None => &self.open.events,
         };
-        from(rows, index).map(Place::Hot)
+        from(rows, index).map(EventLocation::Hot)
     }
 
     /// Takes what the next checkpoint must write: newly closed slices and new rows of the open one.
@@ -492,7 +492,7 @@ impl History {
         self.closed_bytes + self.open.bytes
     }
 
-    fn close(&mut self, ledger: &mut Ledger, revision: Revision, at: Index) {
+    fn close(&mut self, tracker: &mut ChangeTracker, revision: V2Index, at: Index) {
         let open = mem::take(&mut self.open);
         let (first, last) = (&open.events[0], &open.events[open.events.len() - 1]);
         let info = Arc::new(SliceInfo {
@@ -504,7 +504,7 @@ impl History {
             hash: open.hash,
             at: last.at,
         });
-        ledger.change(RowKey::Slice(info.id), None, Some(Row::Slice(info.clone())));
+        tracker.change(RowKey::Slice(info.id), None, Some(Row::Slice(info.clone())));
         self.closed_bytes += info.bytes;
         let slice = Closed {
             info,
@@ -516,40 +516,40 @@ impl History {
             durable: false,
         };
         if let Some((key, row)) = slice.revision_row() {
-            ledger.change(key, None, Some(row));
+            tracker.change(key, None, Some(row));
         }
         self.closed.push_back(slice);
     }
 
-    fn drop_first(&mut self, ledger: &mut Ledger) {
+    fn drop_first(&mut self, tracker: &mut ChangeTracker) {
         let slice = self
             .closed
             .pop_front()
             .expect("the caller saw a first slice");
         self.closed_bytes -= slice.info.bytes;
         self.oldest = self.oldest.max(slice.info.last_index.next());
-        ledger.subtract(slice.info.hash);
+        tracker.subtract(slice.info.hash);
         self.v3_floor = self.v3_floor.max(slice.floor_after());
         if let Some((key, row)) = slice.revision_row() {
-            ledger.change(key, Some(row), None);
+            tracker.change(key, Some(row), None);
         }
         // The slice has no file yet, but its rows may be in the tables and would otherwise leak.
         if let Some(events) = slice.events.as_ref().filter(|_| !slice.durable) {
             for row in &events[..slice.stored] {
-                ledger.erase(RowKey::Event(row.id));
+                tracker.erase(RowKey::Event(row.id));
             }
         }
         if let Some(garbage) = &mut self.garbage {
             garbage.extend(slice.events);
         }
         let id = slice.info.id;
-        ledger.change(RowKey::Slice(id), Some(Row::Slice(slice.info)), None);
+        tracker.change(RowKey::Slice(id), Some(Row::Slice(slice.info)), None);
     }
 }
 
 /// Returns the rows from the last command that starts at or before `index`, or `None` if there is
 /// no such command.
-pub(super) fn from(rows: &[Arc<Event>], index: Revision) -> Option<&[Arc<Event>]> {
+pub(super) fn from(rows: &[Arc<Event>], index: V2Index) -> Option<&[Arc<Event>]> {
     // An index is at least its command's revision, and below the next command's.
     let behind = rows.partition_point(|row| row.id.revision <= index);
     let revision = rows[..behind].last()?.id.revision;

@@ -11,7 +11,7 @@ use super::tag::Meta;
 use super::v3::{KeyRange, KeyValue};
 use super::{Path, Value};
 use crate::encoding;
-use crate::ids::{ChangeId, LeaseId, Revision};
+use crate::ids::{ChangeId, LeaseId, V2Index, V3Revision};
 
 /// How a key was last written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,10 +27,10 @@ pub(super) enum Origin {
 pub(super) struct Key {
     pub(super) value: Value,
     pub(super) origin: Origin,
-    created: Revision,
-    modified: Revision,
-    create_revision: i64,
-    mod_revision: i64,
+    created: V2Index,
+    modified: V2Index,
+    create_revision: V3Revision,
+    mod_revision: V3Revision,
     version: i64,
     /// The ID of its v2 TTL if `has_ttl`, otherwise of its v3 lease.
     lease: i64,

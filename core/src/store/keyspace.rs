@@ -14,12 +14,12 @@ use super::btree::{BTree, ByteSize, Detached};
 use super::event::{Event, NodeState};
 use super::key::{Key, Keys, Origin};
 use super::lease::LeaseTable;
-use super::ledger::Ledger;
 use super::reserved;
 use super::row::{Row, RowKey};
 use super::tag::Meta;
+use super::tracker::ChangeTracker;
 use super::v3::{KeyRange, SharedLease, SharedLeases};
-use crate::ids::{ChangeId, LeaseId, Revision};
+use crate::ids::{ChangeId, LeaseId, V2Index};
 use crate::protocol::{Path, Refusal, Value};
 
 /// Bytes counted for each node besides its path and value: about what it costs in memory.
@@ -29,8 +29,8 @@ pub(super) const NODE_OVERHEAD: u64 = 128;
 /// [`ChangeId`]s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changed {
-    created: Revision,
-    modified: Revision,
+    created: V2Index,
+    modified: V2Index,
     created_sub: u32,
     modified_sub: u32,
 }
@@ -103,28 +103,28 @@ impl DirectoryRow {
 
 /// A reference to a node in the tables.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Found<'a> {
+pub(super) enum NodeRef<'a> {
     Key(&'a Key),
     Directory(&'a DirectoryRow),
 }
 
 /// A node that was removed from the tables.
 #[derive(Clone, Debug)]
-pub(super) enum Taken {
+pub(super) enum RemovedNode {
     Key(Key),
     Directory(DirectoryRow),
 }
 
-impl Taken {
-    pub(super) fn found(&self) -> Found<'_> {
+impl RemovedNode {
+    pub(super) fn found(&self) -> NodeRef<'_> {
         match self {
-            Self::Key(row) => Found::Key(row),
-            Self::Directory(row) => Found::Directory(row),
+            Self::Key(row) => NodeRef::Key(row),
+            Self::Directory(row) => NodeRef::Directory(row),
         }
     }
 }
 
-impl Found<'_> {
+impl NodeRef<'_> {
     pub(super) fn changed(self) -> Changed {
         match self {
             Self::Key(row) => row.changed(),
@@ -179,15 +179,17 @@ impl Descendants {
 }
 
 impl Iterator for Descendants {
-    type Item = (Path, Taken);
+    type Item = (Path, RemovedNode);
 
     fn next(&mut self) -> Option<Self::Item> {
         let (key, directory) = (self.keys.peek(), self.directories.peek());
         let (key, taken) = if key.is_some_and(|key| directory.is_none_or(|it| key < it)) {
-            self.keys.next().map(|(key, row)| (key, Taken::Key(row)))?
+            self.keys
+                .next()
+                .map(|(key, row)| (key, RemovedNode::Key(row)))?
         } else {
             let (key, row) = self.directories.next()?;
-            (key, Taken::Directory(row))
+            (key, RemovedNode::Directory(row))
         };
         let path = Path::from_key(key).expect("the keyspace holds clean paths");
         Some((path, taken))
@@ -208,7 +210,7 @@ pub(super) struct Keyspace {
 
 impl Keyspace {
     /// Creates a keyspace with only the root directory.
-    pub(super) fn new(ledger: &mut Ledger) -> Self {
+    pub(super) fn new(tracker: &mut ChangeTracker) -> Self {
         let mut keyspace = Self {
             keys: Keys::default(),
             leases: SharedLeases::default(),
@@ -220,24 +222,29 @@ impl Keyspace {
             lease: None,
             explicit: true,
         };
-        keyspace.write_directory(ledger, Path::root().as_key(), root);
+        keyspace.write_directory(tracker, Path::root().as_key(), root);
         keyspace
     }
 
     /// Writes a key before cluster format 3, creating its missing parents.
-    pub(super) fn put_key(&mut self, ledger: &mut Ledger, path: &Path, row: KeyRow) {
-        self.insert_key(ledger, path, true, Key::legacy(row.clone()), Row::Key(row));
+    pub(super) fn put_key(&mut self, tracker: &mut ChangeTracker, path: &Path, row: KeyRow) {
+        self.insert_key(tracker, path, true, Key::legacy(row.clone()), Row::Key(row));
     }
 
     /// Writes the key that a tagged history row describes, creating its missing parents.
-    pub(super) fn put_versioned(&mut self, ledger: &mut Ledger, row: &Arc<Event>, is_path: bool) {
+    pub(super) fn put_versioned(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        row: &Arc<Event>,
+        is_path: bool,
+    ) {
         let key = row.key_after().expect("the row is tagged");
-        self.insert_key(ledger, &row.path, is_path, key, Row::Event(row.clone()));
+        self.insert_key(tracker, &row.path, is_path, key, Row::Event(row.clone()));
     }
 
     fn insert_key(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         path: &Path,
         is_path: bool,
         key: Key,
@@ -245,67 +252,72 @@ impl Keyspace {
     ) {
         let name = reserved::escape(path.as_key());
         let (id, lease, origin) = (key.changed().modified(), key.lease(), key.origin);
-        ledger.add_key(&name, &key);
+        tracker.add_key(&name, &key);
         let old = self.keys.tree(is_path).insert(path.as_key().clone(), key);
         match &old {
-            Some(old) => ledger.subtract_key(&name, old),
-            None if is_path => self.count_in(ledger, path, id, origin == Origin::V3),
+            Some(old) => tracker.subtract_key(&name, old),
+            None if is_path => self.count_in(tracker, path, id, origin == Origin::V3),
             None => {}
         }
-        ledger.save(name, saved);
+        tracker.save(name, saved);
         self.leases
             .reattach(path.as_key(), old.as_ref().map_or(0, Key::lease), lease);
         if origin == Origin::V2 && old.is_none_or(|old| old.origin == Origin::V3) {
-            self.make_parents_permanent(ledger, path);
+            self.make_parents_permanent(tracker, path);
         }
     }
 
     /// Removes an existing key, even a shadowed one.
-    pub(super) fn take_key(&mut self, ledger: &mut Ledger, path: &Path, is_path: bool) -> Key {
+    pub(super) fn take_key(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        path: &Path,
+        is_path: bool,
+    ) -> Key {
         let key = self
             .keys
             .tree(is_path)
             .remove(&**path)
             .expect("the key exists");
         if is_path {
-            self.count_out(ledger, path);
+            self.count_out(tracker, path);
         }
         self.leases.reattach(path.as_key(), key.lease(), 0);
         let name = reserved::escape(path.as_key());
-        ledger.subtract_key(&name, &key);
-        ledger.erase(name);
+        tracker.subtract_key(&name, &key);
+        tracker.erase(name);
         key
     }
 
     /// Writes a directory, like [`put_key`](Self::put_key).
     pub(super) fn put_directory(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         path: &Path,
         row: DirectoryRow,
         id: ChangeId,
     ) {
         if !self.directories.contains_key(&**path) {
-            self.count_in(ledger, path, id, false);
+            self.count_in(tracker, path, id, false);
         }
-        self.make_parents_permanent(ledger, path);
-        self.write_directory(ledger, path.as_key(), row);
+        self.make_parents_permanent(tracker, path);
+        self.write_directory(tracker, path.as_key(), row);
     }
 
     /// Removes an existing node and its subtree in O(log n). The descendants stay in the ledger
     /// until the caller passes each to [`write_off`](Self::write_off).
     pub(super) fn take(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         path: &Path,
-    ) -> (Taken, Option<Box<Descendants>>) {
+    ) -> (RemovedNode, Option<Box<Descendants>>) {
         if !self.is_directory(path) {
-            return (Taken::Key(self.take_key(ledger, path, true)), None);
+            return (RemovedNode::Key(self.take_key(tracker, path, true)), None);
         }
-        self.count_out(ledger, path);
+        self.count_out(tracker, path);
         let key = path.as_key().clone();
         let row = self.directories.remove(&key).expect("the node exists");
-        ledger.change(
+        tracker.change(
             RowKey::Directory(key),
             Some(Row::Directory(row.clone())),
             None,
@@ -316,39 +328,44 @@ impl Keyspace {
                 .directories
                 .detach(ranks_below(&self.directories, path)),
         });
-        (Taken::Directory(row), descendants.map(Box::new))
+        (RemovedNode::Directory(row), descendants.map(Box::new))
     }
 
     /// Takes a removed descendant out of the ledger. If its path has been written again since, the
     /// next checkpoint must keep the new row.
-    pub(super) fn write_off(&mut self, ledger: &mut Ledger, path: &Path, taken: Taken) {
+    pub(super) fn write_off(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        path: &Path,
+        taken: RemovedNode,
+    ) {
         let name = path.as_key();
         let (is_recreated, key) = match taken {
-            Taken::Key(row) => {
+            RemovedNode::Key(row) => {
                 let (key, live) = (RowKey::Key(name.clone()), self.keys.paths.get(name));
-                ledger.subtract_key(&key, &row);
+                tracker.subtract_key(&key, &row);
                 self.leases
                     .reattach(name, row.lease(), live.map_or(0, Key::lease));
                 (live.is_some(), key)
             }
-            Taken::Directory(row) => {
+            RemovedNode::Directory(row) => {
                 let key = RowKey::Directory(name.clone());
-                ledger.weigh_out(&key, &Row::Directory(row));
+                tracker.hash_remove(&key, &Row::Directory(row));
                 (self.is_directory(name), key)
             }
         };
         if !is_recreated {
-            ledger.erase(key);
+            tracker.erase(key);
         }
     }
 
     /// Looks up the node at `path`. The error names the first prefix that is missing or is a key.
-    pub(super) fn find(&self, path: &Path) -> Result<Found<'_>, Refusal> {
+    pub(super) fn find(&self, path: &Path) -> Result<NodeRef<'_>, Refusal> {
         if let Some(row) = self.directories.get(&**path) {
-            return Ok(Found::Directory(row));
+            return Ok(NodeRef::Directory(row));
         }
         if let Some(row) = self.keys.paths.get(&**path) {
-            return Ok(Found::Key(row));
+            return Ok(NodeRef::Key(row));
         }
         if parent(path).is_some_and(|parent| self.is_directory(parent)) {
             return Err(Refusal::NotFound(path.clone()));
@@ -372,21 +389,21 @@ impl Keyspace {
     }
 
     /// The node at `path` that has this v2 TTL. It can be a shadowed key.
-    pub(super) fn lease_holder(&self, path: &Path, lease: LeaseId) -> Option<Found<'_>> {
-        let holds = |found: &Found<'_>| found.lease() == Some(lease);
-        let key = self.keys.paths.get(&**path).map(Found::Key).filter(holds);
+    pub(super) fn lease_holder(&self, path: &Path, lease: LeaseId) -> Option<NodeRef<'_>> {
+        let holds = |found: &NodeRef<'_>| found.lease() == Some(lease);
+        let key = self.keys.paths.get(&**path).map(NodeRef::Key).filter(holds);
         key.or_else(|| {
             self.directories
                 .get(&**path)
-                .map(Found::Directory)
+                .map(NodeRef::Directory)
                 .filter(holds)
         })
     }
 
     /// A node as v2 shows it, with its own TTL or that of its v3 lease.
-    pub(super) fn state(&self, found: Found<'_>, ttls: &LeaseTable) -> NodeState {
+    pub(super) fn state(&self, found: NodeRef<'_>, ttls: &LeaseTable) -> NodeState {
         let mut node = ttls.state(found);
-        if let Found::Key(key) = found
+        if let NodeRef::Key(key) = found
             && key.lease() != 0
         {
             node.lease = self.leases.get(key.lease()).map(SharedLease::to_v2);
@@ -435,21 +452,27 @@ impl Keyspace {
     }
 
     /// All nodes that have a path, keys first.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (&Value, Found<'_>)> {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = (&Value, NodeRef<'_>)> {
         let keys = self
             .keys
             .paths
             .iter()
-            .map(|(key, row)| (key, Found::Key(row)));
+            .map(|(key, row)| (key, NodeRef::Key(row)));
         keys.chain(
             self.directories
                 .iter()
-                .map(|(key, row)| (key, Found::Directory(row))),
+                .map(|(key, row)| (key, NodeRef::Directory(row))),
         )
     }
 
     /// Counts a new child in its parent, creating any missing ancestors.
-    fn count_in(&mut self, ledger: &mut Ledger, path: &Path, id: ChangeId, is_transient: bool) {
+    fn count_in(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        path: &Path,
+        id: ChangeId,
+        is_transient: bool,
+    ) {
         for ancestor in path.ancestors() {
             let existing = self.directories.get(&*ancestor);
             let is_new = existing.is_none();
@@ -461,7 +484,7 @@ impl Keyspace {
                 explicit: false,
             });
             row.children += 1;
-            self.write_directory(ledger, ancestor.as_key(), row);
+            self.write_directory(tracker, ancestor.as_key(), row);
             if !is_new {
                 return;
             }
@@ -469,31 +492,31 @@ impl Keyspace {
     }
 
     /// Keeps the directories that v2 writes into from vanishing with their last child.
-    fn make_parents_permanent(&mut self, ledger: &mut Ledger, path: &Path) {
+    fn make_parents_permanent(&mut self, tracker: &mut ChangeTracker, path: &Path) {
         for above in core::iter::successors(parent(path), |below| parent(below)) {
             if let Some(row) = self.directories.get(above).filter(|row| row.is_transient()) {
                 let row = DirectoryRow {
                     lease: None,
                     ..row.clone()
                 };
-                self.write_directory(ledger, &Value::new(above), row);
+                self.write_directory(tracker, &Value::new(above), row);
             }
         }
     }
 
-    fn count_out(&mut self, ledger: &mut Ledger, path: &Path) {
+    fn count_out(&mut self, tracker: &mut ChangeTracker, path: &Path) {
         let parent = path.parent().expect("the root is never taken out");
         let row = self.directories.get(&*parent);
         let mut row = row.expect("every node has a parent").clone();
         assert!(row.children > 0, "{parent} counts no child but had {path}");
         row.children -= 1;
-        self.write_directory(ledger, parent.as_key(), row);
+        self.write_directory(tracker, parent.as_key(), row);
     }
 
-    fn write_directory(&mut self, ledger: &mut Ledger, key: &Value, row: DirectoryRow) {
+    fn write_directory(&mut self, tracker: &mut ChangeTracker, key: &Value, row: DirectoryRow) {
         let new = Row::Directory(row.clone());
         let old = self.directories.insert(key.clone(), row);
-        ledger.change(
+        tracker.change(
             RowKey::Directory(key.clone()),
             old.map(Row::Directory),
             Some(new),

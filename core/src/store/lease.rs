@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::btree::{BTree, ByteSize};
 use super::event::{Lease, NodeState};
-use super::keyspace::{Found, Keyspace};
-use super::ledger::Ledger;
+use super::keyspace::{Keyspace, NodeRef};
 use super::row::{Row, RowKey};
+use super::tracker::ChangeTracker;
 use crate::ids::{ChangeId, LeaseId};
 use crate::protocol::Path;
 use crate::time::{ClusterTime, Duration};
@@ -55,11 +55,11 @@ impl LeaseTable {
     }
 
     /// A node with its v2 TTL, but without a v3 lease.
-    pub(super) fn state(&self, found: Found<'_>) -> NodeState {
+    pub(super) fn state(&self, found: NodeRef<'_>) -> NodeState {
         NodeState {
             value: match found {
-                Found::Key(row) => Some(row.value.clone()),
-                Found::Directory(_) => None,
+                NodeRef::Key(row) => Some(row.value.clone()),
+                NodeRef::Directory(_) => None,
             },
             created: found.changed().created(),
             modified: found.changed().modified(),
@@ -86,7 +86,7 @@ impl Leases {
     /// Adds the lease of the node at `row.path`, which was created by the change `created`.
     pub(super) fn attach(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         id: LeaseId,
         row: LeaseRow,
         created: ChangeId,
@@ -95,25 +95,25 @@ impl Leases {
             id >= LeaseId::PRIVATE,
             "a TTL takes a private lease, not {id}"
         );
-        ledger.change(RowKey::Lease(id), None, Some(Row::Lease(row.clone())));
+        tracker.change(RowKey::Lease(id), None, Some(Row::Lease(row.clone())));
         assert!(self.restore(id, row, created), "lease {id} is in use");
     }
 
     /// Removes the lease of the node that was created by the change `created`.
-    pub(super) fn detach(&mut self, ledger: &mut Ledger, id: LeaseId, created: ChangeId) {
+    pub(super) fn detach(&mut self, tracker: &mut ChangeTracker, id: LeaseId, created: ChangeId) {
         let row = self
             .rows
             .remove(&id)
             .expect("a node's lease is in the table");
         let due = (row.deadline, created, row.path.clone(), id);
         self.due.remove(&due);
-        ledger.change(RowKey::Lease(id), Some(Row::Lease(row)), None);
+        tracker.change(RowKey::Lease(id), Some(Row::Lease(row)), None);
     }
 
     /// Restarts, from `now`, the TTLs that were granted at or after `since`.
     pub(super) fn grant_anew(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         keyspace: &Keyspace,
         since: ClusterTime,
         now: ClusterTime,
@@ -133,7 +133,7 @@ impl Leases {
             self.rows.insert(id, row.clone());
             self.due.insert((row.deadline, created, path, id));
             let (old, new) = (Row::Lease(old), Row::Lease(row));
-            ledger.change(RowKey::Lease(id), Some(old), Some(new));
+            tracker.change(RowKey::Lease(id), Some(old), Some(new));
         }
     }
 
@@ -170,7 +170,10 @@ impl Leases {
                 continue;
             }
             limit -= 1;
-            if matches!(keyspace.lease_holder(path, *id), Some(Found::Directory(_))) {
+            if matches!(
+                keyspace.lease_holder(path, *id),
+                Some(NodeRef::Directory(_))
+            ) {
                 expiring.insert(path.clone());
             }
         }

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::event::NodeState;
-use super::keyspace::{Found, ranks_below};
+use super::keyspace::{NodeRef, ranks_below};
 use super::query::Tree;
 use super::snapshot::Snapshot;
 use crate::protocol::Path;
@@ -121,14 +121,14 @@ impl Level {
             let (path, found) = match key.filter(|key| directory.is_none_or(|it| key.0 < it.0)) {
                 Some((path, row)) => {
                     self.keys.start += 1;
-                    (path, Found::Key(row))
+                    (path, NodeRef::Key(row))
                 }
                 None => {
                     let (path, row) = directory?;
                     self.directories.start += 1;
                     // Skip the key that the directory shadows.
                     self.keys.start += usize::from(key.is_some_and(|key| key.0 == *path));
-                    (path, Found::Directory(row))
+                    (path, NodeRef::Directory(row))
                 }
             };
             let name = &path[self.name_offset..];

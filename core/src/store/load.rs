@@ -14,11 +14,11 @@ use super::history::{History, SliceInfo};
 use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow, Keyspace};
 use super::lease::{LeaseRow, Leases};
-use super::ledger::Ledger;
 use super::request::{RequestKey, Requests};
 use super::reserved;
 use super::row::{FORMAT, Head, Row, RowKey};
 use super::tombstones::Tombstones;
+use super::tracker::ChangeTracker;
 use super::v3::{Revisions, SharedLease, SharedLeases, TTL_MAX};
 use super::{Member, Settings, Store, StoreStats};
 use crate::encoding;
@@ -106,7 +106,7 @@ impl Store {
     pub fn load<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, LoadError> {
-        let mut saved = Saved::default();
+        let mut saved = LoadedRows::default();
         for (key, row) in rows {
             saved.read(key.as_ref(), row.as_ref())?;
         }
@@ -116,8 +116,8 @@ impl Store {
 
 /// The rows read so far.
 #[derive(Default)]
-struct Saved {
-    ledger: Ledger,
+struct LoadedRows {
+    tracker: ChangeTracker,
     keys: Vec<(Value, Key)>,
     revisions: Revisions,
     slice_revisions: BTreeMap<u64, i64>,
@@ -136,7 +136,7 @@ struct Saved {
     events: Vec<Arc<Event>>,
 }
 
-impl Saved {
+impl LoadedRows {
     fn read(&mut self, key: &[u8], row: &[u8]) -> Result<(), LoadError> {
         let escaped = || key.escape_ascii().to_string();
         let row_key = RowKey::decode(key).ok_or_else(|| LoadError::Key { key: escaped() })?;
@@ -144,7 +144,7 @@ impl Saved {
             && let Some(name) = reserved::unescape(name)
         {
             let key = Key::decode(row).ok_or_else(|| LoadError::Row { key: escaped() })?;
-            self.ledger.add_key(&row_key, &key);
+            self.tracker.add_key(&row_key, &key);
             self.keys.push((name, key));
             return Ok(());
         }
@@ -153,7 +153,7 @@ impl Saved {
             || matches!(&row_key, RowKey::Key(name) if **name == *SystemTable::Revisions.prefix());
         let bytes = match elsewhere {
             true => 0,
-            false => self.ledger.weigh_in(&row_key, &row),
+            false => self.tracker.hash_add(&row_key, &row),
         };
         let first = match (row_key, row) {
             (_, Row::Head(head)) => self.head.replace(head).is_none(),
@@ -261,7 +261,7 @@ impl Saved {
             .map_err(|key| inconsistent(key, TWICE))?;
         let tombstones =
             Tombstones::restore(self.tombstones).map_err(|key| inconsistent(key, TWICE))?;
-        let mut history = History::restore(&mut self.ledger, head.oldest, slices, events);
+        let mut history = History::restore(&mut self.tracker, head.oldest, slices, events);
         history.v3_floor = self.revisions.retained;
         let mut store = Store {
             keyspace,
@@ -277,7 +277,7 @@ impl Saved {
             cluster: self.cluster,
             members: self.members,
             auth: Arc::new(self.auth),
-            ledger: self.ledger,
+            tracker: self.tracker,
             applied: head.applied,
             clock: head.clock,
             revision: head.revision,

@@ -9,12 +9,12 @@
 //! | `meta` | here, auth |
 //! | v3 revisions and leases | [`v3`], in reserved rows; tag holds the v3 fields of history |
 //!
-//! `row` defines the tables' rows; `ledger`, `changes` and `load` save and restore them.
+//! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them.
 //!
 //! Every log entry goes through [`Store::apply`], [`Store::expire`], [`Store::reconfigure`],
 //! [`Store::set_membership`], [`Store::grant_anew`] or [`Store::skip`], in order. The result
 //! depends only on the entries, so two stores that applied the same ones have the same
-//! [`Store::hash`]. Every row change goes through `ledger`, which maintains that hash and the
+//! [`Store::hash`]. Every row change goes through `tracker`, which maintains that hash and the
 //! changes for the next checkpoint.
 
 mod advance;
@@ -30,7 +30,6 @@ mod history;
 mod key;
 mod keyspace;
 mod lease;
-mod ledger;
 mod listing;
 mod load;
 mod query;
@@ -44,6 +43,7 @@ mod space;
 mod stats;
 mod tag;
 mod tombstones;
+mod tracker;
 pub mod v3;
 mod watch;
 mod watches;
@@ -65,7 +65,7 @@ pub use lease::LeaseRow;
 pub use listing::{Listed, Listing};
 pub use load::LoadError;
 pub use query::{Body, Consistency, Query, Response, Tree};
-pub use request::{Answer, RequestKey, Session};
+pub use request::{CachedResponse, RequestKey, Session};
 pub use reserved::SystemTable;
 pub use row::{Head, Row, RowKey};
 pub use snapshot::Snapshot;
@@ -75,24 +75,27 @@ pub use tag::RevisionTag;
 pub use watch::{Filter, WatchOutput};
 pub use watches::Watches;
 
+#[doc(hidden)]
+pub use CachedResponse as Answer;
+
 pub use crate::protocol::{
     Append, AuthEdit, ClientRequest, Command, Compare, Content, Delete, Grant, GuardedWrite,
     Header, Operation, Path, Publish, Put, Refusal, Role, Scope, Settings, StoreError, User, Value,
     When, hidden,
 };
 
-use crate::ids::{LeaseId, LogId, NodeId, Revision};
+use crate::ids::{LeaseId, LogId, NodeId, V2Index};
 use crate::membership::Configuration;
 use crate::thresholds::Thresholds;
 use crate::time::ClusterTime;
 use backlog::Backlog;
 use cluster::ClusterRow;
-use history::{History, Place};
+use history::{EventLocation, History};
 use keyspace::Keyspace;
 use lease::Leases;
-use ledger::Ledger;
-use request::{Known, Requests};
+use request::{CacheLookup, Requests};
 use tombstones::Tombstones;
+use tracker::ChangeTracker;
 
 /// The result of a command that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +103,7 @@ pub struct Applied {
     /// The resulting v2 event, if any, which is the response to the client.
     pub event: Option<Arc<Event>>,
     /// The v2 index after the command.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// Whether the command was a retry. If so, this is the stored response, and only its retention
     /// time changed.
     pub replay: bool,
@@ -139,12 +142,12 @@ pub struct Store {
     cluster: ClusterRow,
     members: BTreeMap<NodeId, Arc<Member>>,
     auth: Arc<Auth>,
-    ledger: Ledger,
+    tracker: ChangeTracker,
     applied: LogId,
     clock: ClusterTime,
-    revision: Revision,
+    revision: V2Index,
     /// The v2 index before the last entry.
-    before: Revision,
+    before: V2Index,
     stats: StoreStats,
     lease_stats: LeaseStats,
 }
@@ -159,15 +162,15 @@ impl Store {
     /// Creates an empty store, with the root directory and default settings.
     #[must_use]
     pub fn new() -> Self {
-        let mut ledger = Ledger::default();
+        let mut tracker = ChangeTracker::default();
         let settings = Arc::new(Settings::default());
         let configuration = Arc::new(Configuration::default());
         let row = Row::Settings(settings.clone());
-        ledger.change(RowKey::Settings, None, Some(row));
+        tracker.change(RowKey::Settings, None, Some(row));
         let row = Row::Configuration(configuration.clone());
-        ledger.change(RowKey::Configuration, None, Some(row));
+        tracker.change(RowKey::Configuration, None, Some(row));
         Self {
-            keyspace: Keyspace::new(&mut ledger),
+            keyspace: Keyspace::new(&mut tracker),
             tombstones: Tombstones::default(),
             backlog: Backlog::default(),
             thresholds: Thresholds::default(),
@@ -180,11 +183,11 @@ impl Store {
             cluster: ClusterRow::default(),
             members: BTreeMap::new(),
             auth: Arc::default(),
-            ledger,
+            tracker,
             applied: LogId::ZERO,
             clock: ClusterTime::ZERO,
-            revision: Revision::ZERO,
-            before: Revision::ZERO,
+            revision: V2Index::ZERO,
+            before: V2Index::ZERO,
             stats: StoreStats::default(),
             lease_stats: LeaseStats::default(),
         }
@@ -244,10 +247,10 @@ impl Store {
     pub fn grant_anew(&mut self, id: LogId, stamp: ClusterTime, since: ClusterTime) {
         self.begin(id, stamp);
         self.leases
-            .grant_anew(&mut self.ledger, &self.keyspace, since, stamp);
+            .grant_anew(&mut self.tracker, &self.keyspace, since, stamp);
         self.keyspace
             .leases
-            .restart_since(&mut self.ledger, since, stamp);
+            .restart_since(&mut self.tracker, since, stamp);
         self.finish();
     }
 
@@ -295,7 +298,7 @@ impl Store {
 
     /// The v2 index of the last event.
     #[must_use]
-    pub const fn revision(&self) -> Revision {
+    pub const fn revision(&self) -> V2Index {
         self.revision
     }
 
@@ -337,21 +340,21 @@ impl Store {
 
     /// The oldest v2 index in history, or the next index if history is empty.
     #[must_use]
-    pub fn oldest(&self) -> Revision {
+    pub fn oldest(&self) -> V2Index {
         self.history.oldest()
     }
 
     /// The v2 event of this index, if history keeps it in memory.
     #[must_use]
-    pub fn event(&self, index: Revision) -> Option<&Arc<Event>> {
+    pub fn event(&self, index: V2Index) -> Option<&Arc<Event>> {
         if index < self.oldest() {
             return None;
         }
         match self.place(index)? {
-            Place::Hot(rows) => changes(rows)
+            EventLocation::Hot(rows) => changes(rows)
                 .map(|change| change.event)
                 .find(|event| event.id.index() == index),
-            Place::Cold(_) => None,
+            EventLocation::Cold(_) => None,
         }
     }
 
@@ -422,7 +425,7 @@ impl Store {
     fn finish(&mut self) {
         self.record_end_of_entry();
         self.requests
-            .forget(&mut self.ledger, &self.settings, self.clock);
+            .forget(&mut self.tracker, &self.settings, self.clock);
     }
 
     fn answer(
@@ -432,15 +435,15 @@ impl Store {
     ) -> Result<Applied, StoreError> {
         let (at, stamp) = (self.applied.index, self.clock);
         let age = self.settings.request_age;
-        let ledger = &mut self.ledger;
-        match self.requests.admit(ledger, request, (at, stamp), age) {
-            Known::Expired => Err(self.refusal(Refusal::Expired)),
-            Known::Answered(answer) => answer.outcome.clone().map(|event| Applied {
+        let tracker = &mut self.tracker;
+        match self.requests.admit(tracker, request, (at, stamp), age) {
+            CacheLookup::Expired => Err(self.refusal(Refusal::Expired)),
+            CacheLookup::Answered(answer) => answer.outcome.clone().map(|event| Applied {
                 event,
                 revision: answer.revision,
                 replay: true,
             }),
-            Known::New => {
+            CacheLookup::New => {
                 let outcome = self.perform(command);
                 if let Err(error) = &outcome
                     && error.reason == Refusal::AuthChanged
@@ -449,14 +452,14 @@ impl Store {
                     // same ID.
                     return Err(error.clone());
                 }
-                let answer = Answer {
+                let answer = CachedResponse {
                     at,
                     stamp,
                     revision: self.revision,
                     outcome: outcome.clone(),
                 };
                 let name = RequestKey::of(request);
-                self.requests.keep(&mut self.ledger, name, answer);
+                self.requests.keep(&mut self.tracker, name, answer);
                 outcome.map(|event| self.done(event))
             }
         }
@@ -489,7 +492,7 @@ impl Store {
             }
             Operation::Authorize(edits) => {
                 let at = self.applied.index;
-                self.auth.change(&mut self.ledger, edits, at);
+                self.auth.change(&mut self.tracker, edits, at);
                 Ok(None)
             }
         };
@@ -507,7 +510,7 @@ impl Store {
         let new = Arc::new(settings.clone());
         let old = core::mem::replace(&mut self.settings, new.clone());
         let (old, new) = (Row::Settings(old), Row::Settings(new));
-        self.ledger.change(RowKey::Settings, Some(old), Some(new));
+        self.tracker.change(RowKey::Settings, Some(old), Some(new));
     }
 
     fn publish(&mut self, publish: &Publish) {
@@ -517,7 +520,7 @@ impl Store {
         });
         let old = self.members.insert(publish.member, member.clone());
         let (old, new) = (old.map(Row::Member), Row::Member(member));
-        self.ledger
+        self.tracker
             .change(RowKey::Member(publish.member), old, Some(new));
     }
 

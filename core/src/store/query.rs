@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::event::{Event, NodeState};
-use crate::ids::Revision;
+use crate::ids::V2Index;
 use crate::protocol::{Header, Path};
 
 /// A v2 read.
@@ -30,7 +30,7 @@ pub enum Consistency {
     /// Reads this member's applied state, once its v2 index has reached `at_least`.
     Local {
         /// The minimum v2 index. Zero does not wait.
-        at_least: Revision,
+        at_least: V2Index,
     },
 }
 

@@ -4,10 +4,10 @@ use alloc::vec::Vec;
 
 use super::Store;
 use super::event::NodeState;
-use super::keyspace::Found;
+use super::keyspace::NodeRef;
 use super::listing::Listing;
 use super::query::Tree;
-use crate::ids::Revision;
+use crate::ids::V2Index;
 use crate::protocol::{Path, StoreError};
 
 impl Store {
@@ -42,13 +42,13 @@ impl Store {
     }
 
     /// The v2 index of a key's last event; `None` if there is no such key.
-    pub(super) fn key_changed(&self, path: &Path) -> Option<Revision> {
+    pub(super) fn key_changed(&self, path: &Path) -> Option<V2Index> {
         let row = self.keyspace.keys().get(&**path)?;
         (!self.keyspace.is_directory(path)).then(|| row.changed().modified().index())
     }
 
     /// A node as events and responses show it.
-    pub(super) fn state(&self, found: Found<'_>) -> NodeState {
+    pub(super) fn state(&self, found: NodeRef<'_>) -> NodeState {
         self.keyspace.state(found, self.leases.table())
     }
 }

@@ -10,10 +10,10 @@ use alloc::vec::Vec;
 use super::Store;
 use super::backlog::{Task, advance};
 use super::event::{Action, Audience, Event, NodeState};
-use super::keyspace::{Descendants, Found};
+use super::keyspace::{Descendants, NodeRef};
 use super::tag::{Meta, RevisionTag, Visibility};
 use super::write::compare_with;
-use crate::ids::{ChangeId, LeaseId, Revision};
+use crate::ids::{ChangeId, LeaseId, V2Index};
 use crate::protocol::{Delete, Path, Refusal, Scope};
 use crate::time::ClusterTime;
 
@@ -36,14 +36,14 @@ impl Store {
             Scope::Matches(_) => Action::CompareAndDelete,
         };
         match (self.keyspace.find(path)?, &delete.scope) {
-            (Found::Key(_), Scope::Key | Scope::EmptyDirectory | Scope::Tree) => {}
-            (Found::Key(row), Scope::Matches(compare)) => compare_with(row, compare)?,
-            (Found::Directory(_), Scope::Tree) => {}
-            (Found::Directory(row), Scope::EmptyDirectory) if row.children == 0 => {}
-            (Found::Directory(_), Scope::EmptyDirectory) => {
+            (NodeRef::Key(_), Scope::Key | Scope::EmptyDirectory | Scope::Tree) => {}
+            (NodeRef::Key(row), Scope::Matches(compare)) => compare_with(row, compare)?,
+            (NodeRef::Directory(_), Scope::Tree) => {}
+            (NodeRef::Directory(row), Scope::EmptyDirectory) if row.children == 0 => {}
+            (NodeRef::Directory(_), Scope::EmptyDirectory) => {
                 return Err(Refusal::NotEmpty(path.clone()));
             }
-            (Found::Directory(_), Scope::Key | Scope::Matches(_)) => {
+            (NodeRef::Directory(_), Scope::Key | Scope::Matches(_)) => {
                 // etcd gives no cause for a compareAndDelete of the root.
                 return Err(Refusal::NotAKey((!path.is_root()).then(|| path.clone())));
             }
@@ -90,7 +90,7 @@ impl Store {
     }
 
     fn expire_versioned(&mut self, path: &Path, lease: LeaseId) {
-        if let Some(Found::Key(_)) = self.keyspace.lease_holder(path, lease) {
+        if let Some(NodeRef::Key(_)) = self.keyspace.lease_holder(path, lease) {
             self.delete_v3(path.as_key().clone(), self.v3.revision + 1, Action::Expire);
         } else {
             let top = self.take_node(path);
@@ -124,7 +124,7 @@ impl Store {
 
     /// Takes the node at `path` and its subtree out of the keyspace, and releases its own lease.
     pub(super) fn take_node(&mut self, path: &Path) -> Removed {
-        let (taken, descendants) = self.keyspace.take(&mut self.ledger, path);
+        let (taken, descendants) = self.keyspace.take(&mut self.tracker, path);
         let node = self.state(taken.found());
         self.release(&node);
         Removed {
@@ -158,7 +158,7 @@ impl Store {
                 v3_revision: None,
             });
         }
-        self.revision = Revision(self.revision.0 + events.len() as u64);
+        self.revision = V2Index(self.revision.0 + events.len() as u64);
         events
     }
 }

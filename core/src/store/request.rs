@@ -7,21 +7,21 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::event::Event;
-use super::ledger::Ledger;
 use super::row::{Row, RowKey};
-use crate::ids::{Index, Revision};
+use super::tracker::ChangeTracker;
+use crate::ids::{Index, V2Index};
 use crate::protocol::{ClientRequest, Settings, StoreError, Value};
 use crate::time::{ClusterTime, Duration};
 
 /// The stored response to a request, which is returned again for retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct CachedResponse {
     /// The index of the request's entry. For an opaque ID, that of the latest retry.
     pub at: Index,
     /// That entry's cluster time.
     pub stamp: ClusterTime,
     /// The v2 index after the request.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// The resulting event, if any, or the refusal.
     pub outcome: Result<Option<Arc<Event>>, StoreError>,
 }
@@ -38,11 +38,11 @@ pub struct Session {
 
 /// The result of looking up a request ID.
 #[derive(Debug)]
-pub(super) enum Known {
+pub(super) enum CacheLookup {
     /// The request is new. Execute it and store its response.
     New,
     /// The request is a retry with this stored response.
-    Answered(Arc<Answer>),
+    Answered(Arc<CachedResponse>),
     /// The request may have been executed and its response evicted, so it must be refused.
     Expired,
 }
@@ -90,8 +90,8 @@ impl RequestKey {
 /// Invariant: `idle` holds every session, keyed by the index of its latest entry.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
-    opaque: Answers<Value>,
-    numbered: Answers<(u64, u64)>,
+    opaque: ResponseCache<Value>,
+    numbered: ResponseCache<(u64, u64)>,
     sessions: BTreeMap<u64, Session>,
     idle: BTreeMap<Index, u64>,
     /// The highest entry index of an evicted response to an opaque ID.
@@ -103,8 +103,8 @@ pub(super) struct Requests {
 /// Invariants: `arrivals` holds each response once, keyed by its entry index; `bytes` is their
 /// total encoded size.
 #[derive(Clone, Debug)]
-struct Answers<N> {
-    named: BTreeMap<N, Arc<Answer>>,
+struct ResponseCache<N> {
+    named: BTreeMap<N, Arc<CachedResponse>>,
     arrivals: BTreeMap<Index, N>,
     bytes: u64,
 }
@@ -114,21 +114,21 @@ impl Requests {
     /// opaque IDs are valid up to `age`. A numbered request also acknowledges earlier responses.
     pub(super) fn admit(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         request: &ClientRequest,
         (at, stamp): (Index, ClusterTime),
         age: Duration,
-    ) -> Known {
+    ) -> CacheLookup {
         match *request {
             ClientRequest::Opaque(ref id) => {
-                let answer = self.ask_again(ledger, id, (at, stamp), age);
-                answer.map_or(Known::New, Known::Answered)
+                let answer = self.cached_response(tracker, id, (at, stamp), age);
+                answer.map_or(CacheLookup::New, CacheLookup::Answered)
             }
             ClientRequest::Passed { ref id, since } => {
-                match self.ask_again(ledger, id, (at, stamp), age) {
-                    Some(answer) => Known::Answered(answer),
-                    None if self.forgotten > since => Known::Expired,
-                    None => Known::New,
+                match self.cached_response(tracker, id, (at, stamp), age) {
+                    Some(answer) => CacheLookup::Answered(answer),
+                    None if self.forgotten > since => CacheLookup::Expired,
+                    None => CacheLookup::New,
                 }
             }
             ClientRequest::Numbered {
@@ -138,11 +138,11 @@ impl Requests {
             } => {
                 // A client cannot have received the response to this request or a later one.
                 let acked = acked.min(sequence.saturating_sub(1));
-                let dropped = self.acknowledge(ledger, client, acked, at);
+                let dropped = self.acknowledge(tracker, client, acked, at);
                 match self.numbered.named.get(&(client, sequence)) {
-                    Some(answer) => Known::Answered(answer.clone()),
-                    None if sequence <= dropped => Known::Expired,
-                    None => Known::New,
+                    Some(answer) => CacheLookup::Answered(answer.clone()),
+                    None if sequence <= dropped => CacheLookup::Expired,
+                    None => CacheLookup::New,
                 }
             }
         }
@@ -159,76 +159,91 @@ impl Requests {
     }
 
     /// Returns the stored response to the opaque `id`, if any, and resets its age.
-    fn ask_again(
+    fn cached_response(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         id: &Value,
         (at, stamp): (Index, ClusterTime),
         age: Duration,
-    ) -> Option<Arc<Answer>> {
+    ) -> Option<Arc<CachedResponse>> {
         let answer = self.opaque.named.get(id)?.clone();
-        self.opaque.remove(ledger, id, RowKey::Opaque(id.clone()));
+        self.opaque.remove(tracker, id, RowKey::Opaque(id.clone()));
         // Eviction only runs when entries are applied, so an idle store can hold outdated
         // responses.
         if stamp.since(answer.stamp) > age {
-            self.forget_through(ledger, self.forgotten.max(answer.at));
+            self.forget_through(tracker, self.forgotten.max(answer.at));
             return None;
         }
-        let renewed = Answer {
+        let renewed = CachedResponse {
             at,
             stamp,
             ..(*answer).clone()
         };
-        self.keep(ledger, RequestKey::Opaque(id.clone()), renewed);
+        self.keep(tracker, RequestKey::Opaque(id.clone()), renewed);
         Some(answer)
     }
 
-    /// Stores the response to a request that was [`Known::New`].
-    pub(super) fn keep(&mut self, ledger: &mut Ledger, name: RequestKey, answer: Answer) {
+    /// Stores the response to a request that was [`CacheLookup::New`].
+    pub(super) fn keep(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        name: RequestKey,
+        answer: CachedResponse,
+    ) {
         let answer = Arc::new(answer);
         let row = Row::Answer(answer.clone());
-        let (old, bytes) = ledger.change(name.key(), None, Some(row));
+        let (old, bytes) = tracker.change(name.key(), None, Some(row));
         let is_new = old == 0 && self.insert(name, answer, bytes);
         assert!(is_new, "a request was answered before");
     }
 
     /// Evicts a bounded number of responses that exceed the limits, oldest first.
-    pub(super) fn forget(&mut self, ledger: &mut Ledger, settings: &Settings, clock: ClusterTime) {
+    pub(super) fn forget(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        settings: &Settings,
+        clock: ClusterTime,
+    ) {
         let mut forgotten = self.forgotten;
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
             let Some(id) = self.opaque.first_over(settings, clock) else {
                 break;
             };
-            forgotten = self.opaque.remove(ledger, &id, RowKey::Opaque(id.clone()));
+            forgotten = self.opaque.remove(tracker, &id, RowKey::Opaque(id.clone()));
         }
-        self.forget_through(ledger, self.forgotten.max(forgotten));
+        self.forget_through(tracker, self.forgotten.max(forgotten));
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
             let Some((client, sequence)) = self.numbered.first_over(settings, clock) else {
                 break;
             };
-            self.remove_numbered(ledger, client, sequence);
+            self.remove_numbered(tracker, client, sequence);
             if let Some(&session) = self.sessions.get(&client) {
                 let dropped = session.dropped.max(sequence);
-                self.write_session(ledger, client, Some(Session { dropped, ..session }));
+                self.write_session(tracker, client, Some(Session { dropped, ..session }));
             }
         }
         while self.sessions.len() > Settings::SESSIONS_MAX {
             let (_, &client) = self.idle.first_key_value().expect("each session was used");
-            self.write_session(ledger, client, None);
+            self.write_session(tracker, client, None);
         }
     }
 
     /// Records that responses to opaque IDs were evicted through the entry `last`.
-    fn forget_through(&mut self, ledger: &mut Ledger, last: Index) {
+    fn forget_through(&mut self, tracker: &mut ChangeTracker, last: Index) {
         if last != self.forgotten {
             let old = core::mem::replace(&mut self.forgotten, last);
             let old = (old != Index::ZERO).then_some(Row::Forgotten(old));
-            ledger.change(RowKey::Forgotten, old, Some(Row::Forgotten(last)));
+            tracker.change(RowKey::Forgotten, old, Some(Row::Forgotten(last)));
         }
     }
 
     /// Inserts a response. Returns `false` if it is a duplicate.
-    pub(super) fn insert(&mut self, name: RequestKey, answer: Arc<Answer>, bytes: u64) -> bool {
+    pub(super) fn insert(
+        &mut self,
+        name: RequestKey,
+        answer: Arc<CachedResponse>,
+        bytes: u64,
+    ) -> bool {
         match name {
             RequestKey::Opaque(id) => self.opaque.insert(id, answer, bytes),
             RequestKey::Numbered(client, sequence) => {
@@ -273,24 +288,30 @@ impl Requests {
 
     /// Marks the session as used and drops its responses through `acked`. Returns the session's new
     /// `dropped` number.
-    fn acknowledge(&mut self, ledger: &mut Ledger, client: u64, acked: u64, used: Index) -> u64 {
+    fn acknowledge(
+        &mut self,
+        tracker: &mut ChangeTracker,
+        client: u64,
+        acked: u64,
+        used: Index,
+    ) -> u64 {
         let had = self.numbered.named.range((client, 0)..=(client, acked));
         let had: Vec<u64> = had.map(|(&(_, sequence), _)| sequence).collect();
         for sequence in had {
-            self.remove_numbered(ledger, client, sequence);
+            self.remove_numbered(tracker, client, sequence);
         }
         let session = self.sessions.get(&client).copied().unwrap_or_default();
         let dropped = session.dropped.max(acked);
-        self.write_session(ledger, client, Some(Session { dropped, used }));
+        self.write_session(tracker, client, Some(Session { dropped, used }));
         dropped
     }
 
-    fn remove_numbered(&mut self, ledger: &mut Ledger, client: u64, sequence: u64) {
+    fn remove_numbered(&mut self, tracker: &mut ChangeTracker, client: u64, sequence: u64) {
         let key = RowKey::Numbered(client, sequence);
-        self.numbered.remove(ledger, &(client, sequence), key);
+        self.numbered.remove(tracker, &(client, sequence), key);
     }
 
-    fn write_session(&mut self, ledger: &mut Ledger, client: u64, new: Option<Session>) {
+    fn write_session(&mut self, tracker: &mut ChangeTracker, client: u64, new: Option<Session>) {
         let old = match new {
             Some(session) => self.sessions.insert(client, session),
             None => self.sessions.remove(&client),
@@ -306,7 +327,7 @@ impl Requests {
             self.sessions.len(),
             "an entry is of one session"
         );
-        ledger.change(
+        tracker.change(
             RowKey::Session(client),
             old.map(Row::Session),
             new.map(Row::Session),
@@ -314,7 +335,7 @@ impl Requests {
     }
 }
 
-impl<N> Default for Answers<N> {
+impl<N> Default for ResponseCache<N> {
     fn default() -> Self {
         Self {
             named: BTreeMap::new(),
@@ -324,8 +345,8 @@ impl<N> Default for Answers<N> {
     }
 }
 
-impl<N: Ord + Clone> Answers<N> {
-    fn insert(&mut self, name: N, answer: Arc<Answer>, bytes: u64) -> bool {
+impl<N: Ord + Clone> ResponseCache<N> {
+    fn insert(&mut self, name: N, answer: Arc<CachedResponse>, bytes: u64) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         let first = self.arrivals.insert(answer.at, name.clone()).is_none();
         self.named.insert(name, answer).is_none() && first
@@ -341,12 +362,12 @@ impl<N: Ord + Clone> Answers<N> {
     }
 
     /// Removes an existing response, whose row is `key`, and returns its entry index.
-    fn remove(&mut self, ledger: &mut Ledger, name: &N, key: RowKey) -> Index {
+    fn remove(&mut self, tracker: &mut ChangeTracker, name: &N, key: RowKey) -> Index {
         let answer = self.named.remove(name);
         let answer = answer.expect("an answer that arrived is kept until it is removed");
         let at = answer.at;
         self.arrivals.remove(&at);
-        let (bytes, _) = ledger.change(key, Some(Row::Answer(answer)), None);
+        let (bytes, _) = tracker.change(key, Some(Row::Answer(answer)), None);
         assert!(
             bytes <= self.bytes,
             "{bytes} of {} bytes of answers",
@@ -363,7 +384,7 @@ mod tests {
 
     #[test]
     fn beyond_the_limit_the_session_that_is_idle_for_longest_is_forgotten() {
-        let (mut requests, mut ledger) = (Requests::default(), Ledger::default());
+        let (mut requests, mut tracker) = (Requests::default(), ChangeTracker::default());
         let mut entry = 0;
         let mut ask = |requests: &mut Requests, client, sequence| {
             entry += 1;
@@ -373,7 +394,7 @@ mod tests {
                 acked: 1,
             };
             let at = (Index(entry), ClusterTime::ZERO);
-            requests.admit(&mut ledger, &request, at, Duration::ZERO)
+            requests.admit(&mut tracker, &request, at, Duration::ZERO)
         };
         for client in 0..Settings::SESSIONS_MAX as u64 {
             ask(&mut requests, client, 2);
@@ -381,13 +402,13 @@ mod tests {
         ask(&mut requests, 0, 2);
         ask(&mut requests, u64::MAX, 2);
         let settings = Settings::default();
-        requests.forget(&mut Ledger::default(), &settings, ClusterTime::ZERO);
+        requests.forget(&mut ChangeTracker::default(), &settings, ClusterTime::ZERO);
         assert_eq!(requests.sessions.len(), Settings::SESSIONS_MAX);
         assert!(
             !requests.sessions.contains_key(&1),
             "idle since the beginning"
         );
         assert!(requests.sessions.contains_key(&0), "used again");
-        assert!(matches!(ask(&mut requests, 0, 1), Known::Expired));
+        assert!(matches!(ask(&mut requests, 0, 1), CacheLookup::Expired));
     }
 }

@@ -17,9 +17,9 @@ use super::history::{SliceId, SliceInfo};
 use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow};
 use super::lease::LeaseRow;
-use super::request::{Answer, Session};
+use super::request::{CachedResponse, Session};
 use crate::encoding;
-use crate::ids::{ChangeId, Index, LeaseId, LogId, NodeId, Revision};
+use crate::ids::{ChangeId, Index, LeaseId, LogId, NodeId, V2Index};
 use crate::membership::Configuration;
 use crate::protocol::{Role, Settings, User, Value};
 use crate::time::ClusterTime;
@@ -147,7 +147,7 @@ fn text_of(bytes: &[u8]) -> Option<String> {
 fn change_of(bytes: &[u8]) -> Option<ChangeId> {
     let (revision, sub) = bytes.split_at_checked(8)?;
     Some(ChangeId {
-        revision: Revision(u64_of(revision)?),
+        revision: V2Index(u64_of(revision)?),
         sub: u32::from_be_bytes(sub.try_into().ok()?),
     })
 }
@@ -172,7 +172,7 @@ pub enum Row {
     /// The row for [`RowKey::Lease`].
     Lease(LeaseRow),
     /// The row for [`RowKey::Opaque`] and [`RowKey::Numbered`].
-    Answer(Arc<Answer>),
+    Answer(Arc<CachedResponse>),
     /// The row for [`RowKey::Session`].
     Session(Session),
     /// The row for [`RowKey::Slice`].
@@ -259,9 +259,9 @@ pub struct Head {
     /// Cluster time: the stamp of that entry.
     pub clock: ClusterTime,
     /// The v2 index.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// The oldest v2 index retained in history.
-    pub oldest: Revision,
+    pub oldest: V2Index,
     /// The state hash, which is verified on load. It is zero while the hash is being computed.
     pub hash: u128,
 }
@@ -270,12 +270,12 @@ pub struct Head {
 /// buffer whose contents are ignored.
 ///
 /// The key's length is hashed too, so that the boundary between key and row is unambiguous.
-pub(super) fn weigh(key: &RowKey, row: &Row, scratch: &mut Vec<u8>) -> (u128, u64) {
-    weigh_with(key, scratch, |bytes| row.encode_into(bytes))
+pub(super) fn hash_and_size(key: &RowKey, row: &Row, scratch: &mut Vec<u8>) -> (u128, u64) {
+    hash_and_size_with(key, scratch, |bytes| row.encode_into(bytes))
 }
 
-/// As [`weigh`], for the row that `encode` appends.
-pub(super) fn weigh_with(
+/// As [`hash_and_size`], for the row that `encode` appends.
+pub(super) fn hash_and_size_with(
     key: &RowKey,
     scratch: &mut Vec<u8>,
     encode: impl FnOnce(&mut Vec<u8>),
@@ -290,8 +290,8 @@ pub(super) fn weigh_with(
 }
 
 /// Returns the hash contribution of a row that is already encoded.
-pub(super) fn weigh_encoded(key: &RowKey, row: &[u8], scratch: &mut Vec<u8>) -> u128 {
-    weigh_with(key, scratch, |bytes| bytes.extend_from_slice(row)).0
+pub(super) fn hash_encoded(key: &RowKey, row: &[u8], scratch: &mut Vec<u8>) -> u128 {
+    hash_and_size_with(key, scratch, |bytes| bytes.extend_from_slice(row)).0
 }
 
 #[cfg(test)]
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn keys_encode_in_order_and_decode_to_themselves() {
         let id = ChangeId {
-            revision: Revision(0x0102),
+            revision: V2Index(0x0102),
             sub: 3,
         };
         let keys = [

@@ -5,11 +5,11 @@ use alloc::sync::Arc;
 
 use super::auth::Auth;
 use super::event::NodeState;
-use super::keyspace::{Found, Keyspace};
+use super::keyspace::{Keyspace, NodeRef};
 use super::lease::LeaseTable;
 use super::row::{Row, RowKey};
 use super::{Member, Store};
-use crate::ids::{LogId, NodeId, Revision};
+use crate::ids::{LogId, NodeId, V2Index, V3Revision};
 use crate::membership::ClusterFormat;
 use crate::protocol::{Path, Settings, Value};
 use crate::time::ClusterTime;
@@ -27,8 +27,8 @@ pub struct Snapshot {
     members: BTreeMap<NodeId, Arc<Member>>,
     cluster_format: ClusterFormat,
     applied: LogId,
-    revision: Revision,
-    v3_revision: i64,
+    revision: V2Index,
+    v3_revision: V3Revision,
     clock: ClusterTime,
     pub(super) backup_batch: usize,
 }
@@ -71,13 +71,13 @@ impl Snapshot {
 
     /// The v2 index of the last event.
     #[must_use]
-    pub const fn revision(&self) -> Revision {
+    pub const fn revision(&self) -> V2Index {
         self.revision
     }
 
     /// The v3 revision, or 0 before cluster format 3.
     #[must_use]
-    pub const fn v3_revision(&self) -> i64 {
+    pub const fn v3_revision(&self) -> V3Revision {
         self.v3_revision
     }
 
@@ -129,11 +129,11 @@ impl Snapshot {
         let mut directories = self.keyspace.directories().iter().peekable();
         core::iter::from_fn(move || {
             match keys.next_if(|key| directories.peek().is_none_or(|it| key.0 < it.0)) {
-                Some((path, row)) => Some(self.node(path, Found::Key(row))),
+                Some((path, row)) => Some(self.node(path, NodeRef::Key(row))),
                 None => {
                     let (path, row) = directories.next()?;
                     keys.next_if(|shadowed| shadowed.0 == *path);
-                    Some(self.node(path, Found::Directory(row)))
+                    Some(self.node(path, NodeRef::Directory(row)))
                 }
             }
         })
@@ -151,7 +151,7 @@ impl Snapshot {
         keys.chain(self.keyspace.directory_rows()).chain(leases)
     }
 
-    pub(super) fn node(&self, key: &Value, found: Found<'_>) -> (Path, NodeState) {
+    pub(super) fn node(&self, key: &Value, found: NodeRef<'_>) -> (Path, NodeState) {
         let path = Path::from_key(key.clone()).expect("the keyspace holds clean paths");
         (path, self.keyspace.state(found, &self.leases))
     }

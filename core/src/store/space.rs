@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use super::Store;
 use super::history::SliceEvents;
 use super::keyspace::NODE_OVERHEAD;
-use crate::ids::Revision;
+use crate::ids::V2Index;
 use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, When};
 
 /// The length of a slash and the name of an in-order key.
@@ -36,7 +36,7 @@ impl Store {
     /// The encoded size of all table rows: about what the tables take on disk when compacted.
     #[must_use]
     pub const fn row_bytes(&self) -> u64 {
-        self.ledger.bytes() + self.history.open_bytes()
+        self.tracker.bytes() + self.history.open_bytes()
     }
 
     /// How much [`live_bytes`](Self::live_bytes) would grow if `command` were applied now. Zero for
@@ -89,14 +89,14 @@ impl Store {
     }
 
     /// Notes that this member no longer has the files of the slices through this v2 index.
-    pub fn history_evicted(&mut self, through: Revision) {
+    pub fn history_evicted(&mut self, through: V2Index) {
         self.history.evicted = self.history.evicted.max(through);
     }
 
     /// The oldest v2 index from which this member can serve a watch: [`oldest`](Self::oldest),
     /// unless it has evicted history.
     #[must_use]
-    pub fn oldest_available(&self) -> Revision {
+    pub fn oldest_available(&self) -> V2Index {
         self.history.oldest_available()
     }
 

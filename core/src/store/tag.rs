@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::key::Key;
 use super::v3::KeyValue;
 use super::{Audience, Event, Value};
+use crate::ids::V3Revision;
 
 /// What a history row means to the v3 API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +17,7 @@ pub struct RevisionTag {
     /// Whether the key's last write came through v2.
     pub(super) by_v2: bool,
     /// The store's revision after the row. It never decreases along history.
-    pub(super) revision: i64,
+    pub(super) revision: V3Revision,
     /// The key before the row; all zero if it did not exist.
     pub(super) before: Meta,
     /// The key's lease after a put.
@@ -52,8 +53,8 @@ pub(super) enum Effect {
 /// The v3 metadata of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Meta {
-    pub(super) create_revision: i64,
-    pub(super) mod_revision: i64,
+    pub(super) create_revision: V3Revision,
+    pub(super) mod_revision: V3Revision,
     pub(super) version: i64,
     pub(super) lease: i64,
 }
@@ -93,7 +94,7 @@ impl Meta {
     }
 
     /// Whether a store at `revision` can hold such a key.
-    pub(super) fn is_valid_at(self, revision: i64) -> bool {
+    pub(super) fn is_valid_at(self, revision: V3Revision) -> bool {
         (1..=self.mod_revision).contains(&self.create_revision)
             && self.mod_revision <= revision
             && self.version > 0
@@ -104,7 +105,7 @@ impl RevisionTag {
     pub(super) fn new(
         visibility: Visibility,
         effect: Effect,
-        revision: i64,
+        revision: V3Revision,
         before: Option<Meta>,
     ) -> Self {
         Self {
@@ -118,7 +119,11 @@ impl RevisionTag {
     }
 
     /// The tag for removing a key, or a directory if `before` is `None`.
-    pub(super) fn removal(visibility: Visibility, revision: i64, before: Option<Meta>) -> Self {
+    pub(super) fn removal(
+        visibility: Visibility,
+        revision: V3Revision,
+        before: Option<Meta>,
+    ) -> Self {
         Self::new(
             visibility,
             before.map_or(Effect::None, |_| Effect::Delete),
@@ -188,7 +193,7 @@ impl Event {
     }
 
     /// The store's v3 revision after this row; 0 before activation.
-    pub(super) fn v3_revision(&self) -> i64 {
+    pub(super) fn v3_revision(&self) -> V3Revision {
         self.tag().map_or(0, |tag| tag.revision)
     }
 

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 
 use super::event::Event;
 use super::keyspace::sorted;
-use super::ledger::Ledger;
 use super::row::{Row, RowKey};
+use super::tracker::ChangeTracker;
 use crate::ids::ChangeId;
 use crate::protocol::{Settings, Value};
 
@@ -37,7 +37,7 @@ impl Tombstones {
     }
 
     /// Adds the tombstone of a key that `event` removes, or drops that of a key that it creates.
-    pub(super) fn update(&mut self, ledger: &mut Ledger, event: &Event) {
+    pub(super) fn update(&mut self, tracker: &mut ChangeTracker, event: &Event) {
         let key = event.path.as_key();
         let was_key = event.previous.as_ref().is_some_and(|it| !it.is_directory());
         let is_key = !event.action.removes() && !event.node.is_directory();
@@ -46,19 +46,19 @@ impl Tombstones {
             assert_eq!(old, None, "{key} already has a tombstone");
             self.by_change.insert(event.id, key.clone());
             let row = Row::Tombstone(event.id);
-            ledger.change(RowKey::Tombstone(key.clone()), None, Some(row));
+            tracker.change(RowKey::Tombstone(key.clone()), None, Some(row));
         } else if is_key && !was_key {
-            self.remove(ledger, key);
+            self.remove(tracker, key);
         }
     }
 
     /// Drops a bounded number of tombstones older than `floor`, and returns how many.
-    pub(super) fn retire(&mut self, ledger: &mut Ledger, floor: ChangeId) -> usize {
+    pub(super) fn retire(&mut self, tracker: &mut ChangeTracker, floor: ChangeId) -> usize {
         let mut retired = 0;
         while retired < Settings::TOMBSTONES_RETIRED_MAX
             && let Some((_, key)) = self.by_change.first_key_value().filter(|it| *it.0 < floor)
         {
-            self.remove(ledger, &key.clone());
+            self.remove(tracker, &key.clone());
             retired += 1;
         }
         retired
@@ -73,11 +73,11 @@ impl Tombstones {
         rows.map(|(key, id)| (RowKey::Tombstone(key.clone()), Row::Tombstone(*id)))
     }
 
-    fn remove(&mut self, ledger: &mut Ledger, key: &Value) {
+    fn remove(&mut self, tracker: &mut ChangeTracker, key: &Value) {
         if let Some(id) = self.by_key.remove(key) {
             self.by_change.remove(&id);
             let row = Row::Tombstone(id);
-            ledger.change(RowKey::Tombstone(key.clone()), Some(row), None);
+            tracker.change(RowKey::Tombstone(key.clone()), Some(row), None);
         }
     }
 }

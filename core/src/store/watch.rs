@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Audience, Event};
 use super::history::{Change, SliceId};
-use crate::ids::{Revision, WatchId};
+use crate::ids::{V2Index, WatchId};
 use crate::protocol::{EndReason, Path, hidden};
 
 /// Selects the events of a v2 watch.
@@ -62,7 +62,7 @@ pub enum WatchOutput {
         /// The watch's ID.
         watch: WatchId,
         /// The v2 index from which it can resume without missing events.
-        next: Revision,
+        next: V2Index,
     },
     /// A watch has ended and gets no further output.
     End {
@@ -71,7 +71,7 @@ pub enum WatchOutput {
         /// Why it ended.
         reason: EndReason,
         /// The v2 index from which it can resume without missing events, if that is still retained.
-        resume: Revision,
+        resume: V2Index,
     },
     /// Load this history slice from disk, then call
     /// [`Watches::history_read`](super::Watches::history_read).

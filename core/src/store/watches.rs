@@ -18,10 +18,10 @@ use core::ops::Bound;
 use super::Store;
 use super::cold::ColdSlices;
 use super::event::Event;
-use super::history::{Change, HistoryLost, Place, SliceEvents, SliceId, changes, from};
+use super::history::{Change, EventLocation, HistoryLost, SliceEvents, SliceId, changes, from};
 use super::v3::{Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
-use crate::ids::{Revision, WatchId};
+use crate::ids::{V2Index, WatchId};
 use crate::protocol::{EndReason, Path};
 use ranges::{Ranges, position};
 
@@ -60,7 +60,7 @@ impl Target {
     }
 
     /// The oldest position from which this member can serve it.
-    fn floor(&self, store: &Store) -> Revision {
+    fn floor(&self, store: &Store) -> V2Index {
         match self {
             Self::Path(_) => store.oldest_available(),
             Self::Range { .. } => position(store.v3_floor()),
@@ -72,7 +72,7 @@ impl Target {
 struct Cursor {
     filter: Target,
     /// A v2 index or a v3 revision.
-    next: Revision,
+    next: V2Index,
     /// Negative after an event that cost more than was left.
     credit: i64,
     state: State,
@@ -106,7 +106,7 @@ pub struct Watches {
     /// The watch that scanned last, for round-robin order.
     turn: WatchId,
     cold: ColdSlices,
-    seen: Revision,
+    seen: V2Index,
     /// Whether events after `seen` are still to be offered.
     has_unoffered: bool,
     ranges: Ranges,
@@ -149,7 +149,7 @@ impl Watches {
         store: &Store,
         watch: WatchId,
         filter: Filter,
-        since: Option<Revision>,
+        since: Option<V2Index>,
         credit: u32,
     ) {
         assert!(
@@ -247,7 +247,7 @@ impl Watches {
             let place = (next >= store.oldest_available())
                 .then(|| store.place(next))
                 .flatten();
-            let Some(Place::Hot(rows)) = place else {
+            let Some(EventLocation::Hot(rows)) = place else {
                 self.rescan(store);
                 return;
             };
@@ -479,8 +479,8 @@ impl Watches {
             false => store.place(cursor.next),
         };
         let rows = match place {
-            Some(Place::Hot(rows)) => rows,
-            Some(Place::Cold(info)) => {
+            Some(EventLocation::Hot(rows)) => rows,
+            Some(EventLocation::Cold(info)) => {
                 if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
                     self.cold.leave(slice, watch);
                 }
@@ -555,7 +555,7 @@ impl Watches {
     }
 
     /// The last position that was offered to the live watches of this cursor's API.
-    const fn seen_by(&self, cursor: &Cursor) -> Revision {
+    const fn seen_by(&self, cursor: &Cursor) -> V2Index {
         match cursor.filter.is_v3() {
             true => position(self.ranges.seen),
             false => self.seen,
@@ -584,7 +584,7 @@ impl Watches {
     }
 
     /// The first index that a watch has not been offered.
-    fn owed(&self, cursor: &Cursor) -> Revision {
+    fn owed(&self, cursor: &Cursor) -> V2Index {
         match cursor.state {
             // A live watch is caught up, even if its cursor lags.
             State::Live => cursor.next.max(self.seen_by(cursor).next()),

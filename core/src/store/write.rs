@@ -7,7 +7,7 @@ use core::num::NonZeroU64;
 use super::Store;
 use super::event::{Action, Audience, Event, NodeState};
 use super::key::Key;
-use super::keyspace::{Changed, DirectoryRow, Found, KeyRow};
+use super::keyspace::{Changed, DirectoryRow, KeyRow, NodeRef};
 use super::lease::LeaseRow;
 use super::tag::{Effect, Meta, RevisionTag, Visibility};
 use crate::ids::{ChangeId, LeaseId};
@@ -17,7 +17,7 @@ use crate::protocol::{
 use crate::time::Duration;
 
 /// The resulting node and event fields of a write.
-struct Written<'a> {
+struct WriteResult<'a> {
     path: &'a Path,
     /// The value of a key, `None` for a directory.
     value: Option<Value>,
@@ -57,8 +57,10 @@ impl Store {
         let (GuardedWrite::Put(Put { path, .. }) | GuardedWrite::Delete(Delete { path, .. })) =
             write;
         match (self.keyspace.find(path), write) {
-            (Ok(Found::Key(_)), _) if directory => Err(Refusal::NotADirectory(path.clone())),
-            (Ok(Found::Directory(_)), _) if !directory => Err(Refusal::NotAKey(Some(path.clone()))),
+            (Ok(NodeRef::Key(_)), _) if directory => Err(Refusal::NotADirectory(path.clone())),
+            (Ok(NodeRef::Directory(_)), _) if !directory => {
+                Err(Refusal::NotAKey(Some(path.clone())))
+            }
             (_, GuardedWrite::Put(put)) => self.put(put),
             (_, GuardedWrite::Delete(delete)) => self.delete(delete),
         }
@@ -74,14 +76,14 @@ impl Store {
     /// Creates a node or replaces a key with a new node. Directories cannot be replaced.
     fn set(&mut self, put: &Put) -> Result<Arc<Event>, Refusal> {
         let found = match self.keyspace.find(&put.path) {
-            Ok(Found::Directory(_)) => return Err(Refusal::NotAKey(Some(put.path.clone()))),
-            Ok(found @ Found::Key(_)) => Some(found),
+            Ok(NodeRef::Directory(_)) => return Err(Refusal::NotAKey(Some(put.path.clone()))),
+            Ok(found @ NodeRef::Key(_)) => Some(found),
             Err(Refusal::NotFound(_)) if put.content != Content::Kept => None,
             Err(refusal) => return Err(refusal),
         };
         let previous = found.map(|found| self.state(found));
-        let mut written = Written {
-            before: found.and_then(Found::meta),
+        let mut written = WriteResult {
+            before: found.and_then(NodeRef::meta),
             path: &put.path,
             value: previous.as_ref().and_then(|node| node.value.clone()),
             ttl: put.ttl,
@@ -108,7 +110,7 @@ impl Store {
             Err(Refusal::NotFound(_)) => {}
             Err(refusal) => return Err(refusal),
         }
-        let written = Written {
+        let written = WriteResult {
             path,
             value,
             ttl,
@@ -122,8 +124,8 @@ impl Store {
     /// Updates an existing node. For a directory, only the TTL can change.
     fn update(&mut self, put: &Put) -> Result<Arc<Event>, Refusal> {
         match self.keyspace.find(&put.path)? {
-            Found::Key(_) => Ok(self.change(put, Action::Update)),
-            Found::Directory(_) => match &put.content {
+            NodeRef::Key(_) => Ok(self.change(put, Action::Update)),
+            NodeRef::Directory(_) => match &put.content {
                 Content::Value(value) if !value.is_empty() => {
                     Err(Refusal::NotAKey(Some(put.path.clone())))
                 }
@@ -135,8 +137,8 @@ impl Store {
     /// Updates a key if `compare` holds.
     fn swap(&mut self, put: &Put, compare: &Compare) -> Result<Arc<Event>, Refusal> {
         match self.keyspace.find(&put.path)? {
-            Found::Directory(_) => Err(Refusal::NotAKey(Some(put.path.clone()))),
-            Found::Key(row) => {
+            NodeRef::Directory(_) => Err(Refusal::NotAKey(Some(put.path.clone()))),
+            NodeRef::Key(row) => {
                 compare_with(row, compare)?;
                 Ok(self.change(put, Action::CompareAndSwap))
             }
@@ -144,7 +146,7 @@ impl Store {
     }
 
     /// Writes a new node at a path that is unused or holds a key.
-    fn replace(&mut self, written: Written<'_>, previous: Option<NodeState>) -> Arc<Event> {
+    fn replace(&mut self, written: WriteResult<'_>, previous: Option<NodeState>) -> Arc<Event> {
         let (path, id) = (written.path, self.next_change());
         match &previous {
             Some(node) if written.value.is_none() => {
@@ -163,7 +165,8 @@ impl Store {
                 lease,
                 explicit: true,
             };
-            self.keyspace.put_directory(&mut self.ledger, path, row, id);
+            self.keyspace
+                .put_directory(&mut self.tracker, path, row, id);
         }
         self.publish_write(written, id, changed, lease, previous)
     }
@@ -171,11 +174,11 @@ impl Store {
     /// Updates the value and TTL of an existing key.
     fn change(&mut self, put: &Put, action: Action) -> Arc<Event> {
         let id = self.next_change();
-        let Ok(Found::Key(old)) = self.keyspace.find(&put.path) else {
+        let Ok(NodeRef::Key(old)) = self.keyspace.find(&put.path) else {
             unreachable!("the caller found a key at {}", put.path);
         };
         let old = old.clone();
-        let previous = self.state(Found::Key(&old));
+        let previous = self.state(NodeRef::Key(&old));
         self.release(&previous);
         let changed = Changed::new(old.changed().created(), id);
         let lease = self.grant(&put.path, put.ttl, changed.created());
@@ -185,7 +188,7 @@ impl Store {
             Content::Directory => (Value::default(), Audience::Everyone),
             Content::Kept => (old.value.clone(), Audience::Nobody),
         };
-        let written = Written {
+        let written = WriteResult {
             before: Some(old.meta()),
             path: &put.path,
             value: Some(value),
@@ -200,21 +203,21 @@ impl Store {
     /// unchanged.
     fn renew(&mut self, put: &Put) -> Arc<Event> {
         let id = self.next_change();
-        let Ok(Found::Directory(old)) = self.keyspace.find(&put.path) else {
+        let Ok(NodeRef::Directory(old)) = self.keyspace.find(&put.path) else {
             unreachable!("the caller found a directory at {}", put.path);
         };
         let mut row = old.clone();
-        let previous = self.state(Found::Directory(&row));
+        let previous = self.state(NodeRef::Directory(&row));
         self.release(&previous);
         row.lease = self.grant(&put.path, put.ttl, previous.created);
         let lease = row.lease;
         self.keyspace
-            .put_directory(&mut self.ledger, &put.path, row, id);
+            .put_directory(&mut self.tracker, &put.path, row, id);
         let audience = match put.content {
             Content::Kept => Audience::Nobody,
             Content::Value(_) | Content::Directory => Audience::Everyone,
         };
-        let written = Written {
+        let written = WriteResult {
             path: &put.path,
             value: None,
             ttl: put.ttl,
@@ -229,7 +232,7 @@ impl Store {
     /// Builds the event of a write, and stores the node if it is a key.
     fn publish_write(
         &mut self,
-        written: Written<'_>,
+        written: WriteResult<'_>,
         id: ChangeId,
         changed: Changed,
         lease: Option<NonZeroU64>,
@@ -258,7 +261,7 @@ impl Store {
             let updated = written.before.filter(|_| changed.created() != id);
             let version = updated.map_or(1, |old| old.version.cast_unsigned() + 1);
             self.keyspace.put_key(
-                &mut self.ledger,
+                &mut self.tracker,
                 written.path,
                 KeyRow {
                     changed,
@@ -288,7 +291,7 @@ impl Store {
         tag.by_v2 = true;
         let row = event.with_audience(Audience::Versioned(tag));
         if !row.node.is_directory() {
-            self.keyspace.put_versioned(&mut self.ledger, &row, true);
+            self.keyspace.put_versioned(&mut self.tracker, &row, true);
         }
         self.record_versioned(row);
     }
@@ -316,14 +319,15 @@ impl Store {
             deadline: self.clock + granted,
             path: path.clone(),
         };
-        self.leases.attach(&mut self.ledger, id, row, created);
+        self.leases.attach(&mut self.tracker, id, row, created);
         NonZeroU64::new(id.0)
     }
 
     /// Ends the v2 TTL of a node, if it has one.
     pub(super) fn release(&mut self, node: &NodeState) {
         if let Some(lease) = node.lease.filter(|lease| lease.id >= LeaseId::PRIVATE) {
-            self.leases.detach(&mut self.ledger, lease.id, node.created);
+            self.leases
+                .detach(&mut self.tracker, lease.id, node.created);
         }
     }
 }

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::error::WalError;
 use super::files::Files;
+use super::metadata_file;
 use super::record::{Position, VERSION};
 use super::segment::Listed;
-use super::small;
 use crate::encoding;
 use crate::ids::Index;
 
@@ -29,7 +29,7 @@ pub(super) struct List {
 
 impl List {
     pub(super) fn load<F: Files>(files: &F) -> Result<Self, WalError> {
-        let bytes = small::load(files, LIST)?;
+        let bytes = metadata_file::load(files, LIST)?;
         let malformed = || WalError::damaged(LIST, 0, "malformed segment list");
         let (version, body) = bytes.split_first_chunk().ok_or_else(malformed)?;
         let found = u16::from_le_bytes(*version);
@@ -53,6 +53,6 @@ impl List {
     pub(super) fn store<F: Files>(&self, files: &mut F) -> Result<(), WalError> {
         let mut bytes = Vec::from(VERSION.to_le_bytes());
         encoding::put(&mut bytes, self);
-        small::store(files, LIST, &bytes)
+        metadata_file::store(files, LIST, &bytes)
     }
 }

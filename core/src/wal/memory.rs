@@ -19,7 +19,7 @@ pub struct MemoryFiles {
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
     /// Directory changes since the last directory sync.
-    renames: Vec<Naming>,
+    renames: Vec<NameChange>,
     capacity: Option<u64>,
     /// How many more mutating calls succeed, if limited.
     changes_left: Option<u64>,
@@ -50,7 +50,7 @@ impl Content {
 }
 
 #[derive(Clone, Debug)]
-struct Naming {
+struct NameChange {
     name: String,
     content: Option<u64>,
     /// For a rename, the old name, which is removed atomically.
@@ -175,7 +175,7 @@ impl MemoryFiles {
         Ok(&self.contents[content])
     }
 
-    fn name(&mut self, naming: Naming) {
+    fn name(&mut self, naming: NameChange) {
         apply(&mut self.names, &naming);
         self.renames.push(naming);
     }
@@ -214,7 +214,7 @@ impl Files for MemoryFiles {
             ..Content::default()
         };
         self.contents.insert(self.next_content, content);
-        self.name(Naming {
+        self.name(NameChange {
             name: name.into(),
             content: Some(self.next_content),
             from: None,
@@ -279,7 +279,7 @@ impl Files for MemoryFiles {
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), FileError> {
         self.content(from)?;
-        self.name(Naming {
+        self.name(NameChange {
             name: to.into(),
             content: Some(self.names[from]),
             from: Some(from.into()),
@@ -289,7 +289,7 @@ impl Files for MemoryFiles {
 
     fn remove(&mut self, name: &str) -> Result<(), FileError> {
         self.content(name)?;
-        self.name(Naming {
+        self.name(NameChange {
             name: name.into(),
             content: None,
             from: None,
@@ -298,7 +298,7 @@ impl Files for MemoryFiles {
     }
 }
 
-fn apply(names: &mut BTreeMap<String, u64>, naming: &Naming) {
+fn apply(names: &mut BTreeMap<String, u64>, naming: &NameChange) {
     if let Some(from) = &naming.from {
         names.remove(from);
     }

@@ -27,13 +27,13 @@ mod files;
 mod frame;
 mod list;
 mod memory;
+pub mod metadata_file;
 mod pool;
 mod record;
 mod recover;
 mod seals;
 mod segment;
 pub mod slice;
-pub mod small;
 mod tail;
 mod writer;
 
@@ -41,5 +41,9 @@ pub use error::WalError;
 pub use files::{FileError, Files};
 pub use memory::MemoryFiles;
 pub use recover::{Damage, Recovered, Torn};
-pub use tail::{Misfit, Tail};
+pub use tail::{LogMismatch, Tail};
 pub use writer::{Wal, WalLimits};
+
+// The names of the first releases.
+#[doc(hidden)]
+pub use {LogMismatch as Misfit, metadata_file as small};

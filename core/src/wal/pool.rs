@@ -9,9 +9,9 @@ use super::disk::Disk;
 use super::error::WalError;
 use super::files::Files;
 use super::list::List;
+use super::metadata_file;
 use super::record::Position;
 use super::segment::{Cut, Listed, Live, first_generation, generation_of, segment_name};
-use super::small;
 use super::writer::WalLimits;
 use crate::ids::{Index, LogId};
 
@@ -221,7 +221,7 @@ impl Pool {
         self.spare.clear();
         for name in disk.note(names)? {
             let unlisted = generation_of(&name).is_some_and(|g| !known.contains(&g));
-            if unlisted || small::is_leftover(&name) {
+            if unlisted || metadata_file::is_leftover(&name) {
                 disk.remove(&name)?;
             }
         }

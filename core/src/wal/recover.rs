@@ -78,7 +78,7 @@ pub(super) struct Replayed {
     pub(super) ready: Vec<Listed>,
     /// Where the log ends in the last of `live`.
     pub(super) offset: u64,
-    pub(super) unsure: Unsure,
+    pub(super) unsynced: UnsyncedRecord,
     /// The position at the end of the log. After corruption, it reflects the newest known write.
     pub(super) position: Position,
     pub(super) seals: Seals,
@@ -89,7 +89,7 @@ pub(super) struct Replayed {
 /// A copy of the last write that recovery read. Its sync may have failed, in which case the page
 /// cache can drop it at any time. The verified bytes are kept so that they can be written again.
 #[derive(Debug, Default)]
-pub(super) struct Unsure {
+pub(super) struct UnsyncedRecord {
     /// The segment that holds the write.
     pub(super) generation: u64,
     /// Its offset in that segment.
@@ -106,7 +106,7 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     let (image, at) = read_segments(files, &list, &mut log)?;
 
     let passed = log.live.len();
-    let mut known = Known::at_the_end();
+    let mut known = LaterWrites::at_the_end();
     known.search(&image, at, log.position)?;
     let in_segment = known.newest;
     let mut ready = Vec::new();
@@ -190,7 +190,7 @@ fn read_segments<F: Files>(
 
 /// Evidence of writes beyond the point where sequential reading stopped.
 #[derive(Debug)]
-struct Known {
+struct LaterWrites {
     /// The newest write that any record shows.
     newest: Option<Position>,
     /// Whether the write after that one would start where the next search begins.
@@ -199,7 +199,7 @@ struct Known {
     unread: Option<WalError>,
 }
 
-impl Known {
+impl LaterWrites {
     /// The initial state: the log may continue where reading stopped.
     const fn at_the_end() -> Self {
         Self {
@@ -261,7 +261,7 @@ struct Log {
     entries: Vec<Entry>,
     position: Position,
     live: Vec<Live>,
-    last_write: Unsure,
+    last_write: UnsyncedRecord,
     /// The repair target that an earlier start recorded.
     held: Option<Index>,
 }
@@ -273,7 +273,7 @@ impl Log {
             entries: Vec::new(),
             position: list.start,
             live: Vec::new(),
-            last_write: Unsure::default(),
+            last_write: UnsyncedRecord::default(),
             held: list.held,
         };
         log.heal();
@@ -480,7 +480,7 @@ impl Log {
             live: self.live,
             ready,
             offset: at as u64,
-            unsure: self.last_write,
+            unsynced: self.last_write,
             position: self.position,
             seals,
             stale,
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_follow_is_refused() {
+    fn a_batch_that_cannot_follow_is_refused() {
         let gap = second(|chain| position(2, 3, id(3, 4), chain), &[id(3, 4)]);
         assert_eq!(what(gap), "a gap between entries");
         let last = second(|chain| position(2, 3, id(3, 4), chain), &[id(3, 3)]);
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_does_not_chain_is_damage() {
+    fn a_batch_that_does_not_chain_is_corruption() {
         let found = second(|chain| position(2, 3, id(3, 2), chain ^ 1), &[id(3, 2)]);
         let found = found.expect("what was before it can be read");
         assert_eq!(found.damage.map(|damage| damage.held), Some(Index(2)));
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_records_are_refused() {
         let (good, _) = body(Kind::Batch, &position(1, 1, id(1, 1), 0), &[id(1, 1)]);
         let broken = |at: usize, value: u8| {
             let mut body = good.clone();
@@ -643,7 +643,7 @@ mod tests {
     /// A client value inside a torn write contains a forged record. The forgery works only if the
     /// client knew the offset and guessed the log's secret.
     #[test]
-    fn nobody_forges_records_without_the_secret() {
+    fn records_cannot_be_forged_without_the_secret() {
         let forged = |guess: u64| {
             let wal = Wal::create(MemoryFiles::new(), LIMITS, 7).expect("there is room");
             let mut files = wal.into_files();

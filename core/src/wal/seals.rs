@@ -7,7 +7,7 @@ use alloc::vec;
 use super::error::WalError;
 use super::files::{FileError, Files};
 use super::record::{self, Kind, Position, Record};
-use super::{frame, small};
+use super::{frame, metadata_file};
 
 pub(super) const SEALS: &str = "wal.seals";
 
@@ -60,7 +60,7 @@ impl Seals {
             let record = record::empty(Kind::Seal, seal, owner_of_slot(slot), 0);
             bytes[at..at + record.len()].copy_from_slice(&record);
         }
-        small::replace(files, SEALS, &bytes)
+        metadata_file::replace(files, SEALS, &bytes)
     }
 
     /// Durably records that the log is durable up to `position`.

@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::error::WalError;
 use super::files::Files;
-use super::{frame, small};
-use crate::ids::{ChangeId, Revision};
+use super::{frame, metadata_file};
+use crate::ids::{ChangeId, V2Index};
 
 /// The maximum size of a slice file; a larger one counts as corrupt. The limit is high because all
 /// removals by one command go into a single slice.
@@ -37,7 +37,7 @@ pub fn file_name(id: ChangeId) -> String {
 pub fn id_of(name: &str) -> Option<ChangeId> {
     let (revision, sub) = name.strip_prefix(PREFIX)?.split_once('.')?;
     let id = ChangeId {
-        revision: Revision(revision.parse().ok()?),
+        revision: V2Index(revision.parse().ok()?),
         sub: sub.parse().ok()?,
     };
     (file_name(id) == name).then_some(id)
@@ -53,7 +53,7 @@ pub fn write<F: Files>(
     records: &[impl AsRef<[u8]>],
 ) -> Result<(), WalError> {
     let bytes = encode(id, records.iter()).collect::<Vec<_>>().concat();
-    small::replace(files, &file_name(id), &bytes)
+    metadata_file::replace(files, &file_name(id), &bytes)
 }
 
 /// The file of slice `id` in pieces of about a megabyte, for a caller that writes it without
@@ -97,7 +97,7 @@ pub fn encode(
 /// `Missing`, `Damaged` or `Version` if the slice is unusable, and `File` on a read error.
 pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError> {
     let name = file_name(id);
-    let bytes = small::read(files, &name, BYTES_MAX)?;
+    let bytes = metadata_file::read(files, &name, BYTES_MAX)?;
     let damaged = |at: usize, what| WalError::damaged(&name, at as u64, what);
     let frame_at =
         |at| frame::parse(&bytes, owner(id), at).ok_or_else(|| damaged(at, "checksum mismatch"));
@@ -156,7 +156,7 @@ fn check_header(name: &str, id: ChangeId, header: &[u8]) -> Result<u64, WalError
     Ok(u64::from_le_bytes(count))
 }
 
-/// Makes the frames of one slice fail verification in another. Revision and sub share no bits in
+/// Makes the frames of one slice fail verification in another. Index and sub share no bits in
 /// practice; if they do, the header still distinguishes the slices.
 fn owner(id: ChangeId) -> u64 {
     id.revision.0 ^ u64::from(id.sub).rotate_right(16)
@@ -170,7 +170,7 @@ mod tests {
     use crate::wal::MemoryFiles;
 
     const ID: ChangeId = ChangeId {
-        revision: Revision(300),
+        revision: V2Index(300),
         sub: 2,
     };
 
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn written_data_is_read_back() {
         let read = read(&written(), ID).expect("it is whole");
         let records: Vec<&[u8]> = read.iter().collect();
         assert_eq!(records, [b"one".as_slice(), b"", &[7; 100]]);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn names_tell_the_slice() {
+    fn file_names_identify_the_slice() {
         assert_eq!(file_name(ID), "slice.00000000000000000300.2");
         assert_eq!(id_of(&file_name(ID)), Some(ID));
         for name in ["slice.300.2", "slice.00000000000000000300.02", "wal.seals"] {

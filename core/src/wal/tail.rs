@@ -25,7 +25,7 @@ pub struct Tail {
 
 /// Why log and tables cannot be used together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Misfit {
+pub enum LogMismatch {
     /// The entries in `(after, held]` were durable but are unreadable, and there are no peers to
     /// repair them.
     Lost {
@@ -42,7 +42,7 @@ pub enum Misfit {
     },
 }
 
-impl fmt::Display for Misfit {
+impl fmt::Display for LogMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lost { after, held } => {
@@ -66,12 +66,12 @@ impl Recovered {
     ///
     /// # Errors
     /// If the member cannot know what it acknowledged. It must not start then.
-    pub fn beside(self, applied: LogId, alone: bool) -> Result<Tail, Misfit> {
+    pub fn beside(self, applied: LogId, alone: bool) -> Result<Tail, LogMismatch> {
         let held = self.held.filter(|held| *held > applied.index);
         if let (Some(held), true) = (held, alone) {
             let last = self.entries.last().map_or(self.start, |entry| entry.id);
             let after = last.index.max(applied.index);
-            return Err(Misfit::Lost { after, held });
+            return Err(LogMismatch::Lost { after, held });
         }
         if self.contains(applied) {
             return Ok(Tail {
@@ -88,7 +88,7 @@ impl Recovered {
         // - Without peers, every entry in the tables came from this log. If the log is not known to
         //   have reached that index, an unknown amount of it is lost.
         if applied.index < self.start.index || (alone && self.held != Some(applied.index)) {
-            return Err(Misfit::Apart { applied });
+            return Err(LogMismatch::Apart { applied });
         }
         Ok(Tail {
             start: applied,
@@ -169,7 +169,11 @@ mod tests {
     }
 
     /// Returns the number of remaining entries and the repair target, or the mismatch.
-    fn check(log: &Recovered, applied: LogId, alone: bool) -> Result<(usize, Option<u64>), Misfit> {
+    fn check(
+        log: &Recovered,
+        applied: LogId,
+        alone: bool,
+    ) -> Result<(usize, Option<u64>), LogMismatch> {
         let tail = log.clone().beside(applied, alone)?;
         assert_eq!(tail.superseded, tail.start != log.start);
         assert!(tail.start.index <= applied.index);
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_goes_on_from_its_tables() {
+    fn a_log_continues_from_its_tables() {
         for alone in [true, false] {
             for applied in 4..=9 {
                 assert_eq!(check(&log(5..=9), id(2, applied), alone), Ok((5, None)));
@@ -188,7 +192,7 @@ mod tests {
     #[test]
     fn tables_may_be_ahead_where_there_are_peers() {
         let applied = id(2, 12);
-        let apart = Err(Misfit::Apart { applied });
+        let apart = Err(LogMismatch::Apart { applied });
         assert_eq!(check(&log(5..=9), applied, false), Ok((0, None)));
         assert_eq!(check(&log(5..=9), applied, true), apart);
         // Another leader's entries were there, and were never committed.
@@ -199,14 +203,14 @@ mod tests {
     fn tables_older_than_the_log_are_never_used() {
         for alone in [true, false] {
             let applied = id(2, 3);
-            let apart = Err(Misfit::Apart { applied });
+            let apart = Err(LogMismatch::Apart { applied });
             assert_eq!(check(&log(5..=9), applied, alone), apart);
             assert_eq!(check(&damaged(5..=9, 9), applied, alone), apart);
         }
     }
 
     #[test]
-    fn damage_is_repaired_by_peers_or_outlived_by_a_checkpoint() {
+    fn corruption_is_repaired_by_peers_or_covered_by_a_checkpoint() {
         let log = damaged(5..=9, 12);
         assert_eq!(check(&log, id(2, 8), false), Ok((5, Some(12))));
         assert_eq!(check(&log, id(2, 11), false), Ok((0, Some(12))));
@@ -215,9 +219,9 @@ mod tests {
         }
         let applied = id(2, 13);
         assert_eq!(check(&log, applied, false), Ok((0, None)));
-        let apart = Err(Misfit::Apart { applied });
+        let apart = Err(LogMismatch::Apart { applied });
         assert_eq!(check(&log, applied, true), apart, "the end is lost, too");
-        let lost = |after| Misfit::Lost {
+        let lost = |after| LogMismatch::Lost {
             after: Index(after),
             held: Index(12),
         };

@@ -11,7 +11,7 @@ use super::frame;
 use super::list::List;
 use super::pool::Pool;
 use super::record::{self, EMPTY_BYTES, Kind, Position};
-use super::recover::{Recovered, Replayed, Unsure, replay};
+use super::recover::{Recovered, Replayed, UnsyncedRecord, replay};
 use super::seals::{SEALS, Seals};
 use super::segment::{Cut, generation_of, segment_name};
 use crate::ids::{Index, LogId, WriteSeq};
@@ -81,7 +81,7 @@ pub struct Wal<F> {
 #[derive(Debug)]
 struct Pending {
     /// The last write, which was readable but may not be durable.
-    unsure: Unsure,
+    unsynced: UnsyncedRecord,
     /// A torn write follows the end of the log.
     torn: bool,
     /// Corrupt data follows the end of the log and must be abandoned.
@@ -139,7 +139,7 @@ impl<F: Files> Wal<F> {
             live,
             ready,
             offset,
-            unsure,
+            unsynced,
             position,
             seals,
             stale,
@@ -153,7 +153,7 @@ impl<F: Files> Wal<F> {
             position,
             seals,
             pending: Some(Pending {
-                unsure,
+                unsynced,
                 torn: recovered.torn.is_some(),
                 damaged: recovered.damage.is_some(),
                 stale,
@@ -194,8 +194,8 @@ impl<F: Files> Wal<F> {
             }
             // The last write may exist only in the page cache. If the previous process died of a
             // failed sync, its pages are marked clean and another sync alone would write nothing.
-            if !pending.unsure.bytes.is_empty() {
-                self.write_again(&pending.unsure)?;
+            if !pending.unsynced.bytes.is_empty() {
+                self.write_again(&pending.unsynced)?;
             }
             let tail = segment_name(self.pool.tail().generation);
             self.disk.sync(&tail)?;
@@ -391,7 +391,7 @@ impl<F: Files> Wal<F> {
 
     /// Closes the active segment and continues in one with space for a record of `bytes`.
     fn leave(&mut self, bytes: usize) -> Result<(), WalError> {
-        self.pool.prepare_one(&mut self.disk, room_for(bytes))?;
+        self.pool.prepare_one(&mut self.disk, space_for(bytes))?;
         // Sync the closing record before using the next segment, or it would look like a lost
         // record.
         let tail = self.pool.tail();
@@ -406,7 +406,7 @@ impl<F: Files> Wal<F> {
 
     /// Rewrites part of the log in place and syncs it. The part may be the closing record of the
     /// previous segment.
-    fn write_again(&mut self, part: &Unsure) -> Result<(), WalError> {
+    fn write_again(&mut self, part: &UnsyncedRecord) -> Result<(), WalError> {
         let name = segment_name(part.generation);
         self.disk.write(&name, part.from, &part.bytes)?;
         self.disk.sync(&name)
@@ -434,7 +434,7 @@ impl<F: Files> Wal<F> {
     }
 
     const fn fits_a_segment(&self, bytes: usize) -> bool {
-        room_for(bytes) <= self.limits.segment_bytes
+        space_for(bytes) <= self.limits.segment_bytes
     }
 }
 
@@ -455,7 +455,7 @@ fn was_written<F: Files>(files: &F) -> Result<bool, WalError> {
 }
 
 /// The segment size needed for a record of `bytes` plus the opening and closing records.
-const fn room_for(bytes: usize) -> u64 {
+const fn space_for(bytes: usize) -> u64 {
     (bytes.next_multiple_of(frame::ALIGNMENT) + 2 * EMPTY_BYTES) as u64
 }
 

@@ -234,10 +234,10 @@ impl Chaos {
     /// time, so every committed entry survives on the others.
     fn damage(&mut self, node: NodeId) {
         let is_whole = |node: &NodeId| self.cluster.members[node].disk.held.is_none();
-        let are_whole = self.cluster.nodes().iter().all(is_whole);
+        let are_intact = self.cluster.nodes().iter().all(is_whole);
         let voters = self.cluster.configuration.voters.len();
         let member = self.cluster.members.get_mut(&node).expect("a member");
-        if member.raft.is_some() || !are_whole || voters < 3 || member.disk.entries.is_empty() {
+        if member.raft.is_some() || !are_intact || voters < 3 || member.disk.entries.is_empty() {
             return;
         }
         member.disk.held = Some(member.disk.last().index);

@@ -14,7 +14,7 @@ use quorate_core::{
 };
 
 /// The bootstrap record hash of every test cluster.
-pub(crate) const BIRTH: u128 = 0xb127;
+pub(crate) const BOOTSTRAP: u128 = 0xb127;
 
 /// What survives a crash.
 #[derive(Clone, Debug, Default)]
@@ -67,7 +67,7 @@ pub(crate) struct Member {
 
 /// A message in transit.
 #[derive(Clone, Debug)]
-pub(crate) struct Flight {
+pub(crate) struct InFlightMessage {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) message: Message,
@@ -78,7 +78,7 @@ pub(crate) struct Cluster {
     pub(crate) config: Config,
     pub(crate) configuration: Configuration,
     pub(crate) members: BTreeMap<NodeId, Member>,
-    pub(crate) network: VecDeque<Flight>,
+    pub(crate) network: VecDeque<InFlightMessage>,
     /// Members that are isolated in both directions.
     pub(crate) cut: BTreeSet<NodeId>,
     pub(crate) now: Instant,
@@ -135,7 +135,7 @@ impl Cluster {
         member.starts += 1;
         let opening = RaftOpening {
             id: node,
-            birth: BIRTH,
+            birth: BOOTSTRAP,
             disks,
             configuration: self.configuration.clone(),
             hard_state: member.disk.hard_state,
@@ -181,7 +181,7 @@ impl Cluster {
                     let is_cut = self.cut.contains(&node) || self.cut.contains(to);
                     if !is_cut {
                         let message = message.clone();
-                        self.network.push_back(Flight {
+                        self.network.push_back(InFlightMessage {
                             from: node,
                             to: *to,
                             message,
@@ -231,9 +231,9 @@ impl Cluster {
     }
 
     /// `flight` arrives, if its receiver runs and is not cut off.
-    pub(crate) fn arrive(&mut self, flight: Flight) {
+    pub(crate) fn arrive(&mut self, flight: InFlightMessage) {
         let now = self.now;
-        let Flight { from, to, message } = flight;
+        let InFlightMessage { from, to, message } = flight;
         if self.cut.contains(&from) || self.cut.contains(&to) {
             return;
         }
@@ -343,7 +343,7 @@ impl Cluster {
     /// Delivers a message that the test has constructed.
     pub(crate) fn inject(&mut self, from: u64, to: u64, term: u64, body: MessageBody) {
         let message = message(from, to, term, body);
-        self.arrive(Flight {
+        self.arrive(InFlightMessage {
             from: NodeId(from),
             to: NodeId(to),
             message,
@@ -375,7 +375,7 @@ pub(crate) fn disk_of(node: NodeId) -> DiskId {
 
 pub(crate) fn message(from: u64, to: u64, term: u64, body: MessageBody) -> Message {
     Message {
-        birth: BIRTH,
+        birth: BOOTSTRAP,
         from_disk: disk_of(NodeId(from)),
         to_disk: disk_of(NodeId(to)),
         term: Term(term),

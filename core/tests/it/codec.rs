@@ -22,8 +22,8 @@ use quorate_core::store::{
     Put, Role, Scope, Settings, User, Value, When,
 };
 use quorate_core::{
-    BirthRecord, ChangeId, ClusterTime, DiskId, Duration, Founder, Index, LogId, NodeId, Revision,
-    Term,
+    BootstrapRecord, ChangeId, ClusterTime, DiskId, Duration, Index, LogId, MemberIdentity, NodeId,
+    Term, V2Index,
 };
 
 use crate::replica_set::{add, identity, urls};
@@ -123,13 +123,13 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
         })
     };
     let error = MembershipError::InvalidTransition;
-    let member = Founder {
+    let member = MemberIdentity {
         name: "a".into(),
         peer_urls: urls(1),
         disk: DiskId(2),
         key: [3; 32],
     };
-    let membership = Membership::initial(&BirthRecord::new("token".into(), vec![member]));
+    let membership = Membership::initial(&BootstrapRecord::new("token".into(), vec![member]));
     vec![
         (
             "Heartbeat",
@@ -248,7 +248,7 @@ fn commands() -> Vec<(&'static str, Command)> {
     };
     let compare = || Compare {
         value: Some(value()),
-        modified: Some(Revision(8)),
+        modified: Some(V2Index(8)),
     };
     let numbered = ClientRequest::Numbered {
         client: 1,
@@ -344,7 +344,7 @@ fn commands() -> Vec<(&'static str, Command)> {
 fn snapshot_frames() -> Vec<(&'static str, SnapshotFrame)> {
     let slice = |revision, bytes| SliceFile {
         id: ChangeId {
-            revision: Revision(revision),
+            revision: V2Index(revision),
             sub: 1,
         },
         bytes,
@@ -409,7 +409,7 @@ fn append(payload: Payload) -> Message {
 /// These bytes are stored on disk and exchanged between versions. Any change needs a new
 /// [`VERSION`](quorate_core::codec::VERSION).
 #[test]
-fn the_bytes_stay_what_they_are() {
+fn the_encoding_is_stable() {
     let mut text = String::new();
     let mut line = |name: &str, bytes: &[u8]| {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -435,7 +435,7 @@ fn the_bytes_stay_what_they_are() {
 }
 
 #[test]
-fn every_variant_comes_back() {
+fn every_variant_round_trips() {
     for (name, body) in bodies().into_iter().chain(format_2_bodies()) {
         let message = message(body);
         assert_eq!(
@@ -499,7 +499,7 @@ fn every_cut_is_refused_and_a_stream_can_be_cut_into_frames() {
 }
 
 #[test]
-fn a_frame_says_what_it_is_and_how_long() {
+fn a_frame_has_its_kind_and_length() {
     let bytes = encode_snapshot_reply(&SnapshotReply::Received);
     let found = b'r';
     assert_eq!(decode_message(&bytes), Err(DecodeError::Tag { found }));
@@ -570,7 +570,7 @@ fn any_message(rng: &mut Rng) -> Message {
 
 proptest! {
     #[test]
-    fn what_is_encoded_is_decoded(seed: u64) {
+    fn encoding_round_trips(seed: u64) {
         let message = any_message(&mut Rng::new(seed));
         prop_assert_eq!(decode_message(&encode_message(&message)), Ok(message));
     }

@@ -97,7 +97,7 @@ fn a_write_passed_on_to_two_leaders_is_done_once() {
 }
 
 #[test]
-fn what_is_refused_is_passed_on_again_after_a_heartbeat() {
+fn a_refused_write_is_forwarded_again_after_a_heartbeat() {
     let mut world = follower();
     world.propose(1, set("/a", None));
     world.poll();
@@ -135,7 +135,7 @@ fn a_broken_connection_to_the_leader_has_all_passed_on_again() {
 }
 
 #[test]
-fn who_loses_patience_learns_whether_it_may_have_been_done() {
+fn a_timeout_reports_whether_the_write_may_have_committed() {
     let mut world = World::open(3, |_| {});
     world.propose(1, set("/a", None));
     world.poll();
@@ -170,7 +170,7 @@ fn nothing_is_passed_on_in_a_term_that_may_be_forgotten() {
 
 /// A member may become leader while it holds a write for forwarding.
 #[test]
-fn a_new_leader_proposes_what_it_would_have_passed_on() {
+fn a_new_leader_proposes_its_own_forwarded_writes() {
     let mut world = World::open(3, |_| {});
     world.propose(1, set("/a", None));
     world.poll();
@@ -180,7 +180,7 @@ fn a_new_leader_proposes_what_it_would_have_passed_on() {
 }
 
 #[test]
-fn a_leader_takes_what_is_passed_on_and_refuses_what_it_cannot_take() {
+fn a_leader_accepts_or_refuses_forwarded_writes() {
     let mut world = World::leader();
     let request = |ticket| {
         let client = Some(ClientRequest::Opaque("id".into()));
@@ -252,7 +252,7 @@ fn a_follower_answers_from_the_index_its_leader_vouched_for() {
 
 /// Replies to an earlier process, and its writes, must not be mistaken for this one's.
 #[test]
-fn each_process_of_a_member_names_what_it_asks_for_otherwise() {
+fn each_process_of_a_member_uses_new_request_ids() {
     let names = |seed| {
         let mut world = follower_of_seed(seed);
         read(&mut world, 1);
@@ -298,7 +298,7 @@ fn an_own_id_that_has_expired_is_an_unknown_outcome() {
 
 /// A pending read survives a leader change.
 #[test]
-fn a_question_is_put_to_the_next_leader() {
+fn a_read_is_sent_to_the_next_leader() {
     let mut world = World::leader();
     read(&mut world, 1);
     world.poll();
@@ -331,7 +331,7 @@ fn answer(world: &World) -> Option<(u64, Index)> {
 
 /// The requester and the leader are a quorum of three members, but not of four.
 #[test]
-fn a_question_is_a_round_where_who_asks_makes_a_quorum_with_its_leader() {
+fn a_read_request_confirms_the_leader_if_the_two_form_a_quorum() {
     let mut world = World::leader();
     ask(&mut world, 2, true);
     assert_eq!(answer(&world), Some((77, Index(1))));
@@ -349,7 +349,7 @@ fn a_question_is_a_round_where_who_asks_makes_a_quorum_with_its_leader() {
 
 /// Until then, the leader may not know all that its predecessors committed.
 #[test]
-fn a_question_is_no_round_before_the_leader_has_committed_in_its_term() {
+fn a_read_request_waits_for_a_commit_in_the_leaders_term() {
     let mut world = World::open(3, |_| {});
     world.elect(&[1], 1);
     ask(&mut world, 2, true);
@@ -373,7 +373,7 @@ fn a_leader_vouches_for_a_peer_that_does_not_count_only_after_a_round() {
 
 /// A stopping member waits for its forwarded writes, up to a deadline.
 #[test]
-fn a_stopping_follower_waits_for_what_it_passed_on() {
+fn a_stopping_follower_waits_for_forwarded_writes() {
     let mut world = follower();
     world.propose(1, set("/a", None));
     world.propose(2, set("/b", None));
@@ -475,7 +475,7 @@ fn a_time_to_live_counts_from_the_answer_of_a_leader_that_is_gone() {
 
 /// A member that begins shutdown during its election transfers leadership as soon as it wins.
 #[test]
-fn who_is_elected_while_it_stops_hands_over() {
+fn a_member_elected_during_shutdown_transfers_leadership() {
     let mut world = World::open(3, |_| {});
     world.now = world.now + 2 * Config::default().election_timeout;
     world.poll();
@@ -492,7 +492,7 @@ fn who_is_elected_while_it_stops_hands_over() {
 
 /// The write is in no log and cannot enter one, so it is safe to refuse.
 #[test]
-fn a_write_that_waits_for_the_next_leader_learns_that_there_is_no_room() {
+fn a_write_waiting_for_a_leader_is_refused_when_disks_are_full() {
     let mut world = World::leader();
     world.step(Input::DiskFull(true));
     world.propose(1, set("/a", None));

@@ -7,7 +7,7 @@
 )]
 
 mod availability;
-mod birth;
+mod bootstrap;
 mod chaos;
 mod cluster;
 mod codec;

@@ -12,10 +12,10 @@ use quorate_core::store::{
     Lease, NodeState, Operation, Path, Put, Refusal, Role, Scope, Settings, StoreError, Tree, User,
     Value, When,
 };
-use quorate_core::{ChangeId, ClusterTime, LeaseId, Revision};
+use quorate_core::{ChangeId, ClusterTime, LeaseId, V2Index};
 
 /// A command's response: its event if any, the v2 index after it, and whether it was a retry.
-pub(crate) type Answer = Result<(Option<Event>, Revision, bool), StoreError>;
+pub(crate) type Answer = Result<(Option<Event>, V2Index, bool), StoreError>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Model {
@@ -27,9 +27,9 @@ pub(crate) struct Model {
     /// The v2 index before the last entry.
     before: u64,
     /// All v2 events. Index i is at position i - 1.
-    happened: Vec<Happened>,
+    happened: Vec<ModelEvent>,
     /// The stored responses, oldest first.
-    answers: Vec<Kept>,
+    answers: Vec<CachedResponse>,
     /// The highest entry index of an evicted response to an opaque ID.
     forgotten: u64,
     /// For each session, the last number that was acknowledged or evicted.
@@ -52,24 +52,24 @@ struct Node {
     created: ChangeId,
     modified: ChangeId,
     lease: Option<Lease>,
-    inside: Inside,
+    inside: NodeContent,
 }
 
 #[derive(Clone, Debug)]
-enum Inside {
+enum NodeContent {
     Value(Value),
     Children(BTreeMap<Vec<u8>, Node>),
 }
 
 #[derive(Clone, Debug)]
-struct Happened {
+struct ModelEvent {
     event: Event,
     /// Which paths existed below the removed node.
     gone: Vec<Path>,
 }
 
 #[derive(Clone, Debug)]
-struct Kept {
+struct CachedResponse {
     request: ClientRequest,
     /// The index of its entry.
     at: u64,
@@ -83,15 +83,15 @@ impl Node {
             created: id,
             modified: id,
             lease,
-            inside: Inside::Children(BTreeMap::new()),
+            inside: NodeContent::Children(BTreeMap::new()),
         }
     }
 
     fn state(&self) -> NodeState {
         NodeState {
             value: match &self.inside {
-                Inside::Value(value) => Some(value.clone()),
-                Inside::Children(_) => None,
+                NodeContent::Value(value) => Some(value.clone()),
+                NodeContent::Children(_) => None,
             },
             created: self.created,
             modified: self.modified,
@@ -101,19 +101,19 @@ impl Node {
 
     fn children(&mut self) -> &mut BTreeMap<Vec<u8>, Self> {
         match &mut self.inside {
-            Inside::Children(children) => children,
-            Inside::Value(_) => panic!("a key has no children"),
+            NodeContent::Children(children) => children,
+            NodeContent::Value(_) => panic!("a key has no children"),
         }
     }
 
     fn is_directory(&self) -> bool {
-        matches!(self.inside, Inside::Children(_))
+        matches!(self.inside, NodeContent::Children(_))
     }
 
     /// Visits this node and its descendants.
     fn walk(&self, path: &Path, visit: &mut impl FnMut(&Path, &Self)) {
         visit(path, self);
-        if let Inside::Children(children) = &self.inside {
+        if let NodeContent::Children(children) = &self.inside {
             for (name, child) in children {
                 child.walk(&path.child(name), visit);
             }
@@ -157,7 +157,7 @@ impl Model {
 
     pub(crate) fn expire(&mut self, stamp: ClusterTime, limit: u32, until: ClusterTime) -> u32 {
         self.begin(stamp);
-        let revision = Revision(self.counter + 1);
+        let revision = V2Index(self.counter + 1);
         let mut expired = 0;
         while expired < limit
             && let Some(path) = self.next_due(until)
@@ -196,7 +196,7 @@ impl Model {
     }
 
     /// All events from index `since` on that a watch on `path` is to see.
-    pub(crate) fn watch(&self, path: &Path, recursive: bool, since: Revision) -> Vec<Event> {
+    pub(crate) fn watch(&self, path: &Path, recursive: bool, since: V2Index) -> Vec<Event> {
         let from_there = self
             .happened
             .iter()
@@ -208,18 +208,18 @@ impl Model {
     }
 
     /// The v2 event of this index.
-    pub(crate) fn event(&self, index: Revision) -> Option<&Event> {
+    pub(crate) fn event(&self, index: V2Index) -> Option<&Event> {
         let at = usize::try_from(index.0.checked_sub(1)?).ok()?;
         self.happened.get(at).map(|it| &it.event)
     }
 
-    pub(crate) fn revision(&self) -> Revision {
-        Revision(self.counter)
+    pub(crate) fn revision(&self) -> V2Index {
+        V2Index(self.counter)
     }
 
     /// The oldest index that the count limit retains.
-    pub(crate) fn oldest(&self) -> Revision {
-        Revision(self.oldest)
+    pub(crate) fn oldest(&self) -> V2Index {
+        V2Index(self.oldest)
     }
 
     pub(crate) fn next_deadline(&self) -> Option<ClusterTime> {
@@ -252,7 +252,7 @@ impl Model {
         }
         // In an idle store, an outdated response to an opaque ID may not have been evicted yet.
         let (clock, age) = (self.clock, self.settings.request_age);
-        let is_over = |kept: &Kept| {
+        let is_over = |kept: &CachedResponse| {
             !is_numbered(request) && same(&kept.request, request) && clock.since(kept.stamp) > age
         };
         if let Some(place) = self.answers.iter().position(is_over) {
@@ -289,7 +289,7 @@ impl Model {
     }
 
     fn keep(&mut self, request: &ClientRequest, answer: Answer) {
-        self.answers.push(Kept {
+        self.answers.push(CachedResponse {
             request: request.clone(),
             at: self.entries,
             stamp: self.clock,
@@ -383,11 +383,11 @@ impl Model {
             return Ok(self.renew_directory(put, lease, audience));
         }
         let inside = match (&put.content, &old) {
-            (Content::Value(value), _) => Inside::Value(value.clone()),
-            (Content::Directory, _) if keeps_creation => Inside::Value(Value::from("")),
-            (Content::Directory, _) => Inside::Children(BTreeMap::new()),
+            (Content::Value(value), _) => NodeContent::Value(value.clone()),
+            (Content::Directory, _) if keeps_creation => NodeContent::Value(Value::from("")),
+            (Content::Directory, _) => NodeContent::Children(BTreeMap::new()),
             (Content::Kept, Some(node)) => node.inside.clone(),
-            (Content::Kept, None) => Inside::Value(Value::from("")),
+            (Content::Kept, None) => NodeContent::Value(Value::from("")),
         };
         let node = Node {
             created: match &old {
@@ -447,7 +447,7 @@ impl Model {
         if path.is_root() {
             return Err(Refusal::RootIsReadOnly);
         }
-        if let Inside::Children(children) = &self.look(path)?.inside {
+        if let NodeContent::Children(children) = &self.look(path)?.inside {
             if delete.scope == Scope::Key {
                 return Err(Refusal::NotAKey(Some(path.clone())));
             }
@@ -490,7 +490,7 @@ impl Model {
 
     /// Numbered requests have limits of their own.
     fn forget_answers(&mut self, numbered: bool) {
-        let is_of = |kept: &Kept| numbered == is_numbered(&kept.request);
+        let is_of = |kept: &CachedResponse| numbered == is_numbered(&kept.request);
         for _ in 0..Settings::FORGOTTEN_PER_ENTRY_MAX {
             let Some(first) = self.answers.iter().position(is_of) else {
                 break;
@@ -529,7 +529,7 @@ impl Model {
         let mut at = Path::root();
         let mut node = &self.root;
         for name in names(path) {
-            let Inside::Children(children) = &node.inside else {
+            let NodeContent::Children(children) = &node.inside else {
                 return Err(Refusal::NotADirectory(at));
             };
             at = at.child(name);
@@ -588,7 +588,7 @@ impl Model {
         };
         self.counter += 1;
         assert_eq!(id.index(), self.revision());
-        self.happened.push(Happened {
+        self.happened.push(ModelEvent {
             event: event.clone(),
             gone,
         });
@@ -597,7 +597,7 @@ impl Model {
 
     fn next_id(&self) -> ChangeId {
         ChangeId {
-            revision: Revision(self.counter + 1),
+            revision: V2Index(self.counter + 1),
             sub: 0,
         }
     }
@@ -639,7 +639,7 @@ fn same(one: &ClientRequest, other: &ClientRequest) -> bool {
 }
 
 fn check_equal(path: &Path, node: &Node, compare: &Compare) -> Result<(), Refusal> {
-    let Inside::Value(found) = &node.inside else {
+    let NodeContent::Value(found) = &node.inside else {
         return Err(Refusal::NotAKey((!path.is_root()).then(|| path.clone())));
     };
     let mut failed = (None, None);
@@ -663,8 +663,8 @@ fn is_hidden(name: &[u8]) -> bool {
     name.first() == Some(&b'_')
 }
 
-fn is_for(happened: &Happened, path: &Path, recursive: bool) -> bool {
-    let Happened { event, gone } = happened;
+fn is_for(happened: &ModelEvent, path: &Path, recursive: bool) -> bool {
+    let ModelEvent { event, gone } = happened;
     if event.audience != Audience::Everyone {
         return false;
     }
@@ -679,7 +679,7 @@ fn is_for(happened: &Happened, path: &Path, recursive: bool) -> bool {
 
 fn show(path: &Path, node: &Node, expand: bool, recursive: bool) -> Tree {
     let mut children = Vec::new();
-    if let Inside::Children(inside) = &node.inside
+    if let NodeContent::Children(inside) = &node.inside
         && expand
     {
         for (name, child) in inside.iter().filter(|(name, _)| !is_hidden(name)) {

@@ -53,7 +53,7 @@ fn follower_of_two(term: u64, terms: &[u64]) -> Cluster {
 }
 
 #[test]
-fn s5_1_a_later_term_makes_a_follower_of_everyone() {
+fn s5_1_a_later_term_makes_any_role_a_follower() {
     for role in [
         Role::Follower,
         Role::PreCandidate,
@@ -108,7 +108,7 @@ fn s5_1_a_message_of_an_older_term_changes_nothing() {
 }
 
 #[test]
-fn s5_1_one_whose_term_ran_ahead_tells_an_old_leader() {
+fn s5_1_a_member_with_a_later_term_notifies_an_old_leader() {
     let mut cluster = one_of_three(5, &[1]);
     cluster.inject(2, 1, 3, append(id(1, 1), &[], 0));
     cluster.poll_all();
@@ -196,7 +196,7 @@ fn s5_2_a_candidate_needs_a_majority_and_its_own_vote_on_disk() {
 }
 
 #[test]
-fn s5_2_a_candidate_that_hears_the_leader_of_its_term_follows() {
+fn s5_2_a_candidate_follows_a_leader_of_its_term() {
     let mut cluster = one_of_three(1, &[1]);
     cluster.timeout(1);
     cluster.inject(2, 1, 2, MessageBody::PreVoteReply { granted: true });
@@ -242,7 +242,7 @@ fn s5_2_two_leaders_of_one_term_are_a_fault() {
 }
 
 #[test]
-fn s5_3_a_follower_refuses_what_does_not_fit_and_hints_by_term() {
+fn s5_3_a_follower_rejects_a_mismatch_and_hints_by_term() {
     // (its log, the previous entry of the append, where the logs may still agree)
     let cases: [(&[u64], LogId, LogId); 5] = [
         (&[1, 1], id(5, 2), id(2, 1)),
@@ -322,7 +322,7 @@ fn s5_3_only_a_true_conflict_removes_entries() {
 }
 
 #[test]
-fn s5_3_what_is_committed_is_never_removed() {
+fn s5_3_committed_entries_are_never_removed() {
     for body in [
         append(id(1, 1), &[entry(2, 3)], 0),
         append(id(2, 3), &[entry(3, 3)], 0),
@@ -339,7 +339,7 @@ fn s5_3_what_is_committed_is_never_removed() {
 }
 
 #[test]
-fn s5_3_what_a_leader_sent_it_cannot_take_back() {
+fn s5_3_a_leader_cannot_replace_its_own_entries() {
     let mut cluster = follower_of_two(3, &[]);
     cluster.inject(2, 1, 3, append(LogId::ZERO, &[entry(1, 1), entry(2, 2)], 0));
     cluster.inject(2, 1, 3, append(id(1, 1), &[entry(2, 3)], 0));
@@ -364,7 +364,7 @@ fn s5_3_a_follower_commits_no_further_than_it_is_known_to_match() {
 }
 
 #[test]
-fn s5_3_a_follower_acknowledges_what_is_on_disk_and_known_to_match() {
+fn s5_3_a_follower_acknowledges_only_durable_matching_entries() {
     let mut cluster = follower_of_two(3, &[1, 2, 2]);
     cluster.inject(2, 1, 3, append(id(1, 1), &[], 0));
     cluster.poll_all();
@@ -391,7 +391,7 @@ fn s5_3_a_follower_acknowledges_what_is_on_disk_and_known_to_match() {
 }
 
 #[test]
-fn s5_3_a_late_write_does_not_vouch_for_what_replaced_it() {
+fn s5_3_a_late_write_does_not_cover_replaced_entries() {
     let mut cluster = follower_of_two(2, &[1]);
     cluster.inject(2, 1, 2, append(id(1, 1), &[entry(2, 2), entry(3, 2)], 0));
     cluster.poll_all();
@@ -417,7 +417,7 @@ fn s5_3_a_late_write_does_not_vouch_for_what_replaced_it() {
 }
 
 #[test]
-fn s5_3_a_leader_never_counts_what_it_did_not_hear() {
+fn s5_3_a_leader_counts_only_acknowledged_entries() {
     let mut cluster = leader_of_three(3, &[1]);
     cluster.inject(2, 1, 4, matched(3));
     assert!(
@@ -599,7 +599,7 @@ fn thesis_3_10_transfer_waits_until_the_target_has_caught_up() {
 }
 
 #[test]
-fn thesis_3_10_the_target_campaigns_at_once_and_is_heard_in_spite_of_stickiness() {
+fn thesis_3_10_the_target_campaigns_at_once_and_overrides_stickiness() {
     let mut cluster = Cluster::new(3, 0);
     cluster.elect(1);
     let now = cluster.now;
@@ -629,7 +629,7 @@ fn thesis_3_10_a_transfer_to_a_dead_member_is_given_up() {
 }
 
 #[test]
-fn thesis_4_2_3_who_hears_a_leader_does_not_hear_a_candidate() {
+fn thesis_4_2_3_a_member_with_a_leader_ignores_candidates() {
     let mut cluster = follower_of_two(3, &[1]);
     cluster.inject(3, 1, 4, MessageBody::PreVote { last: id(1, 1) });
     cluster.inject(3, 1, 4, vote(id(1, 1)));
@@ -723,7 +723,7 @@ fn thesis_6_4_no_round_before_an_entry_of_the_term_is_committed() {
 }
 
 #[test]
-fn thesis_9_6_a_member_that_was_cut_off_disturbs_nobody() {
+fn thesis_9_6_a_partitioned_member_causes_no_election() {
     let mut cluster = Cluster::new(3, 0);
     cluster.elect(1);
     cluster.cut.insert(NodeId(3));
@@ -789,16 +789,16 @@ fn own_entry(cluster: &Cluster) -> Entry {
 }
 
 #[test]
-fn design_4_a_message_of_another_birth_or_disk_is_not_heard() {
+fn a_message_from_another_cluster_or_disk_is_ignored() {
     let body = || append(id(1, 1), &[entry(2, 9)], 2);
-    let mut wrong_birth = message(2, 1, 9, body());
-    wrong_birth.birth += 1;
+    let mut wrong_bootstrap = message(2, 1, 9, body());
+    wrong_bootstrap.birth += 1;
     let mut wrong_sender = message(2, 1, 9, body());
     wrong_sender.from_disk = disk_of(NodeId(3));
     let mut wrong_receiver = message(2, 1, 9, body());
     wrong_receiver.to_disk = disk_of(NodeId(3));
     let cases = [
-        (2, wrong_birth, PeerFault::WrongIdentity),
+        (2, wrong_bootstrap, PeerFault::WrongIdentity),
         (2, wrong_sender, PeerFault::WrongIdentity),
         (2, wrong_receiver, PeerFault::WrongIdentity),
         (1, message(1, 1, 9, body()), PeerFault::WrongIdentity),
@@ -871,7 +871,7 @@ fn design_4_a_message_that_contradicts_itself_is_a_fault_and_nothing_else() {
 }
 
 #[test]
-fn design_6_a_damaged_member_neither_votes_nor_counts() {
+fn a_corrupt_member_neither_votes_nor_counts() {
     let mut cluster = Cluster::new(3, 0);
     cluster.members.clear();
     let mut damaged = disk(3, &[1]);
@@ -926,7 +926,7 @@ fn design_6_a_damaged_member_neither_votes_nor_counts() {
 }
 
 #[test]
-fn design_6_a_round_heard_under_repair_waits_for_no_disk_afterwards() {
+fn a_read_round_received_during_repair_needs_no_later_sync() {
     let config = Config {
         batch_entries_max: 1,
         ..Config::default()
@@ -1001,7 +1001,7 @@ fn ttl_contract_stamps_grow_from_the_last_entry_of_the_own_log() {
 }
 
 #[test]
-fn ttl_contract_a_leader_stamps_what_it_appends() {
+fn a_leader_stamps_entries_with_cluster_time() {
     let mut cluster = Cluster::new(1, 0);
     cluster.settle();
     let mut last = ClusterTime::ZERO;

@@ -3,14 +3,14 @@
 use quorate_core::raft::{AppendOutcome, Entry, Forwarded, Message, MessageBody, Payload};
 use quorate_core::store::{Command, Content, Filter, Operation, Path, Put, Store, When};
 use quorate_core::{
-    BirthRecord, ClusterTime, Config, DiskId, Duration, Founder, HardState, Index, Input, Instant,
-    LogId, NodeId, Opening, Output, Replica, RequestError, RequestId, Term, WatchId, Write,
-    WriteSeq,
+    BootstrapRecord, ClusterTime, Config, DiskId, Duration, HardState, Index, Input, Instant,
+    LogId, MemberIdentity, NodeId, Output, RecoveredState, Replica, RequestError, RequestId, Term,
+    WatchId, Write, WriteSeq,
 };
 
 /// A replica and its test environment.
 pub(crate) struct World {
-    pub(crate) birth: BirthRecord,
+    pub(crate) bootstrap: BootstrapRecord,
     pub(crate) replica: Replica,
     pub(crate) now: Instant,
     /// Whether writes reach the disk at once.
@@ -20,17 +20,17 @@ pub(crate) struct World {
 
 impl World {
     /// Opens member 0 of `members`. `open` may adjust its recovered state.
-    pub(crate) fn open(members: u8, open: impl FnOnce(&mut Opening)) -> Self {
-        let founders = (0..members).map(|number| Founder {
+    pub(crate) fn open(members: u8, open: impl FnOnce(&mut RecoveredState)) -> Self {
+        let initial_members = (0..members).map(|number| MemberIdentity {
             name: format!("n{number}"),
             peer_urls: vec![],
             disk: DiskId(u128::from(number)),
             key: [number; 32],
         });
-        let birth = BirthRecord::new("test".into(), founders.collect());
-        let mut opening = Opening {
-            node: birth.node_of(DiskId(0)).expect("a founder"),
-            birth: birth.clone(),
+        let bootstrap = BootstrapRecord::new("test".into(), initial_members.collect());
+        let mut opening = RecoveredState {
+            node: bootstrap.node_of(DiskId(0)).expect("a founder"),
+            birth: bootstrap.clone(),
             hard_state: HardState::default(),
             store: Store::new(),
             log_start: LogId::ZERO,
@@ -42,7 +42,7 @@ impl World {
         open(&mut opening);
         let now = Instant::default() + Duration::from_secs(1000);
         Self {
-            birth,
+            bootstrap,
             replica: Replica::new(Config::default(), opening, now),
             now,
             disk: true,
@@ -93,7 +93,7 @@ impl World {
     }
 
     pub(crate) fn node(&self, number: u8) -> NodeId {
-        self.birth
+        self.bootstrap
             .node_of(DiskId(u128::from(number)))
             .expect("one of the founders")
     }
@@ -105,7 +105,7 @@ impl World {
     /// Delivers a message from member `from`.
     pub(crate) fn receive(&mut self, from: u8, term: u64, body: MessageBody) {
         let message = Message {
-            birth: self.birth.hash(),
+            birth: self.bootstrap.hash(),
             from_disk: DiskId(u128::from(from)),
             to_disk: DiskId(0),
             term: Term(term),
@@ -221,7 +221,7 @@ pub(crate) fn append(previous: LogId, entries: Vec<Entry>, committed: u64) -> Me
 
 /// The WAL is trimmed by whole segments, so it usually starts before the checkpoint.
 #[test]
-fn a_log_may_begin_below_what_the_tables_hold() {
+fn a_log_may_begin_below_the_checkpoint() {
     let world = World::open(3, |opening| {
         opening.entries = (1..=4).map(|index| entry(index, 1)).collect();
         opening.hard_state.term = Term(1);
@@ -261,7 +261,7 @@ fn the_tables_may_know_a_later_term_than_the_log() {
 
 /// One message can depose a leader, replace what it proposed and commit that.
 #[test]
-fn what_takes_the_place_of_a_proposal_does_not_answer_it() {
+fn an_entry_that_replaces_a_proposal_does_not_complete_it() {
     let mut world = World::leader();
     world.propose(1, set("/mine", None));
     world.poll();
@@ -274,7 +274,7 @@ fn what_takes_the_place_of_a_proposal_does_not_answer_it() {
 
 /// A write that committed before leadership was lost gets its reply, however late the poll.
 #[test]
-fn what_was_committed_before_leadership_was_lost_is_answered() {
+fn a_deposed_leader_replies_to_committed_writes() {
     let mut world = World::leader();
     world.propose(1, set("/mine", None));
     world.propose(2, set("/lost", None));
@@ -291,7 +291,7 @@ fn what_was_committed_before_leadership_was_lost_is_answered() {
 /// An uncommitted write of a dead leader gets no response until the next leader commits it, so its
 /// TTL counts from then.
 #[test]
-fn a_new_leader_grants_anew_what_it_may_be_the_first_to_commit() {
+fn a_new_leader_restarts_the_ttls_of_uncommitted_writes() {
     let ttl = Duration::from_secs(60);
     let entry_with = |index, seconds: u64, command: Command| Entry {
         id: id(index, 1),
@@ -326,7 +326,7 @@ fn a_new_leader_grants_anew_what_it_may_be_the_first_to_commit() {
 
 /// An `Expire` entry for another node follows the write in the log.
 #[test]
-fn what_is_not_answered_yet_is_not_due() {
+fn a_key_does_not_expire_before_its_response() {
     let mut world = World::leader();
     let begun = world.now;
     let at = |millis| begun + Duration::from_millis(millis);
@@ -372,7 +372,7 @@ fn a_new_leader_grants_nothing_where_nothing_was_left() {
 }
 
 #[test]
-fn a_stopping_member_does_not_wait_for_what_it_will_not_do() {
+fn a_stopping_member_does_not_wait_for_abandoned_work() {
     let mut world = World::open(1, |_| {});
     world.poll();
     world.propose(1, set("/a", Some(Duration::ZERO)));
@@ -388,7 +388,7 @@ fn a_stopping_member_does_not_wait_for_what_it_will_not_do() {
 }
 
 #[test]
-fn a_stopping_member_does_not_campaign_on_votes_it_asked_for_before() {
+fn a_stopping_member_does_not_campaign_on_earlier_pre_votes() {
     let mut world = World::open(3, |_| {});
     world.poll();
     world.now = world.replica.deadline().expect("an election timeout");
@@ -402,7 +402,7 @@ fn a_stopping_member_does_not_campaign_on_votes_it_asked_for_before() {
 /// Votes arrive for a campaign that began before shutdown. The member leads only until it has
 /// transferred leadership.
 #[test]
-fn who_is_elected_while_it_stops_hands_over() {
+fn a_member_elected_during_shutdown_transfers_leadership() {
     let mut world = World::open(3, |_| {});
     world.now = world.now + 2 * Config::default().election_timeout;
     world.poll();
@@ -448,7 +448,7 @@ fn a_stopping_member_first_ends_its_watches() {
 }
 
 #[test]
-fn a_stopping_follower_comes_to_rest_under_load() {
+fn a_follower_finishes_its_shutdown_under_load() {
     let mut world = World::open(3, |_| {});
     world.receive(1, 1, append(LogId::ZERO, vec![entry(1, 1)], 0));
     world.poll();
@@ -468,7 +468,7 @@ fn a_stopping_follower_comes_to_rest_under_load() {
 
 /// The unwritten entries were never acknowledged, and the disk may stay full indefinitely.
 #[test]
-fn a_stopping_member_does_not_wait_for_room() {
+fn a_stopping_member_does_not_wait_for_disk_space() {
     let mut world = World::open(3, |_| {});
     world.disk = false;
     world.receive(1, 1, append(LogId::ZERO, vec![entry(1, 1)], 0));
@@ -490,7 +490,7 @@ fn a_full_follower_whose_write_does_not_fit_refuses_waiting_reads() {
     world.receive(1, 1, append(LogId::ZERO, vec![entry(1, 1)], 1));
     world.poll();
     world.step(Input::DiskFull(true));
-    let at_least = quorate_core::Revision(5);
+    let at_least = quorate_core::V2Index(5);
     let query = Query {
         path: Path::root(),
         recursive: false,
@@ -509,7 +509,7 @@ fn a_full_follower_whose_write_does_not_fit_refuses_waiting_reads() {
 /// A correct peer cannot reply to a request that was not sent yet. Such votes must not elect a
 /// member whose term is not durable.
 #[test]
-fn votes_for_a_question_not_yet_asked_do_not_count() {
+fn unrequested_votes_do_not_count() {
     let mut world = World::open(3, |_| {});
     world.poll();
     world.now = world.replica.deadline().expect("an election timeout");
@@ -526,7 +526,7 @@ fn votes_for_a_question_not_yet_asked_do_not_count() {
 /// A peer refuses a request of an older term with its own, later term. That is neither a protocol
 /// violation nor its reply to this term's request.
 #[test]
-fn a_refusal_of_an_older_question_is_no_fault() {
+fn a_rejection_of_an_older_request_is_no_fault() {
     let mut world = World::open(3, |_| {});
     world.poll();
     world.now = world.replica.deadline().expect("an election timeout");

@@ -9,8 +9,9 @@ use quorate_core::store::{
     Settings, Store, When,
 };
 use quorate_core::{
-    BirthRecord, Config, DiskId, Duration, EndReason, Founder, HardState, Index, Input, Instant,
-    Opening, Output, Replica, RequestError, RequestId, Revision, WatchId, WriteSeq,
+    BootstrapRecord, Config, DiskId, Duration, EndReason, HardState, Index, Input, Instant,
+    MemberIdentity, Output, RecoveredState, Replica, RequestError, RequestId, V2Index, WatchId,
+    WriteSeq,
 };
 
 /// A single member whose writes and checkpoints complete immediately.
@@ -20,7 +21,7 @@ struct Solo {
     /// If set, the test must complete writes and checkpoints itself.
     manual: bool,
     answers: BTreeMap<RequestId, Result<Body, RequestError>>,
-    events: Vec<(WatchId, Revision)>,
+    events: Vec<(WatchId, V2Index)>,
     ended: Vec<(WatchId, EndReason)>,
     writes: Vec<WriteSeq>,
     checkpoints: Vec<Changes>,
@@ -36,17 +37,17 @@ impl Solo {
 
     /// Starts with `store` and an empty log after it.
     fn opened(config: Config, store: Store) -> Self {
-        let founder = Founder {
+        let initial_member = MemberIdentity {
             name: "solo".into(),
             peer_urls: vec![],
             disk: DiskId(1),
             key: [0; 32],
         };
-        let birth = BirthRecord::new("t".into(), vec![founder]);
+        let bootstrap = BootstrapRecord::new("t".into(), vec![initial_member]);
         let applied = store.applied();
-        let opening = Opening {
-            node: birth.node_of(DiskId(1)).expect("the founder"),
-            birth,
+        let opening = RecoveredState {
+            node: bootstrap.node_of(DiskId(1)).expect("the founder"),
+            birth: bootstrap,
             hard_state: HardState {
                 term: applied.term,
                 vote: None,
@@ -180,7 +181,7 @@ impl Solo {
         });
     }
 
-    fn changed_at(&self, request: u64) -> Revision {
+    fn changed_at(&self, request: u64) -> V2Index {
         match self.answers.get(&RequestId(request)) {
             Some(Ok(Body::Changed(event))) => event.id.index(),
             other => panic!("r{request} was not a change: {other:?}"),
@@ -202,16 +203,16 @@ fn a_write_is_answered_only_when_it_is_on_disk() {
     solo.step(Input::Persisted {
         through: solo.writes[0],
     });
-    assert_eq!(solo.changed_at(1), Revision(1));
+    assert_eq!(solo.changed_at(1), V2Index(1));
     assert_eq!(solo.answers.len(), 1, "the second is in the next batch");
     solo.step(Input::Persisted {
         through: solo.writes[1],
     });
-    assert_eq!(solo.changed_at(2), Revision(2));
+    assert_eq!(solo.changed_at(2), V2Index(2));
 }
 
 #[test]
-fn a_linearizable_read_sees_what_was_answered_and_waits_for_what_it_must() {
+fn a_linearizable_read_sees_all_acknowledged_writes() {
     let mut solo = Solo::new(Config::default());
     solo.put(1, "/a", None);
     solo.get(2, "/a", Consistency::Linearizable);
@@ -220,7 +221,7 @@ fn a_linearizable_read_sees_what_was_answered_and_waits_for_what_it_must() {
         3,
         "/b",
         Consistency::Local {
-            at_least: Revision(2),
+            at_least: V2Index(2),
         },
     );
     assert!(
@@ -231,7 +232,7 @@ fn a_linearizable_read_sees_what_was_answered_and_waits_for_what_it_must() {
         4,
         "/b",
         Consistency::Local {
-            at_least: Revision(2),
+            at_least: V2Index(2),
         },
     );
     solo.step(Input::Cancel {
@@ -244,7 +245,7 @@ fn a_linearizable_read_sees_what_was_answered_and_waits_for_what_it_must() {
 }
 
 #[test]
-fn what_is_due_together_goes_in_one_entry_and_never_early() {
+fn keys_due_together_expire_in_one_entry_and_never_early() {
     let mut solo = Solo::new(Config::default());
     for n in 0..20 {
         solo.put(n, &format!("/k{n}"), Some(SECOND));
@@ -279,7 +280,7 @@ fn what_is_due_together_goes_in_one_entry_and_never_early() {
 }
 
 #[test]
-fn a_slow_disk_makes_nothing_expire_early_for_who_counts_from_the_answer() {
+fn a_slow_disk_does_not_shorten_a_ttl_counted_from_the_response() {
     const SYNC: Duration = Duration::from_millis(150);
     let mut solo = Solo::new(Config::default());
     solo.pass(SECOND);
@@ -300,7 +301,7 @@ fn a_slow_disk_makes_nothing_expire_early_for_who_counts_from_the_answer() {
 }
 
 #[test]
-fn what_a_new_leader_grants_waits_only_for_what_is_due_before_it() {
+fn a_new_ttl_waits_only_for_earlier_deadlines() {
     let mut before = Solo::new(Config::default());
     before.put(1, "/found", Some(SECOND * 3));
     before.put(2, "/for_a_year", Some(SECOND * 31_536_000));
@@ -343,7 +344,7 @@ fn a_restart_gives_nothing_back_of_a_quiet_time() {
 
 /// The cluster's own entries are written even to a full disk.
 #[test]
-fn time_goes_on_where_the_disk_is_full() {
+fn cluster_time_advances_on_a_full_disk() {
     let mut solo = Solo::new(Config::default());
     solo.put(1, "/lock", Some(SECOND * 5));
     solo.put(2, "/for_a_year", Some(SECOND * 31_536_000));
@@ -361,7 +362,7 @@ fn time_goes_on_where_the_disk_is_full() {
 }
 
 #[test]
-fn more_than_an_entry_may_remove_goes_on_without_a_pause() {
+fn a_large_expiry_continues_in_the_next_entry_at_once() {
     let mut solo = Solo::new(Config {
         expiry_batch_max: 3,
         ..Config::default()
@@ -371,11 +372,11 @@ fn more_than_an_entry_may_remove_goes_on_without_a_pause() {
     }
     solo.pass(Duration::from_millis(1102));
     assert_eq!(solo.replica.store().key_count(), 0);
-    assert_eq!(solo.replica.store().revision(), Revision(20));
+    assert_eq!(solo.replica.store().revision(), V2Index(20));
 }
 
 #[test]
-fn a_checkpoint_comes_by_bytes_and_the_log_is_trimmed_below_it() {
+fn log_size_triggers_a_checkpoint_and_trimming() {
     let config = Config {
         checkpoint_bytes: 2000,
         log_bytes_max: 1,
@@ -397,7 +398,7 @@ fn a_checkpoint_comes_by_bytes_and_the_log_is_trimmed_below_it() {
 
 /// Trimming everything at once would block the member for too long.
 #[test]
-fn what_a_checkpoint_makes_needless_is_forgotten_in_steps() {
+fn checkpointed_entries_are_dropped_in_steps() {
     let mut solo = Solo::new(Config {
         checkpoint_bytes: 2_000_000,
         log_bytes_max: 1,
@@ -416,7 +417,7 @@ fn what_a_checkpoint_makes_needless_is_forgotten_in_steps() {
 
 /// Trimming must outpace any write rate, or the log and memory would grow without bound.
 #[test]
-fn a_busy_member_forgets_more_than_comes() {
+fn a_busy_member_trims_faster_than_it_appends() {
     let mut solo = Solo::new(Config {
         checkpoint_bytes: 2_000_000,
         log_bytes_max: 1,
@@ -465,7 +466,7 @@ fn watches_that_lag_take_turns() {
             path: Path::root(),
             recursive: true,
         };
-        let (since, credit) = (Some(Revision(1)), 9);
+        let (since, credit) = (Some(V2Index(1)), 9);
         let input = Input::Watch {
             watch,
             filter,
@@ -480,7 +481,7 @@ fn watches_that_lag_take_turns() {
 }
 
 #[test]
-fn who_waits_for_a_quiet_key_reads_nothing_of_what_happened_elsewhere() {
+fn a_watch_of_an_idle_key_reads_no_unrelated_history() {
     let mut solo = Solo::new(Config {
         history_hot_bytes: 0,
         checkpoint_bytes: 1,
@@ -551,7 +552,7 @@ fn shutting_down_refuses_the_new_and_finishes_the_old() {
         8,
         "/a",
         Consistency::Local {
-            at_least: Revision(9),
+            at_least: V2Index(9),
         },
     );
     solo.pass(SECOND);
@@ -574,7 +575,7 @@ fn shutting_down_refuses_the_new_and_finishes_the_old() {
     while let Some(seq) = solo.writes.pop() {
         solo.step(Input::Persisted { through: seq });
     }
-    assert_eq!(solo.changed_at(1), Revision(1), "begun before the end");
+    assert_eq!(solo.changed_at(1), V2Index(1), "begun before the end");
     assert!(!solo.replica.is_finished(), "a last checkpoint");
     let applied = solo.checkpoints.pop().expect("a last checkpoint").applied;
     solo.step(Input::Checkpointed { applied });
@@ -583,7 +584,7 @@ fn shutting_down_refuses_the_new_and_finishes_the_old() {
 
 /// A driver forgets a watch that it has closed, even a refused one, and may reuse its ID.
 #[test]
-fn a_watcher_that_left_before_a_stopping_member_refused_it_is_told_nothing() {
+fn a_watch_closed_before_its_refusal_gets_no_output() {
     let mut solo = Solo::new(Config::default());
     solo.step(Input::Shutdown);
     for watch in [WatchId(1), WatchId(2)] {

@@ -8,8 +8,8 @@ use quorate_core::membership::{
 use quorate_core::raft::Message;
 use quorate_core::store::{Command, Refusal, Store, StoreError};
 use quorate_core::{
-    BirthRecord, Config, DiskId, Duration, Founder, HardState, Input, Instant, NodeId, Opening,
-    Output, Replica, RequestError, RequestId, WriteSeq, codec,
+    BootstrapRecord, Config, DiskId, Duration, HardState, Input, Instant, MemberIdentity, NodeId,
+    Output, RecoveredState, Replica, RequestError, RequestId, WriteSeq, codec,
 };
 
 const TICK: Duration = Duration::from_millis(20);
@@ -18,7 +18,7 @@ pub(crate) struct Node {
     pub(crate) replica: Option<Replica>,
     pub(crate) options: ClusterOptions,
     /// What survives a crash.
-    pub(crate) saved: Opening,
+    pub(crate) saved: RecoveredState,
     /// While this is set, checkpoints are left here unfinished.
     pub(crate) slow_checkpoints: Option<Vec<Output>>,
     disk: DiskId,
@@ -71,14 +71,14 @@ impl ReplicaSet {
             let Identity {
                 name, disk, key, ..
             } = identity(number);
-            Founder {
+            MemberIdentity {
                 name,
                 peer_urls: urls(number),
                 disk,
                 key,
             }
         });
-        let birth = BirthRecord::new("test".into(), members.collect());
+        let bootstrap = BootstrapRecord::new("test".into(), members.collect());
         let mut set = Self {
             nodes: BTreeMap::new(),
             now: Instant::default() + Duration::from_secs(1000),
@@ -90,8 +90,8 @@ impl ReplicaSet {
             replies: BTreeMap::new(),
             counter: 0,
         };
-        for (id, member) in birth.nodes() {
-            set.insert(&birth, id, member.disk, store)
+        for (id, member) in bootstrap.nodes() {
+            set.insert(&bootstrap, id, member.disk, store)
                 .options
                 .format_max = format;
             set.restart(id);
@@ -137,7 +137,7 @@ impl ReplicaSet {
         let (config, now, seed) = (self.config.clone(), self.now, self.next_request().0);
         let node = self.node(id);
         let store = Store::load(&node.tables).unwrap();
-        let opening = Opening {
+        let opening = RecoveredState {
             store,
             seed,
             ..node.saved.clone()
@@ -335,7 +335,7 @@ impl ReplicaSet {
 
     fn insert(
         &mut self,
-        birth: &BirthRecord,
+        bootstrap: &BootstrapRecord,
         id: NodeId,
         disk: DiskId,
         store: &Store,
@@ -343,8 +343,8 @@ impl ReplicaSet {
         self.nodes.entry(id).or_insert(Node {
             replica: None,
             options: ClusterOptions::new(ClusterSecret([id.0.to_le_bytes()[0]; 32])),
-            saved: Opening {
-                birth: birth.clone(),
+            saved: RecoveredState {
+                birth: bootstrap.clone(),
                 node: id,
                 hard_state: HardState::default(),
                 store: Store::new(),

@@ -11,10 +11,10 @@ use quorate_core::raft::{MessageBody, Raft, RaftOutput};
 use quorate_core::time::Duration;
 use quorate_core::{Config, Index, LogId, NodeId, RequestError};
 
-use crate::cluster::{Cluster, Flight};
+use crate::cluster::{Cluster, InFlightMessage};
 
 #[test]
-fn scripts_lead_to_what_they_say() {
+fn scripts_produce_their_expected_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/raft");
     let mut scripts: Vec<_> = fs::read_dir(&folder)
         .unwrap()
@@ -194,7 +194,7 @@ fn damage(cluster: &mut Cluster, node: &str, after: Index) {
     disk.entries.retain(|entry| entry.id.index <= after);
 }
 
-fn take(cluster: &mut Cluster, from: &str, to: &str) -> VecDeque<Flight> {
+fn take(cluster: &mut Cluster, from: &str, to: &str) -> VecDeque<InFlightMessage> {
     let (from, to) = (id(from), id(to));
     let all = std::mem::take(&mut cluster.network);
     let (taken, left) = all

@@ -3,7 +3,7 @@
 use quorate_core::raft::{AppendOutcome, Entry, MessageBody, Payload};
 use quorate_core::store::{Content, Filter, Operation, Path, Store};
 use quorate_core::{
-    Config, EndReason, Index, Input, LogId, NodeId, Output, RequestError, RequestId, Revision,
+    Config, EndReason, Index, Input, LogId, NodeId, Output, RequestError, RequestId, V2Index,
     WatchId,
 };
 
@@ -19,7 +19,7 @@ fn store(entries: u64) -> Box<Store> {
         };
         store.apply(id, stamp, &command).expect("a set succeeds");
     }
-    let configuration = World::open(3, |_| {}).birth.configuration();
+    let configuration = World::open(3, |_| {}).bootstrap.configuration();
     store.reconfigure(
         id(entries + 1, 1),
         entry(entries + 1, 1).stamp,
@@ -90,24 +90,27 @@ fn a_snapshot_takes_the_place_of_store_and_log() {
 
 /// A cluster whose configuration never changed has none in its log.
 #[test]
-fn without_a_configuration_in_the_log_the_founders_vote() {
+fn without_a_configuration_in_the_log_the_initial_members_vote() {
     let mut world = follower();
     let mut received = Store::new();
     for index in 1..=8 {
         received.skip(id(index, 1), entry(index, 1).stamp);
     }
-    let founders = world.birth.configuration();
+    let initial_members = world.bootstrap.configuration();
     world.step(Input::SnapshotReceived {
         store: Box::new(received),
     });
     world.poll();
     let status = world.replica.status();
-    assert_eq!((status.applied, status.configuration), (id(8, 1), founders));
+    assert_eq!(
+        (status.applied, status.configuration),
+        (id(8, 1), initial_members)
+    );
 }
 
 /// Entries after a snapshot may arrive before it is on disk; they are written after it.
 #[test]
-fn what_follows_a_snapshot_is_written_after_it() {
+fn later_entries_are_written_after_the_snapshot() {
     let mut world = follower();
     world.disk = false;
     world.receive(1, 1, append(id(2, 1), vec![entry(3, 1)], 2));
@@ -160,7 +163,7 @@ fn a_snapshot_that_the_log_contains_commits_it() {
 
 /// Uncommitted entries from another leader are discarded.
 #[test]
-fn a_snapshot_replaces_what_contradicts_it() {
+fn a_snapshot_replaces_conflicting_entries() {
     let mut world = World::open(3, |_| {});
     let entries = vec![entry(1, 1), entry(2, 1)];
     world.receive(1, 1, append(LogId::ZERO, entries, 2));
@@ -219,7 +222,7 @@ fn watches_go_on_with_the_history_of_the_snapshot() {
         };
         Some(event.id.index())
     });
-    let expected: Vec<_> = (3..=8).map(Revision).collect();
+    let expected: Vec<_> = (3..=8).map(V2Index).collect();
     assert_eq!(events.collect::<Vec<_>>(), expected);
 }
 
@@ -258,7 +261,7 @@ fn a_watch_that_the_snapshot_has_no_history_for_is_ended() {
             .expect("no refusal");
     }
     let oldest = short.oldest();
-    assert!(oldest > Revision(3), "history was cut");
+    assert!(oldest > V2Index(3), "history was cut");
     world.step(Input::SnapshotReceived { store: short });
     world.poll();
     let ended = world.outputs.iter().find_map(|output| {
@@ -267,12 +270,12 @@ fn a_watch_that_the_snapshot_has_no_history_for_is_ended() {
         };
         Some((*reason, *resume))
     });
-    assert_eq!(ended, Some((EndReason::Cleared { oldest }, Revision(3))));
+    assert_eq!(ended, Some((EndReason::Cleared { oldest }, V2Index(3))));
 }
 
 /// A deposed leader cannot tell whether its proposal is in the snapshot.
 #[test]
-fn a_snapshot_hides_the_fate_of_a_proposal() {
+fn a_snapshot_hides_the_outcome_of_a_proposal() {
     let mut world = World::leader();
     world.propose(1, set("/mine", None));
     world.poll();
@@ -287,7 +290,7 @@ fn a_snapshot_hides_the_fate_of_a_proposal() {
 /// A proposal with a request ID is forwarded again. It may be in the snapshot, so a client that
 /// stops waiting must get an unknown outcome.
 #[test]
-fn a_snapshot_hides_the_fate_of_a_proposal_with_an_id() {
+fn a_snapshot_hides_the_outcome_of_a_proposal_with_an_id() {
     use quorate_core::store::{ClientRequest, Command};
 
     for stops in [false, true] {
@@ -321,7 +324,7 @@ fn a_snapshot_hides_the_fate_of_a_proposal_with_an_id() {
 }
 
 /// A leader whose log begins after what member 2 has.
-fn leader_of_a_laggard() -> (World, NodeId) {
+fn leader_with_lagging_follower() -> (World, NodeId) {
     let mut world = World::open(3, |opening| {
         for index in 1..=50 {
             opening.store.skip(id(index, 1), entry(index, 1).stamp);
@@ -332,8 +335,8 @@ fn leader_of_a_laggard() -> (World, NodeId) {
     world.elect(&[1], 2);
     world.matched(1, 2, 51);
     lag(&mut world);
-    let laggard = world.node(2);
-    (world, laggard)
+    let lagging_follower = world.node(2);
+    (world, lagging_follower)
 }
 
 /// Member 2 reports how far its log reaches.
@@ -360,10 +363,10 @@ fn heartbeat(world: &mut World) {
 }
 
 #[test]
-fn a_laggard_is_sent_one_snapshot_and_another_if_that_failed() {
-    let (mut world, laggard) = leader_of_a_laggard();
+fn a_lagging_follower_gets_a_second_snapshot_only_after_a_failure() {
+    let (mut world, lagging_follower) = leader_with_lagging_follower();
     assert_eq!(snapshots_sent(&world), 1);
-    let (to, last) = (laggard, id(50, 1));
+    let (to, last) = (lagging_follower, id(50, 1));
     world.step(Input::SnapshotStarted { to, last });
     heartbeat(&mut world);
     lag(&mut world);
@@ -382,8 +385,8 @@ fn a_laggard_is_sent_one_snapshot_and_another_if_that_failed() {
 }
 
 #[test]
-fn a_late_answer_of_a_laggard_asks_for_no_second_snapshot() {
-    let (mut world, _) = leader_of_a_laggard();
+fn a_late_response_causes_no_second_snapshot() {
+    let (mut world, _) = leader_with_lagging_follower();
     world.matched(2, 2, 3);
     heartbeat(&mut world);
     lag(&mut world);
@@ -391,9 +394,9 @@ fn a_late_answer_of_a_laggard_asks_for_no_second_snapshot() {
 }
 
 #[test]
-fn after_a_snapshot_the_log_goes_on() {
-    let (mut world, laggard) = leader_of_a_laggard();
-    let (to, last) = (laggard, id(50, 1));
+fn replication_continues_after_a_snapshot() {
+    let (mut world, lagging_follower) = leader_with_lagging_follower();
+    let (to, last) = (lagging_follower, id(50, 1));
     world.step(Input::SnapshotStarted { to, last });
     world.step(Input::SnapshotSent {
         to,
@@ -406,7 +409,7 @@ fn after_a_snapshot_the_log_goes_on() {
         let Output::Send { to, message } = output else {
             return None;
         };
-        (*to == laggard).then_some(&message.body)
+        (*to == lagging_follower).then_some(&message.body)
     });
     let Some(MessageBody::Append {
         previous, entries, ..
@@ -434,8 +437,8 @@ fn grow(world: &mut World) {
 
 /// Under heavy writes, a snapshot transfer outlasts the log normally retained for lagging peers.
 #[test]
-fn what_followed_a_snapshot_stays_until_it_was_sent() {
-    let (mut world, to) = leader_of_a_laggard();
+fn entries_after_a_snapshot_are_retained_until_sent() {
+    let (mut world, to) = leader_with_lagging_follower();
     let last = id(50, 1);
     world.step(Input::SnapshotStarted { to, last });
     grow(&mut world);
@@ -473,8 +476,8 @@ fn what_followed_a_snapshot_stays_until_it_was_sent() {
 
 /// Replies take longer than a heartbeat interval, and the log is trimmed between heartbeats.
 #[test]
-fn a_laggard_may_answer_what_was_asked_before_the_log_was_trimmed() {
-    let (mut world, to) = leader_of_a_laggard();
+fn a_follower_may_respond_to_an_append_from_before_trimming() {
+    let (mut world, to) = leader_with_lagging_follower();
     let (last, delivered) = (id(50, 1), false);
     world.step(Input::SnapshotSent {
         to,

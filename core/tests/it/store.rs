@@ -11,7 +11,7 @@ use quorate_core::store::{
     Append, ClientRequest, Command, Compare, Content, Delete, Filter, HistoryLost, Operation, Path,
     Put, Scope, Settings, SliceEvents, SliceId, Store, Tree, Value, WatchOutput, Watches, When,
 };
-use quorate_core::{ClusterTime, Duration, Index, LogId, Revision, Term, WatchId};
+use quorate_core::{ClusterTime, Duration, Index, LogId, Term, V2Index, WatchId};
 
 macro_rules! scripts {
     ($($name:ident),* $(,)?) => {
@@ -47,7 +47,7 @@ fn folder() -> PathBuf {
 fn check(name: &str) {
     let file = folder().join(name).with_extension("txt");
     let text = fs::read_to_string(&file).expect("the script is readable");
-    let mut player = Player::new();
+    let mut player = ScriptRunner::new();
     let mut played = String::new();
     for block in text.split("\n\n") {
         let (commands, _) = block.split_once("\n---").unwrap_or((block, ""));
@@ -68,7 +68,7 @@ fn check(name: &str) {
     }
 }
 
-struct Player {
+struct ScriptRunner {
     store: Store,
     watches: Watches,
     clock: ClusterTime,
@@ -136,7 +136,7 @@ impl<'a> Line<'a> {
     fn compare(&self) -> Compare {
         Compare {
             value: self.options.get("value").map(|&text| Value::from(text)),
-            modified: self.number("index").map(Revision),
+            modified: self.number("index").map(V2Index),
         }
     }
 
@@ -223,7 +223,7 @@ impl<'a> Line<'a> {
     }
 }
 
-impl Player {
+impl ScriptRunner {
     fn new() -> Self {
         let store = Store::new();
         Self {
@@ -259,7 +259,7 @@ impl Player {
                     path: path(line.operands[1]),
                     recursive: line.has("recursive"),
                 };
-                let since = line.number("from").map(Revision);
+                let since = line.number("from").map(V2Index);
                 let credit = credit(line.number("credit").unwrap_or(100));
                 let watch = watch(line.operands[0]);
                 self.watches.open(&self.store, watch, filter, since, credit);

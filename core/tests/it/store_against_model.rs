@@ -14,7 +14,7 @@ use quorate_core::store::{
     Value, WatchOutput, Watches, When,
 };
 use quorate_core::{
-    ClusterTime, Duration, EndReason, Index, LogId, NodeId, Revision, Term, WatchId,
+    ClusterTime, Duration, EndReason, Index, LogId, NodeId, Term, V2Index, WatchId,
 };
 
 use crate::model::Model;
@@ -76,7 +76,7 @@ fn ttl() -> impl Strategy<Value = Option<Duration>> {
 }
 
 fn compare() -> impl Strategy<Value = Compare> {
-    let modified = proptest::option::of((1_u64..40).prop_map(Revision));
+    let modified = proptest::option::of((1_u64..40).prop_map(V2Index));
     (proptest::option::of(value()), modified)
         .prop_map(|(value, modified)| Compare { value, modified })
 }
@@ -209,7 +209,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// A watch's parameters and the events that it has received.
 struct Watched {
     filter: Filter,
-    since: Revision,
+    since: V2Index,
     credit: u32,
     got: Vec<Event>,
 }
@@ -317,7 +317,7 @@ impl World {
         self.next_watch += 1;
         let watch = WatchId(self.next_watch);
         let now = self.store.revision();
-        let since = back.map(|back| Revision(now.0.saturating_add_signed(1 - back)));
+        let since = back.map(|back| V2Index(now.0.saturating_add_signed(1 - back)));
         let start = since.unwrap_or(now.next());
         self.watches
             .open(&self.store, watch, filter.clone(), since, credit);
@@ -428,7 +428,7 @@ impl World {
             }
         }
         for (watch, watched) in &self.watched {
-            let all = self.expected(watched, Revision(u64::MAX));
+            let all = self.expected(watched, V2Index(u64::MAX));
             // A watch with credit left must have received everything.
             assert!(
                 watched.credit == 0 || watched.got.len() == all.len(),
@@ -489,7 +489,7 @@ impl World {
     }
 
     /// The events below `end` that the model expects a watch to receive.
-    fn expected(&self, watched: &Watched, end: Revision) -> Vec<Event> {
+    fn expected(&self, watched: &Watched, end: V2Index) -> Vec<Event> {
         let Filter { path, recursive } = &watched.filter;
         let mut all = self.model.watch(path, *recursive, watched.since);
         all.retain(|event| event.id.index() < end);
@@ -501,7 +501,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn the_store_does_what_the_model_does(steps in vec((0..3_u64, step()), 1..80)) {
+    fn the_store_matches_the_model(steps in vec((0..3_u64, step()), 1..80)) {
         let mut world = World::new();
         for (seconds, step) in steps {
             world.step(seconds, step);
@@ -637,7 +637,7 @@ fn saved() -> (Store, Vec<Pair>) {
 }
 
 #[test]
-fn whatever_is_damaged_in_the_rows_is_refused() {
+fn corrupt_rows_are_refused() {
     let (store, rows) = saved();
     let loaded = Store::load(rows.iter().map(|(key, row)| (key, row))).expect("all is well");
     assert_eq!(loaded.hash(), store.hash());

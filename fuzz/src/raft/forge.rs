@@ -13,13 +13,20 @@ pub(super) fn forge(
     from: NodeId,
     message: Message,
 ) -> (NodeId, Message) {
-    let (victim, birth) = (&members[at], members[at].birth());
+    let (victim, bootstrap) = (&members[at], members[at].bootstrap());
     let raft = victim.replica().raft();
-    let seat = usize::try_from(from.0 % 8).expect("below eight");
-    let from = birth.nodes().nth(seat % 4).map_or(from, |(node, _)| node);
-    let disk_of = |node| birth.founder(node).map(|founder| founder.disk);
+    let node_index = usize::try_from(from.0 % 8).expect("below eight");
+    let from = bootstrap
+        .nodes()
+        .nth(node_index % 4)
+        .map_or(from, |(node, _)| node);
+    let disk_of = |node| {
+        bootstrap
+            .founder(node)
+            .map(|initial_member| initial_member.disk)
+    };
     let mut body = message.body;
-    liken(&mut body, raft);
+    make_plausible(&mut body, raft);
     let term = near_term(message.term, raft);
     // One in eight keeps its arbitrary cluster and disk IDs.
     let message = if message.birth.is_multiple_of(8) {
@@ -30,7 +37,7 @@ pub(super) fn forge(
         }
     } else {
         Message {
-            birth: birth.hash(),
+            birth: bootstrap.hash(),
             from_disk: disk_of(from).unwrap_or(message.from_disk),
             to_disk: disk_of(raft.id()).expect("the victim is a member"),
             term,
@@ -40,7 +47,7 @@ pub(super) fn forge(
     (from, message)
 }
 
-fn liken(body: &mut MessageBody, raft: &Raft) {
+fn make_plausible(body: &mut MessageBody, raft: &Raft) {
     match body {
         MessageBody::PreVote { last } | MessageBody::Vote { last, .. } => {
             *last = near_id(*last, raft);

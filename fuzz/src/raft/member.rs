@@ -11,11 +11,11 @@ use quorate_core::raft::{AppendOutcome, Entry, Message, MessageBody};
 use quorate_core::replica::{Input, Output};
 use quorate_core::store::{Changes, Consistency, HistoryLost, SliceEvents, SliceId, Store};
 use quorate_core::{
-    BirthRecord, Config, Duration, HardState, Index, Instant, LogId, NodeId, Opening, Replica,
-    RequestId, Revision, Term, WatchId, Write, WriteSeq,
+    BootstrapRecord, Config, Duration, HardState, Index, Instant, LogId, NodeId, RecoveredState,
+    Replica, RequestId, Term, V2Index, WatchId, Write, WriteSeq,
 };
 
-use super::Letter;
+use super::Packet;
 use crate::numbers::{near, small};
 
 /// A member under fuzz.
@@ -29,7 +29,7 @@ use crate::numbers::{near, small};
 /// - The commit index never decreases.
 /// - A checkpoint loads back to the state that it was taken of.
 pub(super) struct Member {
-    birth: BirthRecord,
+    bootstrap: BootstrapRecord,
     replica: Replica,
     disk: Disk,
     starts: u64,
@@ -73,15 +73,15 @@ pub(super) struct Snapshot {
 #[derive(Debug, Default)]
 struct Watcher {
     credit: u64,
-    seen: Revision,
+    seen: V2Index,
 }
 
 /// Starts a replica. One start in four learns no peer formats, which postpones activation.
-fn start(opening: Opening, now: Instant) -> Replica {
-    let (birth, greets) = (opening.birth.clone(), opening.seed % 4 != 1);
+fn start(opening: RecoveredState, now: Instant) -> Replica {
+    let (bootstrap, greets) = (opening.birth.clone(), opening.seed % 4 != 1);
     let options = ClusterOptions::new(ClusterSecret([0; 32]));
     let mut replica = Replica::with_cluster(config(), opening, options, now);
-    for (peer, member) in birth.nodes().filter(|_| greets) {
+    for (peer, member) in bootstrap.nodes().filter(|_| greets) {
         let (disk, format_max) = (member.disk, ClusterFormat::LATEST);
         replica.handle_input(
             now,
@@ -96,14 +96,14 @@ fn start(opening: Opening, now: Instant) -> Replica {
 }
 
 impl Member {
-    pub(super) fn new(birth: &BirthRecord, node: NodeId, seed: u64, now: Instant) -> Self {
+    pub(super) fn new(bootstrap: &BootstrapRecord, node: NodeId, seed: u64, now: Instant) -> Self {
         let disk = Disk {
             seed,
             ..Disk::default()
         };
         Self {
-            birth: birth.clone(),
-            replica: start(disk.open(birth, node), now),
+            bootstrap: bootstrap.clone(),
+            replica: start(disk.open(bootstrap, node), now),
             disk,
             starts: 0,
             writing: None,
@@ -134,7 +134,7 @@ impl Member {
         | Remove { id }
         | UpdateUrls { id, .. } = &mut change
         {
-            *id = self.someone(NodeId(id.0 % 8));
+            *id = self.any_member(NodeId(id.0 % 8));
         }
         change
     }
@@ -156,7 +156,7 @@ impl Member {
     }
 
     /// Polls once. Returns what it sent, or `None` if it had nothing to do.
-    pub(super) fn poll(&mut self, now: Instant, is_honest: bool) -> Option<Option<Letter>> {
+    pub(super) fn poll(&mut self, now: Instant, is_honest: bool) -> Option<Option<Packet>> {
         let output = self.replica.poll_output(now)?;
         let sent = self.handle(output, is_honest);
         let committed = self.replica.raft().committed();
@@ -254,8 +254,8 @@ impl Member {
         self.disk.damage(damaged.into());
         self.disk.fit();
         *self = Self {
-            replica: start(self.disk.open(&self.birth, self.id()), now),
-            birth: self.birth.clone(),
+            replica: start(self.disk.open(&self.bootstrap, self.id()), now),
+            bootstrap: self.bootstrap.clone(),
             disk: mem::take(&mut self.disk),
             starts: self.starts,
             writing: None,
@@ -274,8 +274,8 @@ impl Member {
         self.replica.raft().id()
     }
 
-    pub(super) fn birth(&self) -> &BirthRecord {
-        &self.birth
+    pub(super) fn bootstrap(&self) -> &BootstrapRecord {
+        &self.bootstrap
     }
 
     pub(super) fn replica(&self) -> &Replica {
@@ -327,13 +327,13 @@ impl Member {
                 let credit = credit % 4;
                 let watcher = Watcher {
                     credit: credit.into(),
-                    seen: Revision::ZERO,
+                    seen: V2Index::ZERO,
                 };
                 self.watches.insert(watch, watcher);
                 Input::Watch {
                     watch,
                     filter,
-                    since: since.map(|index| Revision(small(index.0))),
+                    since: since.map(|index| V2Index(small(index.0))),
                     credit,
                 }
             }
@@ -357,18 +357,18 @@ impl Member {
                 through: WriteSeq(through.0 % (self.disk.persisted.0 + 1)),
             },
             Input::Unreachable { peer } => Input::Unreachable {
-                peer: self.someone(peer),
+                peer: self.any_member(peer),
             },
             Input::TransferLeadership { to, .. } => Input::TransferLeadership {
                 request: self.ask(),
-                to: self.someone(to),
+                to: self.any_member(to),
             },
             Input::Deadline | Input::DiskFull(_) | Input::Shutdown => input,
             _ => return None,
         })
     }
 
-    fn handle(&mut self, output: Output, is_honest: bool) -> Option<Letter> {
+    fn handle(&mut self, output: Output, is_honest: bool) -> Option<Packet> {
         match output {
             Output::Persist(write) => {
                 assert!(self.writing.is_none(), "two writes in flight");
@@ -380,9 +380,9 @@ impl Member {
                 message: PeerMessage::Raft(message),
             } => {
                 assert_ne!(to, self.id(), "a message to itself");
-                self.check_said(to, &message);
+                self.check_sent(to, &message);
                 let from = self.id();
-                return Some(Letter { from, to, message });
+                return Some(Packet { from, to, message });
             }
             Output::Checkpoint(changes) => {
                 assert!(self.checkpoint.is_none(), "two checkpoints in flight");
@@ -423,7 +423,7 @@ impl Member {
             Output::Progress { watch, next } => {
                 let watcher = self.watches.get_mut(&watch).expect("an open watch");
                 assert!(watcher.seen < next, "{watch} goes back to {next}");
-                watcher.seen = watcher.seen.max(Revision(next.0 - 1));
+                watcher.seen = watcher.seen.max(V2Index(next.0 - 1));
             }
             Output::WatchEnd { watch, .. } => {
                 assert!(self.watches.remove(&watch).is_some(), "{watch} ends twice");
@@ -438,7 +438,7 @@ impl Member {
     }
 
     /// Checks that a message depends only on durable state (Raft §5.1, figure 2).
-    fn check_said(&self, to: NodeId, message: &Message) {
+    fn check_sent(&self, to: NodeId, message: &Message) {
         assert_eq!(message.check(), Ok(()), "contradicts itself: {message:?}");
         let HardState { term, vote } = self.disk.hard_state;
         match &message.body {
@@ -483,9 +483,9 @@ impl Member {
     }
 
     /// A member's ID, or in one of four cases an unknown one.
-    fn someone(&self, raw: NodeId) -> NodeId {
-        let seat = usize::try_from(raw.0 % 4).expect("below four");
-        let member = self.birth.nodes().nth(seat);
+    fn any_member(&self, raw: NodeId) -> NodeId {
+        let node_index = usize::try_from(raw.0 % 4).expect("below four");
+        let member = self.bootstrap.nodes().nth(node_index);
         member.map_or(raw, |(node, _)| node)
     }
 }
@@ -574,9 +574,9 @@ impl Disk {
         }
     }
 
-    fn open(&self, birth: &BirthRecord, node: NodeId) -> Opening {
-        Opening {
-            birth: birth.clone(),
+    fn open(&self, bootstrap: &BootstrapRecord, node: NodeId) -> RecoveredState {
+        RecoveredState {
+            birth: bootstrap.clone(),
             node,
             hard_state: self.hard_state,
             store: self.load(),

@@ -9,7 +9,9 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::membership::MembershipChange;
 use quorate_core::raft::Message;
 use quorate_core::replica::Input;
-use quorate_core::{BirthRecord, DiskId, Duration, Founder, Index, Instant, LogId, NodeId, Term};
+use quorate_core::{
+    BootstrapRecord, DiskId, Duration, Index, Instant, LogId, MemberIdentity, NodeId, Term,
+};
 
 use member::Member;
 
@@ -17,7 +19,7 @@ use member::Member;
 const ACTS_MAX: usize = 600;
 
 /// The maximum number of messages in flight. Older ones are dropped.
-const LETTERS_MAX: usize = 64;
+const PACKETS_MAX: usize = 64;
 
 /// Runs a cluster of one or three members through arbitrary events.
 ///
@@ -32,7 +34,7 @@ pub fn raft(data: &[u8]) {
 
 /// One fuzzed action.
 #[derive(Debug, Arbitrary)]
-enum Act {
+enum Action {
     /// A member handles an input.
     Step { at: u8, input: Input },
     /// A driver polls up to `times` times.
@@ -40,9 +42,9 @@ enum Act {
     /// The write in flight is on disk.
     Persist { at: u8 },
     /// A message arrives, and perhaps will again.
-    Deliver { letter: u8, again: bool },
+    Deliver { packet: u8, again: bool },
     /// A message is lost.
-    Lose { letter: u8 },
+    Lose { packet: u8 },
     /// A forged message arrives.
     Forge { at: u8, from: NodeId, body: Message },
     /// Time passes.
@@ -63,7 +65,7 @@ enum Act {
 
 /// A message in flight.
 #[derive(Clone, Debug)]
-struct Letter {
+struct Packet {
     from: NodeId,
     to: NodeId,
     message: Message,
@@ -72,7 +74,7 @@ struct Letter {
 /// The members and the network.
 struct World {
     members: Vec<Member>,
-    letters: Vec<Letter>,
+    packets: Vec<Packet>,
     now: Instant,
     /// No message is forged.
     is_honest: bool,
@@ -87,19 +89,19 @@ impl World {
     fn new(u: &mut Unstructured<'_>) -> Result<Self> {
         let is_honest = u.arbitrary()?;
         let count = if u.ratio(1_u8, 8_u8)? { 1 } else { 3 };
-        let founders = (1..=count).map(|disk: u8| Founder {
+        let initial_members = (1..=count).map(|disk: u8| MemberIdentity {
             name: format!("m{disk}"),
             peer_urls: Vec::new(),
             disk: DiskId(disk.into()),
             key: [disk; 32],
         });
-        let birth = BirthRecord::new("fuzz".into(), founders.collect());
+        let bootstrap = BootstrapRecord::new("fuzz".into(), initial_members.collect());
         let now = Instant(1);
-        let members = birth.nodes().zip(u.arbitrary::<[u64; 3]>()?);
-        let members = members.map(|((node, _), seed)| Member::new(&birth, node, seed, now));
+        let members = bootstrap.nodes().zip(u.arbitrary::<[u64; 3]>()?);
+        let members = members.map(|((node, _), seed)| Member::new(&bootstrap, node, seed, now));
         Ok(Self {
             members: members.collect(),
-            letters: Vec::new(),
+            packets: Vec::new(),
             now,
             is_honest,
             claimed: BTreeSet::new(),
@@ -122,49 +124,49 @@ impl World {
         Ok(())
     }
 
-    fn act(&mut self, act: Act) {
+    fn act(&mut self, act: Action) {
         let now = self.now;
         match act {
-            Act::Step { at, input } => self.member(at).step(now, input),
-            Act::ChangeMembership { at, change } => {
+            Action::Step { at, input } => self.member(at).step(now, input),
+            Action::ChangeMembership { at, change } => {
                 let change = self.member(at).likely(change);
                 if let MembershipChange::Claim { id, .. } = change {
                     self.claimed.insert(id);
                 }
                 self.member(at).change_membership(now, change);
             }
-            Act::Poll { at, times } => {
+            Action::Poll { at, times } => {
                 let at = self.place(at);
                 self.poll(at, times.into());
             }
-            Act::Persist { at } => self.member(at).persist(now),
-            Act::Deliver { letter, again } => {
-                if let Some(letter) = self.take_letter(letter) {
+            Action::Persist { at } => self.member(at).persist(now),
+            Action::Deliver { packet, again } => {
+                if let Some(packet) = self.take_packet(packet) {
                     if again {
-                        self.letters.push(letter.clone());
+                        self.packets.push(packet.clone());
                     }
-                    self.deliver(letter);
+                    self.deliver(packet);
                 }
             }
-            Act::Lose { letter } => {
-                self.take_letter(letter);
+            Action::Lose { packet } => {
+                self.take_packet(packet);
             }
-            Act::Forge { at, from, body } => {
+            Action::Forge { at, from, body } => {
                 if !self.is_honest {
                     let at = self.place(at);
                     let (from, message) = forge::forge(&self.members, at, from, body);
                     self.members[at].receive(now, from, message);
                 }
             }
-            Act::Pass { millis } => self.now = now + Duration::from_millis(millis.into()),
-            Act::EndCheckpoint { at, done } => self.member(at).end_checkpoint(now, done),
-            Act::ReadHistory { at, found } => self.member(at).read_history(now, found),
-            Act::Restart { at, damaged } => self.member(at).restart(now, damaged % 4),
-            Act::Snapshot { at, fate } => {
+            Action::Pass { millis } => self.now = now + Duration::from_millis(millis.into()),
+            Action::EndCheckpoint { at, done } => self.member(at).end_checkpoint(now, done),
+            Action::ReadHistory { at, found } => self.member(at).read_history(now, found),
+            Action::Restart { at, damaged } => self.member(at).restart(now, damaged % 4),
+            Action::Snapshot { at, fate } => {
                 let at = self.place(at);
                 self.snapshot(at, fate);
             }
-            Act::Settle { rounds } => {
+            Action::Settle { rounds } => {
                 for _ in 0..rounds % 8 {
                     self.settle();
                 }
@@ -182,8 +184,8 @@ impl World {
             self.poll(at, usize::MAX);
             self.snapshot(at, u8::MAX);
         }
-        for letter in std::mem::take(&mut self.letters) {
-            self.deliver(letter);
+        for packet in std::mem::take(&mut self.packets) {
+            self.deliver(packet);
         }
     }
 
@@ -193,14 +195,14 @@ impl World {
             let Some(sent) = self.members[at].poll(self.now, self.is_honest) else {
                 break;
             };
-            self.letters.extend(sent);
+            self.packets.extend(sent);
         }
-        let excess = self.letters.len().saturating_sub(LETTERS_MAX);
-        self.letters.drain(..excess);
+        let excess = self.packets.len().saturating_sub(PACKETS_MAX);
+        self.packets.drain(..excess);
     }
 
-    fn deliver(&mut self, letter: Letter) {
-        let Letter { from, to, message } = letter;
+    fn deliver(&mut self, packet: Packet) {
+        let Packet { from, to, message } = packet;
         let now = self.now;
         let receiver = self.members.iter_mut().find(|member| member.id() == to);
         match receiver {
@@ -237,9 +239,9 @@ impl World {
         self.members[at].driver(now, sent);
     }
 
-    fn take_letter(&mut self, letter: u8) -> Option<Letter> {
-        let count = self.letters.len();
-        (count > 0).then(|| self.letters.remove(usize::from(letter) % count))
+    fn take_packet(&mut self, packet: u8) -> Option<Packet> {
+        let count = self.packets.len();
+        (count > 0).then(|| self.packets.remove(usize::from(packet) % count))
     }
 
     fn place(&self, at: u8) -> usize {

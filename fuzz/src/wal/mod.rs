@@ -4,15 +4,15 @@ mod ruin;
 mod state;
 
 use arbitrary::{Arbitrary, Result, Unstructured};
-use quorate_core::wal::{MemoryFiles, Recovered, Wal, WalError, WalLimits, slice, small};
-use quorate_core::{ChangeId, Index, LogId, Revision};
+use quorate_core::wal::{MemoryFiles, Recovered, Wal, WalError, WalLimits, metadata_file, slice};
+use quorate_core::{ChangeId, Index, LogId, V2Index};
 
-use ruin::Ruin;
+use ruin::Corrupt;
 use state::{State, WriteKind};
 
 /// The maximum numbers of actions per log, and of corruptions in each of the two final rounds.
 const ACTS_MAX: usize = 48;
-const RUINS_MAX: u8 = 3;
+const CORRUPTIONS_MAX: u8 = 3;
 
 /// The number of trailing input bytes that drive the steps after the first corruption. Earlier
 /// actions may have used them too.
@@ -24,19 +24,21 @@ pub fn wal(data: &[u8]) {
     any_files(data);
     let mut u = Unstructured::new(data);
     // Running out of input ends the actions. The final corruption checks still run.
-    let ruins = u.arbitrary::<[Ruin; RUINS_MAX as usize]>();
-    let Ok(mut life) = Life::new(&mut u) else {
+    let corruptions = u.arbitrary::<[Corrupt; CORRUPTIONS_MAX as usize]>();
+    let Ok(mut life) = Harness::new(&mut u) else {
         return;
     };
     let _ = life.run(&mut u);
     let mut later = Unstructured::new(&data[data.len().saturating_sub(LATER_BYTES)..]);
-    if let (Ok(ruins), Ok(more), Ok(writes)) = (ruins, later.arbitrary(), later.arbitrary()) {
-        let more: [Ruin; RUINS_MAX as usize] = more;
+    if let (Ok(corruptions), Ok(more), Ok(writes)) =
+        (corruptions, later.arbitrary(), later.arbitrary())
+    {
+        let more: [Corrupt; CORRUPTIONS_MAX as usize] = more;
         let writes: [Option<WriteKind>; 3] = writes;
         let counts = data.first().copied().unwrap_or(0);
-        let count = |counts: u8| usize::from(counts % (RUINS_MAX + 1));
-        if ruin::examine(&mut life, &ruins[..count(counts)], &writes) {
-            let more = &more[..count(counts / (RUINS_MAX + 1))];
+        let count = |counts: u8| usize::from(counts % (CORRUPTIONS_MAX + 1));
+        if ruin::examine(&mut life, &corruptions[..count(counts)], &writes) {
+            let more = &more[..count(counts / (CORRUPTIONS_MAX + 1))];
             ruin::examine(&mut life, more, &[const { Some(WriteKind::long()) }; 2]);
         }
     }
@@ -45,15 +47,15 @@ pub fn wal(data: &[u8]) {
 /// Checks that corrupt and arbitrary files are rejected without a panic.
 fn any_files(data: &[u8]) {
     let id = ChangeId {
-        revision: Revision(1),
+        revision: V2Index(1),
         sub: 0,
     };
     let mut files = MemoryFiles::new();
     slice::write(&mut files, id, &[data, data]).expect("there is room");
-    small::store(&mut files, "version", data).expect("there is room");
+    metadata_file::store(&mut files, "version", data).expect("there is room");
     let records = slice::read(&files, id).expect("it was just written");
     assert!(records.iter().eq([data, data]), "another slice");
-    assert_eq!(small::load(&files, "version").as_deref(), Ok(data));
+    assert_eq!(metadata_file::load(&files, "version").as_deref(), Ok(data));
 
     let names = [slice::file_name(id), "version".into()];
     for name in names {
@@ -65,13 +67,13 @@ fn any_files(data: &[u8]) {
         "a slice with a changed byte"
     );
     assert!(
-        small::load(&files, "version").is_err(),
+        metadata_file::load(&files, "version").is_err(),
         "a file with a changed byte"
     );
 
     for name in ["wal.segments", "wal.seals", "wal.0000000001"] {
         files.lose(name);
-        small::store(&mut files, name, &[]).expect("there is room");
+        metadata_file::store(&mut files, name, &[]).expect("there is room");
         files.cut(name, 0);
         files.cut(name, data.len());
         for (place, &byte) in data.iter().enumerate() {
@@ -86,7 +88,7 @@ fn any_files(data: &[u8]) {
 
 /// One fuzzed operation on the log.
 #[derive(Debug, Arbitrary)]
-enum Act {
+enum Action {
     Append { writes: [Option<WriteKind>; 4] },
     Seal,
     Trim { below: u8 },
@@ -107,7 +109,7 @@ struct Cut {
 }
 
 /// A log and its expected contents.
-struct Life {
+struct Harness {
     limits: WalLimits,
     files: MemoryFiles,
     /// Every state that has been durable, in order. Never empty.
@@ -116,7 +118,7 @@ struct Life {
     is_sealed: bool,
 }
 
-impl Life {
+impl Harness {
     fn new(u: &mut Unstructured<'_>) -> Result<Self> {
         let segment_bytes = WalLimits::SEGMENT_BYTES_MIN.next_multiple_of(8);
         let limits = WalLimits {
@@ -139,13 +141,13 @@ impl Life {
             if u.is_empty() {
                 break;
             }
-            let (act, cut): (Act, Option<Cut>) = (u.arbitrary()?, u.arbitrary()?);
+            let (act, cut): (Action, Option<Cut>) = (u.arbitrary()?, u.arbitrary()?);
             self.act(&act, cut);
         }
         Ok(())
     }
 
-    fn act(&mut self, act: &Act, cut: Option<Cut>) {
+    fn act(&mut self, act: &Action, cut: Option<Cut>) {
         self.files
             .fail_after(cut.as_ref().map(|cut| cut.after.into()));
         let mut allowed = vec![self.last().clone()];
@@ -182,7 +184,7 @@ impl Life {
     /// Performs `act`, and adds the states that an interruption may leave to `allowed`.
     fn attempt(
         &mut self,
-        act: &Act,
+        act: &Action,
         allowed: &mut Vec<State>,
     ) -> std::result::Result<(), WalError> {
         let state = self.last().clone();
@@ -194,7 +196,7 @@ impl Life {
         // A new segment may not record that the previous one was sealed.
         let was_sealed = std::mem::take(&mut self.is_sealed);
         match act {
-            Act::Append { writes } => {
+            Action::Append { writes } => {
                 let mut batch = Vec::new();
                 for kind in writes.iter().flatten() {
                     let mut next = allowed.last().expect("never none").clone();
@@ -204,18 +206,18 @@ impl Life {
                 wal.append_all(&batch)?;
                 assert_eq!(wal.persisted(), allowed[allowed.len() - 1].seq);
             }
-            Act::Seal => {
+            Action::Seal => {
                 let mut next = state;
                 let seal = next.seal();
                 allowed.push(next);
                 wal.append(&seal)?;
                 self.is_sealed = true;
             }
-            Act::Trim { below } => {
+            Action::Trim { below } => {
                 wal.trim(Index(end.saturating_sub((*below).into()) + 1))?;
                 self.is_sealed = was_sealed;
             }
-            Act::Reset { skip } => {
+            Action::Reset { skip } => {
                 let index = Index(end + u64::from(*skip % 4));
                 let start = LogId {
                     index,
@@ -226,12 +228,12 @@ impl Life {
                     wal.reset(start)?;
                 }
             }
-            Act::Prepare => {
+            Action::Prepare => {
                 wal.prepare()?;
                 self.is_sealed = was_sealed;
             }
-            Act::Reopen => self.is_sealed = was_sealed,
-            Act::Fill { spare } => {
+            Action::Reopen => self.is_sealed = was_sealed,
+            Action::Fill { spare } => {
                 let files = wal.files_mut();
                 let room = files.used() + u64::from(*spare);
                 files.set_capacity(Some(room));

@@ -3,12 +3,12 @@
 use arbitrary::Arbitrary;
 use quorate_core::wal::{Files as _, MemoryFiles, Wal, WalError};
 
-use super::Life;
+use super::Harness;
 use super::state::{State, WriteKind};
 
 /// One corruption of a file.
 #[derive(Debug, Arbitrary)]
-pub(super) enum Ruin {
+pub(super) enum Corrupt {
     /// A byte changes.
     Flip { file: u8, place: u16, mask: u8 },
     /// A range becomes zeros.
@@ -23,17 +23,26 @@ pub(super) enum Ruin {
 
 /// Corrupts the log of `life`, checks its recovery, and appends `writes`. Returns false if recovery
 /// rejected the log.
-pub(super) fn examine(life: &mut Life, ruins: &[Ruin], writes: &[Option<WriteKind>]) -> bool {
+pub(super) fn examine(
+    life: &mut Harness,
+    corruptions: &[Corrupt],
+    writes: &[Option<WriteKind>],
+) -> bool {
     let mut files = life.files.clone();
-    for ruin in ruins {
+    for ruin in corruptions {
         ruin.happen(&mut files);
     }
-    let is_hidden = ruins.iter().any(|ruin| matches!(ruin, Ruin::Hide { .. }));
+    let is_hidden = corruptions
+        .iter()
+        .any(|ruin| matches!(ruin, Corrupt::Hide { .. }));
     let before = files.list();
     let (mut wal, recovered) = match Wal::recover(files, life.limits) {
         Ok(found) => found,
         Err(WalError::Missing { file } | WalError::Damaged { file, .. }) => {
-            assert!(!file.is_empty() && !ruins.is_empty(), "refuses {file}");
+            assert!(
+                !file.is_empty() && !corruptions.is_empty(),
+                "refuses {file}"
+            );
             return false;
         }
         Err(WalError::File { .. }) if is_hidden => return false,
@@ -41,7 +50,7 @@ pub(super) fn examine(life: &mut Life, ruins: &[Ruin], writes: &[Option<WriteKin
     };
     assert_eq!(wal.files().list(), before, "recovery changes nothing");
     // One corruption cannot destroy both a write and all evidence of it, but several can.
-    let is_certain = ruins.is_empty() || (ruins.len() == 1 && life.is_sealed);
+    let is_certain = corruptions.is_empty() || (corruptions.len() == 1 && life.is_sealed);
     let states = &life.states;
     let place = states.iter().rposition(|state| state.is_at(&recovered));
     let place = place.unwrap_or_else(|| panic!("a write that never was: {recovered:#?}"));
@@ -63,7 +72,7 @@ pub(super) fn examine(life: &mut Life, ruins: &[Ruin], writes: &[Option<WriteKin
             assert_eq!(recovered.held, known.held, "another debt");
         }
         Some(damage) => {
-            assert!(!ruins.is_empty(), "no damage was done: {damage:?}");
+            assert!(!corruptions.is_empty(), "no damage was done: {damage:?}");
             let is_true = states.iter().any(|state| state.begins_with(&recovered));
             assert!(is_true, "wrong beside {damage:?}: {recovered:#?}");
             assert_eq!(damage.held, known.last().index, "held another length");
@@ -83,7 +92,7 @@ pub(super) fn examine(life: &mut Life, ruins: &[Ruin], writes: &[Option<WriteKin
 }
 
 /// Checks that the recovered log accepts writes, and that discarded entries do not reappear.
-fn go_on(mut wal: Wal<MemoryFiles>, life: &mut Life, writes: &[Option<WriteKind>]) {
+fn go_on(mut wal: Wal<MemoryFiles>, life: &mut Harness, writes: &[Option<WriteKind>]) {
     let files = wal.files_mut();
     for name in files.list().expect("memory") {
         files.set_unreadable(&name, 0..0);
@@ -106,7 +115,7 @@ fn go_on(mut wal: Wal<MemoryFiles>, life: &mut Life, writes: &[Option<WriteKind>
     life.files = wal.into_files();
 }
 
-impl Ruin {
+impl Corrupt {
     fn happen(&self, files: &mut MemoryFiles) {
         let file = match self {
             Self::Flip { file, .. }

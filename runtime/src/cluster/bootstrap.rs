@@ -1,6 +1,8 @@
-//! Bootstraps a new cluster. Core's [`Birth`] decides; this module does its I/O.
+//! Bootstraps a new cluster. Core's [`Bootstrap`] decides; this module does its I/O.
 
-use quorate_core::{Birth, BirthError, BirthInput, BirthOutput, BirthState, Duration};
+use quorate_core::{
+    Bootstrap, BootstrapInput, BootstrapOutput, BootstrapState, Duration, InitialClusterError,
+};
 use tracing::{error, info};
 
 use super::{Peers, StartContext};
@@ -19,7 +21,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The directory cannot be written, or the cluster was bootstrapped without this directory.
 pub(crate) fn bootstrap(
     context: &StartContext<'_>,
-    state: BirthState,
+    state: BootstrapState,
 ) -> Result<Option<Peers>, StartError> {
     let (options, clock) = (context.options, context.clock);
     let me = context.configured_self()?;
@@ -31,51 +33,58 @@ pub(crate) fn bootstrap(
     }
     let (token, names) = (options.token.clone(), options.cluster.keys().cloned());
     let mut log_at = clock.now();
-    let mut birth = Birth::new(token, me, names.collect(), state, RESEND_INTERVAL, log_at);
+    let mut bootstrap = Bootstrap::new(token, me, names.collect(), state, RESEND_INTERVAL, log_at);
     loop {
         let now = clock.now();
-        while let Some(output) = birth.poll(now) {
+        while let Some(output) = bootstrap.poll(now) {
             match output {
-                BirthOutput::Persist(state) => {
-                    context.data_dir.set_birth(&state)?;
-                    birth.step(BirthInput::Persisted);
+                BootstrapOutput::Persist(state) => {
+                    context.data_dir.set_bootstrap(&state)?;
+                    bootstrap.step(BootstrapInput::Persisted);
                 }
-                BirthOutput::Send { to, confirmation } => peers.confirm(to, confirmation),
-                BirthOutput::Born(record) => {
+                BootstrapOutput::Send { to, confirmation } => peers.confirm(to, confirmation),
+                BootstrapOutput::Born(record) => {
                     info!(
                         members = record.founders.len(),
                         cluster = format_args!("{:x}", record.cluster_id()),
                         "cluster bootstrapped: all initial members confirmed"
                     );
-                    peers.respond_with(birth, now);
+                    peers.respond_with(bootstrap, now);
                     return Ok(Some(peers));
                 }
-                BirthOutput::Error(BirthError::NotFounded { member }) => {
+                BootstrapOutput::Error(InitialClusterError::NotFounded { member }) => {
                     return Err(StartError::NotFounded { member });
                 }
-                BirthOutput::Error(error) => error!("{error}"),
+                BootstrapOutput::Error(error) => error!("{error}"),
             }
         }
         if log_at <= now {
             log_at = now + LOG_INTERVAL;
-            let missing = birth.waiting_for().join(", ");
+            let missing = bootstrap.waiting_for().join(", ");
             info!("bootstrap needs all initial members: waiting for {missing}");
         }
-        let until = birth.deadline().map_or(log_at, |at| at.min(log_at));
+        let until = bootstrap.deadline().map_or(log_at, |at| at.min(log_at));
         let Some(arrivals) = context.receive(clock.moment(until)) else {
             return Ok(None);
         };
         for arrival in arrivals {
-            step(&mut birth, arrival);
+            step(&mut bootstrap, arrival);
         }
-        birth.step(BirthInput::Deadline);
+        bootstrap.step(BootstrapInput::Deadline);
     }
 }
 
 /// Feeds `birth` a handshake or a confirmation, and ignores other arrivals.
-pub(super) fn step(birth: &mut Birth, arrival: Arrival) {
-    if let Arrival::Handshake { challenge, founder } = arrival {
-        birth.step(BirthInput::Handshake { challenge, founder });
+pub(super) fn step(bootstrap: &mut Bootstrap, arrival: Arrival) {
+    if let Arrival::Handshake {
+        challenge,
+        initial_member,
+    } = arrival
+    {
+        bootstrap.step(BootstrapInput::Handshake {
+            challenge,
+            founder: initial_member,
+        });
     } else if let Arrival::Confirmation {
         from,
         disk,
@@ -83,7 +92,7 @@ pub(super) fn step(birth: &mut Birth, arrival: Arrival) {
         permit,
     } = arrival
     {
-        birth.step(BirthInput::Confirm {
+        bootstrap.step(BootstrapInput::Confirm {
             from,
             disk,
             confirmation,

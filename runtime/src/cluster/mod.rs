@@ -6,7 +6,7 @@ mod peers;
 
 use std::sync::Arc;
 
-use quorate_core::{BirthState, Founder};
+use quorate_core::{BootstrapState, MemberIdentity};
 use tokio::runtime::Handle;
 use tracing::warn;
 
@@ -40,7 +40,7 @@ pub(crate) struct StartContext<'a> {
 /// if it is asked to stop first.
 pub(crate) fn enter(
     context: &StartContext<'_>,
-    state: BirthState,
+    state: BootstrapState,
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
     let (data_dir, options, extended) = (context.data_dir, context.options, context.extended);
     let mut peers = None;
@@ -79,12 +79,12 @@ pub(crate) fn enter(
 
 impl StartContext<'_> {
     /// This member, with the name and peer URLs from its options.
-    fn configured_self(&self) -> Result<Founder, StartError> {
+    fn configured_self(&self) -> Result<MemberIdentity, StartError> {
         let name = self.options.name.clone();
         let Some(peer_urls) = self.options.cluster.get(&name).cloned() else {
             return Err(StartError::NotListed { member: name });
         };
-        Ok(Founder {
+        Ok(MemberIdentity {
             name,
             peer_urls,
             disk: self.identity.disk,

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use quorate_core::membership::{ClusterFormat, Membership, PeerDirectory};
 use quorate_core::{
-    Birth, BirthOutput, BirthRecord, BirthState, Confirmation, Duration, Founder, Instant, Replica,
+    Bootstrap, BootstrapOutput, BootstrapRecord, BootstrapState, Confirmation, Duration, Instant,
+    MemberIdentity, Replica,
 };
 use tokio::runtime::Handle;
 use tracing::{error, info};
@@ -37,11 +38,11 @@ pub(crate) struct Peers {
     /// What the transport was last given.
     directory: Option<Arc<PeerDirectory>>,
     /// Responds to members that are still bootstrapping, and reports wiped ones.
-    responder: Option<Birth>,
+    responder: Option<Bootstrap>,
 }
 
 impl Peers {
-    pub(crate) fn new(context: &StartContext<'_>, me: Founder) -> Self {
+    pub(crate) fn new(context: &StartContext<'_>, me: MemberIdentity) -> Self {
         let options = context.options;
         let (listen, tls) = (options.peer_listen.clone(), options.peer_tls.clone());
         let token = options.token.clone();
@@ -126,7 +127,7 @@ impl Peers {
         match &self.directory {
             Some(known) if Arc::ptr_eq(known, directory) => return,
             Some(_) => {}
-            None => transport.initialize(&shared.birth, shared.id, &directory.peers),
+            None => transport.initialize(&shared.bootstrap, shared.id, &directory.peers),
         }
         transport.update(directory);
         self.directory = Some(Arc::clone(directory));
@@ -138,31 +139,36 @@ impl Peers {
     }
 
     /// Handles a handshake or confirmation from a peer that has not finished its bootstrap.
-    pub(crate) fn on_bootstrap(&mut self, now: Instant, record: &BirthRecord, arrival: Arrival) {
-        let mut birth = self.responder.take().unwrap_or_else(|| {
+    pub(crate) fn on_bootstrap(
+        &mut self,
+        now: Instant,
+        record: &BootstrapRecord,
+        arrival: Arrival,
+    ) {
+        let mut bootstrap = self.responder.take().unwrap_or_else(|| {
             let (token, me) = (record.token.clone(), self.options.me.clone());
             let names = [me.name.clone()].into();
-            let state = BirthState {
+            let state = BootstrapState {
                 record: Some(record.clone()),
                 born: true,
             };
-            Birth::new(token, me, names, state, bootstrap::RESEND_INTERVAL, now)
+            Bootstrap::new(token, me, names, state, bootstrap::RESEND_INTERVAL, now)
         });
-        bootstrap::step(&mut birth, arrival);
-        self.respond_with(birth, now);
+        bootstrap::step(&mut bootstrap, arrival);
+        self.respond_with(bootstrap, now);
     }
 
     /// Sends what the completed bootstrap `birth` has to say, and keeps it for later requests.
-    pub(super) fn respond_with(&mut self, mut birth: Birth, now: Instant) {
-        while let Some(output) = birth.poll(now) {
+    pub(super) fn respond_with(&mut self, mut bootstrap: Bootstrap, now: Instant) {
+        while let Some(output) = bootstrap.poll(now) {
             match output {
-                BirthOutput::Send { to, confirmation } => self.confirm(to, confirmation),
-                BirthOutput::Error(error) => error!("{error}"),
-                BirthOutput::Born(_) => {}
-                BirthOutput::Persist(_) => unreachable!("the record is final after bootstrap"),
+                BootstrapOutput::Send { to, confirmation } => self.confirm(to, confirmation),
+                BootstrapOutput::Error(error) => error!("{error}"),
+                BootstrapOutput::Born(_) => {}
+                BootstrapOutput::Persist(_) => unreachable!("the record is final after bootstrap"),
             }
         }
-        self.responder = Some(birth);
+        self.responder = Some(bootstrap);
     }
 
     pub(super) fn confirm(&self, to: String, confirmation: Confirmation) {

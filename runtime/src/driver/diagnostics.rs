@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::{Founder, Instant, NodeId};
+use quorate_core::{Instant, MemberIdentity, NodeId};
 
 use super::Driver;
 use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus};
@@ -36,7 +36,7 @@ impl Driver {
         let (replica, metrics) = (&self.replica, &self.shared.metrics);
         let last = replica.status().last.index;
         let mut progress = replica.member_progress(now);
-        let peer_status = |(&node, member): (&NodeId, &Founder)| {
+        let peer_status = |(&node, member): (&NodeId, &MemberIdentity)| {
             let reachability = self.peers.transport().and_then(|it| it.reachability(node));
             let round_trip = reachability.clone().and_then(Result::ok);
             let progress = progress.remove(&node);

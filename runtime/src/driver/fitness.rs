@@ -8,7 +8,7 @@ use super::Driver;
 
 /// What has been logged so far.
 #[derive(Default)]
-pub(super) struct Reported {
+pub(super) struct Logged {
     rollback: Option<Rollback>,
     is_repairing: bool,
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use quorate_core::membership::Membership;
 use quorate_core::replica::{self, Input, JoinRefusal};
 use quorate_core::store::Member;
-use quorate_core::{Founder, Instant, NodeId, RequestError, RequestId};
+use quorate_core::{Instant, MemberIdentity, NodeId, RequestError, RequestId};
 use tokio::sync::{oneshot, watch};
 use tracing::{info, warn};
 
@@ -85,7 +85,7 @@ impl Driver {
     pub(super) fn on_join(
         &mut self,
         now: Instant,
-        joiner: Founder,
+        joiner: MemberIdentity,
         reply: oneshot::Sender<JoinReply>,
     ) {
         match self.replica.claim_for(&joiner) {

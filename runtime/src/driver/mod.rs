@@ -70,7 +70,7 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     traffic: Traffic,
     membership: MembershipState,
-    fitness: fitness::Reported,
+    fitness: fitness::Logged,
     recent_hashes: VecDeque<(Index, u128)>,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
@@ -96,7 +96,7 @@ impl Driver {
             snapshots,
             traffic: Traffic::default(),
             membership: MembershipState::new(member_changes),
-            fitness: fitness::Reported::default(),
+            fitness: fitness::Logged::default(),
             recent_hashes: VecDeque::new(),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
@@ -139,7 +139,7 @@ impl Driver {
         self.watch_leader(now);
         self.report_rollback();
         self.watch_checkpoint(now);
-        self.tend_store();
+        self.publish_store_stats();
         let heartbeat_interval = self
             .replica
             .raft()
@@ -279,7 +279,8 @@ impl Driver {
                 self.snapshots.receive(name, read, write);
             }
             Arrival::Handshake { .. } | Arrival::Confirmation { .. } => {
-                self.peers.on_bootstrap(now, &self.shared.birth, arrival);
+                self.peers
+                    .on_bootstrap(now, &self.shared.bootstrap, arrival);
             }
             Arrival::Connected {
                 peer,
@@ -330,7 +331,7 @@ impl Driver {
     fn handle_outputs(&mut self, now: Instant) -> bool {
         for _ in 0..OUTPUTS_PER_ROUND {
             let output = self.replica.poll_output(now);
-            self.show_auth();
+            self.publish_auth();
             self.show_v3_header();
             self.follow_membership(now);
             let Some(output) = output else {
@@ -345,7 +346,7 @@ impl Driver {
     }
 
     /// Publishes changed users and roles before the change is acknowledged.
-    fn show_auth(&self) {
+    fn publish_auth(&self) {
         let auth = self.replica.store().auth();
         if !Arc::ptr_eq(auth, &self.shared.auth.load()) {
             self.shared.auth.store(Arc::clone(auth));

@@ -16,7 +16,7 @@ pub(crate) struct PendingRequests {
     last: RequestId,
     /// The highest ID that `time_out` has returned. Requests up to it may still await their reply.
     timed_out: RequestId,
-    patience: Duration,
+    timeout: Duration,
 }
 
 #[derive(Debug)]
@@ -27,19 +27,19 @@ struct PendingRequest {
 }
 
 impl PendingRequests {
-    pub(crate) fn new(patience: Duration) -> Self {
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self {
             waiting: BTreeMap::new(),
             last: RequestId::ZERO,
             timed_out: RequestId::ZERO,
-            patience,
+            timeout,
         }
     }
 
     /// Registers a request, starts its timeout and returns its ID.
     pub(crate) fn add(&mut self, now: Instant, reply: Reply, is_read: bool) -> RequestId {
         self.last = self.last.next();
-        let until = now + self.patience;
+        let until = now + self.timeout;
         let caller = PendingRequest {
             reply,
             is_read,

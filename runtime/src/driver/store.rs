@@ -25,7 +25,7 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
 
 impl Driver {
     /// After each round: publishes the store's size.
-    pub(super) fn tend_store(&mut self) {
+    pub(super) fn publish_store_stats(&mut self) {
         let (store, metrics) = (self.replica.store(), &self.shared.metrics.space);
         metrics
             .quota_bytes

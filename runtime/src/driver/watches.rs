@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_core::session::{Outbox, Pacer, StreamLimits};
 use quorate_core::store::v3::Notification;
 use quorate_core::store::{Event, Header};
-use quorate_core::{Duration, Instant, Revision, WatchId};
+use quorate_core::{Duration, Instant, V2Index, WatchId};
 use tokio::sync::mpsc;
 
 use crate::mailbox::watcher::{CREDIT_BYTES, Notice, WatchEnd, WatchItem, Watcher};
@@ -93,7 +93,7 @@ impl WatchStreams {
     }
 
     /// Queues the report that a watch has received all its events below `next`.
-    pub(crate) fn mark(&mut self, watch: WatchId, next: Revision) {
+    pub(crate) fn mark(&mut self, watch: WatchId, next: V2Index) {
         self.queue(watch, WatchItem::Progress(next), 0);
     }
 

@@ -17,7 +17,7 @@ use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
 use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
-use quorate_core::{BirthRecord, Duration, NodeId, RequestError, Revision, WatchId};
+use quorate_core::{BootstrapRecord, Duration, NodeId, RequestError, V2Index, WatchId};
 use tokio::sync::{oneshot, watch};
 
 use crate::error::Fatal;
@@ -36,7 +36,7 @@ use watcher::{WatchEnd, Watcher};
 pub(crate) struct Shared {
     pub(crate) inbox: Arc<Inbox<Mail>>,
     pub(crate) id: NodeId,
-    pub(crate) birth: BirthRecord,
+    pub(crate) bootstrap: BootstrapRecord,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) watch_credit: u32,
     /// The users and roles as of this member's applied index.
@@ -75,7 +75,7 @@ pub(crate) enum Mail {
     /// A client's new v2 watch.
     Watch {
         filter: Filter,
-        since: Option<Revision>,
+        since: Option<V2Index>,
         credit: u32,
         started: Started,
     },

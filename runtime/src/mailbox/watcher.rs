@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use quorate_core::session::Credit;
 use quorate_core::store::{Event, Header};
-use quorate_core::{EndReason, Policy, Revision, WatchId};
+use quorate_core::{EndReason, Policy, V2Index, WatchId};
 use tokio::sync::mpsc;
 
 use crate::mailbox::{Mail, Shared};
@@ -50,7 +50,7 @@ pub enum WatchItem {
     Event(Arc<Notice>),
     /// All matching events before this v2 index have been delivered. The response to
     /// [`Watcher::ask_progress`].
-    Progress(Revision),
+    Progress(V2Index),
     /// The watch has ended. This is the last item.
     End(WatchEnd),
 }
@@ -61,7 +61,7 @@ pub struct WatchEnd {
     /// Why it ended.
     pub reason: EndReason,
     /// The v2 index from which a new watch continues without a gap, if history still has it.
-    pub resume: Revision,
+    pub resume: V2Index,
     /// The store's position when the watch ended.
     pub header: Header,
 }

@@ -10,7 +10,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use quorate_core::raft::{Role, Status};
 use quorate_core::store::StoreStats;
-use quorate_core::{Duration, Revision};
+use quorate_core::{Duration, V2Index};
 
 /// etcd's `etcd_server_*` metrics, and others from core's status.
 #[derive(Default)]
@@ -251,13 +251,7 @@ impl StoreMetrics {
     }
 
     /// Updates the metrics from the store's counters.
-    pub(crate) fn show(
-        &self,
-        stats: &StoreStats,
-        keys: usize,
-        revision: Revision,
-        watchers: usize,
-    ) {
+    pub(crate) fn show(&self, stats: &StoreStats, keys: usize, revision: V2Index, watchers: usize) {
         self.watchers.set(gauge(watchers));
         self.keys.set(gauge(keys));
         self.revision.set(gauge(revision.0));

@@ -142,7 +142,7 @@ impl fmt::Debug for Metrics {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::Revision;
+    use quorate_core::V2Index;
     use quorate_core::store::StoreStats;
 
     use super::*;
@@ -171,7 +171,7 @@ mod tests {
         assert!(!text.contains("EOF"));
         // Every name in a `TYPE` line has a sample.
         let stats = StoreStats::default();
-        metrics.store.show(&stats, 0, Revision::ZERO, 0);
+        metrics.store.show(&stats, 0, V2Index::ZERO, 0);
         let text = metrics.encode();
         for name in text.lines().filter_map(|l| l.strip_prefix("# TYPE ")) {
             let (name, _) = name.split_once(' ').expect("a kind");

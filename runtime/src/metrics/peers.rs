@@ -12,7 +12,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use quorate_core::{Founder, Index, NodeId};
+use quorate_core::{Index, MemberIdentity, NodeId};
 
 use super::gauge;
 
@@ -28,12 +28,12 @@ pub(crate) struct PeerMetrics {
     pub(crate) dropped: Family<DropLabel, Counter>,
     pub(crate) refused: Family<RefusalLabel, Counter>,
     pub(crate) dials_failed: Family<PeerLabel, Counter>,
-    shown: Shown,
+    shown: ExportedMetrics,
 }
 
 /// The metrics that are exported under etcd's names and labels, and replication lag.
 #[derive(Debug, Default)]
-struct Shown {
+struct ExportedMetrics {
     connected: Family<Labels<3>, Gauge>,
     disconnected: Family<Labels<3>, Counter>,
     sent_bytes: Family<Labels<2>, Counter>,
@@ -120,7 +120,7 @@ impl PeerMetrics {
     }
 
     /// Copies the counts by name into etcd's series, which are labeled by ID.
-    pub(crate) fn show(&self, peers: &BTreeMap<NodeId, Founder>, me: NodeId) {
+    pub(crate) fn show(&self, peers: &BTreeMap<NodeId, MemberIdentity>, me: NodeId) {
         let shown = &self.shown;
         for (&node, member) in peers {
             let peer = PeerLabel {
@@ -216,7 +216,7 @@ impl PeerMetrics {
     }
 }
 
-impl Shown {
+impl ExportedMetrics {
     fn register(&self, registry: &mut Registry) {
         registry.register(
             "etcd_network_active_peers",

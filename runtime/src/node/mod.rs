@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use quorate_core::store::{
     Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
 };
-use quorate_core::{BirthRecord, Duration, Index, NodeId, RequestError, Revision};
+use quorate_core::{BootstrapRecord, Duration, Index, NodeId, RequestError, V2Index};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -107,7 +107,7 @@ impl Node {
             path: Path::root(),
             recursive: false,
             consistency: Consistency::Local {
-                at_least: Revision::ZERO,
+                at_least: V2Index::ZERO,
             },
         };
         let listing = self.read_lazy(query).await?.listing;
@@ -143,7 +143,7 @@ impl Node {
     pub async fn watch(
         &self,
         filter: Filter,
-        since: Option<Revision>,
+        since: Option<V2Index>,
     ) -> Result<(Header, Watcher), WatchError> {
         self.watch_with_credit(filter, since, self.shared.watch_credit)
             .await
@@ -157,7 +157,7 @@ impl Node {
     pub async fn watch_once(
         &self,
         filter: Filter,
-        since: Option<Revision>,
+        since: Option<V2Index>,
     ) -> Result<(Header, Watcher), WatchError> {
         self.watch_with_credit(filter, since, 1).await
     }
@@ -215,13 +215,13 @@ impl Node {
     /// The cluster ID.
     #[must_use]
     pub fn cluster_id(&self) -> u64 {
-        self.shared.birth.cluster_id()
+        self.shared.bootstrap.cluster_id()
     }
 
     /// The initial members. See [`Node::membership`] for the current ones.
     #[must_use]
-    pub fn birth(&self) -> &BirthRecord {
-        &self.shared.birth
+    pub fn birth(&self) -> &BootstrapRecord {
+        &self.shared.bootstrap
     }
 
     /// The users and roles that this member has applied. A change made through this member is
@@ -261,7 +261,7 @@ impl Node {
     async fn watch_with_credit(
         &self,
         filter: Filter,
-        since: Option<Revision>,
+        since: Option<V2Index>,
         credit: u32,
     ) -> Result<(Header, Watcher), WatchError> {
         let (started, answer) = oneshot::channel();

@@ -28,7 +28,7 @@ pub(super) struct BuildPaths {
 }
 
 /// A verified snapshot that is not installed yet.
-pub(super) struct Built {
+pub(super) struct VerifiedSnapshot {
     pub(super) store: Box<Store>,
     pub(super) tables: Tables,
     /// The file names of its slices that wait in `incoming`.
@@ -53,7 +53,7 @@ impl BuildPaths {
         &self,
         header: &SnapshotHeader,
         mut parts: mpsc::Receiver<Part>,
-    ) -> Result<Built, BuildError> {
+    ) -> Result<VerifiedSnapshot, BuildError> {
         let built = self.prepare().map_err(disk).and_then(|()| {
             let first = self.write_slices(&mut parts)?;
             let tables = self.write_tables(first, &mut parts)?;
@@ -131,7 +131,11 @@ impl BuildPaths {
         }
     }
 
-    fn verify(&self, header: &SnapshotHeader, tables: Tables) -> Result<Built, BuildError> {
+    fn verify(
+        &self,
+        header: &SnapshotHeader,
+        tables: Tables,
+    ) -> Result<VerifiedSnapshot, BuildError> {
         let store = load(&tables).map_err(damaged)?;
         header
             .verify(&store, |id| self.sum_of(id))
@@ -147,7 +151,7 @@ impl BuildPaths {
             }
         }
         sync_directory(&self.incoming).map_err(disk)?;
-        Ok(Built {
+        Ok(VerifiedSnapshot {
             store: Box::new(store),
             tables,
             slices,

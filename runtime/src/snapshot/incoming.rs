@@ -18,7 +18,7 @@ use tokio::task;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use super::build::{BuildError, BuildPaths, Built};
+use super::build::{BuildError, BuildPaths, VerifiedSnapshot};
 use super::frames::{FrameError, read_frame, write_reply};
 use crate::error::StartError;
 use crate::mailbox::Mail;
@@ -60,7 +60,7 @@ struct State {
 struct Job {
     last: LogId,
     parts: mpsc::Sender<Part>,
-    built: oneshot::Receiver<Result<Built, BuildError>>,
+    built: oneshot::Receiver<Result<VerifiedSnapshot, BuildError>>,
 }
 
 struct Verified {

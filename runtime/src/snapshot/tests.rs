@@ -152,12 +152,12 @@ impl Receiver {
     }
 
     /// Files left behind by a snapshot, on a member that has installed none.
-    fn leavings(&self) -> Vec<std::path::PathBuf> {
-        self.leavings_of(2)
+    fn leftovers(&self) -> Vec<std::path::PathBuf> {
+        self.leftovers_of(2)
     }
 
     /// Files left behind by a snapshot that would become this generation of tables.
-    fn leavings_of(&self, generation: u64) -> Vec<std::path::PathBuf> {
+    fn leftovers_of(&self, generation: u64) -> Vec<std::path::PathBuf> {
         let files = files_below(self._scratch.path()).into_iter();
         let tables = format!("tables.{generation}");
         let is_left =
@@ -193,7 +193,7 @@ impl Cut {
 
 impl Streams for Cut {
     type Read = ReadHalf<DuplexStream>;
-    type Write = Cutting;
+    type Write = FailingWriter;
 
     async fn open(&self) -> Result<(Self::Read, Self::Write), String> {
         let (ours, theirs) = tokio::io::duplex(8 << 10);
@@ -201,7 +201,7 @@ impl Streams for Cut {
         let incoming = Arc::clone(&self.incoming);
         tokio::spawn(incoming.serve("sender".to_owned(), read, write));
         let (read, inner) = tokio::io::split(ours);
-        let write = Cutting {
+        let write = FailingWriter {
             inner,
             left: self.after,
             sent: Arc::clone(&self.sent),
@@ -211,13 +211,13 @@ impl Streams for Cut {
 }
 
 /// A writer that fails after `left` more bytes.
-struct Cutting {
+struct FailingWriter {
     inner: WriteHalf<DuplexStream>,
     left: u64,
     sent: Arc<AtomicU64>,
 }
 
-impl AsyncWrite for Cutting {
+impl AsyncWrite for FailingWriter {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -261,7 +261,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn a_snapshot_arrives_whole_and_becomes_the_state() {
+fn a_snapshot_arrives_intact_and_is_installed() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     assert!(sender.summary.last() == at(601) && sender.source().header().slices.len() > 3);
     assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
@@ -315,7 +315,7 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
 
 /// Otherwise no checkpoint could be written until the transfer ends.
 #[test]
-fn a_snapshot_on_its_way_makes_room_for_tables_that_open_anew() {
+fn a_transfer_releases_tables_that_must_reopen() {
     let sender = Sender::new(600);
     let source = sender.source();
     let mut frames = source.frames(from_start(&source));
@@ -394,7 +394,7 @@ fn slices_that_are_here_are_not_sent_again() {
 
 /// A leader may send another snapshot before it learns that the first was installed.
 #[test]
-fn what_is_installed_is_not_sent_again() {
+fn an_installed_snapshot_is_not_sent_again() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     let runtime = runtime();
     assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
@@ -404,25 +404,25 @@ fn what_is_installed_is_not_sent_again() {
     assert!(runtime.block_on(send(&sender, &again)), "it is there");
     assert!(again.sent() < 2000, "{} bytes", again.sent());
     assert!(receiver.arrived().is_none());
-    assert_eq!(receiver.leavings_of(3), [] as [std::path::PathBuf; 0]);
+    assert_eq!(receiver.leftovers_of(3), [] as [std::path::PathBuf; 0]);
 }
 
 #[test]
-fn what_is_of_no_use_leaves_nothing_behind() {
+fn an_unusable_snapshot_leaves_no_files() {
     let (sender, receiver) = (Sender::new(100), Receiver::new());
     let runtime = runtime();
     for _ in 0..2 {
         assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
         receiver.arrived().expect("arrived");
-        assert_ne!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
+        assert_ne!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
         receiver.incoming.discard(at(7));
         assert_ne!(
-            receiver.leavings(),
+            receiver.leftovers(),
             [] as [std::path::PathBuf; 0],
             "another one"
         );
         receiver.incoming.discard(at(101));
-        assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
+        assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
     }
 }
 
@@ -439,14 +439,14 @@ fn a_full_disk_refuses_and_a_new_start_sweeps() {
     let replies = runtime.block_on(converse(&receiver, frames));
     let refused = SnapshotReply::Refused(SnapshotRefusal::Disk);
     assert_eq!(replies.last(), Some(&refused));
-    assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
+    assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
     receiver.space.set(true);
     assert!(runtime.block_on(send(&sender, &Cut::never(&receiver))));
     // Simulate the exit of the process that has the files open.
     drop(runtime);
     receiver.incoming = Receiver::new().incoming;
     receiver.data_dir.remove_other_tables(1).expect("swept");
-    assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0]);
+    assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
 }
 
 /// Sends raw frames to the receiver, and returns its replies.
@@ -537,7 +537,7 @@ fn lies_are_refused() {
         let refused = SnapshotReply::Refused(SnapshotRefusal::Damaged);
         assert_eq!(replies.last(), Some(&refused), "{lie}");
         assert!(receiver.arrived().is_none(), "{lie}");
-        assert_eq!(receiver.leavings(), [] as [std::path::PathBuf; 0], "{lie}");
+        assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0], "{lie}");
     }
 }
 

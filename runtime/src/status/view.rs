@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_core::raft::Status;
 use quorate_core::store::{Member, Settings, StoreStats};
-use quorate_core::{Duration, Instant, NodeId, Replica, Revision};
+use quorate_core::{Duration, Instant, NodeId, Replica, V2Index};
 
 use crate::status::traffic::{Rate, Traffic};
 
@@ -21,7 +21,7 @@ pub struct View {
     /// The replicated settings in force.
     pub settings: Settings,
     /// The oldest v2 index that history still has.
-    pub oldest: Revision,
+    pub oldest: V2Index,
     /// The numbers of keys, leases and responses cached for retries.
     pub counts: (usize, usize, usize),
     /// Bytes of history kept, in canonical encoding.

@@ -27,8 +27,8 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
 use quorate_core::membership::ClusterFormat;
-use quorate_core::wal::{FileError, Wal, WalError, WalLimits, small};
-use quorate_core::{BirthState, DiskId};
+use quorate_core::wal::{FileError, Wal, WalError, WalLimits, metadata_file};
+use quorate_core::{BootstrapState, DiskId};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
@@ -53,7 +53,7 @@ const VERSION: &str = "version";
 const RESTORED: &str = "pending-restore";
 const FORMATTING: &str = "formatting";
 const IDENTITY: &str = "identity";
-pub(super) const BIRTH: &str = "birth";
+pub(super) const BOOTSTRAP: &str = "birth";
 pub(super) const TICKET: &str = "ticket";
 pub(super) const FORCE_NEW: &str = "force-new-cluster";
 pub(super) const FORCED: &str = "forced";
@@ -128,7 +128,7 @@ impl Layout {
     }
 
     pub(super) fn load<T: for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, StartError> {
-        let body = small::load(&self.root(), name).map_err(|e| wal_error(&self.path, e))?;
+        let body = metadata_file::load(&self.root(), name).map_err(|e| wal_error(&self.path, e))?;
         let malformed = || Damage::new(&self.path.join(name), None, "cannot be decoded");
         match postcard::take_from_bytes(&body) {
             Ok((value, [])) => Ok(value),
@@ -138,7 +138,7 @@ impl Layout {
 
     pub(super) fn store<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StartError> {
         let body = postcard::to_allocvec(value).expect("plain data encodes");
-        small::store(&mut self.root(), name, &body).map_err(|e| wal_error(&self.path, e))
+        metadata_file::store(&mut self.root(), name, &body).map_err(|e| wal_error(&self.path, e))
     }
 
     fn root(&self) -> Directory {
@@ -207,9 +207,9 @@ impl DataDir {
     }
 
     /// Loads the identity and the bootstrap state.
-    pub(crate) fn identity(&self) -> Result<(Identity, BirthState), StartError> {
+    pub(crate) fn identity(&self) -> Result<(Identity, BootstrapState), StartError> {
         let identity: Identity = self.load(IDENTITY)?;
-        let state: BirthState = self.load(BIRTH)?;
+        let state: BootstrapState = self.load(BOOTSTRAP)?;
         if identity.public_key().is_none() {
             return Err(Damage::new(&self.path.join(IDENTITY), None, "not a key pair").into());
         }
@@ -217,8 +217,8 @@ impl DataDir {
     }
 
     /// Durably replaces the bootstrap state.
-    pub(crate) fn set_birth(&self, state: &BirthState) -> Result<(), StartError> {
-        self.store(BIRTH, state)
+    pub(crate) fn set_bootstrap(&self, state: &BootstrapState) -> Result<(), StartError> {
+        self.store(BOOTSTRAP, state)
     }
 
     /// Renames corrupt tables to `*.damaged`, keeping them for inspection.
@@ -293,7 +293,7 @@ impl DataDir {
 
         self.store(IDENTITY, identity)?;
         // Written now, so that a lost file is never mistaken for a new member.
-        self.set_birth(&BirthState::default())?;
+        self.set_bootstrap(&BootstrapState::default())?;
         self.set_generation(1)?;
         Ok((wal, tables))
     }
@@ -409,8 +409,8 @@ pub fn disk_id(options: &Options) -> Result<DiskId, StartError> {
 #[must_use]
 pub fn is_initialized(path: &Path) -> bool {
     let root = Directory::new(path.to_owned(), DiskSpace::default());
-    let body = small::load(&root, BIRTH).unwrap_or_default();
-    postcard::from_bytes(&body).is_ok_and(|state: BirthState| state.born)
+    let body = metadata_file::load(&root, BOOTSTRAP).unwrap_or_default();
+    postcard::from_bytes(&body).is_ok_and(|state: BootstrapState| state.born)
 }
 
 fn look(path: &Path) -> Result<Contents, StartError> {
@@ -441,7 +441,7 @@ fn look(path: &Path) -> Result<Contents, StartError> {
         let entry = path.join(name);
         let needs_directory = [WAL, HISTORY, INCOMING, FIXTURES].contains(&name.as_str());
         // A data directory one level down means that --data-dir is probably one level too high.
-        let is_data_dir = entry.join("member/wal").exists() || entry.join(BIRTH).is_file();
+        let is_data_dir = entry.join("member/wal").exists() || entry.join(BOOTSTRAP).is_file();
         if is_data_dir || needs_directory && !entry.is_dir() {
             return Err(StartError::Foreign {
                 path: path.to_owned(),
@@ -462,7 +462,7 @@ fn is_empty_directory(path: &Path) -> bool {
 /// Whether quorate uses this file name in a data directory.
 fn is_ours(name: &str) -> bool {
     let known = [
-        LOCK, VERSION, FORMATTING, IDENTITY, BIRTH, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
+        LOCK, VERSION, FORMATTING, IDENTITY, BOOTSTRAP, TICKET, FORCE_NEW, FORCED, CURRENT, WAL,
         HISTORY, RESERVE, INCOMING, FIXTURES, RESTORED,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);

@@ -1,29 +1,29 @@
 //! The files that say which cluster a data directory belongs to, and as which member.
 
 use quorate_core::membership::JoinTicket;
-use quorate_core::{BirthRecord, BirthState, Founder, NodeId};
+use quorate_core::{BootstrapRecord, BootstrapState, MemberIdentity, NodeId};
 
-use super::directory::{BIRTH, DataDir, TICKET};
+use super::directory::{BOOTSTRAP, DataDir, TICKET};
 use crate::error::{Damage, StartError};
 use crate::identity::Identity;
 
 /// An initialized member's cluster and ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Enrollment {
-    pub(crate) birth: BirthRecord,
+    pub(crate) bootstrap: BootstrapRecord,
     pub(crate) node: NodeId,
     /// This member as it bootstrapped or joined. Its peer URLs may have changed since.
-    pub(crate) me: Founder,
+    pub(crate) me: MemberIdentity,
     /// `None` for an initial member.
     pub(crate) ticket: Option<JoinTicket>,
 }
 
 impl Enrollment {
-    fn of_initial_member(birth: BirthRecord, identity: &Identity) -> Option<Self> {
-        let node = birth.node_of(identity.disk)?;
-        let me = birth.founder(node)?.clone();
+    fn of_initial_member(bootstrap: BootstrapRecord, identity: &Identity) -> Option<Self> {
+        let node = bootstrap.node_of(identity.disk)?;
+        let me = bootstrap.founder(node)?.clone();
         (Some(me.key) == identity.public_key()).then_some(Self {
-            birth,
+            bootstrap,
             node,
             me,
             ticket: None,
@@ -35,9 +35,9 @@ impl Enrollment {
         let claimed = member.identity.as_ref()?;
         let has_key = Some(claimed.key) == identity.public_key();
         (has_key && ticket.is_valid_for(identity.disk)).then(|| Self {
-            birth: ticket.birth.clone(),
+            bootstrap: ticket.birth.clone(),
             node: ticket.node,
-            me: Founder {
+            me: MemberIdentity {
                 name: claimed.name.clone(),
                 peer_urls: member.peer_urls.clone(),
                 disk: claimed.disk,
@@ -51,18 +51,19 @@ impl Enrollment {
 impl DataDir {
     /// Loads the enrollment of an initialized directory and checks it against `identity`.
     pub(crate) fn enrollment(&self, identity: &Identity) -> Result<Enrollment, StartError> {
-        let state: BirthState = self.load(BIRTH)?;
+        let state: BootstrapState = self.load(BOOTSTRAP)?;
         let enrollment = match state.record {
-            Some(birth) if birth.names(identity.disk) => {
-                Enrollment::of_initial_member(birth, identity)
+            Some(bootstrap) if bootstrap.names(identity.disk) => {
+                Enrollment::of_initial_member(bootstrap, identity)
             }
-            Some(birth) if self.path().join(TICKET).exists() => {
-                Enrollment::of_ticket(&self.load(TICKET)?, identity).filter(|it| it.birth == birth)
+            Some(bootstrap) if self.path().join(TICKET).exists() => {
+                Enrollment::of_ticket(&self.load(TICKET)?, identity)
+                    .filter(|it| it.bootstrap == bootstrap)
             }
             Some(_) | None => None,
         };
         let what = "does not match the identity file, or the ticket file is missing";
-        enrollment.ok_or_else(|| Damage::new(&self.path().join(BIRTH), None, what).into())
+        enrollment.ok_or_else(|| Damage::new(&self.path().join(BOOTSTRAP), None, what).into())
     }
 
     /// Initializes this directory with a join ticket. Returns false, and changes nothing, if the
@@ -78,7 +79,7 @@ impl DataDir {
         self.upgrade_format(ticket.membership.format())?;
         self.store(TICKET, ticket)?;
         // Written last: until then a restart joins again.
-        self.set_birth(&BirthState {
+        self.set_bootstrap(&BootstrapState {
             record: Some(ticket.birth.clone()),
             born: true,
         })?;

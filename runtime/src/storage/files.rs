@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn written_files_are_read_back() {
         let (_scratch, mut files, _) = directory();
         files.allocate("a", 3 << 20).expect("room");
         files.write_at("a", 5, b"hello").expect("written");
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_allocation_takes_the_place_of_what_was_there() {
+    fn an_allocation_replaces_an_existing_file() {
         let (_scratch, mut files, _) = directory();
         files.allocate("a", 9).expect("room");
         files.write_at("a", 0, b"old").expect("written");

@@ -14,7 +14,7 @@
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use quorate_core::{BirthRecord, BirthState, Founder, LogId};
+use quorate_core::{BootstrapRecord, BootstrapState, LogId, MemberIdentity};
 use tracing::{info, warn};
 
 use super::directory::{DataDir, FORCE_NEW, FORCED, TICKET, wal_error};
@@ -42,10 +42,10 @@ pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartE
 
 /// Makes `me` the only member of a restored directory's cluster, whichever members the restore or
 /// the flags list. The restore has already chosen the index.
-pub(crate) fn force_restored(data_dir: &DataDir, me: Founder) -> Result<(), StartError> {
+pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(), StartError> {
     let record = new_record(me);
     let cluster = format!("{:x}", record.cluster_id());
-    data_dir.set_birth(&BirthState {
+    data_dir.set_bootstrap(&BootstrapState {
         record: Some(record),
         born: true,
     })?;
@@ -64,7 +64,7 @@ pub(crate) fn force_restored(data_dir: &DataDir, me: Founder) -> Result<(), Star
 pub(crate) fn force_new_cluster(
     data_dir: &DataDir,
     enrollment: Enrollment,
-    me: Founder,
+    me: MemberIdentity,
     options: &Options,
 ) -> Result<(), StartError> {
     let forced = data_dir.path().join(FORCED);
@@ -105,12 +105,12 @@ pub(crate) fn force_new_cluster(
         }
         data_dir.store(FORCE_NEW, &new_record(me))?;
     }
-    let record: BirthRecord = data_dir.load(FORCE_NEW)?;
+    let record: BootstrapRecord = data_dir.load(FORCE_NEW)?;
     let cluster = format!("{:x}", record.cluster_id());
     advance(&mut state, last_write);
     state.opening.store.detach_from_cluster();
     let applied = checkpoint(data_dir, state)?;
-    data_dir.set_birth(&BirthState {
+    data_dir.set_bootstrap(&BootstrapState {
         record: Some(record),
         born: true,
     })?;
@@ -125,8 +125,8 @@ pub(crate) fn force_new_cluster(
     Ok(())
 }
 
-fn new_record(me: Founder) -> BirthRecord {
-    BirthRecord::new(format!("forced-{:016x}{:016x}", seed(), seed()), vec![me])
+fn new_record(me: MemberIdentity) -> BootstrapRecord {
+    BootstrapRecord::new(format!("forced-{:016x}{:016x}", seed(), seed()), vec![me])
 }
 
 /// Applies the whole log and skips the indexes of lost writes. After a crash it skips more.

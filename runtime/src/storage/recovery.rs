@@ -5,7 +5,7 @@ use std::thread;
 
 use quorate_core::membership::{JoinTicket, Membership};
 use quorate_core::store::Store;
-use quorate_core::wal::{self, Misfit, Recovered, Tail, Wal, WalError};
+use quorate_core::wal::{self, LogMismatch, Recovered, Tail, Wal, WalError};
 use quorate_core::{LogId, Opening};
 use tracing::{info, warn};
 
@@ -39,12 +39,12 @@ pub(crate) fn recover(
     options: &Options,
 ) -> Result<RecoveredState, StartError> {
     let Enrollment {
-        birth,
+        bootstrap,
         node,
         ticket,
         ..
     } = enrollment;
-    data_dir.finish_restore(&birth)?;
+    data_dir.finish_restore(&bootstrap)?;
     let generation = data_dir.generation()?;
     let directory = data_dir.tables(generation);
 
@@ -69,9 +69,10 @@ pub(crate) fn recover(
     history::verify(&data_dir.history(), survey?, store.slices())?;
     let applied = store.applied();
     let hard_state = recovered.hard_state;
-    let is_alone = Membership::recovered(&birth, &store, &recovered.entries).is_sole_voter(node);
+    let is_alone =
+        Membership::recovered(&bootstrap, &store, &recovered.entries).is_sole_voter(node);
     let tail = beside(data_dir, is_alone, applied, recovered)?;
-    let mut membership = Membership::recovered(&birth, &store, &tail.entries);
+    let mut membership = Membership::recovered(&bootstrap, &store, &tail.entries);
     if let Some(ticket) = &ticket
         && ticket.membership.version() > membership.version()
     {
@@ -92,7 +93,7 @@ pub(crate) fn recover(
         "recovered state from disk"
     );
     let opening = Opening {
-        birth,
+        birth: bootstrap,
         node,
         hard_state,
         store,
@@ -194,7 +195,7 @@ fn beside(
     let damage = recovered.damage.clone();
     let tail = recovered
         .beside(applied, is_alone)
-        .map_err(|misfit| unfit(data_dir, misfit, damage.as_ref()))?;
+        .map_err(|mismatch| unfit(data_dir, mismatch, damage.as_ref()))?;
     if let Some(damage) = damage {
         warn!(
             file = damage.file,
@@ -211,18 +212,18 @@ fn beside(
 }
 
 /// The error for a WAL that does not match the checkpoint. Points at `damage` if that is the cause.
-fn unfit(data_dir: &DataDir, misfit: Misfit, damage: Option<&wal::Damage>) -> Damage {
+fn unfit(data_dir: &DataDir, mismatch: LogMismatch, damage: Option<&wal::Damage>) -> Damage {
     let wal = data_dir.wal();
     let path = wal.path();
-    match (misfit, damage) {
-        (Misfit::Lost { .. }, Some(damage)) => Damage {
+    match (mismatch, damage) {
+        (LogMismatch::Lost { .. }, Some(damage)) => Damage {
             path: path.join(&damage.file),
             offset: Some(damage.offset),
-            what: format!("{}: {misfit}", damage.what),
+            what: format!("{}: {mismatch}", damage.what),
             advice: RESTORE,
         },
-        (Misfit::Lost { .. } | Misfit::Apart { .. }, _) => {
-            Damage::new(path, None, misfit.to_string())
+        (LogMismatch::Lost { .. } | LogMismatch::Apart { .. }, _) => {
+            Damage::new(path, None, mismatch.to_string())
         }
     }
 }

@@ -83,7 +83,7 @@ mod tests {
     use crate::testing::Scratch;
 
     #[test]
-    fn room_is_held_and_given_back() {
+    fn space_is_reserved_and_released() {
         let scratch = Scratch::new();
         let path = scratch.path().join("reserve");
         let space = DiskSpace::default();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_do_where_room_cannot_be_set_aside() {
+    fn zeros_are_written_where_fallocate_is_unsupported() {
         let scratch = Scratch::new();
         let path = scratch.path().join("reserve");
         let file = File::create(&path).expect("made");

@@ -124,7 +124,7 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Fails if the checkpoint thread waits for this view to be dropped.
     fn check_view(&self) -> Result<(), String> {
-        match self.source.view.is_unwelcome() {
+        match self.source.view.blocks_reopening() {
             true => Err("the tables are being reopened".to_owned()),
             false => Ok(()),
         }

@@ -11,7 +11,7 @@ use super::*;
 use crate::testing::Scratch;
 
 /// The timeout for every wait in these tests.
-const PATIENCE: StdDuration = StdDuration::from_secs(30);
+const TIMEOUT: StdDuration = StdDuration::from_secs(30);
 
 /// How long a test waits to confirm that bootstrap does not finish.
 const WHILE: StdDuration = StdDuration::from_millis(700);
@@ -19,13 +19,13 @@ const WHILE: StdDuration = StdDuration::from_millis(700);
 type Member = (Node, Running);
 
 /// The configuration of a new three-member cluster.
-struct Trio {
+struct ThreeMembers {
     names: [&'static str; 3],
     listen: [SocketAddr; 3],
     scratch: Scratch,
 }
 
-impl Trio {
+impl ThreeMembers {
     fn new() -> Self {
         Self {
             names: ["a", "b", "c"],
@@ -58,7 +58,7 @@ impl Trio {
 
     /// Starts a member, as soon as its directory and its port are free.
     async fn start(&self, place: usize) -> Result<Member, StartError> {
-        let end = StdInstant::now() + PATIENCE;
+        let end = StdInstant::now() + TIMEOUT;
         loop {
             match start_in(
                 self.options(place),
@@ -77,7 +77,7 @@ impl Trio {
 
     async fn start_all(&self) -> [Member; 3] {
         let all = async { tokio::join!(self.start(0), self.start(1), self.start(2)) };
-        let (a, b, c) = tokio::time::timeout(PATIENCE, all).await.expect("a birth");
+        let (a, b, c) = tokio::time::timeout(TIMEOUT, all).await.expect("a birth");
         [a, b, c].map(|member| member.expect("born"))
     }
 }
@@ -101,7 +101,7 @@ async fn pause() {
 
 /// Waits until all `members` agree on a leader, and returns its index in the slice.
 async fn leader(members: &[Member]) -> usize {
-    let end = StdInstant::now() + PATIENCE;
+    let end = StdInstant::now() + TIMEOUT;
     loop {
         let mut known = BTreeSet::new();
         for (node, _) in members {
@@ -120,7 +120,7 @@ async fn leader(members: &[Member]) -> usize {
 
 /// Writes through the current leader, retrying on errors.
 async fn write(members: &[Member], key: &str, value: &str) {
-    let end = StdInstant::now() + PATIENCE;
+    let end = StdInstant::now() + TIMEOUT;
     loop {
         let place = leader(members).await;
         match put(&members[place].0, key, value).await {
@@ -132,7 +132,7 @@ async fn write(members: &[Member], key: &str, value: &str) {
 
 /// Waits until all `members` have the same applied index and state hash.
 async fn agree(members: &[Member]) {
-    let end = StdInstant::now() + PATIENCE;
+    let end = StdInstant::now() + TIMEOUT;
     loop {
         let mut states = BTreeSet::new();
         for (node, _) in members {
@@ -152,7 +152,7 @@ async fn local(node: &Node, key: &str) -> (Option<String>, Option<Duration>) {
         path: path(key),
         recursive: false,
         consistency: Consistency::Local {
-            at_least: Revision::ZERO,
+            at_least: V2Index::ZERO,
         },
     };
     let (response, age) = node.read_aged(query).await.expect("it is there");
@@ -163,21 +163,21 @@ async fn local(node: &Node, key: &str) -> (Option<String>, Option<Duration>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_are_born_agree_and_start_again() {
-    let trio = Trio::new();
+async fn three_members_bootstrap_agree_and_restart() {
+    let trio = ThreeMembers::new();
     let members = trio.start_all().await;
-    let births: BTreeSet<_> = members
+    let bootstraps: BTreeSet<_> = members
         .iter()
         .map(|(node, _)| node.birth().hash())
         .collect();
-    assert_eq!(births.len(), 1, "one cluster");
+    assert_eq!(bootstraps.len(), 1, "one cluster");
     let ids: Vec<_> = members.iter().map(|(node, _)| node.id()).collect();
     write(&members, "/k", "one").await;
     agree(&members).await;
     for (node, _) in &members {
         let (value, age) = local(node, "/k").await;
         assert_eq!(value.as_deref(), Some("one"));
-        assert!(age.expect("a leader was heard") < PATIENCE);
+        assert!(age.expect("a leader was heard") < TIMEOUT);
     }
     let first = leader(&members).await;
     let text = members[first].0.metrics().encode();
@@ -211,15 +211,15 @@ async fn three_are_born_agree_and_start_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_born_while_one_is_missing_or_wiped() {
-    let trio = Trio::new();
+async fn bootstrap_waits_for_a_missing_or_wiped_member() {
+    let trio = ThreeMembers::new();
     let early = async { tokio::join!(trio.start(0), trio.start(2)) };
     assert!(
         tokio::time::timeout(WHILE, early).await.is_err(),
         "b is missing"
     );
     // Wipe c after a has seen its disk ID. The cluster has not served yet, so nothing is lost.
-    let end = StdInstant::now() + PATIENCE;
+    let end = StdInstant::now() + TIMEOUT;
     while std::fs::remove_dir_all(trio.directory(2)).is_err() {
         assert!(StdInstant::now() < end, "c does not stop");
         pause().await;
@@ -230,12 +230,12 @@ async fn nobody_is_born_while_one_is_missing_or_wiped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_wiped_after_the_birth_is_told_what_to_do() {
-    let trio = Trio::new();
+async fn a_member_wiped_after_bootstrap_gets_advice() {
+    let trio = ThreeMembers::new();
     let [a, b, c] = trio.start_all().await;
     c.1.stop().await.expect("an orderly end");
     std::fs::remove_dir_all(trio.directory(2)).expect("wiped");
-    let started = tokio::time::timeout(PATIENCE, trio.start(2)).await;
+    let started = tokio::time::timeout(TIMEOUT, trio.start(2)).await;
     let error = started
         .expect("an answer")
         .map(drop)
@@ -251,7 +251,7 @@ async fn who_was_wiped_after_the_birth_is_told_what_to_do() {
 
 #[tokio::test]
 async fn a_port_in_use_is_named() {
-    let trio = Trio::new();
+    let trio = ThreeMembers::new();
     let _other = UdpSocket::bind(trio.listen[0]).expect("it was free");
     let started = start_in(
         trio.options(0),

@@ -15,7 +15,7 @@ const SAMPLED: u64 = 24;
 struct Sample {
     scratch: Scratch,
     contents: Contents,
-    history: Vec<(Revision, String, String)>,
+    history: Vec<(V2Index, String, String)>,
 }
 
 /// Builds a directory with several checkpoints, closed slices and entries after the last
@@ -116,7 +116,7 @@ async fn of_a_killed_member() {
 
 /// Missing tables are rebuilt if the WAL still starts at the first entry.
 #[tokio::test]
-async fn lost_tables_are_made_anew_from_a_whole_log() {
+async fn lost_tables_are_rebuilt_from_a_complete_log() {
     for lost in ["tables.1", "tables.1/keyspaces", "tables.1/version"] {
         let scratch = Scratch::new();
         let mut expected = Contents::new();
@@ -139,7 +139,7 @@ async fn lost_tables_are_made_anew_from_a_whole_log() {
 
 /// A member starts without a lost slice once an operator has marked it `.lost`.
 #[tokio::test]
-async fn a_lost_slice_is_told_to_those_who_need_it() {
+async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
     let sample = sample(false).await;
     let name = "history/slice.00000000000000000001.0";
     let slice = sample.scratch.path().join(name);
@@ -155,7 +155,7 @@ async fn a_lost_slice_is_told_to_those_who_need_it() {
         path: Path::root(),
         recursive: true,
     };
-    let (_, mut watcher) = node.watch(filter, Some(Revision(1))).await.expect("begun");
+    let (_, mut watcher) = node.watch(filter, Some(V2Index(1))).await.expect("begun");
     let Some(WatchItem::End(end)) = watcher.next().await else {
         panic!("events out of nothing");
     };

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use quorate_core::wal::small;
+use quorate_core::wal::metadata_file;
 
 use super::*;
 use crate::storage::files::Directory;
@@ -58,7 +58,7 @@ async fn empty_directories_are_formatted_if_that_is_wanted() {
 }
 
 #[tokio::test]
-async fn what_is_not_ours_is_refused_and_left_alone() {
+async fn a_foreign_directory_is_refused_and_left_unchanged() {
     for (name, expected) in [
         ("member", "etcd"),
         ("proxy", "of a proxy"),
@@ -105,7 +105,7 @@ async fn another_version_is_refused() {
     let (_node, running) = open(scratch.path()).await;
     running.stop().await.expect("an orderly end");
     let mut root = Directory::new(scratch.path().to_owned(), DiskSpace::default());
-    small::store(&mut root, "version", &[99]).expect("written");
+    metadata_file::store(&mut root, "version", &[99]).expect("written");
     let error = refusal(scratch.path()).await;
     assert!(matches!(error, StartError::OtherVersion { .. }), "{error}");
     assert!(error.to_string().contains("99"), "{error}");
@@ -137,7 +137,7 @@ async fn formatting_that_was_cut_off_begins_again() {
 
 /// The directory holds the private key and all client data.
 #[tokio::test]
-async fn nobody_else_may_look_into_a_directory() {
+async fn other_users_cannot_read_a_data_directory() {
     let scratch = Scratch::new();
     let made = scratch.path().join("made/here");
     let (_node, running) = open(&made).await;

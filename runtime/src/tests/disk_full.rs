@@ -103,7 +103,7 @@ async fn checkpoints_that_fail_are_made_up_for() {
 
 /// The released reserve must go to the checkpoint, not to a new reserve.
 #[tokio::test]
-async fn a_disk_is_full_until_the_checkpoint_has_found_room() {
+async fn a_disk_is_full_until_the_checkpoint_fits() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
     let (node, running) = open_with(options(scratch.path()), space.clone())

@@ -8,7 +8,7 @@ use super::*;
 use crate::testing::{Scratch, files_below};
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_a_stop() {
+async fn acknowledged_writes_survive_a_stop() {
     let scratch = Scratch::new();
     let mut expected = Contents::new();
     for round in 0..3 {
@@ -23,7 +23,7 @@ async fn what_was_acknowledged_is_there_after_a_stop() {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_a_kill() {
+async fn acknowledged_writes_survive_a_kill() {
     let scratch = Scratch::new();
     let mut expected = Contents::new();
     for round in 0..5 {
@@ -60,7 +60,7 @@ async fn history_is_read_back_from_its_slices() {
 }
 
 #[tokio::test]
-async fn checkpoints_write_what_changed_and_trim_the_log() {
+async fn checkpoints_write_changed_rows_and_trim_the_log() {
     let scratch = Scratch::new();
     let (node, running) = open(scratch.path()).await;
     fill(&node, 0, 2000, &mut Contents::new()).await;
@@ -90,7 +90,7 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
     let (_, mut once) = node.watch_once(filter, None).await.expect("it stands");
     // Write far more events than the watch has credit for.
     fill(&node, 0, 900, &mut Contents::new()).await;
-    let mut last = Revision::ZERO;
+    let mut last = V2Index::ZERO;
     for _ in 0..300 {
         let Some(WatchItem::Event(notice)) = watcher.next().await else {
             panic!("the watch ended at {last}");
@@ -104,7 +104,7 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
     let Some(WatchItem::Event(first)) = once.next().await else {
         panic!("no first event");
     };
-    assert_eq!(first.event.id.index(), Revision(2));
+    assert_eq!(first.event.id.index(), V2Index(2));
     drop(once);
 
     running.stop().await.expect("an orderly end");
@@ -135,7 +135,7 @@ async fn a_dropped_watch_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_stop_leaves_nobody_waiting() {
+async fn a_stop_ends_all_pending_requests() {
     let scratch = Scratch::new();
     let (node, running) = open(scratch.path()).await;
     let writers: Vec<_> = (0..50)
@@ -164,14 +164,14 @@ async fn a_stop_leaves_nobody_waiting() {
 }
 
 #[tokio::test]
-async fn the_view_and_the_metrics_tell_who_leads() {
+async fn the_view_and_the_metrics_name_the_leader() {
     let scratch = Scratch::new();
     let (node, _running) = open(scratch.path()).await;
     fill(&node, 0, 3, &mut Contents::new()).await;
     let status = node.view().await.expect("it runs").status;
     assert_eq!(status.leader, Some(node.id()));
     assert_eq!(status.id, node.id());
-    assert_eq!(status.revision, Revision(3));
+    assert_eq!(status.revision, V2Index(3));
     assert_ne!(node.cluster_id(), 0);
     assert_eq!(node.birth().founders[0].name, "default");
     let text = node.metrics().encode();

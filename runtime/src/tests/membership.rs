@@ -4,7 +4,7 @@ use std::fs;
 
 use quorate_core::NodeId;
 use quorate_core::membership::{ClusterFormat, MembershipChange};
-use quorate_core::wal::small;
+use quorate_core::wal::metadata_file;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::free_port;
@@ -130,7 +130,7 @@ impl Host {
     }
 
     fn directory_format(&self) -> Vec<u8> {
-        small::load(&self.files(), "version").expect("readable")
+        metadata_file::load(&self.files(), "version").expect("readable")
     }
 
     async fn sees_error(&self, peer: NodeId, kind: PeerErrorKind) -> String {

@@ -17,7 +17,7 @@ use quorate_core::store::{
     Tree, Value, When,
 };
 use quorate_core::wal::WalLimits;
-use quorate_core::{Config, Duration, RequestError, Revision};
+use quorate_core::{Config, Duration, RequestError, V2Index};
 
 use crate::lifecycle::{Running, start_in};
 use crate::mailbox::watcher::WatchItem;
@@ -114,7 +114,7 @@ async fn get(node: &Node, key: &str) -> Result<Response, RequestError> {
 }
 
 /// Every key with its value and index.
-type Contents = BTreeMap<String, (String, Revision)>;
+type Contents = BTreeMap<String, (String, V2Index)>;
 
 async fn contents(node: &Node) -> Contents {
     fn collect(tree: &Tree, contents: &mut Contents) {
@@ -155,14 +155,14 @@ async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
 }
 
 /// All events from index 1 on, as index, path and value.
-async fn history(node: &Node) -> Vec<(Revision, String, String)> {
+async fn history(node: &Node) -> Vec<(V2Index, String, String)> {
     let revision = node.view().await.expect("it runs").status.revision;
     let filter = Filter {
         path: Path::root(),
         recursive: true,
     };
-    let (_, mut watcher) = node.watch(filter, Some(Revision(1))).await.expect("kept");
-    let mut events: Vec<(Revision, _, _)> = Vec::new();
+    let (_, mut watcher) = node.watch(filter, Some(V2Index(1))).await.expect("kept");
+    let mut events: Vec<(V2Index, _, _)> = Vec::new();
     while events.last().is_none_or(|(index, ..)| *index < revision) {
         match watcher.next().await {
             Some(WatchItem::Event(notice)) => {

@@ -32,12 +32,12 @@ async fn put_and_checkpoint(node: &Node, key: &str) {
 }
 
 /// Checks that the start of history is cleared and the rest can be read. Returns its first index.
-async fn oldest_readable(node: &Node) -> Revision {
+async fn oldest_readable(node: &Node) -> V2Index {
     let filter = Filter {
         path: Path::root(),
         recursive: true,
     };
-    let refused = node.watch(filter.clone(), Some(Revision(1))).await;
+    let refused = node.watch(filter.clone(), Some(V2Index(1))).await;
     let Err(WatchError::Ended(end)) = refused else {
         panic!("history is complete: {refused:?}")
     };
@@ -50,7 +50,7 @@ async fn oldest_readable(node: &Node) -> Revision {
         let Some(WatchItem::Event(notice)) = &item else {
             panic!("index {index}: {item:?}")
         };
-        assert_eq!(notice.event.id.index(), Revision(index));
+        assert_eq!(notice.event.id.index(), V2Index(index));
     }
     oldest
 }
@@ -73,7 +73,7 @@ async fn overwriting_a_key_never_fills_the_disk() {
 
     let (node, _running) = open(scratch.path()).await;
     let oldest = oldest_readable(&node).await;
-    assert!(oldest < Revision(28), "too much was evicted: {oldest}");
+    assert!(oldest < V2Index(28), "too much was evicted: {oldest}");
 }
 
 #[tokio::test]

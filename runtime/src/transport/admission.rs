@@ -38,9 +38,11 @@ impl Network {
         };
         drop(roster);
         if admission.concerns_bootstrap {
-            let founder = handshake.sender;
-            self.receiver
-                .receive(Arrival::Handshake { challenge, founder });
+            let initial_member = handshake.sender;
+            self.receiver.receive(Arrival::Handshake {
+                challenge,
+                initial_member,
+            });
         }
         result
     }

@@ -14,7 +14,7 @@ use super::hello::{self, Role};
 use super::link::Link;
 use super::network::Network;
 use super::peer::Peer;
-use super::refusal::{About, CODE_DUPLICATE, Failure, Reason};
+use super::refusal::{CODE_DUPLICATE, Failure, Reason, RemoteName};
 use crate::identity;
 
 /// Keeps `peer` connected for as long as it is in the roster.
@@ -70,7 +70,7 @@ async fn dial_all(network: &Arc<Network>, peer: &Arc<Peer>) -> Option<Arc<Link>>
                     debug!(peer = %peer.name, %address, %failure, "dial failed");
                     network
                         .refusals
-                        .hear(About::Peer(peer.name.clone()), &failure);
+                        .hear(RemoteName::Peer(peer.name.clone()), &failure);
                     errors.push(PeerError::of_dial(url, address, &failure).await);
                 }
             }

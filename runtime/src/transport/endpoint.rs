@@ -23,7 +23,7 @@ use super::link::{
 };
 use super::network::Network;
 use super::options::Limits;
-use super::refusal::{About, Failure, Reason};
+use super::refusal::{Failure, Reason, RemoteName};
 use super::{join, socket};
 use crate::error::StartError;
 
@@ -148,7 +148,7 @@ fn admit(network: &Network, incoming: Incoming) -> Option<(Incoming, OwnedSemaph
 }
 
 async fn serve(network: Arc<Network>, incoming: Incoming, permit: OwnedSemaphorePermit) {
-    let about = About::Address(incoming.remote_address().ip().to_canonical());
+    let about = RemoteName::Address(incoming.remote_address().ip().to_canonical());
     let result = accept(&network, incoming).await;
     drop(permit);
     match result {

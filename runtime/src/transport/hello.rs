@@ -10,7 +10,7 @@
 
 use quinn::{Connection, RecvStream, SendStream};
 use quorate_core::membership::ClusterFormat;
-use quorate_core::{Founder, NodeId};
+use quorate_core::{MemberIdentity, NodeId};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ pub(super) struct Hello {
     /// The hash of its bootstrap record, once it is initialized.
     pub(super) cluster: Option<u128>,
     /// The sender's name, peer URLs, disk ID and public key.
-    pub(super) founder: Founder,
+    pub(super) founder: MemberIdentity,
     /// The name of the member being dialed, so that a wrong URL cannot displace a good connection.
     pub(super) to: Option<String>,
     /// Encoded after the other fields. Members that know only format 1 neither send nor read it.
@@ -274,7 +274,7 @@ mod tests {
             run: 7,
             token: "token".to_owned(),
             cluster: Some(9),
-            founder: Founder {
+            founder: MemberIdentity {
                 name: "a".to_owned(),
                 peer_urls: vec!["http://localhost:2380".to_owned()],
                 disk: DiskId(1),

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quinn::Connection;
-use quorate_core::Founder;
+use quorate_core::MemberIdentity;
 use quorate_core::membership::JoinTicket;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -80,7 +80,7 @@ async fn request_at(
 pub(super) async fn respond(
     network: &Network,
     connection: &Connection,
-    joiner: Founder,
+    joiner: MemberIdentity,
 ) -> Result<(), Failure> {
     let (reply, response) = oneshot::channel();
     network.receiver.receive(Arrival::Join { joiner, reply });

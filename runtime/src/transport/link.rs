@@ -33,7 +33,7 @@ use super::hello::Hello;
 use super::network::Network;
 use super::peer::Peer;
 use super::queue::Queue;
-use super::refusal::{About, CODE_BYE, CODE_UNWANTED, Failure};
+use super::refusal::{CODE_SHUTDOWN, CODE_UNWANTED, Failure, RemoteName};
 use super::{Arrival, Lane, lane};
 
 /// The receive window of one stream.
@@ -263,8 +263,8 @@ impl Link {
     pub(super) fn control(&self, control: Control) {
         let bytes = match &control {
             Control::Confirm(confirmation) => {
-                let founders = confirmation.record.iter().map(|r| r.founders.len());
-                FIXED_BYTES * (1 + founders.sum::<usize>())
+                let initial_members = confirmation.record.iter().map(|r| r.founders.len());
+                FIXED_BYTES * (1 + initial_members.sum::<usize>())
             }
             Control::Initialized { .. } | Control::Secret(_) => FIXED_BYTES,
         };
@@ -305,7 +305,7 @@ impl Link {
             Failure::Refused(refusal) => refusal.close(&self.connection),
             Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_) => {}
         }
-        let about = About::Peer(self.peer.name.clone());
+        let about = RemoteName::Peer(self.peer.name.clone());
         self.network.refusals.hear(about, &failure);
         self.network.unregister(&self, &failure);
     }
@@ -659,6 +659,6 @@ struct CloseOnDrop(Connection);
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         // Has no effect if the connection is already closed.
-        self.0.close(CODE_BYE, b"connection closed");
+        self.0.close(CODE_SHUTDOWN, b"connection closed");
     }
 }

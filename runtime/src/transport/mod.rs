@@ -37,7 +37,7 @@ use std::time::Duration;
 use quinn::{Endpoint, RecvStream, SendStream};
 use quorate_core::membership::{ClusterFormat, PeerDirectory};
 use quorate_core::protocol::PeerMessage;
-use quorate_core::{BirthRecord, Confirmation, DiskId, Founder, NodeId};
+use quorate_core::{BootstrapRecord, Confirmation, DiskId, MemberIdentity, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
@@ -51,11 +51,11 @@ pub(crate) use join::JoinReply;
 use network::Network;
 pub(crate) use options::TransportOptions;
 pub use options::{PeerTls, PeerTlsOptions};
-use refusal::CODE_BYE;
+use refusal::CODE_SHUTDOWN;
 use tls::Credentials;
 
 /// How long to wait, per endpoint, for peers to receive the connection close.
-const GOODBYE_MAX: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The driver's interface for receiving from the transport.
 pub(crate) trait Receiver: Send + Sync + 'static {
@@ -81,7 +81,7 @@ pub(crate) enum Arrival {
         /// The challenge's sequence number. Later challenges have higher numbers.
         challenge: u64,
         /// The peer's identity.
-        founder: Founder,
+        initial_member: MemberIdentity,
     },
     /// A peer confirms a bootstrap record, or requests a confirmation.
     Confirmation {
@@ -111,7 +111,7 @@ pub(crate) enum Arrival {
     Removed,
     /// A new member asks to claim the ID that was added for its peer URLs.
     Join {
-        joiner: Founder,
+        joiner: MemberIdentity,
         reply: oneshot::Sender<JoinReply>,
     },
     /// The result of [`Transport::request_join`].
@@ -208,11 +208,11 @@ impl Transport {
     /// Only the first call has an effect.
     pub(crate) fn initialize(
         &self,
-        birth: &BirthRecord,
+        bootstrap: &BootstrapRecord,
         node: NodeId,
-        peers: &BTreeMap<NodeId, Founder>,
+        peers: &BTreeMap<NodeId, MemberIdentity>,
     ) {
-        self.network.initialize(birth, node, peers);
+        self.network.initialize(bootstrap, node, peers);
     }
 
     /// Dials new members, follows changed URLs, and disconnects removed members.
@@ -266,7 +266,7 @@ impl Transport {
         self.end();
         for endpoint in self.all_endpoints() {
             // The timeout matters only for unresponsive peers; the others see the close at once.
-            let _ = timeout(GOODBYE_MAX, endpoint.wait_idle()).await;
+            let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         }
     }
 
@@ -286,7 +286,7 @@ impl Transport {
     fn end(&self) {
         // Close before stopping the tasks, because a peer sees only the first close reason.
         for endpoint in self.all_endpoints() {
-            endpoint.close(CODE_BYE, b"member is stopping");
+            endpoint.close(CODE_SHUTDOWN, b"member is stopping");
         }
         self.network.shut_down();
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use quinn::{Connection, Endpoint};
 use quorate_core::membership::{self, ClusterFormat, PeerId};
 use quorate_core::protocol::PeerMessage;
-use quorate_core::{BirthRecord, Confirmation, Founder, NodeId};
+use quorate_core::{BootstrapRecord, Confirmation, MemberIdentity, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -20,7 +20,7 @@ use super::hello::{Extension, Hello, Versions};
 use super::link::{Control, Link};
 use super::options::{Limits, TransportOptions};
 use super::peer::{Peer, Slots};
-use super::refusal::{About, CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog};
+use super::refusal::{CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog, RemoteName};
 use super::roster::Roster;
 use super::tls::Credentials;
 use super::{Arrival, Receiver};
@@ -41,7 +41,7 @@ pub(super) struct Network {
     pub(super) handshakes: Arc<Semaphore>,
     /// Endpoints for outgoing IPv4 and IPv6 connections, where the host has the family.
     pub(super) dialing: [Option<Endpoint>; 2],
-    pub(super) me: Founder,
+    pub(super) me: MemberIdentity,
     /// A random number that identifies this process.
     pub(super) run: u64,
     pub(super) cluster: OnceLock<Cluster>,
@@ -62,7 +62,7 @@ pub(super) struct Network {
 /// The cluster of an initialized member.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    pub(super) birth: BirthRecord,
+    pub(super) bootstrap: BootstrapRecord,
     pub(super) hash: u128,
     /// This member's ID.
     pub(super) node: NodeId,
@@ -130,7 +130,7 @@ impl Network {
 
     pub(super) fn token(&self) -> &str {
         let cluster = self.cluster.get();
-        cluster.map_or(&self.initial_token, |cluster| &cluster.birth.token)
+        cluster.map_or(&self.initial_token, |cluster| &cluster.bootstrap.token)
     }
 
     /// The cluster formats that this member offers.
@@ -378,7 +378,7 @@ impl Link {
             Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_) => return,
         };
         refusal.close(&self.connection);
-        let about = About::Peer(self.peer.name.clone());
+        let about = RemoteName::Peer(self.peer.name.clone());
         self.network.refusals.hear(about, failure);
     }
 }

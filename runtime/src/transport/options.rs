@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_core::Founder;
+use quorate_core::MemberIdentity;
 use quorate_core::membership::ClusterFormat;
 use rustls::pki_types::ServerName;
 
@@ -55,7 +55,7 @@ pub(crate) struct TransportOptions {
     /// `--initial-cluster-token`.
     pub(crate) token: String,
     /// This member. Its disk ID and key must match its `Identity`.
-    pub(crate) me: Founder,
+    pub(crate) me: MemberIdentity,
     /// The other initial members and their peer URLs. Empty unless this member is bootstrapping.
     pub(crate) peers: BTreeMap<String, Vec<String>>,
     /// The highest cluster format to offer.
@@ -69,7 +69,7 @@ impl TransportOptions {
         listen: Vec<SocketAddr>,
         tls: PeerTls,
         token: String,
-        me: Founder,
+        me: MemberIdentity,
         peers: BTreeMap<String, Vec<String>>,
     ) -> Self {
         Self {

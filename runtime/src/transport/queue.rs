@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_bounded_both_ways_and_takes_what_is_larger_than_all() {
+    fn limits_count_and_bytes_but_accepts_one_oversized_item() {
         let queue = Queue::new(3, 10);
         assert!(queue.push('a', 99));
         assert!(!queue.push('b', 1));

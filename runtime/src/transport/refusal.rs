@@ -12,7 +12,7 @@ use crate::tls::explain;
 use crate::util::log_throttle::LogThrottle;
 
 /// Close code: the member is stopping.
-pub(super) const CODE_BYE: VarInt = VarInt::from_u32(0);
+pub(super) const CODE_SHUTDOWN: VarInt = VarInt::from_u32(0);
 /// Close code: another connection to the same peer is preferred.
 pub(super) const CODE_DUPLICATE: VarInt = VarInt::from_u32(1);
 /// Stream error code: the receiver does not want this stream.
@@ -110,7 +110,7 @@ impl Reason {
     }
 
     /// Describes a TLS failure. `whose` names the owner of the certificate, such as "the peer's".
-    fn tls_words(self, whose: &str, what: &str) -> String {
+    fn tls_message(self, whose: &str, what: &str) -> String {
         let words = match self {
             Self::NoCertificate => {
                 format!("{whose} certificate is missing: none was sent, but one is required")
@@ -195,7 +195,7 @@ impl From<ConnectionError> for Failure {
             ConnectionError::TransportError(told) => {
                 match Reason::of_alert(told.code, &told.reason) {
                     Some(reason) => {
-                        Self::refused(reason, reason.tls_words("the peer's", &told.reason))
+                        Self::refused(reason, reason.tls_message("the peer's", &told.reason))
                     }
                     None => Self::Lost(error.to_string()),
                 }
@@ -205,7 +205,7 @@ impl From<ConnectionError> for Failure {
                 match Reason::of_alert(told.error_code, &text) {
                     Some(reason) => Self::RefusedByPeer(Refusal::new(
                         reason,
-                        reason.tls_words("this member's", &text),
+                        reason.tls_message("this member's", &text),
                     )),
                     None => Self::Lost(error.to_string()),
                 }
@@ -261,14 +261,14 @@ impl From<WriteError> for Failure {
 
 /// The remote side, as named in a log message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum About {
+pub(super) enum RemoteName {
     /// A peer, by name.
     Peer(String),
     /// An unauthenticated host, by address.
     Address(IpAddr),
 }
 
-impl fmt::Display for About {
+impl fmt::Display for RemoteName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Peer(name) => f.write_str(name),
@@ -278,7 +278,7 @@ impl fmt::Display for About {
 }
 
 /// The key for throttling log messages: the remote side, which side refused, and the reason.
-type Subject = (About, &'static str, &'static str);
+type Subject = (RemoteName, &'static str, &'static str);
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -315,7 +315,7 @@ impl RefusalLog {
     }
 
     /// Counts and logs `failure` if it is a refusal.
-    pub(super) fn hear(&self, about: About, failure: &Failure) {
+    pub(super) fn hear(&self, about: RemoteName, failure: &Failure) {
         let (by, refusal) = match failure {
             Failure::Refused(refusal) => ("this", refusal),
             Failure::RefusedByPeer(refusal) => ("peer", refusal),
@@ -338,7 +338,7 @@ impl RefusalLog {
 
     /// Logs that all attempts to reach a peer have failed.
     pub(super) fn unreachable(&self, peer: &str, cause: &'static str, words: &str) {
-        let about = About::Peer(peer.to_owned());
+        let about = RemoteName::Peer(peer.to_owned());
         if self.throttle.allow((about, "dial", cause)) {
             warn!(peer, cause, "cannot reach a peer: {words}");
         }
@@ -354,7 +354,7 @@ mod tests {
         for reason in Reason::ALL {
             assert_eq!(Reason::of_code(reason.code()), Some(reason));
         }
-        for other in [CODE_BYE, CODE_DUPLICATE, CODE_UNWANTED, VarInt::MAX] {
+        for other in [CODE_SHUTDOWN, CODE_DUPLICATE, CODE_UNWANTED, VarInt::MAX] {
             assert_eq!(Reason::of_code(other), None);
         }
     }

@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_core::membership::{self, PeerDirectory};
-use quorate_core::{BirthRecord, Founder, NodeId};
+use quorate_core::{BootstrapRecord, MemberIdentity, NodeId};
 use tokio::time::sleep;
 
 use super::dial::dial_loop;
 use super::link::Control;
 use super::network::{Cluster, Network};
 use super::peer::Peer;
-use super::refusal::{CODE_BYE, Reason, Refusal};
+use super::refusal::{CODE_SHUTDOWN, Reason, Refusal};
 
 /// How long a removed member stays connected, to learn of the commit and finish its requests.
 const REMOVAL_GRACE: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ impl Network {
         for peer in Vec::from_iter(roster.peers.extract_if(.., is_dropped)) {
             peer.is_listed.store(false, Ordering::Relaxed);
             for link in peer.slots().links() {
-                link.connection.close(CODE_BYE, b"not a member");
+                link.connection.close(CODE_SHUTDOWN, b"not a member");
             }
             self.remove_metrics(roster, &peer);
         }
@@ -60,21 +60,21 @@ impl Network {
     /// Makes this member `node` of the cluster `birth`, and tells the connected peers.
     pub(super) fn initialize(
         self: &Arc<Self>,
-        birth: &BirthRecord,
+        bootstrap: &BootstrapRecord,
         node: NodeId,
-        peers: &BTreeMap<NodeId, Founder>,
+        peers: &BTreeMap<NodeId, MemberIdentity>,
     ) {
         let mut roster = self.roster();
-        let hash = birth.hash();
+        let hash = bootstrap.hash();
         let cluster = Cluster {
-            birth: birth.clone(),
+            bootstrap: bootstrap.clone(),
             hash,
             node,
         };
         if self.cluster.set(cluster).is_err() {
             return;
         }
-        roster.state.initialize(birth, node, peers);
+        roster.state.initialize(bootstrap, node, peers);
         self.sync_peers(&mut roster);
         for peer in &roster.peers {
             let mut slots = peer.slots();

@@ -25,7 +25,7 @@ const PLACEHOLDER_NAME: &str = "quorate";
 
 /// The TLS configurations for outgoing and incoming connections.
 #[derive(Clone)]
-pub(super) struct Sides {
+pub(super) struct TlsConfigs {
     pub(super) client: Arc<QuicClientConfig>,
     pub(super) server: Arc<QuicServerConfig>,
     /// What `client` was built from, if it verifies certificates.
@@ -46,8 +46,8 @@ impl Credentials {
         Reloader::load(Certificates(tls, options)).map(Self)
     }
 
-    pub(super) fn sides(&self) -> Sides {
-        Sides::clone(&self.0.current())
+    pub(super) fn sides(&self) -> TlsConfigs {
+        TlsConfigs::clone(&self.0.current())
     }
 
     /// The configuration and server name with which to dial `host`. rustls refuses some names that
@@ -74,8 +74,8 @@ impl Credentials {
     }
 
     /// Rereads the files, and returns the new configurations if they changed. Blocks.
-    pub(super) fn refresh(&self) -> Option<Sides> {
-        self.0.refresh().map(|sides| Sides::clone(&sides))
+    pub(super) fn refresh(&self) -> Option<TlsConfigs> {
+        self.0.refresh().map(|sides| TlsConfigs::clone(&sides))
     }
 }
 
@@ -98,7 +98,7 @@ struct Material {
 impl Source for Certificates {
     /// `None` for a self-signed certificate.
     type Read = Option<Material>;
-    type Made = Sides;
+    type Made = TlsConfigs;
 
     fn name(&self) -> &'static str {
         "peer TLS files"
@@ -138,13 +138,13 @@ impl Source for Certificates {
         }))
     }
 
-    fn make(&self, read: &Option<Material>) -> Result<Sides, String> {
+    fn make(&self, read: &Option<Material>) -> Result<TlsConfigs, String> {
         read.as_ref().map_or_else(self_made, Material::sides)
     }
 }
 
 impl Material {
-    fn sides(&self) -> Result<Sides, String> {
+    fn sides(&self) -> Result<TlsConfigs, String> {
         let incoming = self.cert.with_key(&self.key)?;
         let outgoing = match &self.client_pair {
             Some((cert, key)) => cert.with_key(key)?,
@@ -166,7 +166,7 @@ impl Material {
 }
 
 /// Generates a self-signed certificate, with configurations that do not verify the peer's.
-fn self_made() -> Result<Sides, String> {
+fn self_made() -> Result<TlsConfigs, String> {
     let what = |e: rcgen::Error| format!("cannot generate a certificate: {e}");
     let key = rcgen::KeyPair::generate().map_err(what)?;
     let params = rcgen::CertificateParams::new(vec![PLACEHOLDER_NAME.to_owned()]).map_err(what)?;
@@ -202,7 +202,7 @@ fn finish(
     mut client: rustls::ClientConfig,
     mut server: rustls::ServerConfig,
     verifier: Option<Arc<Verifier>>,
-) -> Result<Sides, String> {
+) -> Result<TlsConfigs, String> {
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
     client.enable_early_data = false;
@@ -213,7 +213,7 @@ fn finish(
     let verifying = verifier.map(|verifier| (Arc::new(client.clone()), verifier));
     let client = QuicClientConfig::try_from(client).map_err(|e| e.to_string())?;
     let server = QuicServerConfig::try_from(server).map_err(|e| e.to_string())?;
-    Ok(Sides {
+    Ok(TlsConfigs {
         client: Arc::new(client),
         server: Arc::new(server),
         verifying,

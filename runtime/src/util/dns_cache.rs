@@ -123,13 +123,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_leads_where_the_system_says() {
+    async fn names_resolve_as_the_system_resolves_them() {
         let found = DnsCache::default().addresses("localhost:2379").await;
         assert!(found.expect("localhost").iter().all(|at| at.port() == 2379));
     }
 
     #[tokio::test]
-    async fn a_question_outlives_who_asked_it() {
+    async fn a_lookup_outlives_its_caller() {
         let names = DnsCache::default();
         let (service, answer) = oneshot::channel();
         let query = async { answer.await.map_err(io::Error::other) };
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_known_does_where_the_service_is_slow() {
+    async fn cached_addresses_are_used_while_dns_is_slow() {
         let names = DnsCache::default();
         for at in [address(1), address(2)] {
             let resolve = names
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_hears_what_the_service_says() {
+    async fn the_caller_gets_the_resolvers_result() {
         let names = DnsCache::default();
         let refused = ready(Err(io::Error::other("no such name")));
         let resolve = names.resolve("a", refused, STALE_FALLBACK).await;

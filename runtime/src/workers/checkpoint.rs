@@ -22,7 +22,7 @@ use crate::storage::history;
 use crate::storage::snapshot_source::{SnapshotSource, Summary};
 use crate::storage::tables::{Compaction, Tables, TablesError};
 use crate::util::background;
-use crate::workers::reclaim::{CHECK_INTERVAL, SpaceKeeper};
+use crate::workers::reclaim::{CHECK_INTERVAL, SpaceManager};
 use crate::workers::wal::LogMail;
 
 /// A request to the checkpoint thread.
@@ -55,7 +55,7 @@ pub(crate) struct Checkpointer {
     driver: Arc<Shared>,
     /// The WAL thread has been notified that a checkpoint lacks disk space.
     is_short: bool,
-    reclaimer: SpaceKeeper,
+    reclaimer: SpaceManager,
     compaction: Compaction,
 }
 
@@ -77,7 +77,7 @@ impl Checkpointer {
         inbox: Arc<Inbox<CheckpointMail>>,
         log: Arc<Inbox<LogMail>>,
         driver: Arc<Shared>,
-        mut reclaimer: SpaceKeeper,
+        mut reclaimer: SpaceManager,
     ) -> Self {
         reclaimer.adopt(summary.slices());
         Self {
@@ -136,7 +136,7 @@ impl Checkpointer {
             true => Compaction::Paused,
             false => Compaction::Background,
         };
-        if compaction != self.compaction && !tables.is_choked() {
+        if compaction != self.compaction && !tables.is_compaction_stalled() {
             self.compaction = compaction;
             self.reopen();
         }
@@ -162,7 +162,7 @@ impl Checkpointer {
                     // Compact while the reserve is still released.
                     self.reclaim();
                 }
-                self.has_room();
+                self.has_space();
                 Input::Checkpointed {
                     applied: changes.applied,
                 }
@@ -207,7 +207,7 @@ impl Checkpointer {
         self.compaction = Compaction::Background;
         self.reclaimer.adopt(summary.slices());
         self.summary = summary;
-        self.has_room();
+        self.has_space();
         self.show();
         if let Err(error) = fs::remove_dir_all(&superseded) {
             // The next start removes them.
@@ -243,14 +243,14 @@ impl Checkpointer {
         // reopening.
         let tables = self.tables()?;
         let bytes = tables.ingest(changes.encode())?;
-        let (is_choked, level0) = (tables.is_choked(), tables.level0());
+        let (is_compaction_stalled, level0) = (tables.is_compaction_stalled(), tables.level0());
         history::remove_others(&mut self.history, &changes.slices);
 
         let took = begun.elapsed();
         metrics.count(bytes, took);
         debug!(applied = %changes.applied, bytes, ?took, "checkpoint");
         self.show();
-        if is_choked {
+        if is_compaction_stalled {
             self.compaction = Compaction::Background;
             warn!(level0, "table compaction stalled; reopening the tables");
             self.reopen();
@@ -286,7 +286,7 @@ impl Checkpointer {
     }
 
     /// Notifies the WAL thread that checkpoints no longer lack disk space.
-    fn has_room(&mut self) {
+    fn has_space(&mut self) {
         if mem::take(&mut self.is_short) {
             let _ = self.log.send(LogMail::CheckpointSucceeded);
         }

@@ -21,7 +21,7 @@ use crate::util::log_throttle::LogThrottle;
 /// How often free space is checked between checkpoints.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct SpaceKeeper {
+pub(crate) struct SpaceManager {
     pub(super) policy: Reclaimer,
     /// The size of the tables when they were last open.
     pub(super) table_bytes: u64,
@@ -31,7 +31,7 @@ pub(crate) struct SpaceKeeper {
     warnings: LogThrottle,
 }
 
-impl SpaceKeeper {
+impl SpaceManager {
     pub(crate) fn new(
         history: Directory,
         space: DiskSpace,

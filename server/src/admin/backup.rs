@@ -7,7 +7,7 @@ use http::{Method, StatusCode};
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::{Command, Operation};
-use quorate_core::{RequestError, Revision};
+use quorate_core::{RequestError, V2Index};
 use serde::Deserialize;
 
 use crate::auth::outage::{local_auth, with_signing_key};
@@ -65,7 +65,7 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     #[derive(Deserialize)]
-    struct Wanted {
+    struct RequestBody {
         index: serde_json::Value,
     }
     // Leaves room for the restores of later backups.
@@ -80,7 +80,7 @@ where
         .read(body, head.headers.contains_key(header::EXPECT))
         .await;
     let body = body.map_err(|error| Failure::bad(error.to_string()))?;
-    let wanted = serde_json::from_slice::<Wanted>(&body).ok();
+    let wanted = serde_json::from_slice::<RequestBody>(&body).ok();
     let index = wanted.and_then(|wanted| u64::try_from(whole_number(&wanted.index)?).ok());
     let Some(index @ ..=LIMIT) = index else {
         return Err(Failure::bad(format!(
@@ -102,7 +102,7 @@ where
     let command = Command {
         client: None,
         admitted: Some(permit.at()),
-        operation: Operation::advance_index(Revision(index)),
+        operation: Operation::advance_index(V2Index(index)),
     };
     let response = app.node.propose(command).await.map_err(unavailable)?;
     let index = response.header.revision;

@@ -57,7 +57,7 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     #[derive(Deserialize)]
-    struct Wanted {
+    struct RequestBody {
         #[serde(rename = "Level", alias = "level", default)]
         level: String,
     }
@@ -73,7 +73,7 @@ where
         Ok(body) => body,
         Err(error) => return Failure::bad(error.to_string()).reply(),
     };
-    let wanted = match serde_json::from_slice::<Wanted>(&body) {
+    let wanted = match serde_json::from_slice::<RequestBody>(&body) {
         Ok(wanted) => wanted.level,
         Err(_) => return Failure::bad("Invalid json body").reply(),
     };

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_are_told_one_a_line() {
+    fn checks_are_listed_one_per_line() {
         let ill = |uri, which: &str| {
             let checks = [
                 Check::new("leader", None::<&str>),
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_others_lives_and_is_not_ready() {
+    fn a_bootstrapping_member_is_live_but_not_ready() {
         let early = |uri| early(&head(uri));
         check(&early("/livez").expect("a probe"), 200, "ok");
         check(&early("/livez/member?verbose").expect("a probe"), 200, {

@@ -235,7 +235,7 @@ impl Default for Lane {
 impl Lane {
     /// Waits to reach the head of the queue.
     async fn wait(&self) -> Result<OwnedSemaphorePermit, PasswordError> {
-        let _place = Place::take(&self.waiting)?;
+        let _place = QueueSlot::take(&self.waiting)?;
         let head = Arc::clone(&self.head).acquire_owned();
         let head = tokio::time::timeout(TIMEOUT, head).await;
         let head = head.map_err(|_| PasswordError::Busy)?;
@@ -278,9 +278,9 @@ fn lock(memory: &Mutex<Memory>) -> std::sync::MutexGuard<'_, Memory> {
 }
 
 /// Counts one waiter in a queue, until dropped.
-struct Place<'a>(&'a AtomicUsize);
+struct QueueSlot<'a>(&'a AtomicUsize);
 
-impl<'a> Place<'a> {
+impl<'a> QueueSlot<'a> {
     fn take(waiting: &'a AtomicUsize) -> Result<Self, PasswordError> {
         let place = Self(waiting);
         if waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX {
@@ -291,7 +291,7 @@ impl<'a> Place<'a> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -336,7 +336,7 @@ mod tests {
     const FROM_ETCD: &str = "$2a$10$7JWmjzdEWU.FiN3/9HibFO57c03Vxh9UPN1P12MGyfY9JKXthU81.";
 
     #[tokio::test]
-    async fn a_password_is_right_or_wrong_whoever_made_its_hash() {
+    async fn passwords_are_verified_against_every_hash_format() {
         let passwords = Passwords::default();
         let ours = passwords.hash("rp".into()).await.expect("no hash");
         assert!(ours.starts_with("$argon2id$"), "{ours}");
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_begun_is_finished_though_the_client_hangs_up() {
+    async fn a_started_check_finishes_after_the_client_disconnects() {
         let passwords = Passwords::default();
         let asked = passwords.is_right("root", b"rq", Some(FROM_ETCD));
         let hung_up = tokio::time::timeout(Duration::from_millis(1), asked).await;
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_is_not_forgotten() {
+    fn entries_in_use_stay_cached() {
         let mut memory = Memory::default();
         let sum = |number: usize| {
             let mut sum = [0; 32];
@@ -399,9 +399,9 @@ mod tests {
     #[test]
     fn only_so_many_wait() {
         let waiting = AtomicUsize::new(WAITING_MAX - 1);
-        let place = Place::take(&waiting);
-        assert!(place.is_ok() && Place::take(&waiting).is_err());
+        let place = QueueSlot::take(&waiting);
+        assert!(place.is_ok() && QueueSlot::take(&waiting).is_err());
         drop(place);
-        assert!(Place::take(&waiting).is_ok());
+        assert!(QueueSlot::take(&waiting).is_ok());
     }
 }

@@ -134,7 +134,7 @@ impl Discovery {
     /// Fails if the cluster is already full.
     pub(super) async fn has_place(&self) -> Result<(), DiscoveryError> {
         let register = self.read().await?;
-        if register.founders().len() < register.size {
+        if register.initial_members().len() < register.size {
             return Ok(());
         }
         Err(self.full(&register))
@@ -143,8 +143,8 @@ impl Discovery {
     /// The peer URLs of the initial members registered so far.
     pub(super) async fn peer_urls(&self) -> Result<Vec<String>, DiscoveryError> {
         let register = self.read().await?;
-        let founders = register.founders().into_iter();
-        let urls = founders.flat_map(|entry| entry.members.values().flatten());
+        let initial_members = register.initial_members().into_iter();
+        let urls = initial_members.flat_map(|entry| entry.members.values().flatten());
         Ok(urls.cloned().collect())
     }
 
@@ -208,14 +208,14 @@ impl Discovery {
                     .await;
                 return Err(error);
             }
-            let founders = register.founders();
-            if founders.len() == register.size {
-                return Ok(founders
+            let initial_members = register.initial_members();
+            if initial_members.len() == register.size {
+                return Ok(initial_members
                     .into_iter()
                     .flat_map(|entry| entry.members.clone())
                     .collect());
             }
-            let now = register.size - founders.len();
+            let now = register.size - initial_members.len();
             if now != missing {
                 missing = now;
                 info!(
@@ -234,9 +234,9 @@ impl Discovery {
             let url = self.url.clone();
             return Err(DiscoveryError::Duplicate { url, what });
         }
-        let founders = register.founders();
-        let is_founder = founders.iter().any(|entry| entry.id == candidate.id);
-        if !is_founder && founders.len() == register.size {
+        let initial_members = register.initial_members();
+        let is_initial_member = initial_members.iter().any(|entry| entry.id == candidate.id);
+        if !is_initial_member && initial_members.len() == register.size {
             return Err(self.full(register));
         }
         Ok(())
@@ -396,14 +396,16 @@ impl Register {
 
     /// The first `size` registrations, skipping any that share a name or URL with an earlier one.
     /// Such duplicates withdraw.
-    fn founders(&self) -> Vec<&Entry> {
-        let mut founders: Vec<&Entry> = Vec::new();
+    fn initial_members(&self) -> Vec<&Entry> {
+        let mut initial_members: Vec<&Entry> = Vec::new();
         for entry in &self.entries {
-            if founders.len() < self.size && founders.iter().all(|one| one.clash(entry).is_none()) {
-                founders.push(entry);
+            if initial_members.len() < self.size
+                && initial_members.iter().all(|one| one.clash(entry).is_none())
+            {
+                initial_members.push(entry);
             }
         }
-        founders
+        initial_members
     }
 
     /// A name or URL that `candidate` shares with an earlier registration.

@@ -35,20 +35,25 @@ pub enum BootstrapError {
     System(#[from] std::io::Error),
 }
 
+#[doc(hidden)]
+pub use initial_members as founders;
+
 /// Determines the initial members for an uninitialized member. Waits as long as necessary for the
 /// discovery service or DNS.
 ///
 /// # Errors
 ///
 /// See [`BootstrapError`].
-pub async fn founders(
+pub async fn initial_members(
     cluster: &Cluster,
     member: &quorate_runtime::Options,
 ) -> Result<Cluster, BootstrapError> {
     match &cluster.way {
         BootstrapMethod::Listed => Ok(cluster.clone()),
         BootstrapMethod::Discovery { url, .. } => by_service(url, cluster, member).await,
-        BootstrapMethod::Dns { domain, name } => Ok(srv::founders(cluster, domain, name).await?),
+        BootstrapMethod::Dns { domain, name } => {
+            Ok(srv::initial_members(cluster, domain, name).await?)
+        }
     }
 }
 

@@ -35,7 +35,7 @@ struct Found {
 
 /// Why a lookup did not yield the initial members.
 #[derive(Debug)]
-enum Trouble {
+enum SrvError {
     /// A temporary failure, which is retried.
     Passing(String),
     /// A configuration error.
@@ -47,7 +47,7 @@ enum Trouble {
 /// # Errors
 ///
 /// The records contradict the configuration in `cluster`.
-pub(super) async fn founders(
+pub(super) async fn initial_members(
     cluster: &Cluster,
     domain: &str,
     name: &str,
@@ -57,7 +57,7 @@ pub(super) async fn founders(
         // Reread the resolver configuration each time, because it may change too.
         let found = match Dns::of_system() {
             Ok(dns) => look(&dns, cluster, domain, name).await,
-            Err(reason) => Err(Trouble::Passing(reason)),
+            Err(reason) => Err(SrvError::Passing(reason)),
         };
         match found {
             Ok(found) if before.as_ref() == Some(&found) => {
@@ -68,8 +68,8 @@ pub(super) async fn founders(
                 before = Some(found);
                 sleep(STEADY).await;
             }
-            Err(Trouble::Lasting(error)) => return Err(error),
-            Err(Trouble::Passing(reason)) => {
+            Err(SrvError::Lasting(error)) => return Err(error),
+            Err(SrvError::Passing(reason)) => {
                 warn!(
                     reason,
                     "cannot find the initial members in DNS yet; retrying"
@@ -89,18 +89,18 @@ fn cluster_of(cluster: &Cluster, domain: &str, found: Found) -> Result<Cluster, 
     cluster.founded_by(members, found.own, format!("--discovery-srv {domain}"))
 }
 
-async fn look(dns: &Dns, cluster: &Cluster, domain: &str, name: &str) -> Result<Found, Trouble> {
+async fn look(dns: &Dns, cluster: &Cluster, domain: &str, name: &str) -> Result<Found, SrvError> {
     let scheme = cluster.scheme();
     let targets = match targets(dns, scheme, domain, name).await {
         Ok(targets) => targets,
         Err(error) => {
             let other = if scheme == "http" { "https" } else { "http" };
             return Err(match targets(dns, other, domain, name).await {
-                Ok(_) => Trouble::Lasting(UsageError::new(format!(
+                Ok(_) => SrvError::Lasting(UsageError::new(format!(
                     "--discovery-srv: {domain} lists {other} members, but --listen-peer-urls is \
                      {scheme}; all members must use the same scheme"
                 ))),
-                Err(_) => Trouble::Passing(error.to_string()),
+                Err(_) => SrvError::Passing(error.to_string()),
             });
         }
     };
@@ -145,7 +145,7 @@ async fn targets(
 }
 
 /// Finds the entry of `places` that matches one of `urls`, by host name or else by address.
-async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String, Trouble> {
+async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String, SrvError> {
     let told: Vec<_> = urls
         .iter()
         .filter_map(|url| url.split_once("://"))
@@ -171,7 +171,7 @@ async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String,
         }
     }
     let places: Vec<_> = places.iter().map(String::as_str).collect();
-    Err(Trouble::Lasting(UsageError::new(format!(
+    Err(SrvError::Lasting(UsageError::new(format!(
         "--discovery-srv: the SRV records list {}, but not this member ({}); set \
          --initial-advertise-peer-urls to one of them",
         places.join(", "),
@@ -179,10 +179,10 @@ async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String,
     ))))
 }
 
-async fn resolve(place: &str) -> Result<Vec<SocketAddr>, Trouble> {
+async fn resolve(place: &str) -> Result<Vec<SocketAddr>, SrvError> {
     match lookup_host(place).await {
         Ok(addresses) => Ok(addresses.collect()),
-        Err(error) => Err(Trouble::Passing(format!(
+        Err(error) => Err(SrvError::Passing(format!(
             "{place} cannot be resolved: {error}"
         ))),
     }

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_of_a_member_outlives_a_new_list() {
+    fn member_state_survives_a_new_list() {
         let now = Instant::now();
         let mut endpoints = Endpoints::new(WAIT);
         endpoints.replace(&urls("a b"), |end| end - 1);

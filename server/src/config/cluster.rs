@@ -233,9 +233,10 @@ fn lead_alike(some: &[String], others: &[String]) -> bool {
     if !some.iter().chain(others).any(|url| has_address(url)) {
         return false;
     }
-    let places = |urls: &[String]| -> Vec<Place> { urls.iter().map(|url| place(url)).collect() };
+    let places =
+        |urls: &[String]| -> Vec<ResolvedUrl> { urls.iter().map(|url| place(url)).collect() };
     let (some, others) = (places(some), places(others));
-    let is_among = |(tls, here): &Place, all: &[Place]| {
+    let is_among = |(tls, here): &ResolvedUrl, all: &[ResolvedUrl]| {
         let mut all = all.iter();
         all.any(|(other_tls, there)| other_tls == tls && !there.is_disjoint(here))
     };
@@ -244,9 +245,9 @@ fn lead_alike(some: &[String], others: &[String]) -> bool {
 }
 
 /// Whether a URL uses TLS, and its resolved addresses.
-type Place = (bool, BTreeSet<SocketAddr>);
+type ResolvedUrl = (bool, BTreeSet<SocketAddr>);
 
-fn place(url: &str) -> Place {
+fn place(url: &str) -> ResolvedUrl {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     let found = host.to_socket_addrs().map(Iterator::collect);
     (is_https(url), found.unwrap_or_default())

@@ -38,7 +38,7 @@ const SECTIONS: [Section; 3] = [
 ];
 
 /// An unknown key with one of these words may be meant to restrict access.
-const SECURITY_WORDS: [&str; 8] = [
+const SECURITY_KEYWORDS: [&str; 8] = [
     "allowed", "auth", "ca", "cert", "cipher", "cors", "crl", "tls",
 ];
 
@@ -146,7 +146,7 @@ impl File<'_> {
             // Experiments come and go with etcd's versions, and each ignores those of the others.
             let is_experiment = key.starts_with("experimental-")
                 && section.is_none()
-                && !key.split('-').any(|word| SECURITY_WORDS.contains(&word));
+                && !key.split('-').any(|word| SECURITY_KEYWORDS.contains(&word));
             if !is_off && !is_experiment {
                 return Err(self.error(format_args!("unknown key {place}{hint}")));
             }

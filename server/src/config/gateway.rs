@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_served_is_refused_in_one_line() {
+    fn unsupported_settings_are_refused_in_one_line() {
         for (line, words) in [
             ("stop", "'stop'"),
             ("start --endpoint=a", "'--endpoints'"),

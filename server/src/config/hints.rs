@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_near_was_meant() {
+    fn only_similar_names_are_suggested() {
         let near = |name| near(name).map(|flag| flag.name);
         assert_eq!(near("nmae"), Some("name"));
         assert_eq!(near("DATA_DIR"), Some("data-dir"));

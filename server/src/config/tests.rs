@@ -103,7 +103,7 @@ fn a_flag_beats_the_environment_and_quorate_beats_etcd() {
 }
 
 #[test]
-fn what_has_no_effect_is_taken_with_one_warning() {
+fn ignored_flags_are_accepted_with_one_warning() {
     let given = options(
         &[
             "--enable-v2",
@@ -131,7 +131,7 @@ fn what_has_no_effect_is_taken_with_one_warning() {
 }
 
 #[test]
-fn what_asks_for_nothing_is_taken() {
+fn unsupported_flags_are_accepted_with_neutral_values() {
     let harmless = [
         "--cors=*",
         "--host-whitelist=*",
@@ -146,7 +146,7 @@ fn what_asks_for_nothing_is_taken() {
 }
 
 #[test]
-fn what_cannot_be_served_is_refused_in_one_line() {
+fn unsupported_settings_are_refused_in_one_line() {
     check_refused(&["--client-cert-auth="], "--client-cert-auth needs a value");
     check_refused(
         &["--history-events=x"],
@@ -227,7 +227,7 @@ fn a_bad_variable_of_the_environment_is_named() {
 }
 
 #[test]
-fn what_is_not_utf_8_is_called_so() {
+fn invalid_utf_8_is_reported() {
     use std::os::unix::ffi::OsStringExt as _;
     let bad = OsString::from_vec(b"--name=\xff".to_vec());
     let error = parse([bad], []).expect_err("no name");
@@ -267,14 +267,14 @@ fn of_three<'a>(more: &[&'a str]) -> Vec<&'a str> {
     [&["--name=a", cluster, told, heard], more].concat()
 }
 
-fn check_founders_refused(args: &[&str], expected: &str) {
+fn check_initial_members_refused(args: &[&str], expected: &str) {
     let error = options(args, &[]).cluster.check_founders();
     let error = error.expect_err("a cluster that cannot be founded");
     assert_eq!(error.to_string(), expected, "{args:?}");
 }
 
 #[test]
-fn founders_are_read_from_the_initial_cluster() {
+fn initial_members_are_read_from_the_flag() {
     let three = options(&of_three(&[]), &[]).cluster;
     assert_eq!(three.check_founders(), Ok(()));
     assert_eq!(three.members["a"], ["http://h:1", "http://h:4"]);
@@ -304,21 +304,21 @@ fn a_host_may_be_named_here_and_given_as_an_address_there() {
 
 #[test]
 fn a_cluster_that_contradicts_itself_is_not_founded() {
-    check_founders_refused(
+    check_initial_members_refused(
         &of_three(&["--initial-advertise-peer-urls=http://h:9"]),
         "--initial-cluster has http://h:1,http://h:4 for this member, \"a\", but \
          --initial-advertise-peer-urls is http://h:9: they must be the same",
     );
-    check_founders_refused(
+    check_initial_members_refused(
         &of_three(&["--initial-cluster=a=http://h:1,a=http://h:4,b=http://h:1"]),
         "--initial-cluster has http://h:1 for both \"a\" and \"b\": each member needs \
          URLs of its own",
     );
-    check_founders_refused(
+    check_initial_members_refused(
         &of_three(&["--initial-cluster=a=http://h:1,a=http://h:4,b=http://h:2,b=http://h:2"]),
         "--initial-cluster has http://h:2 twice for \"b\"",
     );
-    check_founders_refused(
+    check_initial_members_refused(
         &of_three(&["--initial-cluster=a=http://h:1,a=http://h:4,b=https://h:2"]),
         "--initial-cluster has https://h:2, but --listen-peer-urls is \
          http://127.0.0.1:1,http://127.0.0.1:4; all members must use the same scheme",
@@ -326,7 +326,7 @@ fn a_cluster_that_contradicts_itself_is_not_founded() {
 }
 
 #[test]
-fn peers_speak_tls_where_their_urls_say_so() {
+fn peers_use_tls_for_https_urls() {
     let https = "--listen-peer-urls=https://127.0.0.1:1";
     let (cert, key) = ("--peer-cert-file=c.pem", "--peer-key-file=k.pem");
     let tls = |args: &[&str]| options(args, &[]).cluster.tls;
@@ -398,7 +398,7 @@ fn printed(arg: &str) -> String {
 }
 
 #[test]
-fn version_is_quorates_and_in_etcds_words() {
+fn the_version_is_printed_in_etcds_format() {
     let expected = concat!(
         "quorate ",
         env!("CARGO_PKG_VERSION"),

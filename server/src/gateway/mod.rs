@@ -169,12 +169,12 @@ async fn bind(address: &str) -> io::Result<TcpListener> {
 async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usize) {
     let mut connections = tokio::task::JoinSet::new();
     loop {
-        let has_room = connections.len() < connections_max;
-        if !has_room && relay.throttle.allow("full".to_owned()) {
+        let has_space = connections.len() < connections_max;
+        if !has_space && relay.throttle.allow("full".to_owned()) {
             warn!("connection limit reached; new clients wait (raise ulimit -n)");
         }
         tokio::select! {
-            accepted = listener.accept(), if has_room => match accepted {
+            accepted = listener.accept(), if has_space => match accepted {
                 Ok((client, _)) => {
                     let relay = Arc::clone(relay);
                     connections.spawn(async move { relay.serve(client).await });
@@ -304,7 +304,7 @@ impl Relay {
         let place = endpoint.place();
         let connecting = async {
             let addresses = addresses(&self.names, self.own, &place).await?;
-            Ok::<_, Unfit>(tcp::connect(addresses).await?)
+            Ok::<_, EndpointError>(tcp::connect(addresses).await?)
         };
         in_time(connecting).await
     }
@@ -312,7 +312,7 @@ impl Relay {
 
 /// Why an endpoint cannot be used.
 #[derive(Debug, thiserror::Error)]
-enum Unfit {
+enum EndpointError {
     #[error("the endpoint is this gateway itself")]
     Itself,
     #[error(transparent)]
@@ -324,7 +324,7 @@ async fn lead_back(names: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) ->
     for endpoint in endpoints {
         let place = endpoint.place();
         let found = timeout(CONNECT_TIMEOUT, addresses(names, own, &place)).await;
-        if !matches!(found, Ok(Err(Unfit::Itself))) {
+        if !matches!(found, Ok(Err(EndpointError::Itself))) {
             return false;
         }
     }
@@ -336,11 +336,11 @@ async fn addresses(
     names: &DnsCache,
     own: SocketAddr,
     place: &str,
-) -> Result<Vec<SocketAddr>, Unfit> {
+) -> Result<Vec<SocketAddr>, EndpointError> {
     let mut found = names.addresses(place).await?;
     found.retain(|&address| !tcp::leads_back(own, address));
     if found.is_empty() {
-        return Err(Unfit::Itself);
+        return Err(EndpointError::Itself);
     }
     Ok(found)
 }

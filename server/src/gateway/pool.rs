@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_with_who_serves() {
+    fn a_working_endpoint_is_kept() {
         let all = ["a", "b", "c"].map(|host| endpoint(host, 0, 1));
         let mut pool = pool(&all);
         pool.chosen(&all[1]);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_priority_goes_first_if_it_is_there() {
+    fn an_available_endpoint_with_lower_priority_value_is_preferred() {
         let (near, far) = (endpoint("near", 1, 0), endpoint("far", 2, 9));
         let mut pool = pool(&[far.clone(), near.clone()]);
         assert_eq!(hosts(&pool, 0), "near far");
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_of_an_endpoint_outlives_a_new_list() {
+    fn endpoint_state_survives_a_new_list() {
         let (old, new) = (endpoint("old", 0, 1), endpoint("new", 0, 1));
         let mut pool = pool(&[old.clone(), new.clone()]);
         pool.failed(&old);

@@ -176,11 +176,11 @@ async fn look(dns: &Dns, domain: &str, name: &str, insecure: bool) -> Result<End
                     });
                 }
                 // Keep a failed lookup as the error, rather than a later "no such record".
-                Err(_) if is_unsure(&wrong) => {}
+                Err(_) if is_inconclusive(&wrong) => {}
                 Err(error) => wrong = Some(error),
             }
         }
-        if is_unsure(&wrong) {
+        if is_inconclusive(&wrong) {
             // Records of the preferred kind may exist, so do not fall back to the other kind.
             break;
         }
@@ -188,7 +188,7 @@ async fn look(dns: &Dns, domain: &str, name: &str, insecure: bool) -> Result<End
     Err(wrong.expect("something was asked"))
 }
 
-const fn is_unsure(error: &Option<DnsError>) -> bool {
+const fn is_inconclusive(error: &Option<DnsError>) -> bool {
     matches!(error, Some(DnsError::Unknown { .. }))
 }
 

@@ -59,9 +59,9 @@ impl Verifier {
     }
 
     /// Reads the CAs on every call, because the file may have changed.
-    fn witness(&self) -> Result<Witness, String> {
+    fn witness(&self) -> Result<RecordingVerifier, String> {
         let roots = PemFile::read_ca(self.trusted_ca.as_deref(), "--trusted-ca-file")?;
-        Ok(Witness {
+        Ok(RecordingVerifier {
             verifier: tls::Verifier::new(&roots)?,
             has_seen: AtomicBool::new(false),
         })
@@ -70,13 +70,13 @@ impl Verifier {
 
 /// A normal certificate verifier that also records whether the server passed.
 #[derive(Debug)]
-struct Witness {
+struct RecordingVerifier {
     verifier: tls::Verifier,
     has_seen: AtomicBool,
 }
 
 /// Performs a TLS handshake with `target`, expecting the server name `name`, and disconnects.
-async fn shake(witness: Witness, target: &Target, name: &str) -> Result<(), String> {
+async fn shake(witness: RecordingVerifier, target: &Target, name: &str) -> Result<(), String> {
     let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
     let witness = Arc::new(witness);
     let builder = ClientConfig::builder_with_provider(provider());
@@ -110,7 +110,7 @@ fn wants_certificate(error: &std::io::Error) -> bool {
     )
 }
 
-impl Witness {
+impl RecordingVerifier {
     /// Records the result of the handshake signature check, the last step of verifying a server.
     fn hear(
         &self,
@@ -121,7 +121,7 @@ impl Witness {
     }
 }
 
-impl ServerCertVerifier for Witness {
+impl ServerCertVerifier for RecordingVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

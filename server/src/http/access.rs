@@ -46,7 +46,7 @@ pub(crate) enum Route {
 pub struct AccessPolicy {
     origins: Origins,
     hosts: Hosts,
-    complaints: LogThrottle,
+    log_throttle: LogThrottle,
 }
 
 impl AccessPolicy {
@@ -56,7 +56,7 @@ impl AccessPolicy {
         Self {
             origins,
             hosts,
-            complaints: LogThrottle::new(1, Duration::from_secs(10)),
+            log_throttle: LogThrottle::new(1, Duration::from_secs(10)),
         }
     }
 
@@ -76,7 +76,7 @@ impl AccessPolicy {
         if names.contains(&host) {
             return None;
         }
-        if let Some(left_out) = self.complaints.admit(Instant::now()) {
+        if let Some(left_out) = self.log_throttle.admit(Instant::now()) {
             warn!(
                 host,
                 left_out, "refused a request whose host is not in --host-whitelist"
@@ -108,7 +108,7 @@ impl AccessPolicy {
         } else {
             return None;
         };
-        if let Some(left_out) = self.complaints.admit(Instant::now()) {
+        if let Some(left_out) = self.log_throttle.admit(Instant::now()) {
             let page = page.as_deref().unwrap_or("hidden");
             let origin = format!("{page:.NAME_BYTES_MAX$}");
             warn!(origin, left_out, reason, "refused a cross-site request");

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_nobody_wanted_is_read_unless_it_is_much() {
+    async fn an_unused_body_is_drained_unless_it_is_large() {
         let mut short = Pieces(vec!["a", "bc"]);
         pass_over(&mut short).await;
         assert!(short.0.is_empty());
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bodies_are_read_whole_and_bounded() {
+    async fn bodies_are_read_completely_up_to_a_limit() {
         check(&[], Ok("")).await;
         check(&["abc"], Ok("abc")).await;
         check(&["abc", "", "def"], Ok("abcdef")).await;

@@ -24,7 +24,6 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::time::timeout;
 use tower_service::Service;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -111,7 +110,7 @@ impl ApiClient {
         method: Method,
         url: &str,
         form: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Answer, String> {
         let uri: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
         let mut request = Request::builder().method(method).uri(uri);
@@ -146,8 +145,8 @@ impl ApiClient {
                 body: serde_json::from_slice(&body).unwrap_or(Value::Null),
             })
         };
-        let late = |_| format!("timed out after {patience:?}");
-        timeout(patience, asking).await.map_err(late)?
+        let late = |_| format!("timed out after {timeout:?}");
+        tokio::time::timeout(timeout, asking).await.map_err(late)?
     }
 }
 

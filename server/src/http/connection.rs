@@ -68,7 +68,7 @@ const SEND_BYTES: usize = 64 << 10;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The length of the preface's prefix that no valid HTTP/1 request starts with.
-const PREFACE_TELLS: usize = 6;
+const PREFACE_PREFIX_LEN: usize = 6;
 
 /// The first byte of a TLS handshake record (RFC 8446 §5.1). No HTTP request starts with it.
 const TLS_BEGINS: u8 = 22;
@@ -223,7 +223,8 @@ async fn opening(stream: &Stream) -> io::Result<Protocol> {
             return Ok(Protocol::Tls);
         }
         let same = first[..seen] == PREFACE[..seen];
-        if !same && first[..seen.min(PREFACE_TELLS)] != PREFACE[..seen.min(PREFACE_TELLS)] {
+        if !same && first[..seen.min(PREFACE_PREFIX_LEN)] != PREFACE[..seen.min(PREFACE_PREFIX_LEN)]
+        {
             return Ok(Protocol::Http1);
         }
         // Wait for the whole preface here, because the HTTP/2 server has no timeout for it.

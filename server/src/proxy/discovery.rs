@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// The outcome of a refresh of the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum Refresh {
     Nobody,
     /// The list was fetched, but some members have not published client URLs yet.
     Some,
@@ -37,7 +37,7 @@ pub(super) enum Found {
 }
 
 /// A source of URLs from which to fetch the member list.
-enum Witnesses {
+enum MemberSources {
     /// The known client URLs.
     Clients,
     /// The known peer URLs.
@@ -47,7 +47,7 @@ enum Witnesses {
 }
 
 /// A member list, as returned by one member.
-struct Answer {
+struct ListedMembers {
     urls: MemberUrls,
     version: Option<String>,
     is_quorate: bool,
@@ -99,13 +99,13 @@ impl Finder {
     }
 
     /// Keeps the proxy's endpoints current, by long polls and periodic refreshes. Never returns.
-    pub(super) async fn follow(mut self, proxy: &Proxy, mut found: Found) {
+    pub(super) async fn follow(mut self, proxy: &Proxy, mut found: Refresh) {
         let mut pause = PAUSE;
         loop {
             pause = match found {
-                Found::Nobody => PAUSE,
-                Found::Some => self.interval.min(2 * pause),
-                Found::All => self.interval,
+                Refresh::Nobody => PAUSE,
+                Refresh::Some => self.interval.min(2 * pause),
+                Refresh::All => self.interval,
             };
             let (client, _) = proxy.callers();
             let mut members = self.known.clients.clone();
@@ -126,7 +126,7 @@ impl Finder {
     }
 
     /// Refreshes the member list once.
-    pub(super) async fn look(&mut self, proxy: &Proxy) -> Found {
+    pub(super) async fn look(&mut self, proxy: &Proxy) -> Refresh {
         let answer = match self.ask(proxy).await {
             Ok(answer) => answer,
             Err(reasons) => {
@@ -137,15 +137,15 @@ impl Finder {
                         "cannot refresh the member list; using the known members and retrying"
                     );
                 }
-                return Found::Nobody;
+                return Refresh::Nobody;
             }
         };
         proxy.becomes(&answer.urls.clients, answer.is_quorate);
         self.remember(answer.urls, answer.version);
         if answer.is_whole {
-            Found::All
+            Refresh::All
         } else {
-            Found::Some
+            Refresh::Some
         }
     }
 
@@ -164,18 +164,22 @@ impl Finder {
     /// # Errors
     ///
     /// The failure of each URL that was tried.
-    async fn ask(&self, proxy: &Proxy) -> Result<Answer, Vec<String>> {
+    async fn ask(&self, proxy: &Proxy) -> Result<ListedMembers, Vec<String>> {
         let (for_clients, for_peers) = proxy.callers();
-        let mut witnesses = [Witnesses::Clients, Witnesses::Peers, Witnesses::Named];
+        let mut member_sources = [
+            MemberSources::Clients,
+            MemberSources::Peers,
+            MemberSources::Named,
+        ];
         if self.are_named {
-            witnesses.rotate_right(1);
+            member_sources.rotate_right(1);
         }
         let mut reasons = Vec::new();
-        for these in witnesses {
+        for these in member_sources {
             let asked = match these {
-                Witnesses::Clients => ask_all(&for_clients, self.known.clients.clone()).await,
-                Witnesses::Peers => ask_all(&for_peers, self.known.peers.clone()).await,
-                Witnesses::Named => ask_all(&for_peers, self.named().await).await,
+                MemberSources::Clients => ask_all(&for_clients, self.known.clients.clone()).await,
+                MemberSources::Peers => ask_all(&for_peers, self.known.peers.clone()).await,
+                MemberSources::Named => ask_all(&for_peers, self.named().await).await,
             };
             match asked {
                 Ok(answer) => return Ok(answer),
@@ -208,7 +212,7 @@ pub(crate) fn memory(data_dir: &Path) -> PathBuf {
 /// # Errors
 ///
 /// The failure of each URL.
-async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<Answer, Vec<String>> {
+async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {
     let mut asking = JoinSet::new();
     for url in urls {
         let caller = caller.clone();
@@ -231,7 +235,7 @@ async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<Answer, Vec<St
 /// # Errors
 ///
 /// The request failed, or no member has a client URL.
-async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
+async fn ask(caller: &ApiClient, url: &str) -> Result<ListedMembers, String> {
     for path in ["/members", "/v2/members", "/admin/members"] {
         let url = format!("{}{path}", url.trim_end_matches('/'));
         match caller.ask(Method::GET, &url, "", TIMEOUT).await {
@@ -239,7 +243,7 @@ async fn ask(caller: &ApiClient, url: &str) -> Result<Answer, String> {
                 let urls = MemberUrls::read(&answer.body);
                 // In a new cluster, the members may not have published their client URLs yet.
                 if !urls.clients.is_empty() {
-                    return Ok(Answer {
+                    return Ok(ListedMembers {
                         urls,
                         version: answer.members_version,
                         is_quorate: answer.is_quorate,

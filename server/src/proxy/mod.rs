@@ -38,9 +38,9 @@ use crate::v2::error::{Code, Error};
 use crate::v2::watch::{self, Form};
 use crate::v2::{self, keys};
 use crate::v3;
-use discovery::{Finder, Found};
+use discovery::{Finder, Refresh};
 use metrics::Counts;
-use self_check::Own;
+use self_check::OwnAddresses;
 use watches::Watches;
 
 #[doc(hidden)]
@@ -82,7 +82,7 @@ pub struct Proxy {
     /// Limits the requests in flight to members, each of which needs a connection.
     in_flight: Arc<Semaphore>,
     for_peers: Reloader<Connector>,
-    own: Own,
+    own: OwnAddresses,
     /// This proxy's `Via` header, by which it detects forwarding loops.
     via: HeaderValue,
     watches: Watches,
@@ -109,7 +109,7 @@ impl Proxy {
         let proxy = Arc::new(Self::new(options, listening).map_err(ProxyError)?);
         let mut finder = Finder::new(options);
         let looked = timeout(FIRST_TIMEOUT, finder.look(&proxy)).await;
-        let found = looked.unwrap_or(Found::Nobody);
+        let found = looked.unwrap_or(Refresh::Nobody);
         let mut tasks = JoinSet::new();
         let following = Arc::clone(&proxy);
         tasks.spawn(async move { finder.follow(&following, found).await });
@@ -148,7 +148,7 @@ impl Proxy {
                 options.connections_max.min(Semaphore::MAX_PERMITS),
             )),
             for_peers: connector(&flags.for_peers)?,
-            own: Own::new(listening, options.advertise_client_urls.clone()),
+            own: OwnAddresses::new(listening, options.advertise_client_urls.clone()),
             via,
             watches: Watches::default(),
             counts: Counts::new(options.data_dir.clone()),
@@ -217,11 +217,11 @@ impl Proxy {
         match path {
             "/v2/config/local/proxy" => reply::signed(self.configuration(&head.method)),
             "/livez" => reply::signed(reply::full(StatusCode::OK, reply::TEXT, "ok\n")),
-            _ => self.pass_on(head, body).await,
+            _ => self.forward_proposals(head, body).await,
         }
     }
 
-    async fn pass_on<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
+    async fn forward_proposals<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -240,12 +240,16 @@ impl Proxy {
             Err(error) => return reply::signed(keys::refusal(&error.into())),
         };
         let request = self.outgoing(head, body);
-        let wish = watches::shared(head);
-        let reply = match wish {
-            Some(wish) if self.failover.is_quorate() => self.watch(&request, wish).await,
+        let request_options = watches::shared(head);
+        let reply = match request_options {
+            Some(request_options) if self.failover.is_quorate() => {
+                self.watch(&request, request_options).await
+            }
             Some(_) | None => self.forward(&request).await,
         };
-        if reply.status().is_server_error() && wish.is_some_and(|wish| wish.form == Form::Events) {
+        if reply.status().is_server_error()
+            && request_options.is_some_and(|request_options| request_options.form == Form::Events)
+        {
             let error = Error::new(Code::Busy, "httpproxy: no member is reachable");
             return reply::signed(watch::put_off(&error));
         }

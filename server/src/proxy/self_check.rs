@@ -8,13 +8,13 @@ use crate::net::tcp::leads_back;
 
 /// The addresses of this process.
 #[derive(Debug)]
-pub(super) struct Own {
+pub(super) struct OwnAddresses {
     listening: Vec<SocketAddr>,
     /// `--advertise-client-urls`.
     told: Vec<String>,
 }
 
-impl Own {
+impl OwnAddresses {
     pub(super) const fn new(listening: Vec<SocketAddr>, told: Vec<String>) -> Self {
         Self { listening, told }
     }
@@ -51,7 +51,7 @@ mod tests {
     fn a_proxy_knows_where_it_is() {
         let listening = ["127.0.0.1:2379", "0.0.0.0:80", "[::1]:81"];
         let listening = listening.map(|address| address.parse().expect("an address"));
-        let own = Own::new(listening.to_vec(), vec!["http://proxy:2379".to_owned()]);
+        let own = OwnAddresses::new(listening.to_vec(), vec!["http://proxy:2379".to_owned()]);
         for url in [
             "http://localhost:2379",
             "https://127.0.0.1:2379",

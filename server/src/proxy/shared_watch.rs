@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::Body as _;
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::Proxy;
-use super::watches::{Topic, Wish, index};
+use super::watches::{Topic, WatchRequest, index};
 use crate::http::body::{Aborted, Body, EventSource};
 use crate::http::reply::Reply;
 use crate::v2::event_stream;
@@ -62,7 +62,7 @@ struct State {
     /// The last subscriber ID that was assigned.
     came: u64,
     /// Since when the established watch has had no subscribers.
-    deserted: Option<Instant>,
+    idle_since: Option<Instant>,
     is_over: bool,
 }
 
@@ -89,7 +89,7 @@ impl Channel {
                 bytes: 0,
                 clients: BTreeMap::new(),
                 came: 0,
-                deserted: None,
+                idle_since: None,
                 is_over: false,
             }),
         }
@@ -112,11 +112,11 @@ impl Channel {
 
     /// Records that a member has accepted the upstream watch.
     pub(super) fn begin(&self) {
-        // Hold the lock, so that the first subscriber clears `deserted` after it is set here.
+        // Hold the lock, so that the first subscriber clears `idle_since` after it is set here.
         let mut state = self.state();
         // Later calls have no effect.
         if self.begun.set(true).is_ok() {
-            state.deserted = Some(Instant::now());
+            state.idle_since = Some(Instant::now());
             self.left.notify_one();
         }
     }
@@ -135,16 +135,16 @@ impl Channel {
     }
 
     /// Waits until the channel has had no subscribers for `LINGER`, and then ends it.
-    pub(super) async fn deserted(&self) {
+    pub(super) async fn idle_since(&self) {
         loop {
-            let Some(since) = self.state().deserted else {
+            let Some(since) = self.state().idle_since else {
                 self.left.notified().await;
                 continue;
             };
             sleep_until(since + LINGER).await;
             let mut state = self.state();
             // A subscriber may have come and gone during the sleep.
-            if state.deserted == Some(since) {
+            if state.idle_since == Some(since) {
                 state.is_over = true;
                 self.forget_all(&mut state);
                 return;
@@ -212,7 +212,7 @@ impl Channel {
         self: Arc<Self>,
         proxy: &Arc<Proxy>,
         since: u64,
-        wish: Wish,
+        request_options: WatchRequest,
     ) -> Option<Subscription> {
         let mut state = self.state();
         if state.is_over || since < state.from {
@@ -221,14 +221,14 @@ impl Channel {
         state.came += 1;
         let client = state.came;
         state.clients.insert(client, Listener::default());
-        state.deserted = None;
+        state.idle_since = None;
         drop(state);
         let opening = || event_stream::opening(&event_stream::position(before(since)));
         Some(Subscription {
-            opening: (wish.form == Form::Events).then(opening),
+            opening: (request_options.form == Form::Events).then(opening),
             next: since,
-            wish,
-            heartbeat: wish.form.heartbeat(wish.heartbeat),
+            request_options,
+            heartbeat: request_options.form.heartbeat(request_options.heartbeat),
             is_over: false,
             source: Source::Shared { client },
             channel: self,
@@ -244,7 +244,7 @@ impl Channel {
                 // Subscribers that moved to dedicated watches keep the channel alive.
                 self.forget_all(&mut state);
             }
-            state.deserted = Some(Instant::now());
+            state.idle_since = Some(Instant::now());
             self.left.notify_one();
         }
     }
@@ -287,8 +287,8 @@ impl State {
 }
 
 /// The position to report to a client that resumes at `next`.
-const fn before(next: u64) -> Revision {
-    Revision(next.saturating_sub(1))
+const fn before(next: u64) -> V2Index {
+    V2Index(next.saturating_sub(1))
 }
 
 /// One client's stream of events.
@@ -298,7 +298,7 @@ pub(super) struct Subscription {
     opening: Option<Bytes>,
     /// The lowest index that has not been delivered.
     next: u64,
-    wish: Wish,
+    request_options: WatchRequest,
     heartbeat: Option<Heartbeat>,
     is_over: bool,
     source: Source,
@@ -333,7 +333,7 @@ impl Subscription {
             return Poll::Pending;
         };
         ready!(heartbeat.poll(context));
-        Poll::Ready(Some(Ok(match self.wish.form {
+        Poll::Ready(Some(Ok(match self.request_options.form {
             Form::Poll | Form::Documents => EMPTY_LINE,
             Form::Events => {
                 let next = self.channel.resume(client, self.next);
@@ -344,7 +344,7 @@ impl Subscription {
 
     fn go_alone(&mut self, client: u64) {
         let next = self.channel.resume(client, self.next);
-        let request = self.channel.topic.request(next, self.wish);
+        let request = self.channel.topic.request(next, self.request_options);
         let proxy = Arc::clone(&self.proxy);
         let mut asking = JoinSet::new();
         asking.spawn(async move { proxy.forward(&request).await });
@@ -368,11 +368,11 @@ impl EventSource for Subscription {
                     match self.channel.poll(client, self.next, context) {
                         Poll::Ready(Some((index, event))) => {
                             self.next = index + 1;
-                            self.is_over = self.wish.form == Form::Poll;
+                            self.is_over = self.request_options.form == Form::Poll;
                             if let Some(heartbeat) = &mut self.heartbeat {
                                 heartbeat.sent();
                             }
-                            return Poll::Ready(Some(Ok(self.wish.form.shape(event))));
+                            return Poll::Ready(Some(Ok(self.request_options.form.shape(event))));
                         }
                         Poll::Ready(None) => self.go_alone(client),
                         Poll::Pending => return self.poll_heartbeat(client, context),

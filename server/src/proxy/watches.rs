@@ -49,7 +49,7 @@ pub(super) struct Watches {
 
 /// The parameters of a client's watch request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wish {
+pub(super) struct WatchRequest {
     recursive: bool,
     /// The first index to deliver. `None` means from the next event on.
     since: Option<u64>,
@@ -59,7 +59,7 @@ pub(super) struct Wish {
 }
 
 /// Parses a request that is a watch and can be shared. Returns `None` for any other.
-pub(super) fn shared(head: &Parts) -> Option<Wish> {
+pub(super) fn shared(head: &Parts) -> Option<WatchRequest> {
     let path = head.uri.path();
     let is_plain = head.method == Method::GET
         && path.starts_with("/v2/keys")
@@ -79,7 +79,7 @@ pub(super) fn shared(head: &Parts) -> Option<Wish> {
         Form::Events => event_stream::resumed(&head.headers).ok()?,
         Form::Poll | Form::Documents => None,
     };
-    Some(Wish {
+    Some(WatchRequest {
         recursive: params.recursive,
         since: resumed.or(params.wait_index).map(|index| index.0),
         form,
@@ -89,11 +89,15 @@ pub(super) fn shared(head: &Parts) -> Option<Wish> {
 
 impl Proxy {
     /// Serves a watch, from a shared upstream watch if possible.
-    pub(super) async fn watch(self: &Arc<Self>, request: &Outgoing, wish: Wish) -> Reply {
-        let topic = Topic::new(request, wish.recursive);
-        let is_browser = wish.form == Form::Events;
+    pub(super) async fn watch(
+        self: &Arc<Self>,
+        request: &Outgoing,
+        request_options: WatchRequest,
+    ) -> Reply {
+        let topic = Topic::new(request, request_options.recursive);
+        let is_browser = request_options.form == Form::Events;
         let mut beginning = if is_browser {
-            topic.watched(wish.since, "")
+            topic.watched(request_options.since, "")
         } else {
             request.clone()
         };
@@ -111,10 +115,10 @@ impl Proxy {
         // Only the headers are needed. Dropping the body frees the upstream connection.
         reply = reply.map(|_| Body::Empty);
         let next = index + 1;
-        let since = wish.since.unwrap_or(next);
+        let since = request_options.since.unwrap_or(next);
         // A watch for a future index shares the channel that starts at the current one.
         let channel = self.channel(topic, since.min(next)).await;
-        let subscribe = |channel: Arc<Channel>| channel.subscribe(self, since, wish);
+        let subscribe = |channel: Arc<Channel>| channel.subscribe(self, since, request_options);
         match channel.and_then(subscribe) {
             Some(subscription) => {
                 let fields = reply.headers_mut();
@@ -145,14 +149,14 @@ impl Proxy {
                     let kept = Arc::clone(&self.watches.kept);
                     let channel = Arc::new(Channel::new(topic, since, kept));
                     channels.push(Arc::clone(&channel));
-                    let keeper = Keeper {
+                    let upstream_watch = UpstreamWatch {
                         proxy: Arc::clone(self),
                         channel: Arc::clone(&channel),
                     };
                     tokio::spawn(async move {
                         tokio::select! {
-                            () = keeper.keep() => {}
-                            () = keeper.channel.deserted() => {}
+                            () = upstream_watch.keep() => {}
+                            () = upstream_watch.channel.idle_since() => {}
                         }
                     });
                     channel
@@ -169,12 +173,12 @@ pub(super) fn index(reply: &Reply) -> Option<u64> {
 }
 
 /// Runs the upstream watch of a channel, and ends the channel when dropped.
-struct Keeper {
+struct UpstreamWatch {
     proxy: Arc<Proxy>,
     channel: Arc<Channel>,
 }
 
-impl Keeper {
+impl UpstreamWatch {
     /// Publishes events to the channel until the watch cannot continue.
     async fn keep(&self) {
         let Ok(_permit) = self.proxy.in_flight.try_acquire() else {
@@ -200,7 +204,7 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for UpstreamWatch {
     fn drop(&mut self) {
         self.channel.end();
         self.proxy.watches.forget(&self.channel);
@@ -221,13 +225,13 @@ impl Topic {
     }
 
     /// The request for a client's dedicated watch, from the index `since` on.
-    pub(super) fn request(&self, since: u64, wish: Wish) -> Outgoing {
-        let mut more = format!("&stream={}", wish.form == Form::Documents);
-        if let Some(heartbeat) = wish.heartbeat {
+    pub(super) fn request(&self, since: u64, request_options: WatchRequest) -> Outgoing {
+        let mut more = format!("&stream={}", request_options.form == Form::Documents);
+        if let Some(heartbeat) = request_options.heartbeat {
             more.push_str(&format!("&heartbeat={}", heartbeat.as_secs()));
         }
         let mut request = self.watched(Some(since), &more);
-        if wish.form == Form::Events {
+        if request_options.form == Form::Events {
             request.headers.insert(header::ACCEPT, event_stream::TYPE);
         }
         request

@@ -216,7 +216,7 @@ impl Router {
         if let Some(status) = beyond(&head) {
             return reply::signed(reply::empty(status));
         }
-        if !self.audience.may_ask(&head) {
+        if !self.audience.serves_path(&head) {
             return reply::not_found();
         }
         if let Audience::Peers(Some(required)) = &self.audience
@@ -277,7 +277,7 @@ fn not_yet() -> Reply {
 
 impl Audience {
     /// Whether this kind of listener serves the request's path.
-    fn may_ask(&self, head: &Parts) -> bool {
+    fn serves_path(&self, head: &Parts) -> bool {
         let path = head.uri.path();
         match self {
             Self::Clients => true,
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_http_cannot_do_here_is_refused() {
+    fn unsupported_http_features_are_refused() {
         let asked = |name: &str, value: &str| {
             let request = Request::put("/v2/keys/a").header(name, value).body(());
             beyond(&request.expect("a request").into_parts().0)

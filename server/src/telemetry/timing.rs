@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_make_the_whole() {
+    fn the_phases_add_up_to_the_total() {
         let mut progress = RequestTimer::begin();
         assert_eq!(RequestTimer::begin().end().parts, None);
         progress.understood(Kind::of(&Method::GET, true));

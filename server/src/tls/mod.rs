@@ -42,7 +42,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 static SIGNING_TURNS: Semaphore = Semaphore::const_new(16);
 
 /// How long to keep a refused connection open, so that the client can read the alert.
-const PARTING_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the TLS files are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -221,7 +221,7 @@ async fn part(mut stream: Stream) {
         let mut rest = [0; 1024];
         while matches!(stream.read(&mut rest).await, Ok(1..)) {}
     };
-    let _ = timeout(PARTING_TIMEOUT, reading).await;
+    let _ = timeout(CLOSE_TIMEOUT, reading).await;
 }
 
 #[cfg(test)]
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_common_name_counts_only_where_it_is_asked_for() {
+    async fn a_common_name_counts_only_with_client_cert_auth() {
         let alice = Some(CommonName("alice".into()));
         assert_eq!(name_of_alice(true).await, alice);
         assert_eq!(name_of_alice(false).await, None);

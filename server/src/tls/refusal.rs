@@ -66,10 +66,10 @@ impl Refusal {
         }
     }
 
-    pub(super) fn slow(patience: Duration) -> Self {
+    pub(super) fn slow(timeout: Duration) -> Self {
         Self {
             reason: Some("slow"),
-            words: format!("the handshake took more than {patience:?}"),
+            words: format!("the handshake took more than {timeout:?}"),
         }
     }
 }

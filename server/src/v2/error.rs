@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use quorate_core::store::{Path, Refusal, StoreError};
-use quorate_core::{RequestError, Revision};
+use quorate_core::{RequestError, V2Index};
 
 use super::json;
 use crate::auth::authorize::{DENIED, Denied};
@@ -117,7 +117,7 @@ pub struct Error {
     /// The details, omitted from the document if empty. Bytes, because they may quote raw values.
     pub cause: Vec<u8>,
     /// The store's index, or zero if the request did not reach the store.
-    pub index: Revision,
+    pub index: V2Index,
 }
 
 fn path_too_long() -> String {
@@ -136,7 +136,7 @@ impl Error {
         Self {
             code,
             cause: cause.into(),
-            index: Revision::ZERO,
+            index: V2Index::ZERO,
         }
     }
 
@@ -182,7 +182,7 @@ impl Error {
 
     /// The error for a watch that starts before the oldest retained event.
     #[must_use]
-    pub fn cleared(oldest: Revision, asked: Revision, index: Revision) -> Self {
+    pub fn cleared(oldest: V2Index, asked: V2Index, index: V2Index) -> Self {
         Self {
             code: Code::EventIndexCleared,
             cause: format!("the requested history has been cleared [{oldest}/{asked}]").into(),
@@ -242,7 +242,7 @@ impl From<BodyError> for Error {
 }
 
 /// etcd's cause for a failed comparison: the values (unescaped), then the indexes.
-fn mismatch(value: Option<(&[u8], &[u8])>, modified: Option<(Revision, Revision)>) -> Vec<u8> {
+fn mismatch(value: Option<(&[u8], &[u8])>, modified: Option<(V2Index, V2Index)>) -> Vec<u8> {
     let mut cause = Vec::new();
     if let Some((given, actual)) = value {
         cause.push(b'[');
@@ -269,7 +269,7 @@ mod tests {
     fn check(reason: Refusal, status: u16, document: &str) {
         let error = Error::refused(&StoreError {
             reason,
-            revision: Revision(7),
+            revision: V2Index(7),
         });
         assert_eq!(error.code.status(), status);
         assert_eq!(
@@ -299,7 +299,7 @@ mod tests {
         check(
             Refusal::CompareFailed {
                 value: Some((Value::from("zz"), Value::from("<1>"))),
-                modified: Some((Revision(3), Revision(4))),
+                modified: Some((V2Index(3), V2Index(4))),
             },
             412,
             concat!(
@@ -310,8 +310,8 @@ mod tests {
     }
 
     #[test]
-    fn a_cleared_watch_says_what_is_oldest_and_what_was_asked() {
-        let error = Error::cleared(Revision(12), Revision(3), Revision(1011));
+    fn a_cleared_watch_reports_the_oldest_and_the_requested_index() {
+        let error = Error::cleared(V2Index(12), V2Index(3), V2Index(1011));
         assert_eq!(
             String::from_utf8(error.document()).unwrap(),
             concat!(

@@ -25,7 +25,7 @@ use std::io::Write as _;
 
 use bytes::{Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use quorate_core::Revision;
+use quorate_core::V2Index;
 
 use super::error::{Code, Error};
 use super::params;
@@ -82,13 +82,13 @@ fn quality(parameter: &[u8]) -> Option<f32> {
 /// # Errors
 ///
 /// The header is not a valid index.
-pub fn resumed(headers: &HeaderMap) -> Result<Option<Revision>, Error> {
+pub fn resumed(headers: &HeaderMap) -> Result<Option<V2Index>, Error> {
     let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else {
         return Ok(None);
     };
     let next = params::number(id.as_bytes()).and_then(|last| last.checked_add(1));
     let bad = || Error::new(Code::IndexIsNoNumber, "invalid value for \"Last-Event-ID\"");
-    next.map(|next| Some(Revision(next))).ok_or_else(bad)
+    next.map(|next| Some(V2Index(next))).ok_or_else(bad)
 }
 
 /// The start of a stream: the reconnection delay, followed by the block `first`.
@@ -101,14 +101,14 @@ pub fn opening(first: &[u8]) -> Bytes {
 
 /// A block that sets the client's last ID without delivering an event.
 #[must_use]
-pub fn position(last: Revision) -> Bytes {
+pub fn position(last: V2Index) -> Bytes {
     Bytes::from(format!("id: {last}\n\n"))
 }
 
 /// A keepalive that also advances the client's last ID. After a long idle period, the client can
 /// then resume without needing the history of unrelated keys.
 #[must_use]
-pub fn heartbeat(last: Revision) -> Bytes {
+pub fn heartbeat(last: V2Index) -> Bytes {
     Bytes::from(format!(":\nid: {last}\n\n"))
 }
 
@@ -131,7 +131,7 @@ pub fn comment(error: &Error) -> Bytes {
 
 /// Frames an event. `write` must write its document as a single line.
 #[must_use]
-pub fn event(index: Revision, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+pub fn event(index: V2Index, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut out = Vec::with_capacity(256);
     let _ = write!(out, "id: {index}\ndata: ");
     write(&mut out);
@@ -193,7 +193,7 @@ impl Reader {
                 match block {
                     (Some(index), Some(document)) => {
                         // Copy, so that a retained event does not pin the whole read buffer.
-                        let event = event(Revision(index), |out| out.extend_from_slice(&document));
+                        let event = event(V2Index(index), |out| out.extend_from_slice(&document));
                         return Some(Told::Event(index, event));
                     }
                     (Some(index), None) => return Some(Told::Position(index)),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn who_names_server_sent_events_gets_them_unless_json_is_liked_better() {
+    fn accept_selects_server_sent_events_unless_json_is_preferred() {
         check_wanted(&["text/event-stream"], true);
         check_wanted(&["Text/Event-Stream; charset=utf-8"], true);
         check_wanted(&["application/json, text/event-stream"], true);
@@ -241,11 +241,11 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert(LAST_EVENT_ID, id.parse().expect("a header"));
         let found = resumed(&headers).ok();
-        assert_eq!(found, expected.map(|index| index.map(Revision)), "{id}");
+        assert_eq!(found, expected.map(|index| index.map(V2Index)), "{id}");
     }
 
     #[test]
-    fn a_client_goes_on_after_the_last_event_it_saw() {
+    fn a_client_resumes_after_its_last_event() {
         assert_eq!(resumed(&HeaderMap::new()), Ok(None));
         check_resumed("", Some(None));
         check_resumed("0", Some(Some(1)));
@@ -256,24 +256,24 @@ mod tests {
 
     #[test]
     fn an_event_is_one_block_around_its_document() {
-        let event = event(Revision(7), |out| out.extend_from_slice(b"{\"a\":\"{\"}\n"));
+        let event = event(V2Index(7), |out| out.extend_from_slice(b"{\"a\":\"{\"}\n"));
         assert_eq!(event, "id: 7\ndata: {\"a\":\"{\"}\n\n");
         assert_eq!(document(&event), "{\"a\":\"{\"}\n");
     }
 
     #[test]
-    fn what_is_written_can_be_read_whatever_its_pieces() {
+    fn a_stream_is_parsed_however_it_is_chunked() {
         let (first, second) = ("{\"a\":1}\n", "{\"b\":\"id: 9\"}\n");
         let write = |index, document: &str| {
-            event(Revision(index), |out| {
+            event(V2Index(index), |out| {
                 out.extend_from_slice(document.as_bytes());
             })
         };
-        let gap = Error::cleared(Revision(20), Revision(3), Revision(30));
+        let gap = Error::cleared(V2Index(20), V2Index(3), V2Index(30));
         let stream = [
-            opening(&position(Revision(6))),
+            opening(&position(V2Index(6))),
             write(7, first),
-            heartbeat(Revision(41)),
+            heartbeat(V2Index(41)),
             write(42, second),
             cleared(&gap),
         ];

@@ -2,7 +2,7 @@
 
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue};
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::store::Header;
 
 /// The cluster ID, in lower-case hexadecimal.
@@ -28,7 +28,7 @@ pub const AGE_MS: HeaderName = HeaderName::from_static("x-quorate-age-ms");
 pub const REASON: HeaderName = HeaderName::from_static("x-quorate-reason");
 
 /// Adds the store's index and the Raft index and term to a successful response.
-pub fn position(headers: &mut HeaderMap, index: Revision, header: &Header) {
+pub fn position(headers: &mut HeaderMap, index: V2Index, header: &Header) {
     headers.insert(ETCD_INDEX, HeaderValue::from(index.0));
     headers.insert(RAFT_INDEX, HeaderValue::from(header.index().0));
     headers.insert(RAFT_TERM, HeaderValue::from(header.term.0));

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_sent_puts_it_off() {
+    async fn sending_data_postpones_the_heartbeat() {
         let mut heartbeat = Heartbeat::new(EVERY);
         for _ in 0..5 {
             tokio::time::advance(Duration::from_secs(10)).await;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use quorate_core::store::{Action, Event, Lease, NodeState, Tree};
 use quorate_core::time::until_certain;
-use quorate_core::{ClusterTime, Revision};
+use quorate_core::{ClusterTime, V2Index};
 
 use crate::calendar::Calendar;
 use crate::http::json::number;
@@ -63,7 +63,7 @@ pub fn found(out: &mut Vec<u8>, found: &Tree, now: ClusterTime, calendar: &Calen
 }
 
 /// Writes an error document; an empty `cause` is left out.
-pub fn error(out: &mut Vec<u8>, code: u64, message: &str, cause: &[u8], index: Revision) {
+pub fn error(out: &mut Vec<u8>, code: u64, message: &str, cause: &[u8], index: V2Index) {
     let _ = write!(out, r#"{{"errorCode":{code},"message":"#);
     string(out, message.as_bytes());
     if !cause.is_empty() {
@@ -165,7 +165,7 @@ fn seconds_left(lease: &Lease, now: ClusterTime) -> u64 {
 
 /// Writes a node's indexes; the root has none.
 pub(super) fn indexes(out: &mut Vec<u8>, node: &NodeState) {
-    if node.created.index() > Revision::ZERO {
+    if node.created.index() > V2Index::ZERO {
         let (modified, created) = (node.modified.index(), node.created.index());
         name(out, "modifiedIndex");
         number(out, modified.0);
@@ -196,7 +196,7 @@ mod tests {
 
     fn change(revision: u64) -> ChangeId {
         ChangeId {
-            revision: Revision(revision),
+            revision: V2Index(revision),
             sub: 0,
         }
     }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_counts_in_true_time_and_is_never_nothing() {
+    fn the_remaining_ttl_is_in_real_time_and_never_zero() {
         let check = |granted, left_nanos, expected| {
             let lease = lease(granted, 1000 * SECOND);
             let now = ClusterTime(1000 * SECOND - left_nanos);

@@ -374,7 +374,7 @@ fn is_served(method: &Method) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::Revision;
+    use quorate_core::V2Index;
     use quorate_core::time::Duration;
 
     use super::*;
@@ -408,7 +408,7 @@ mod tests {
     fn matching(value: Option<&str>, modified: Option<u64>) -> Compare {
         Compare {
             value: value.map(Value::from),
-            modified: modified.map(Revision),
+            modified: modified.map(V2Index),
         }
     }
 
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn puts_are_told_apart_as_etcd_does() {
+    fn puts_are_classified_as_in_etcd() {
         let check = |query, content, when| check(Method::PUT, query, a_put(content, when));
         check("value=1", value("1"), When::Always);
         check("dir=true&value=1", Content::Directory, When::Always);
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refresh_keeps_what_is_there_unless_nothing_may_be() {
+    fn a_refresh_keeps_the_value_unless_the_key_must_be_new() {
         let check = |query: &str, content, when| {
             let query = format!("{query}&refresh=true&ttl=5");
             let put = Put {

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use http::Method;
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::store::Value;
 use quorate_core::time::Duration;
 
@@ -14,9 +14,9 @@ use super::{mime, path};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Params {
     /// `prevIndex`; `None` means no condition.
-    pub prev_index: Option<Revision>,
+    pub prev_index: Option<V2Index>,
     /// `waitIndex`; `None` means from the next event on.
-    pub wait_index: Option<Revision>,
+    pub wait_index: Option<V2Index>,
     /// `recursive`.
     pub recursive: bool,
     /// `wait`.
@@ -40,7 +40,7 @@ pub struct Params {
     /// `value`.
     pub value: Value,
     /// `minIndex`, a quorate extension: the index that a local read waits for.
-    pub min_index: Revision,
+    pub min_index: V2Index,
     /// `heartbeat`, a quorate extension: the idle time after which a watch sends a keepalive. Zero
     /// disables keepalives.
     pub heartbeat: Option<Duration>,
@@ -209,12 +209,12 @@ impl<'a> Fields<'a> {
     }
 
     /// Parses an index. Zero counts as absent.
-    fn index(&self, name: Name) -> Result<Option<Revision>, Error> {
+    fn index(&self, name: Name) -> Result<Option<V2Index>, Error> {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };
         let index = number(text).ok_or_else(|| invalid(Code::IndexIsNoNumber, name))?;
-        Ok((index > 0).then_some(Revision(index)))
+        Ok((index > 0).then_some(V2Index(index)))
     }
 
     fn flag(&self, name: Name) -> Result<bool, Error> {
@@ -319,7 +319,7 @@ mod tests {
         let error = read(&Method::PUT, query, "").expect_err(query);
         let found = (error.code.number(), String::from_utf8(error.cause).unwrap());
         assert_eq!(found, (code, cause.to_owned()), "{query}");
-        assert_eq!(error.index, Revision::ZERO);
+        assert_eq!(error.index, V2Index::ZERO);
     }
 
     #[test]
@@ -359,10 +359,10 @@ mod tests {
             let query = format!("recursive={}", text.replace(' ', "+"));
             check_bad(&query, 209, "invalid value for \"recursive\"");
         }
-        assert_eq!(good("prevIndex=007", "").prev_index, Some(Revision(7)));
+        assert_eq!(good("prevIndex=007", "").prev_index, Some(V2Index(7)));
         assert_eq!(good("prevIndex=0", "").prev_index, None);
         let most = "waitIndex=18446744073709551615";
-        assert_eq!(good(most, "").wait_index, Some(Revision(u64::MAX)));
+        assert_eq!(good(most, "").wait_index, Some(V2Index(u64::MAX)));
         for text in [
             "",
             "-1",

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_is_whole_and_leaves_plus_alone() {
+    fn decoding_is_complete_and_keeps_plus_signs() {
         check_decode("/a%2Fb+c%20%5f", Ok(b"/a/b+c _"));
         check_decode("/%00%ff", Ok(b"/\0\xff"));
         check_decode("/a%zzb", Err("invalid URL escape \"%zz\""));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_a_location_escapes_what_go_escapes() {
+    fn a_location_is_escaped_as_in_go() {
         let mut out = Vec::new();
         encode("/a b/é?#%[x]!~@".as_bytes(), &mut out);
         assert_eq!(

@@ -9,7 +9,7 @@ use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
 use quorate_core::replica::Impairment;
 use quorate_core::store::{Event, Filter, Header, NodeKinds, Path};
-use quorate_core::{EndReason, RequestError, Revision};
+use quorate_core::{EndReason, RequestError, V2Index};
 use quorate_runtime::{Node, Notice, WatchEnd, WatchError, WatchItem, Watcher};
 
 use super::error::{Code, Error};
@@ -152,7 +152,7 @@ fn denial(is_event_stream: bool) -> fn() -> Bytes {
 async fn serve_events(
     app: &App,
     filter: Filter,
-    since: Option<Revision>,
+    since: Option<V2Index>,
     heartbeat: Option<Duration>,
     denied_key: Option<Path>,
 ) -> Reply {
@@ -180,7 +180,7 @@ pub fn put_off(error: &Error) -> Reply {
 async fn begin_events(
     app: &App,
     filter: Filter,
-    since: Option<Revision>,
+    since: Option<V2Index>,
 ) -> Result<(Header, Watcher, Bytes), WatchError> {
     match app.node.watch(filter.clone(), since).await {
         Ok((header, watcher)) => {
@@ -264,7 +264,7 @@ impl WatchStream {
     }
 
     /// The final chunk of a watch that the server ends, which tells the client where to resume.
-    fn farewell(&self, end: &WatchEnd) -> Result<Bytes, Aborted> {
+    fn final_chunk(&self, end: &WatchEnd) -> Result<Bytes, Aborted> {
         match self.form {
             // Abort a long poll at shutdown, so that its client simply retries on another member.
             Form::Poll if end.reason == EndReason::Stopping => Err(Aborted),
@@ -323,7 +323,7 @@ impl EventSource for WatchStream {
             Some(WatchItem::Progress(next)) => Ok(event_stream::heartbeat(before(next))),
             Some(WatchItem::End(end)) => {
                 self.watching = None;
-                self.farewell(&end)
+                self.final_chunk(&end)
             }
             None => {
                 self.watching = None;
@@ -353,8 +353,8 @@ fn last_block(end: &WatchEnd) -> Bytes {
 }
 
 /// The position to report to a client that resumes at `next`.
-const fn before(next: Revision) -> Revision {
-    Revision(next.0.saturating_sub(1))
+const fn before(next: V2Index) -> V2Index {
+    V2Index(next.0.saturating_sub(1))
 }
 
 /// Converts the failure to start a watch to a v2 error.
@@ -396,22 +396,22 @@ mod tests {
             member: NodeId(1),
             term: Term(1),
             applied: LogId::ZERO,
-            revision: Revision(20),
+            revision: V2Index(20),
             now: ClusterTime(0),
         };
         let end = WatchEnd {
             reason,
-            resume: Revision(7),
+            resume: V2Index(7),
             header,
         };
         assert_eq!(last_block(&end), expected, "{reason:?}");
     }
 
     #[test]
-    fn a_browser_that_is_cut_off_goes_on_where_it_was_or_is_told_that_it_cannot() {
+    fn a_disconnected_browser_resumes_or_gets_an_error() {
         check(EndReason::Stopping, "id: 6\n\n");
         check(EndReason::Busy, "id: 6\n\n");
-        let oldest = Revision(12);
+        let oldest = V2Index(12);
         check(
             EndReason::Cleared { oldest },
             concat!(

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use crate::client::{Answer, Client};
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::client::{Client, Response};
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 
 /// The password is "rp".
 const ROOT: (&str, &str) = ("Authorization", "Basic cm9vdDpycA==");
@@ -19,7 +19,7 @@ pub(crate) async fn as_root(
     method: &str,
     target: &str,
     document: &str,
-) -> Answer {
+) -> Response {
     let headers = [ROOT, ("Content-Type", "application/json")];
     client.ask_with(method, target, &headers, document).await
 }
@@ -47,8 +47,8 @@ async fn turn(client: &mut Client, method: &str) {
 }
 
 #[tokio::test]
-async fn no_spelling_of_a_request_goes_round_a_permission() {
-    let server = Served::start(&[]).await;
+async fn no_spelling_of_a_request_bypasses_a_permission() {
+    let server = TestServer::start(&[]).await;
     let mut root = server.client().await;
     let form = [ROOT, ("Content-Type", "application/x-www-form-urlencoded")];
     let target = "/v2/keys/secret/a";
@@ -87,14 +87,14 @@ async fn no_spelling_of_a_request_goes_round_a_permission() {
     ];
     let nobody = ("Authorization", "Basic bm9ib2R5Og==");
     let guessed = ("Authorization", "Basic cm9vdDpwcg==");
-    let as_whom = [
+    let as_user = [
         &[][..],
         &[ALICE],
         &[nobody],
         &[guessed],
         &[("Authorization", "Bearer x")],
     ];
-    for headers in as_whom {
+    for headers in as_user {
         let mut client = server.client().await;
         for target in targets {
             for query in queries {
@@ -135,8 +135,8 @@ async fn no_spelling_of_a_request_goes_round_a_permission() {
 }
 
 #[tokio::test]
-async fn the_name_of_a_request_shows_nobody_the_answers_of_others() {
-    let server = Served::start(&[]).await;
+async fn an_idempotency_key_is_scoped_to_its_user() {
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     people(&mut client).await;
     turn(&mut client, "PUT").await;
@@ -181,8 +181,8 @@ async fn the_name_of_a_request_shows_nobody_the_answers_of_others() {
 }
 
 #[tokio::test]
-async fn a_write_that_comes_again_is_known_though_users_count_by_then() {
-    let server = Served::start(&[]).await;
+async fn a_retry_is_recognized_after_authentication_is_enabled() {
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     people(&mut client).await;
     let form = ("Content-Type", "application/x-www-form-urlencoded");
@@ -205,7 +205,7 @@ async fn a_write_that_comes_again_is_known_though_users_count_by_then() {
 /// A follower that was paused while authentication was enabled receives requests with stale
 /// settings.
 #[tokio::test]
-async fn a_member_that_lags_lets_nobody_in() {
+async fn a_lagging_member_admits_no_revoked_user() {
     let cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -232,10 +232,10 @@ async fn a_member_that_lags_lets_nobody_in() {
 }
 
 /// One client's writes: the times of each request and response, and the status.
-type Told = Vec<(Instant, Instant, u16)>;
+type WriteLog = Vec<(Instant, Instant, u16)>;
 
-async fn hammer(mut client: Client, stop: Arc<AtomicBool>) -> Told {
-    let mut told = Told::new();
+async fn hammer(mut client: Client, stop: Arc<AtomicBool>) -> WriteLog {
+    let mut told = WriteLog::new();
     while !stop.load(Ordering::Relaxed) {
         let asked = Instant::now();
         let answer = client.ask("PUT", "/v2/keys/k", "value=x").await;
@@ -297,8 +297,8 @@ async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
 }
 
 /// Lets alice read `/hers`, which has no value yet.
-async fn start_with_reader() -> (Served, Client) {
-    let server = Served::start(&[]).await;
+async fn start_with_reader() -> (TestServer, Client) {
+    let server = TestServer::start(&[]).await;
     let mut root = server.client().await;
     people(&mut root).await;
     let grant = r#"{"role":"writer","grant":{"kv":{"read":["/hers"]}}}"#;

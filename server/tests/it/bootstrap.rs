@@ -1,12 +1,12 @@
 //! Tests of bootstrap through a discovery service.
 
-use crate::client::Client;
-use crate::cluster::{Cluster, has, write};
-use crate::harness::{Scratch, Served};
-use crate::process::{Process, check_refused, command};
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, has, write};
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::{Process, check_refused, command};
 
 /// Creates a token on `service` for `size` members.
-async fn token(service: &Served, size: usize) -> String {
+async fn token(service: &TestServer, size: usize) -> String {
     let token = service.ask("GET", &format!("/new?size={size}"), "").await;
     // The URL has the host from the request, and this client sends `test`.
     let path = token.body.strip_prefix("http://test").expect("a URL");
@@ -15,7 +15,7 @@ async fn token(service: &Served, size: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_find_each_other_by_a_discovery_service() {
-    let service = Served::start(&[]).await;
+    let service = TestServer::start(&[]).await;
     let token = token(&service, 3).await;
     let flag = format!("--discovery={token}");
     let mut cluster = Cluster::new(3, &[]).found_by(flag.clone());
@@ -62,7 +62,7 @@ async fn members_find_each_other_by_a_discovery_service() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_that_is_none_ends_the_member_at_once() {
-    let service = Served::start(&[]).await;
+    let service = TestServer::start(&[]).await;
     let scratch = Scratch::new();
     let refused = |token: &str, words: &[&str]| {
         let flag = format!("--discovery={token}");
@@ -94,7 +94,7 @@ async fn a_token_that_is_none_ends_the_member_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_waits_can_be_started_again_with_another_url() {
-    let service = Served::start(&[]).await;
+    let service = TestServer::start(&[]).await;
     let token = token(&service, 2).await;
     let mut cluster = Cluster::new(2, &[]).found_by(format!("--discovery={token}"));
     let wrong = "--initial-advertise-peer-urls=http://127.0.0.1:1";
@@ -114,7 +114,7 @@ async fn a_member_that_waits_can_be_started_again_with_another_url() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_members_of_one_name_do_not_both_come() {
-    let service = Served::start(&[]).await;
+    let service = TestServer::start(&[]).await;
     let token = token(&service, 3).await;
     let mut cluster = Cluster::new(1, &[]).found_by(format!("--discovery={token}"));
     cluster.run(0);
@@ -158,7 +158,7 @@ async fn a_service_that_is_not_there_is_waited_for() {
 }
 
 #[test]
-fn only_one_flag_says_who_founds_a_cluster() {
+fn only_one_bootstrap_method_is_accepted() {
     let scratch = Scratch::new();
     let both = ["--discovery=http://a:1/b", "--discovery-srv=example.com"];
     let mut command = command(&scratch.join("data"), &both);

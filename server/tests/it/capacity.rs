@@ -3,9 +3,9 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::client::Client;
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::client::Client;
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 fn value(bytes: usize) -> String {
     format!("value={}", "x".repeat(bytes))
@@ -13,7 +13,7 @@ fn value(bytes: usize) -> String {
 
 #[tokio::test]
 async fn a_watch_after_index_1_sees_the_first_write() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let empty = server.ask("GET", "/v2/keys/?recursive=true", "").await;
     assert_eq!(empty.body, "{\"action\":\"get\",\"node\":{\"dir\":true}}\n");
     assert!(empty.index() > 0, "clients treat index 0 as unset");
@@ -26,7 +26,7 @@ async fn a_watch_after_index_1_sees_the_first_write() {
 
 #[tokio::test]
 async fn a_large_listing_is_streamed_from_a_snapshot() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     // Each write creates 500 directories.
     let deep = "/x".repeat(500);
     for key in 0..21 {
@@ -54,7 +54,7 @@ async fn a_large_listing_is_streamed_from_a_snapshot() {
 
 #[tokio::test]
 async fn streaming_works_with_head_and_half_closed_connections() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     client.ask("PUT", "/v2/keys/a", &value(500_000)).await;
     assert_eq!(client.ask("HEAD", "/v2/keys/a", "").await.status, 200);
@@ -129,7 +129,7 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
 #[tokio::test]
 async fn the_default_quota_is_8_gib() {
     for flags in [&[][..], &["--quota-backend-bytes=0"]] {
-        let metrics = Served::start(flags)
+        let metrics = TestServer::start(flags)
             .await
             .ask("GET", "/metrics", "")
             .await

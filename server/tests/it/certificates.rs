@@ -18,10 +18,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::auth::{as_root, people};
-use crate::caller::Requests;
-use crate::cluster::{Cluster, write};
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::caller::Requests;
+use crate::support::cluster::{Cluster, write};
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 const BOTH: &str = "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0";
 
@@ -265,7 +265,7 @@ fn a_list_that_matches_no_ca_is_logged() {
         let crl = format!("--client-crl-file={}", path(list));
         let scratch = Scratch::new();
         let flags = flags("", "leaf", "ca", &[BOTH, &crl]);
-        let (_server, log) = Process::start_with_words(&scratch.join("data"), &borrowed(&flags));
+        let (_server, log) = Process::start_with_flags(&scratch.join("data"), &borrowed(&flags));
         assert_eq!(log.contains("matches no trusted CA"), is_logged, "{log}");
     }
 }
@@ -450,7 +450,7 @@ async fn handshakes_work_with_version_1_and_p521_and_need_the_private_key() {
 #[tokio::test]
 async fn the_last_common_name_is_the_user() {
     let flags = flags("", "leaf", "ca", &[BOTH, "--client-cert-auth"]);
-    let server = Served::start(&borrowed(&flags)).await;
+    let server = TestServer::start(&borrowed(&flags)).await;
     let mut root = server.client().await;
     people(&mut root).await;
     as_root(&mut root, "PUT", "/v2/auth/enable", "").await;
@@ -467,7 +467,7 @@ async fn tls_versions_can_be_restricted() {
         ("--tls-min-version=TLS1.3", &TLS13, &TLS12),
         ("--tls-max-version=TLS1.2", &TLS12, &TLS13),
     ] {
-        let server = Served::start(&borrowed(&flags("", "leaf", "ca", &[BOTH, flag]))).await;
+        let server = TestServer::start(&borrowed(&flags("", "leaf", "ca", &[BOTH, flag]))).await;
         assert_eq!(
             get(server.address, ("leaf", "leaf"), allowed).await,
             Some(404)

@@ -16,11 +16,11 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::auth::{as_root, people};
-use crate::authority::{Authority, Pair, replace};
-use crate::caller::{Caller, Requests, certificates, shown};
-use crate::client::Client;
-use crate::harness::{Scratch, Served};
-use crate::process::{Process, check_refused};
+use crate::support::authority::{Authority, Pair, replace};
+use crate::support::caller::{Caller, Requests, certificates, shown};
+use crate::support::client::Client;
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::{Process, check_refused};
 
 const HTTPS: &str = "--listen-client-urls=https://127.0.0.1:0";
 const BOTH: &str = "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0";
@@ -66,10 +66,10 @@ impl Files {
         pair.into_iter().chain(more).collect()
     }
 
-    async fn serve(&self, more: &[&str]) -> Served {
+    async fn serve(&self, more: &[&str]) -> TestServer {
         let flags = self.flags(more);
         let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-        Served::start(&flags).await
+        TestServer::start(&flags).await
     }
 
     fn caller(&self) -> Caller {
@@ -93,7 +93,7 @@ async fn http_and_https_share_a_port() {
 }
 
 #[tokio::test]
-async fn a_port_speaks_only_what_its_urls_say() {
+async fn a_port_serves_only_the_scheme_of_its_urls() {
     let files = Files::new();
     let secure = files.serve(&[HTTPS]).await;
     for method in ["GET", "PUT"] {
@@ -142,7 +142,7 @@ async fn each_version_of_tls_carries_each_version_of_http() {
 }
 
 #[tokio::test]
-async fn clients_must_show_a_good_certificate_where_one_is_asked_for() {
+async fn a_required_client_certificate_must_be_valid() {
     let files = Files::new();
     let (ca, list) = (
         files.flag("trusted-ca-file", "ca"),
@@ -170,7 +170,7 @@ async fn clients_must_show_a_good_certificate_where_one_is_asked_for() {
         .await;
 
     let sign = |change: fn(&mut CertificateParams)| files.authority.sign("client", change);
-    let strangers = Authority::new("strangers");
+    let unknown_peers = Authority::new("strangers");
     let past: fn(&mut CertificateParams) = |params| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
@@ -184,7 +184,7 @@ async fn clients_must_show_a_good_certificate_where_one_is_asked_for() {
         for (pair, expected) in [
             (None, AlertDescription::CertificateRequired),
             (
-                Some(strangers.sign("client", |_| {})),
+                Some(unknown_peers.sign("client", |_| {})),
                 AlertDescription::UnknownCA,
             ),
             (Some(sign(past)), AlertDescription::CertificateExpired),
@@ -207,7 +207,7 @@ async fn clients_must_show_a_good_certificate_where_one_is_asked_for() {
 }
 
 #[tokio::test]
-async fn the_name_in_a_certificate_is_the_user_of_who_gives_no_other() {
+async fn the_common_name_is_the_user_without_other_credentials() {
     let files = Files::new();
     let ca = files.flag("trusted-ca-file", "ca");
     let server = files.serve(&[BOTH, "--client-cert-auth", &ca]).await;
@@ -394,7 +394,7 @@ async fn broken_files_change_nothing_and_are_named_once() {
 }
 
 #[tokio::test]
-async fn who_is_refused_is_in_the_log_once_with_the_reason() {
+async fn a_refused_client_is_logged_once_with_the_reason() {
     let files = Files::new();
     let ca = files.flag("trusted-ca-file", "ca");
     let flags = files.flags(&[HTTPS, "--client-cert-auth", &ca]);
@@ -484,7 +484,7 @@ async fn files_that_cannot_be_served_are_named_at_the_start() {
         files.give(&pair);
         let told = "--advertise-client-urls=https://localhost:2379";
         let flags = [&flags[..], &[told]].concat();
-        let (server, said) = Process::start_with_words(&data, &flags);
+        let (server, said) = Process::start_with_flags(&data, &flags);
         assert!(said.contains(words), "{said}");
         let mut client = Client::connect(server.address).await;
         assert_eq!(client.ask("GET", "/v2/keys/a", "").await.status, 400);

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::blocking::{Answer, ask};
-use crate::harness::Scratch;
-use crate::process::Process;
+use crate::support::blocking::{Response, ask};
+use crate::support::harness::Scratch;
+use crate::support::process::Process;
 
 /// What a writer knows of one of its keys.
 #[derive(Clone, Debug, Default)]
@@ -121,7 +121,7 @@ fn write_until(
     known
 }
 
-fn check(found: &Answer, known: &Known) {
+fn check(found: &Response, known: &Known) {
     let Some((value, index)) = &known.acknowledged else {
         return;
     };
@@ -146,12 +146,12 @@ struct Client {
 
 impl Client {
     /// Sends a request that must get a response.
-    fn request(&self, method: &str, target: &str, form: &str) -> Answer {
+    fn request(&self, method: &str, target: &str, form: &str) -> Response {
         self.try_request(method, target, form).expect("an answer")
     }
 
     /// Sends a request. Returns `None` without a complete response.
-    fn try_request(&self, method: &str, target: &str, form: &str) -> Option<Answer> {
+    fn try_request(&self, method: &str, target: &str, form: &str) -> Option<Response> {
         let address = *self.address.lock().expect("nobody panics with it");
         ask(address, method, target, form).ok()
     }

@@ -2,9 +2,9 @@
 //! browser.
 
 use crate::auth::{as_root, people};
-use crate::client::Client;
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 
 type Headers = &'static [(&'static str, &'static str)];
 
@@ -23,7 +23,7 @@ async fn status(client: &mut Client, request: &str, headers: &[(&str, &str)]) ->
 #[tokio::test]
 async fn unlisted_sites_reach_no_route_of_a_member_or_a_proxy() {
     let cors = "--cors=http://a.example";
-    let member = Served::start(&[cors]).await;
+    let member = TestServer::start(&[cors]).await;
     let cluster = Cluster::start(1, &[]).await;
     let proxy = crate::proxy::start(&cluster, 1, &[cors]).await;
     let foreign: [Headers; 8] = [
@@ -75,7 +75,7 @@ async fn unlisted_sites_reach_no_route_of_a_member_or_a_proxy() {
 
 #[tokio::test]
 async fn a_password_counts_only_if_the_page_itself_must_have_sent_it() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     people(&mut client).await;
     as_root(&mut client, "PUT", "/v2/auth/enable", "").await;

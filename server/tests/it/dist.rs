@@ -6,8 +6,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::cluster::Cluster;
-use crate::exposition::Exposition;
+use crate::support::cluster::Cluster;
+use crate::support::exposition::Exposition;
 
 /// Labels that Prometheus adds to every series.
 const GIVEN: [&str; 2] = ["instance", "job"];

@@ -14,10 +14,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-use crate::client::Client;
-use crate::cluster::Cluster;
-use crate::harness::{SMALL, Scratch, Served};
-use crate::process::{Process, check_refused};
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
+use crate::support::harness::{SMALL, Scratch, TestServer};
+use crate::support::process::{Process, check_refused};
 
 /// Runs a member in `directory` until it serves, or returns its output if it exits first.
 fn try_start(
@@ -102,7 +102,7 @@ async fn a_wildcard_address_covers_both_families() {
         "--listen-client-urls=http://0.0.0.0:0",
         "--listen-metrics-urls=http://0.0.0.0:0",
     ];
-    let server = Served::start(&flags).await;
+    let server = TestServer::start(&flags).await;
     for ip in [
         IpAddr::from(Ipv4Addr::LOCALHOST),
         Ipv6Addr::LOCALHOST.into(),
@@ -146,7 +146,7 @@ fn a_unix_socket_serves_clients_and_replaces_only_a_stale_socket() {
 
 #[tokio::test]
 async fn discovery_follows_relative_and_absolute_redirects() {
-    let service = Served::start(&[]).await;
+    let service = TestServer::start(&[]).await;
     service
         .ask("PUT", "/v2/keys/token/_config/size", "value=1")
         .await;
@@ -176,7 +176,7 @@ async fn discovery_follows_relative_and_absolute_redirects() {
             );
         }
     });
-    let member = Served::start(&[&flag, "--name=redirected"]).await;
+    let member = TestServer::start(&[&flag, "--name=redirected"]).await;
     assert_eq!(member.ask("PUT", "/v2/keys/a", "value=1").await.status, 201);
     assert!(
         service

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::client::{Answer, Client};
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::client::{Client, Response};
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 const EVENTS: (&str, &str) = ("Accept", "text/event-stream");
 const ALL: &str = "/v2/keys/?wait=true&recursive=true";
@@ -51,7 +51,7 @@ impl Browser {
     }
 }
 
-async fn put(address: SocketAddr, key: &str) -> Answer {
+async fn put(address: SocketAddr, key: &str) -> Response {
     let mut client = Client::connect(address).await;
     let target = format!("/v2/keys/{key}");
     client.ask("PUT", &target, "value=1").await
@@ -59,7 +59,7 @@ async fn put(address: SocketAddr, key: &str) -> Answer {
 
 #[tokio::test]
 async fn each_event_is_a_block_with_its_index_as_id() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
     let mut client = server.client().await;
     let head = client.open_with(ALL, &[EVENTS]).await;
@@ -111,8 +111,8 @@ async fn nothing_is_lost_or_repeated_while_a_member_restarts() {
 }
 
 #[tokio::test]
-async fn what_a_browser_has_seen_counts_for_more_than_its_url() {
-    let server = Served::start(&[]).await;
+async fn last_event_id_overrides_the_url() {
+    let server = TestServer::start(&[]).await;
     for key in ["a", "b", "c"] {
         put(server.address, key).await;
     }
@@ -134,8 +134,8 @@ async fn what_a_browser_has_seen_counts_for_more_than_its_url() {
 }
 
 #[tokio::test]
-async fn who_comes_back_too_late_is_told_and_goes_on_from_now() {
-    let server = Served::start(&["--history-events=5"]).await;
+async fn a_late_reconnect_gets_an_error_and_then_live_events() {
+    let server = TestServer::start(&["--history-events=5"]).await;
     for _ in 0..10 {
         put(server.address, "a").await;
     }
@@ -157,7 +157,7 @@ async fn who_comes_back_too_late_is_told_and_goes_on_from_now() {
 
 #[tokio::test]
 async fn silent_watches_give_signs_of_life() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let stream = format!("{ALL}&stream=true");
     let mut watches = Vec::new();
     for (target, accept, sign) in [
@@ -192,8 +192,8 @@ async fn silent_watches_give_signs_of_life() {
 }
 
 #[tokio::test]
-async fn who_watches_a_quiet_key_needs_no_history_of_the_others() {
-    let server = Served::start(&["--history-events=5"]).await;
+async fn a_watch_of_an_idle_key_needs_no_unrelated_history() {
+    let server = TestServer::start(&["--history-events=5"]).await;
     let quiet = "/v2/keys/quiet?wait=true&heartbeat=1";
     let mut browser = server.client().await;
     browser.open_with(quiet, &[EVENTS]).await;

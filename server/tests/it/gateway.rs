@@ -10,8 +10,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
-use crate::client::Client;
-use crate::harness::Served;
+use crate::support::client::Client;
+use crate::support::harness::TestServer;
 
 /// A gateway that serves until it is dropped.
 pub(crate) struct Running {
@@ -116,7 +116,7 @@ async fn an_endpoint_that_is_back_serves_at_once() {
 }
 
 #[tokio::test]
-async fn what_is_sent_arrives_as_it_is_and_so_does_the_end() {
+async fn data_and_end_of_stream_are_relayed_unchanged() {
     let echo = Echo::start(7, "127.0.0.1:0").await;
     let gateway = run(&[echo.address], &[]).await;
     let mut stream = TcpStream::connect(gateway.address)
@@ -138,7 +138,7 @@ async fn what_is_sent_arrives_as_it_is_and_so_does_the_end() {
 
 #[tokio::test]
 async fn watches_go_through_it() {
-    let served = Served::start(&[]).await;
+    let served = TestServer::start(&[]).await;
     let gateway = run(&[served.address], &[]).await;
     let mut watcher = Client::connect(gateway.address).await;
     let (answer, written) = tokio::join!(
@@ -159,7 +159,7 @@ async fn watches_go_through_it() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_takes_connections_and_says_nothing_is_left() {
+async fn a_silent_endpoint_is_abandoned() {
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = silent.local_addr().expect("an address");
     let _silent = tokio::spawn(async move {
@@ -227,7 +227,7 @@ async fn name(client: SocketAddr, listener: TcpListener) {
 }
 
 #[tokio::test]
-async fn it_follows_the_members_where_it_is_told_to() {
+async fn the_gateway_follows_the_member_list_if_configured() {
     let echo = Echo::start(3, "127.0.0.1:0").await;
     let member = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = member.local_addr().expect("an address");
@@ -242,7 +242,7 @@ async fn it_follows_the_members_where_it_is_told_to() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_said_so() {
+async fn a_port_in_use_is_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = taken.local_addr().expect("an address");
     let error = start(&[format!("--listen-addr={address}")]).await.err();

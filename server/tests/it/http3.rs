@@ -19,11 +19,11 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::auth::{as_root, people};
-use crate::authority::{Authority, replace};
-use crate::caller::{Caller, Requests, certificates};
-use crate::client::Client;
-use crate::harness::Scratch;
-use crate::process::{Process, check_refused};
+use crate::support::authority::{Authority, replace};
+use crate::support::caller::{Caller, Requests, certificates};
+use crate::support::client::Client;
+use crate::support::harness::Scratch;
+use crate::support::process::{Process, check_refused};
 
 type Stream = RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
 

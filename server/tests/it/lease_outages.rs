@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 use crate::v3::post;
 
 const TTL: Duration = Duration::from_secs(4);

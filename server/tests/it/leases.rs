@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::blocking::ask;
-use crate::cluster::Cluster;
+use crate::support::blocking::ask;
+use crate::support::cluster::Cluster;
 
 /// A key with a TTL.
 #[derive(Clone, Debug)]

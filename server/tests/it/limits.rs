@@ -10,12 +10,12 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::client::Client;
-use crate::harness::Served;
+use crate::support::client::Client;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
-async fn large_values_and_bodies_are_refused_in_words() {
-    let server = Served::start(&[]).await;
+async fn large_values_and_bodies_are_refused_with_a_message() {
+    let server = TestServer::start(&[]).await;
     let largest = format!("value={}", "x".repeat(1_572_864));
     let answer = server.ask("PUT", "/v2/keys/a", &largest).await;
     assert_eq!(answer.status, 201);
@@ -39,8 +39,8 @@ async fn large_values_and_bodies_are_refused_in_words() {
 }
 
 #[tokio::test]
-async fn a_client_that_asks_before_it_sends_is_told_before_it_sends() {
-    let server = Served::start(&[]).await;
+async fn expect_continue_is_refused_before_the_body_is_sent() {
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     let head = "PUT /v2/keys/a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n\
                 Content-Type: application/x-www-form-urlencoded\r\nContent-Length:";
@@ -57,7 +57,7 @@ async fn a_client_that_asks_before_it_sends_is_told_before_it_sends() {
 
 #[tokio::test]
 async fn heads_that_are_no_requests_are_refused() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let endless = format!("GET / HTTP/1.1\r\nHost: x\r\nX: {}", "x".repeat(200_000));
     let long = format!("GET /{} HTTP/1.1\r\nHost: x\r\n\r\n", "x".repeat(70_000));
     for (request, status) in [
@@ -79,9 +79,9 @@ async fn heads_that_are_no_requests_are_refused() {
 }
 
 #[tokio::test]
-async fn slow_and_idle_clients_hold_nobody() {
+async fn slow_and_idle_clients_block_no_other() {
     const IDLE: usize = 300;
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut idle = Vec::new();
     for nth in 0..IDLE {
         let mut client = server.client().await;
@@ -113,10 +113,10 @@ async fn slow_and_idle_clients_hold_nobody() {
 
 /// Tokio's paused clock skips idle time, so the timeouts cost no real time.
 #[tokio::test(start_paused = true)]
-async fn who_never_gets_on_is_cut_off() {
+async fn a_client_without_progress_is_disconnected() {
     const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     const SETTINGS: &str = "\0\0\0\x04\0\0\0\0\0";
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let body = "PUT /v2/keys/a HTTP/1.1\r\nHost: x\r\nContent-Length: 90000\r\n\
                 Content-Type: application/x-www-form-urlencoded\r\n\r\nvalue=";
     let silent = [
@@ -157,8 +157,8 @@ async fn who_never_gets_on_is_cut_off() {
 }
 
 #[tokio::test]
-async fn what_was_asked_before_the_server_stops_is_answered() {
-    let server = Served::start(&[]).await;
+async fn requests_in_flight_complete_during_shutdown() {
+    let server = TestServer::start(&[]).await;
     // These calls block, so the server cannot run before it is asked to stop.
     let clients: Vec<_> = (0..32)
         .map(|_| {
@@ -178,7 +178,7 @@ async fn what_was_asked_before_the_server_stops_is_answered() {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_wait() {
-    let server = Served::start(&["--max-connections=2"]).await;
+    let server = TestServer::start(&["--max-connections=2"]).await;
     let first = server.client().await;
     let mut second = server.client().await;
     assert_eq!(second.ask("GET", "/health", "").await.status, 200);
@@ -191,22 +191,22 @@ async fn connections_beyond_the_limit_wait() {
 
 /// `nc` half-closes the connection after sending its request.
 #[tokio::test]
-async fn who_has_said_its_last_is_answered() {
-    let server = Served::start(&[]).await;
+async fn a_half_closed_connection_gets_its_response() {
+    let server = TestServer::start(&[]).await;
     for (request, expected) in [
         ("PUT /v2/keys/a?value=1 HTTP/1.1", "HTTP/1.1 201 Created"),
         ("GET /v2/keys/a?quorum=true HTTP/1.1", "HTTP/1.1 200 OK"),
     ] {
-        let answer = last_words(&server, &format!("{request}\r\nHost: x\r\n\r\n")).await;
+        let answer = final_bytes(&server, &format!("{request}\r\nHost: x\r\n\r\n")).await;
         assert!(answer.starts_with(expected), "{answer:?}");
         assert!(answer.ends_with("}}\n"), "{answer:?}");
     }
     let unfinished = "PUT /v2/keys/b HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\
                       Content-Type: application/x-www-form-urlencoded\r\n\r\nvalue=";
-    last_words(&server, unfinished).await;
+    final_bytes(&server, unfinished).await;
     assert_eq!(server.ask("GET", "/v2/keys/b", "").await.status, 404);
     // A watch ends on a half-close, as in etcd, because its client may be gone.
-    last_words(
+    final_bytes(
         &server,
         "GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: x\r\n\r\n",
     )
@@ -215,21 +215,21 @@ async fn who_has_said_its_last_is_answered() {
 
 /// The response is larger than the socket's buffers.
 #[tokio::test]
-async fn who_has_said_its_last_gets_all_of_a_long_answer() {
-    let server = Served::start(&[]).await;
+async fn a_half_closed_connection_gets_all_of_a_long_response() {
+    let server = TestServer::start(&[]).await;
     let value = format!("value={}", "x".repeat(1 << 20));
     for number in 0..20 {
         let key = format!("/v2/keys/{number}");
         assert_eq!(server.ask("PUT", &key, &value).await.status, 201);
     }
     let listing = "GET /v2/keys/ HTTP/1.1\r\nHost: x\r\n\r\n";
-    let answer = last_words(&server, listing).await;
+    let answer = final_bytes(&server, listing).await;
     assert!(answer.len() > 20 << 20, "{} bytes", answer.len());
     assert!(answer.ends_with("}}\n"));
 }
 
 /// Sends `sent`, half-closes the connection and returns everything received.
-async fn last_words(server: &Served, sent: &str) -> String {
+async fn final_bytes(server: &TestServer, sent: &str) -> String {
     let mut stream = TcpStream::connect(server.address).await.expect("a server");
     stream.write_all(sent.as_bytes()).await.expect("room");
     stream.shutdown().await.expect("it is open");
@@ -241,8 +241,8 @@ async fn last_words(server: &Served, sent: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_request_line_may_hold_what_should_be_escaped() {
-    let server = Served::start(&[]).await;
+async fn a_request_line_may_hold_unescaped_characters() {
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     let answer = client.ask("PUT", "/v2/keys/a#b", "value={\"a\":1}").await;
     assert!(answer.body.contains("\"key\":\"/a#b\""), "{}", answer.body);
@@ -255,7 +255,7 @@ async fn a_request_line_may_hold_what_should_be_escaped() {
 
 #[tokio::test]
 async fn requests_may_follow_each_other_without_waiting() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     client
         .send_request("PUT", "/v2/keys/a", &[], "value=1")
@@ -272,7 +272,7 @@ async fn requests_may_follow_each_other_without_waiting() {
 
 #[tokio::test]
 async fn http_2_is_understood_where_the_client_begins_with_it() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let stream = TcpStream::connect(server.address).await.expect("a server");
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
@@ -296,8 +296,8 @@ async fn http_2_is_understood_where_the_client_begins_with_it() {
 }
 
 #[tokio::test]
-async fn a_narrow_client_gets_a_large_answer_whole() {
-    let server = Served::start(&[]).await;
+async fn a_client_with_a_small_window_gets_all_of_a_large_response() {
+    let server = TestServer::start(&[]).await;
     let form = format!("value={}", "y".repeat(1 << 20));
     server.ask("PUT", "/v2/keys/a", &form).await;
     let mut client = Client::connect_narrow(server.address).await;

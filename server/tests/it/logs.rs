@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::client::Client;
-use crate::harness::Scratch;
-use crate::process::{Process, command};
+use crate::support::client::Client;
+use crate::support::harness::Scratch;
+use crate::support::process::{Process, command};
 
 type Line = Map<String, Value>;
 
@@ -86,12 +86,12 @@ async fn the_level_changes_while_it_runs() {
 }
 
 #[test]
-fn systemd_is_told_when_it_serves_and_when_it_stops() {
+fn systemd_is_notified_of_readiness_and_shutdown() {
     let scratch = Scratch::new();
     let path = scratch.join("notify");
     let socket = UnixDatagram::bind(&path).expect("a socket");
-    let patience = Some(Duration::from_secs(20));
-    socket.set_read_timeout(patience).expect("a patient socket");
+    let timeout = Some(Duration::from_secs(20));
+    socket.set_read_timeout(timeout).expect("a patient socket");
     let told = || {
         let mut text = [0; 256];
         let length = socket.recv(&mut text).expect("a word in time");
@@ -112,7 +112,7 @@ fn systemd_is_told_when_it_serves_and_when_it_stops() {
 fn errors_of_the_table_store_are_logged() {
     let scratch = Scratch::new();
     let data = scratch.join("data");
-    let (server, startup) = Process::start_with_words(&data, &[]);
+    let (server, startup) = Process::start_with_flags(&data, &[]);
     assert!(!startup.contains("fjall"), "{startup}");
     log_of(server);
     // The table store takes this for a marker of its own obsolete format, and logs an error.

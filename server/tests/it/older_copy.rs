@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::cluster::{Cluster, has, write};
+use crate::support::cluster::{Cluster, has, write};
 
 const WARNING: &str = "the data directory is an older copy";
 

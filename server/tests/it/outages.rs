@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::blocking::ask;
-use crate::cluster::Cluster;
+use crate::support::blocking::ask;
+use crate::support::cluster::Cluster;
 
 /// As long as a member waits for a quorum.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(5600);
@@ -34,7 +34,7 @@ fn assert_refuses(address: SocketAddr, method: &str, form: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_refuses_what_needs_a_quorum_and_tells_how_old_the_rest_is() {
+async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads() {
     let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
     let answer = cluster.ask(leader, "PUT", "/v2/keys/k", "value=1").await;
@@ -83,7 +83,7 @@ async fn a_minority_refuses_what_needs_a_quorum_and_tells_how_old_the_rest_is() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_slept_tells_nobody_of_the_past() {
+async fn a_paused_leader_serves_no_stale_read() {
     let cluster = Cluster::start(3, &[]).await;
     let old = cluster.leader().await;
     let addresses = cluster.addresses();

@@ -5,9 +5,9 @@ use std::fs;
 use rcgen::{CertificateParams, date_time_ymd};
 use tokio::sync::watch;
 
-use crate::authority::{self, Authority, Pair};
-use crate::client::Client;
-use crate::cluster::{Cluster, has, write};
+use crate::support::authority::{self, Authority, Pair};
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, has, write};
 
 /// Installs a certificate and its key for member `place`.
 fn give(cluster: &Cluster, place: usize, (cert, key): Pair) {
@@ -93,7 +93,7 @@ async fn certificates_and_authorities_are_rolled_without_a_failed_write() {
 }
 
 #[tokio::test]
-async fn who_cannot_prove_itself_is_kept_out_and_the_log_says_why() {
+async fn an_unverified_peer_is_refused_and_logged() {
     let (mut cluster, good) = secured().await;
     write(&cluster, "k").await;
     let stray = (cluster.leader().await + 1) % 3;
@@ -105,11 +105,11 @@ async fn who_cannot_prove_itself_is_kept_out_and_the_log_says_why() {
     };
     let auto = vec!["--peer-auto-tls".to_owned()];
     let files = flags(&cluster, stray);
-    let strangers = Authority::new("strangers");
+    let unknown_peers = Authority::new("strangers");
     let cases = [
         (None, auto, "tls_no_certificate"),
         (
-            Some(strangers.sign("quorate", |_| {})),
+            Some(unknown_peers.sign("quorate", |_| {})),
             files.clone(),
             "tls_unknown_ca",
         ),
@@ -154,7 +154,7 @@ async fn who_cannot_prove_itself_is_kept_out_and_the_log_says_why() {
 }
 
 #[tokio::test]
-async fn members_make_certificates_of_their_own_where_nobody_checks() {
+async fn members_generate_certificates_without_peer_verification() {
     let mut cluster = Cluster::new(3, &["--peer-auto-tls"]).secured();
     for place in 0..3 {
         cluster.run(place);

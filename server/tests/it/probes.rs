@@ -1,9 +1,9 @@
 //! Tests of metrics and health probes.
 
-use crate::client::Client;
-use crate::cluster::Cluster;
-use crate::exposition::Exposition;
-use crate::harness::Served;
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
+use crate::support::exposition::Exposition;
+use crate::support::harness::TestServer;
 
 /// The metrics shared with etcd 3.4, with etcd's types and labels.
 const ETCDS: &[(&str, &str, &[&str])] = &[
@@ -44,7 +44,7 @@ const ETCDS: &[(&str, &str, &[&str])] = &[
     ("process_virtual_memory_bytes", "gauge", &[]),
 ];
 
-async fn metrics(server: &Served) -> Exposition {
+async fn metrics(server: &TestServer) -> Exposition {
     let answer = server.ask("GET", "/metrics", "").await;
     let kind = answer.header("Content-Type");
     assert_eq!(kind, Some("text/plain; version=0.0.4; charset=utf-8"));
@@ -53,7 +53,7 @@ async fn metrics(server: &Served) -> Exposition {
 
 #[tokio::test]
 async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     server.ask("GET", "/v2/keys/missing", "").await;
     let metrics = metrics(&server).await;
     for (name, kind, labels) in ETCDS {
@@ -88,7 +88,7 @@ async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
 
 #[tokio::test]
 async fn metrics_count() {
-    let server = Served::start(&["--metrics=extensive"]).await;
+    let server = TestServer::start(&["--metrics=extensive"]).await;
     for (method, target, form) in [
         ("PUT", "/v2/keys/a", "value=1"),
         ("PUT", "/v2/keys/a", "ttl=x"),
@@ -157,7 +157,7 @@ async fn metrics_count() {
 #[tokio::test]
 async fn the_port_for_metrics_has_nothing_else() {
     let flag = "--listen-metrics-urls=http://127.0.0.1:0";
-    let server = Served::start(&[flag, "--host-whitelist=nobody"]).await;
+    let server = TestServer::start(&[flag, "--host-whitelist=nobody"]).await;
     let mut client = Client::connect(server.metrics.expect("an address")).await;
     let metrics = client.ask("GET", "/metrics", "").await;
     assert_eq!(
@@ -188,7 +188,7 @@ async fn the_port_for_metrics_has_nothing_else() {
 async fn only_listed_pages_and_names_are_answered() {
     const ALLOWED: &str = "Access-Control-Allow-Origin";
     let flags = ["--cors=http://a.com:80", "--host-whitelist=test"];
-    let server = Served::start(&flags).await;
+    let server = TestServer::start(&flags).await;
     let mut client = server.client().await;
     for (origin, allowed) in [
         ("http://a.com", Some("http://a.com")),
@@ -256,7 +256,7 @@ async fn a_member_lives_without_the_others_and_is_not_ready() {
 
 #[tokio::test]
 async fn variables_are_json() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let answer = server.ask("GET", "/debug/vars", "").await;
     let variables: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
     assert_eq!(variables["quorate"]["raft"]["revision"], 2);

@@ -1,120 +1,17 @@
 //! Tests of the executable: flags, exit status, signals and startup errors.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Read as _};
-use std::net::{SocketAddr, TcpListener};
+use std::io::Read as _;
+use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Stdio};
+use std::process::Command;
 
-use crate::client::Client;
-use crate::harness::{SMALL, Scratch};
-
-/// A server process, which is killed on drop.
-pub(crate) struct Process {
-    child: Child,
-    log: BufReader<ChildStderr>,
-    pub(crate) address: SocketAddr,
-}
-
-impl Process {
-    /// Starts the server and waits until it serves.
-    pub(crate) fn start(data_dir: &Path, flags: &[&str]) -> Self {
-        Self::start_with_words(data_dir, flags).0
-    }
-
-    /// Like `start`, and also returns the startup log.
-    pub(crate) fn start_with_words(data_dir: &Path, flags: &[&str]) -> (Self, String) {
-        let mut child = command(data_dir, flags)
-            .arg("--log-format=json")
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("the program runs");
-        let mut log = BufReader::new(child.stderr.take().expect("its log"));
-        let (mut said, mut line) = (String::new(), String::new());
-        let address = loop {
-            said.push_str(&line);
-            line.clear();
-            let read = log.read_line(&mut line).expect("a log");
-            assert!(read > 0, "it ended: {said}");
-            if let Some((_, rest)) = line.split_once("\"address\":\"") {
-                let (address, _) = rest.split_once('"').expect("an address");
-                break address.parse().expect("an address");
-            }
-        };
-        let this = Self {
-            child,
-            log,
-            address,
-        };
-        (this, said)
-    }
-
-    pub(crate) fn signal(&self, signal: &str) {
-        let id = self.child.id().to_string();
-        let sent = Command::new("kill").args([signal, &id]).status();
-        assert!(sent.expect("kill").success());
-    }
-
-    /// Waits for a log line that contains `words`, and returns it.
-    pub(crate) fn says(&mut self, words: &str) -> String {
-        loop {
-            let mut line = String::new();
-            let read = self.log.read_line(&mut line).expect("a log");
-            assert!(read > 0, "it ended before it said {words:?}");
-            if line.contains(words) {
-                return line;
-            }
-        }
-    }
-
-    /// Sends a signal and waits for the exit. Returns the status and the rest of the log.
-    pub(crate) fn end(mut self, signal: &str) -> (Option<i32>, String) {
-        self.signal(signal);
-        let mut rest = String::new();
-        self.log.read_to_string(&mut rest).expect("its log");
-        let status = self.child.wait().expect("it ends");
-        (status.code(), rest)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command
-        .args(SMALL)
-        .arg("--data-dir")
-        .arg(data_dir)
-        .args(flags);
-    command.env_clear();
-    command
-}
-
-/// Checks that startup fails with status 1, and returns the last line of its output.
-fn refused(data_dir: &Path, flags: &[&str]) -> String {
-    let output = command(data_dir, flags).output().expect("the program runs");
-    let said = String::from_utf8(output.stderr).expect("UTF-8");
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    let lines = said.lines().filter(|line| line.starts_with("quorate: "));
-    assert_eq!(lines.count(), 1, "{said}");
-    said.lines().last().expect("a line").to_owned()
-}
-
-#[track_caller]
-pub(crate) fn check_refused(data_dir: &Path, flags: &[&str], expected: &[&str]) {
-    let said = refused(data_dir, flags);
-    for words in expected {
-        assert!(said.contains(words), "{words:?} not in {said:?}");
-    }
-}
+use crate::support::client::Client;
+use crate::support::harness::Scratch;
+use crate::support::process::{Process, check_refused};
 
 #[tokio::test]
-async fn what_was_written_is_there_after_an_orderly_end_and_after_a_kill() {
+async fn writes_survive_a_shutdown_and_a_kill() {
     let scratch = Scratch::new();
     let data = scratch.join("data");
     for round in 1..=4_u64 {
@@ -144,7 +41,7 @@ async fn what_was_written_is_there_after_an_orderly_end_and_after_a_kill() {
 }
 
 #[test]
-fn an_interrupt_ends_it_well_too() {
+fn an_interrupt_causes_a_clean_shutdown() {
     let scratch = Scratch::new();
     let server = Process::start(&scratch.join("data"), &[]);
     assert_eq!(server.end("-INT").0, Some(0));
@@ -225,7 +122,7 @@ fn a_data_directory_in_use_is_named() {
 }
 
 #[test]
-fn data_of_etcd_or_of_somebody_else_is_not_touched() {
+fn foreign_data_directories_are_left_unchanged() {
     let scratch = Scratch::new();
     let etcd = scratch.join("etcd");
     fs::create_dir_all(etcd.join("member/wal")).expect("a directory");

@@ -14,10 +14,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::client::Client;
-use crate::cluster::{Cluster, write};
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, write};
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 /// The `--initial-cluster` flag with the members' peer URLs.
 fn named(cluster: &Cluster, size: usize) -> String {
@@ -26,14 +26,14 @@ fn named(cluster: &Cluster, size: usize) -> String {
     format!("--initial-cluster={}", members.join(","))
 }
 
-pub(crate) async fn start(cluster: &Cluster, size: usize, more: &[&str]) -> Served {
+pub(crate) async fn start(cluster: &Cluster, size: usize, more: &[&str]) -> TestServer {
     let named = named(cluster, size);
     let flags = [&["--proxy=on", "--proxy-failure-wait=100", &*named], more].concat();
-    Served::start(&flags).await
+    TestServer::start(&flags).await
 }
 
 /// The proxy's available endpoints.
-async fn endpoints(proxy: &Served) -> BTreeSet<String> {
+async fn endpoints(proxy: &TestServer) -> BTreeSet<String> {
     let answer = proxy.ask("GET", "/v2/config/local/proxy", "").await;
     assert_eq!(answer.status, 200);
     let document: Value = serde_json::from_str(&answer.body).expect("JSON");
@@ -48,7 +48,7 @@ fn urls(cluster: &Cluster) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_passes_on_what_clients_ask_and_what_members_answer() {
+async fn the_proxy_forwards_requests_and_responses() {
     let cluster = Cluster::start(3, &[]).await;
     let proxy = start(&cluster, 3, &[]).await;
     assert_eq!(endpoints(&proxy).await, urls(&cluster));
@@ -85,7 +85,7 @@ async fn it_passes_on_what_clients_ask_and_what_members_answer() {
 async fn one_for_reading_takes_nothing_but_get() {
     let cluster = Cluster::start(1, &[]).await;
     let flags = ["--proxy=readonly", &named(&cluster, 1)];
-    let proxy = Served::start(&flags).await;
+    let proxy = TestServer::start(&flags).await;
     write(&cluster, "one").await;
     let read = proxy.ask("GET", "/v2/keys/k", "").await;
     assert!(read.body.contains("\"one\""), "{}", read.body);
@@ -186,7 +186,7 @@ async fn a_write_whose_member_dies_is_done_once() {
     dying.spawn(serve_and_die(listener, cluster.addresses()[0]));
     for count in 1..=4 {
         let flag = format!("--initial-cluster=a=http://127.0.0.1:{port}");
-        let proxy = Served::start(&["--proxy=on", &flag]).await;
+        let proxy = TestServer::start(&["--proxy=on", &flag]).await;
         let written = proxy.ask("POST", "/v2/keys/q", "value=1").await;
         assert_eq!(written.status, 201, "{}", written.body);
         let queue = cluster.ask(0, "GET", "/v2/keys/q", "").await;
@@ -200,7 +200,7 @@ async fn a_write_whose_member_dies_is_done_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_it_remembers_outlives_flags_that_name_nobody() {
+async fn saved_members_are_used_when_the_flags_name_none() {
     let cluster = Cluster::start(1, &[]).await;
     write(&cluster, "one").await;
     let scratch = Scratch::new();
@@ -347,7 +347,7 @@ async fn it_speaks_http_2() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_that_nobody_listens_to_ends_however_much_happens() {
+async fn a_busy_watch_without_subscribers_ends() {
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, 1, &[]).await;
     let mut stream = proxy.client().await;
@@ -388,7 +388,7 @@ async fn each_watch_begins_where_its_client_wants() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_reads_slowly_misses_nothing_and_holds_nobody_up() {
+async fn a_slow_reader_misses_nothing_and_delays_no_other() {
     const EVENTS: usize = 400;
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, 1, &[]).await;
@@ -530,7 +530,7 @@ async fn a_watch_takes_one_way_to_the_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_never_asks_itself() {
+async fn the_proxy_never_forwards_to_itself() {
     let scratch = Scratch::new();
     // The member advertises the proxy's address, as happens when it advertises localhost.
     let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");

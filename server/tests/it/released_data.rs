@@ -11,10 +11,10 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use crate::client::Client;
-use crate::cluster::PATIENCE;
-use crate::harness::Scratch;
-use crate::process::Process;
+use crate::support::client::Client;
+use crate::support::cluster::TIMEOUT;
+use crate::support::harness::Scratch;
+use crate::support::process::Process;
 use crate::v3;
 
 /// `root:secret`.
@@ -63,7 +63,7 @@ async fn check(archive: &str) {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, expiry)
+        timeout(TIMEOUT, expiry)
             .await
             .expect("a stored TTL expires");
         let members = client.ask("GET", "/v2/members", "").await;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::cluster::{Cluster, write_through};
+use crate::support::cluster::{Cluster, write_through};
 use crate::v3::{Watches, connect, get, post, put, put_request, range_request, watch_request};
 
 const GAUGE: &str = "quorate_stepped_aside ";

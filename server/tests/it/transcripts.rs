@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::client::{Answer, Client};
-use crate::harness::Served;
+use crate::support::client::{Client, Response};
+use crate::support::harness::TestServer;
 
 /// The response headers that a transcript records.
 const SHOWN: &[&str] = &[
@@ -64,7 +64,7 @@ async fn play(transcript: &str) -> String {
         .filter_map(|line| line.strip_prefix("flags: "))
         .flat_map(str::split_whitespace)
         .collect();
-    let server = Served::start(&flags).await;
+    let server = TestServer::start(&flags).await;
     let mut open = BTreeMap::new();
     let mut played = String::new();
     let mut lines = transcript
@@ -107,7 +107,7 @@ fn split(request: &str) -> (&str, &str, &str) {
     (word(), word(), word())
 }
 
-fn show(played: &mut String, answer: &Answer) {
+fn show(played: &mut String, answer: &Response) {
     let _ = write!(played, "< {}", answer.status);
     for name in SHOWN {
         if let Some(value) = answer.header(name) {

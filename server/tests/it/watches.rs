@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::client::Client;
-use crate::harness::Served;
+use crate::support::client::Client;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
 async fn headers_come_before_the_first_event() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut poll = server.client().await;
     let head = poll.open("/v2/keys/a?wait=true").await;
     assert_eq!(head.status, 200);
@@ -28,7 +28,7 @@ async fn headers_come_before_the_first_event() {
 async fn all_watchers_of_a_key_get_every_event_once_and_in_order() {
     const WATCHERS: usize = 100;
     const EVENTS: usize = 20;
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut streams = Vec::new();
     for _ in 0..WATCHERS {
         let mut stream = server.client().await;
@@ -53,8 +53,8 @@ async fn all_watchers_of_a_key_get_every_event_once_and_in_order() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_delays_nobody() {
-    let server = Served::start(&[]).await;
+async fn a_client_that_does_not_read_delays_no_other() {
+    let server = TestServer::start(&[]).await;
     let mut stalled = Client::connect_narrow(server.address).await;
     stalled.open("/v2/keys/a?wait=true&stream=true").await;
     let mut reader = server.client().await;
@@ -75,8 +75,8 @@ async fn a_client_that_does_not_read_delays_nobody() {
 }
 
 #[tokio::test]
-async fn a_server_that_stops_tells_streams_where_to_go_on_and_breaks_polls() {
-    let server = Served::start(&[]).await;
+async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
+    let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
     let mut stream = server.client().await;
     stream.open("/v2/keys/a?wait=true&stream=true").await;
@@ -93,7 +93,7 @@ async fn a_server_that_stops_tells_streams_where_to_go_on_and_breaks_polls() {
     assert!(poll.is_closed().await, "cut off, to be asked again");
 }
 
-async fn watchers_become(server: &Served, count: usize) {
+async fn watchers_become(server: &TestServer, count: usize) {
     let expected = format!("\"watchers\":{count}}}");
     let end = Instant::now() + Duration::from_secs(20);
     loop {

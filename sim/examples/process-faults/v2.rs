@@ -5,8 +5,8 @@ use quorate_core::store::{
     Event, Header, NodeState, Operation, Path, Put, Query, Refusal, Response, Scope, StoreError,
     Tree, Value, When,
 };
-use quorate_core::{ChangeId, ClusterTime, LogId, NodeId, RequestError, Revision, Term};
-use quorate_sim::check::linearizability::Asked;
+use quorate_core::{ChangeId, ClusterTime, LogId, NodeId, RequestError, Term, V2Index};
+use quorate_sim::check::linearizability::Invocation;
 use serde_json::Value as Json;
 
 /// A request on one key. Keys and values contain no characters that need escaping.
@@ -34,7 +34,7 @@ impl Request {
     }
 
     /// The checker's form. An idempotent write uses its unique `value` as its request ID.
-    pub(crate) fn to_checker(&self, key: &str, value: &str, is_idempotent: bool) -> Asked {
+    pub(crate) fn to_checker(&self, key: &str, value: &str, is_idempotent: bool) -> Invocation {
         let path = Path::new(key.as_bytes()).expect("a valid key");
         let put = |path, when| {
             Operation::Put(Put {
@@ -46,7 +46,7 @@ impl Request {
         };
         let operation = match self {
             Self::Get => {
-                return Asked::Read(Query {
+                return Invocation::Read(Query {
                     path,
                     recursive: true,
                     consistency: Consistency::Linearizable,
@@ -72,7 +72,7 @@ impl Request {
             }),
         };
         let client = is_idempotent.then(|| ClientRequest::Opaque(value.into()));
-        Asked::Write(
+        Invocation::Write(
             Command {
                 client,
                 admitted: None,
@@ -90,7 +90,7 @@ pub(crate) fn parse_response(json: &Json) -> Option<Result<Response, RequestErro
         member: NodeId(0),
         term: Term::ZERO,
         applied: LogId::ZERO,
-        revision: Revision::ZERO,
+        revision: V2Index::ZERO,
         now: ClusterTime::ZERO,
     };
     Some(match json["errorCode"].as_u64() {
@@ -121,7 +121,7 @@ fn error(code: u64, json: &Json) -> Option<StoreError> {
     };
     Some(StoreError {
         reason,
-        revision: Revision(json["index"].as_u64()?),
+        revision: V2Index(json["index"].as_u64()?),
     })
 }
 
@@ -159,7 +159,7 @@ fn tree(json: &Json) -> Option<Tree> {
 fn node(json: &Json) -> Option<NodeState> {
     let index = |name: &str| {
         Some(ChangeId {
-            revision: Revision(json[name].as_u64()?),
+            revision: V2Index(json[name].as_u64()?),
             sub: 0,
         })
     };

@@ -8,7 +8,7 @@ use quorate_core::membership::{
 };
 use quorate_core::replica::JoinRefusal;
 use quorate_core::store::Refusal;
-use quorate_core::{BirthRecord, Founder, NodeId, Replica, RequestError};
+use quorate_core::{BootstrapRecord, MemberIdentity, NodeId, Replica, RequestError};
 
 use super::{Verdict, Violation, ensure};
 
@@ -47,13 +47,13 @@ impl Known {
 /// I1: a hello is admitted exactly if no reason to refuse it is true, and as the peer that it is.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedRoster {
-    seat: usize,
+    node_index: usize,
     roster: Roster,
-    me: Founder,
+    me: MemberIdentity,
     token: String,
     peers_max: usize,
     is_starting: bool,
-    cluster: Option<(BirthRecord, u128, NodeId)>,
+    cluster: Option<(BootstrapRecord, u128, NodeId)>,
     directory: PeerDirectory,
     known: Vec<Known>,
     handles: BTreeSet<PeerHandle>,
@@ -61,15 +61,15 @@ pub(crate) struct CheckedRoster {
 
 impl CheckedRoster {
     pub(crate) fn new(
-        seat: usize,
-        me: Founder,
+        node_index: usize,
+        me: MemberIdentity,
         token: &str,
         initial: &BTreeMap<String, Vec<String>>,
         peers_max: usize,
     ) -> Result<Self, Violation> {
         let known = initial.iter();
         let mut checked = Self {
-            seat,
+            node_index,
             roster: Roster::new(me.clone(), token.to_owned(), initial, peers_max),
             me,
             token: token.to_owned(),
@@ -90,13 +90,13 @@ impl CheckedRoster {
 
     pub(crate) fn initialize(
         &mut self,
-        birth: &BirthRecord,
+        bootstrap: &BootstrapRecord,
         node: NodeId,
-        peers: &BTreeMap<NodeId, Founder>,
+        peers: &BTreeMap<NodeId, MemberIdentity>,
     ) -> Verdict {
-        self.roster.initialize(birth, node, peers);
-        self.cluster = Some((birth.clone(), birth.hash(), node));
-        (self.is_starting, self.token) = (false, birth.token.clone());
+        self.roster.initialize(bootstrap, node, peers);
+        self.cluster = Some((bootstrap.clone(), bootstrap.hash(), node));
+        (self.is_starting, self.token) = (false, bootstrap.token.clone());
         self.learn(peers);
         self.compare()
     }
@@ -113,12 +113,12 @@ impl CheckedRoster {
         let is_removed = |peer: &&Known| peer.node().is_some_and(|id| removed.contains(&id));
         let expected = self.known.iter().filter(is_removed);
         let expected: BTreeSet<_> = expected.filter_map(|peer| peer.handle).collect();
-        ensure(closed == expected, "I1", &[self.seat], || {
+        ensure(closed == expected, "I1", &[self.node_index], || {
             format!("the removal of {removed:?} disconnects {closed:?} of {self:?}")
         })
     }
 
-    fn learn(&mut self, peers: &BTreeMap<NodeId, Founder>) {
+    fn learn(&mut self, peers: &BTreeMap<NodeId, MemberIdentity>) {
         for (&node, member) in peers {
             let (id, urls) = (Some(PeerId::new(node, member)), &member.peer_urls);
             self.known
@@ -174,7 +174,7 @@ impl CheckedRoster {
             let is_current = peer.is_some_and(|peer| !self.is_removed(peer.node()));
             agrees &= self.roster.is_current(handle) == is_current;
         }
-        ensure(agrees, "I1", &[self.seat], || {
+        ensure(agrees, "I1", &[self.node_index], || {
             format!("a roster differs from the peers that it was given: {self:?}")
         })
     }
@@ -208,7 +208,7 @@ impl CheckedRoster {
             }
         };
         let is_right = is_right && admission.concerns_bootstrap == concerns_bootstrap;
-        ensure(is_right, "I1", &[self.seat], || {
+        ensure(is_right, "I1", &[self.node_index], || {
             format!("{hello:?} gets {admission:?}, but the reasons to refuse it are {reasons:?}")
         })?;
         self.compare()?;
@@ -217,7 +217,7 @@ impl CheckedRoster {
 
     fn incompatibilities(&self, hello: &Handshake) -> Vec<Rejection> {
         let cluster = self.cluster.as_ref();
-        let initial = cluster.and_then(|(birth, ..)| birth.node_of(hello.sender.disk));
+        let initial = cluster.and_then(|(bootstrap, ..)| bootstrap.node_of(hello.sender.disk));
         let node = hello.node.or(initial);
         let (theirs, ours) = (&hello.formats, &hello.own_formats);
         let has_format = theirs.contains(ours.start()) || ours.contains(theirs.start());
@@ -285,9 +285,9 @@ fn conflict<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
 /// I2: a joiner claims the member with its URL, unless another data directory has. Returns the
 /// claim to propose.
 pub(crate) fn claim(
-    seat: usize,
+    node_index: usize,
     replica: &Replica,
-    joiner: &Founder,
+    joiner: &MemberIdentity,
 ) -> Result<Option<MembershipChange>, Violation> {
     let found = replica.claim_for(joiner);
     let mut members = replica.membership().members().iter();
@@ -300,8 +300,8 @@ pub(crate) fn claim(
         Some((_, it)) if it.identity.iter().any(is_other) => Err(JoinRefusal::AlreadyClaimed),
         Some((&id, _)) => Ok((id, MembershipChange::Claim { id, identity })),
     };
-    ensure(found == expected, "I2", &[seat], || {
-        format!("n{seat} responds to the joiner {joiner:?} with {found:?}, not {expected:?}")
+    ensure(found == expected, "I2", &[node_index], || {
+        format!("n{node_index} responds to the joiner {joiner:?} with {found:?}, not {expected:?}")
     })?;
     Ok(found.ok().map(|(_, change)| change))
 }
@@ -309,7 +309,7 @@ pub(crate) fn claim(
 /// I2: a joiner gets a ticket only for a claim that succeeded, and a final refusal only for a cause
 /// that retrying does not remove.
 pub(crate) fn claim_result(
-    seat: usize,
+    node_index: usize,
     replica: &Replica,
     id: NodeId,
     error: Option<&RequestError>,
@@ -325,8 +325,8 @@ pub(crate) fn claim_result(
     {
         expected = Err(JoinRefusal::Invalid(cause.clone()));
     }
-    ensure(found == expected, "I2", &[seat], || {
-        format!("n{seat} reports a claim of {id} that ended with {error:?} as {found:?}")
+    ensure(found == expected, "I2", &[node_index], || {
+        format!("n{node_index} reports a claim of {id} that ended with {error:?} as {found:?}")
     })?;
     Ok(found.ok())
 }

@@ -11,8 +11,8 @@ use quorate_core::store::{
     Command, Content, HistoryLost, Operation, Path, Put, Snapshot, Store, Tree, When,
 };
 use quorate_core::{
-    BirthRecord, ClusterTime, DiskId, Founder, HardState, Index, Instant, Opening, Policy, Replica,
-    RequestId, WriteSeq,
+    BootstrapRecord, ClusterTime, DiskId, HardState, Index, Instant, MemberIdentity, Policy,
+    RecoveredState, Replica, RequestId, WriteSeq,
 };
 
 use super::model::Found;
@@ -25,7 +25,7 @@ const DISTANCE_MIN: u64 = 1_000_000_000;
 impl Checks {
     /// O1: the restored store has the model's state at the index of the snapshot.
     /// O2: a new cluster starts from it, and continues after its index.
-    pub(crate) fn check_backup(&mut self, seat: usize, snapshot: Snapshot) -> Verdict {
+    pub(crate) fn check_backup(&mut self, node_index: usize, snapshot: Snapshot) -> Verdict {
         if !self.on {
             return Ok(());
         }
@@ -34,9 +34,9 @@ impl Checks {
             snapshot.revision(),
             snapshot.clock(),
         );
-        let store = restore(seat, snapshot)?;
-        self.has_state("O1", seat, &store, at, clock)?;
-        ensure(store.revision() >= index, "O1", &[seat], || {
+        let store = restore(node_index, snapshot)?;
+        self.has_state("O1", node_index, &store, at, clock)?;
+        ensure(store.revision() >= index, "O1", &[node_index], || {
             format!(
                 "a backup at v2 index {index} is restored at {}",
                 store.revision()
@@ -45,14 +45,14 @@ impl Checks {
         self.model
             .marks
             .add_if(store.key_count() > 0, CoverageMark::Restored);
-        serves_a_write(seat, store, self)
+        serves_a_write(node_index, store, self)
     }
 
     /// O3: recovery applies the whole log, and then skips beyond every index and revision that the
     /// cluster has issued. The model knows only committed entries, so the log is cut to those.
     pub(crate) fn check_recovery(
         &mut self,
-        seat: usize,
+        node_index: usize,
         mut store: Store,
         log: &[Entry],
     ) -> Verdict {
@@ -67,36 +67,36 @@ impl Checks {
             .last()
             .map_or(checkpoint, |it| it.id.index.max(checkpoint));
         store.replay_log(log);
-        self.has_state("O3", seat, &store, at, ClusterTime::ZERO)?;
+        self.has_state("O3", node_index, &store, at, ClusterTime::ZERO)?;
         let (index, revision, clock) = (store.revision().0, store.v3_revision(), store.clock());
         store.skip_lost_writes(Duration::ZERO, Duration::ZERO);
-        let store = restore(seat, store.snapshot())?;
+        let store = restore(node_index, store.snapshot())?;
         let distance = store.revision().0.saturating_sub(index);
         let has_skipped = distance >= DISTANCE_MIN
             && store.oldest() > store.revision()
             && (revision == 0
                 || store.v3_revision() >= revision + DISTANCE_MIN.cast_signed()
                     && store.v3_floor() == store.v3_revision());
-        ensure(has_skipped, "O3", &[seat], || {
+        ensure(has_skipped, "O3", &[node_index], || {
             let (new_index, new_revision) = (store.revision(), store.v3_revision());
             format!("recovery moves from {index} and {revision} to {new_index} and {new_revision}")
         })?;
         self.model
             .marks
             .add_if(at > checkpoint, CoverageMark::Recovered);
-        self.has_v2_keys("O3", seat, &store, at, clock)
+        self.has_v2_keys("O3", node_index, &store, at, clock)
     }
 
     /// Compares `store`, whose cluster time began at `origin`, with the model after the entry `at`.
     fn has_state(
         &self,
         id: &'static str,
-        seat: usize,
+        node_index: usize,
         store: &Store,
         at: Index,
         origin: ClusterTime,
     ) -> Verdict {
-        self.has_v2_keys(id, seat, store, at, origin)?;
+        self.has_v2_keys(id, node_index, store, at, origin)?;
         let now = origin + store.clock().since(ClusterTime::ZERO);
         let leases = self
             .model
@@ -118,7 +118,7 @@ impl Checks {
                     ids.sort_unstable();
                 }
             }
-            ensure(found == expected, id, &[seat], || {
+            ensure(found == expected, id, &[node_index], || {
                 format!("the state of index {at} comes back as {found:?}; expected {expected:?}")
             })?;
         }
@@ -128,7 +128,7 @@ impl Checks {
         let is_same = auth.is_enabled() == expected.enabled
             && users.eq(&expected.users)
             && roles.eq(&expected.roles);
-        ensure(is_same, id, &[seat], || {
+        ensure(is_same, id, &[node_index], || {
             format!("the users of index {at} come back as {auth:?}; expected {expected:?}")
         })
     }
@@ -136,7 +136,7 @@ impl Checks {
     fn has_v2_keys(
         &self,
         id: &'static str,
-        seat: usize,
+        node_index: usize,
         store: &Store,
         at: Index,
         origin: ClusterTime,
@@ -160,7 +160,7 @@ impl Checks {
                 (Some(found), Some(expected)) => is_same_tree(found, expected, origin),
                 _ => found.is_none() && expected.is_none(),
             };
-            ensure(agrees, id, &[seat], || {
+            ensure(agrees, id, &[node_index], || {
                 format!("{path} of index {at} comes back as {found:?}; expected {expected:?}")
             })?;
         }
@@ -182,7 +182,7 @@ fn is_same_tree(found: &Tree, expected: &Found, origin: ClusterTime) -> bool {
 }
 
 /// Encodes a backup, decodes it and loads it.
-fn restore(seat: usize, snapshot: Snapshot) -> Result<Store, Violation> {
+fn restore(node_index: usize, snapshot: Snapshot) -> Result<Store, Violation> {
     let index = snapshot.revision().0;
     let records = snapshot.into_backup().map(|record| {
         let bytes = postcard::to_allocvec(&record).expect("a record encodes");
@@ -191,26 +191,26 @@ fn restore(seat: usize, snapshot: Snapshot) -> Result<Store, Violation> {
     backup::load(index, records).map_err(|error| {
         Violation::new(
             "O1",
-            &[seat],
-            format!("a backup of n{seat} cannot be restored: {error}"),
+            &[node_index],
+            format!("a backup of n{node_index} cannot be restored: {error}"),
         )
     })
 }
 
 /// Runs a new cluster of one member on a restored store, with a disk that syncs at once.
-fn serves_a_write(seat: usize, store: Store, checks: &Checks) -> Verdict {
-    let founder = Founder {
+fn serves_a_write(node_index: usize, store: Store, checks: &Checks) -> Verdict {
+    let initial_member = MemberIdentity {
         name: "restored".to_owned(),
         peer_urls: vec!["http://restored:2380".to_owned()],
         disk: DiskId(1),
         key: [0; 32],
     };
-    let birth = BirthRecord::new("restored".to_owned(), vec![founder]);
+    let bootstrap = BootstrapRecord::new("restored".to_owned(), vec![initial_member]);
     let (index, revision) = (store.revision(), store.v3_revision());
-    let (node, _) = birth.nodes().next().expect("it has a member");
-    let opening = Opening {
+    let (node, _) = bootstrap.nodes().next().expect("it has a member");
+    let opening = RecoveredState {
         node,
-        birth,
+        birth: bootstrap,
         hard_state: HardState {
             term: RESTORED_AT.term,
             vote: None,
@@ -248,7 +248,7 @@ fn serves_a_write(seat: usize, store: Store, checks: &Checks) -> Verdict {
     let is_served = matches!(&result, Some(ReplyBody::Changed(event)) if event.id.index() > index)
         && replica.store().v3_revision() > revision
         && replica.membership().version() > 0;
-    ensure(is_served, "O2", &[seat], || {
+    ensure(is_served, "O2", &[node_index], || {
         format!("a cluster restored at v2 index {index} responds to a write with {result:?}")
     })
 }

@@ -136,23 +136,23 @@ pub struct Durability {
 }
 
 impl Durability {
-    /// Creates empty images for `seats` nodes.
+    /// Creates empty images for `node_indexes` nodes.
     #[must_use]
-    pub fn new(seats: usize) -> Self {
+    pub fn new(node_indexes: usize) -> Self {
         Self {
-            images: vec![Image::default(); seats],
+            images: vec![Image::default(); node_indexes],
         }
     }
 
     /// What is on the disk of `seat`.
     #[must_use]
-    pub fn image(&self, seat: usize) -> &Image {
-        &self.images[seat]
+    pub fn image(&self, node_index: usize) -> &Image {
+        &self.images[node_index]
     }
 
     /// Mutable access to the image of `seat`.
-    pub fn image_mut(&mut self, seat: usize) -> &mut Image {
-        &mut self.images[seat]
+    pub fn image_mut(&mut self, node_index: usize) -> &mut Image {
+        &mut self.images[node_index]
     }
 
     /// Checks the image that recovery `found` for `seat`. `handed` is the image that would result
@@ -160,21 +160,24 @@ impl Durability {
     ///
     /// # Errors
     /// Fails with R11 if durable state was lost.
-    pub fn comes_back(&mut self, seat: usize, found: Image, handed: &Image) -> Verdict {
-        let before = std::mem::replace(&mut self.images[seat], found);
+    pub fn comes_back(&mut self, node_index: usize, found: Image, handed: &Image) -> Verdict {
+        let before = std::mem::replace(&mut self.images[node_index], found);
         if let Some(owes) = before.owes {
             // A pending repair must survive a restart.
-            let found = &self.images[seat];
+            let found = &self.images[node_index];
             let known = found.owes.is_some_and(|owed| owed >= owes);
-            ensure(known || found.last().index >= owes, "R11", &[seat], || {
-                format!("n{seat} forgot that its log needs repair through {owes}")
-            })?;
+            ensure(
+                known || found.last().index >= owes,
+                "R11",
+                &[node_index],
+                || format!("n{node_index} forgot that its log needs repair through {owes}"),
+            )?;
         }
-        let found = &self.images[seat];
+        let found = &self.images[node_index];
         let (had, has) = (before.hard_state, found.hard_state);
         let voted = had.term < has.term || had.vote.is_none() || had == has;
-        ensure(had.term <= has.term && voted, "R11", &[seat], || {
-            format!("n{seat} had persisted {had:?} but recovers {has:?}")
+        ensure(had.term <= has.term && voted, "R11", &[node_index], || {
+            format!("n{node_index} had persisted {had:?} but recovers {has:?}")
         })?;
         let last = before.last();
         // An unacknowledged write may have replaced the log's tail. So may the tables, which can
@@ -187,10 +190,10 @@ impl Durability {
         ensure(
             found.holds(last) || !handed.holds(last) || replaced || owed,
             "R11",
-            &[seat],
+            &[node_index],
             || {
                 let end = found.last();
-                format!("n{seat} had persisted {last} but recovers a log that ends at {end}")
+                format!("n{node_index} had persisted {last} but recovers a log that ends at {end}")
             },
         )
     }
@@ -200,16 +203,16 @@ impl Durability {
     /// # Errors
     /// Fails with R8 if the entry is not durable on a majority, or if a leader committed an entry
     /// of an older term by counting replicas.
-    pub fn commits(&self, seat: usize, id: LogId, leads_in: Option<Term>) -> Verdict {
-        self.commits_with(seat, id, leads_in, &|seats| {
-            2 * seats.len() > self.images.len()
+    pub fn commits(&self, node_index: usize, id: LogId, leads_in: Option<Term>) -> Verdict {
+        self.commits_with(node_index, id, leads_in, &|node_indexes| {
+            2 * node_indexes.len() > self.images.len()
         })
     }
 
     /// As [`commits`](Self::commits), for any configuration.
     pub(super) fn commits_with(
         &self,
-        seat: usize,
+        node_index: usize,
         id: LogId,
         leads_in: Option<Term>,
         is_quorum: &dyn Fn(&[usize]) -> bool,
@@ -218,8 +221,12 @@ impl Durability {
         ensure(
             leads_in.is_none_or(|term| term == id.term),
             "R8",
-            &[seat],
-            || format!("n{seat}, leader of term {leads_in:?}, commits older {id} by counting"),
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index}, leader of term {leads_in:?}, commits older {id} by counting"
+                )
+            },
         )?;
         let holding: Vec<_> = (0..self.images.len())
             .filter(|&holder| {
@@ -229,8 +236,8 @@ impl Durability {
                 image.holds(id) || image.owes.is_some_and(|owes| owes >= id.index)
             })
             .collect();
-        ensure(is_quorum(&holding), "R8", &[seat], || {
-            format!("n{seat} commits {id}, which is on the disks of {holding:?} only")
+        ensure(is_quorum(&holding), "R8", &[node_index], || {
+            format!("n{node_index} commits {id}, which is on the disks of {holding:?} only")
         })
     }
 
@@ -238,11 +245,11 @@ impl Durability {
     ///
     /// # Errors
     /// Fails with R10 if its log still needs repair.
-    pub fn vouches(&self, seat: usize) -> Verdict {
-        let owes = self.images[seat].owes;
-        ensure(owes.is_none(), "R10", &[seat], || {
-            let last = self.images[seat].last();
-            format!("n{seat} votes or acks at {last} while needing repair through {owes:?}")
+    pub fn vouches(&self, node_index: usize) -> Verdict {
+        let owes = self.images[node_index].owes;
+        ensure(owes.is_none(), "R10", &[node_index], || {
+            let last = self.images[node_index].last();
+            format!("n{node_index} votes or acks at {last} while needing repair through {owes:?}")
         })
     }
 
@@ -251,11 +258,12 @@ impl Durability {
     ///
     /// # Errors
     /// Fails with R10 if the entry is not durable.
-    pub fn acknowledges(&self, seat: usize, through: Index, id: Option<LogId>) -> Verdict {
-        let holds = through == Index::ZERO || id.is_some_and(|id| self.images[seat].holds(id));
-        ensure(holds, "R10", &[seat], || {
-            let last = self.images[seat].last();
-            format!("n{seat} acknowledges {id:?} through {through}; its disk ends at {last}")
+    pub fn acknowledges(&self, node_index: usize, through: Index, id: Option<LogId>) -> Verdict {
+        let holds =
+            through == Index::ZERO || id.is_some_and(|id| self.images[node_index].holds(id));
+        ensure(holds, "R10", &[node_index], || {
+            let last = self.images[node_index].last();
+            format!("n{node_index} acknowledges {id:?} through {through}; its disk ends at {last}")
         })
     }
 
@@ -265,13 +273,15 @@ impl Durability {
     /// Fails with M8 if the target lacks entries, since it could depose the leader and then lose
     /// the election. Two targets are exempt: one that lost entries to corruption, which it may have
     /// acknowledged, and one whose log has a later term, which ignores this leader.
-    pub fn hands_over(&self, seat: usize, to: usize, last: LogId) -> Verdict {
+    pub fn hands_over(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
         let image = &self.images[to];
         let is_later = image.last().term > last.term;
         let holds = image.holds(last) || image.owes.is_some() || is_later;
-        ensure(holds, "M8", &[seat, to], || {
+        ensure(holds, "M8", &[node_index, to], || {
             let has = image.last();
-            format!("n{seat} at {last} transfers leadership to n{to}, whose disk ends at {has}")
+            format!(
+                "n{node_index} at {last} transfers leadership to n{to}, whose disk ends at {has}"
+            )
         })
     }
 }
@@ -304,8 +314,8 @@ pub const fn vouches(body: &MessageBody) -> bool {
 /// # Errors
 /// Fails with R11 if a majority could elect a node that lacks `acknowledged`.
 pub fn survives(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
-    survives_with(recovered, acknowledged, |_, seats| {
-        2 * seats.len() > recovered.len()
+    survives_with(recovered, acknowledged, |_, node_indexes| {
+        2 * node_indexes.len() > recovered.len()
     })
 }
 
@@ -319,7 +329,7 @@ pub(super) fn survives_with(
         return Ok(());
     };
     let may_vote = |image: &Image| image.owes.is_none();
-    for (seat, image) in recovered.iter().enumerate() {
+    for (node_index, image) in recovered.iter().enumerate() {
         if !may_vote(image) || image.holds(id) {
             continue;
         }
@@ -327,8 +337,10 @@ pub(super) fn survives_with(
         let voters: Vec<_> = (0..recovered.len())
             .filter(|&voter| may_vote(&recovered[voter]) && recovered[voter].last() <= last)
             .collect();
-        ensure(!elects(image, &voters), "R11", &[seat], || {
-            format!("after a power cut n{seat} is electable, but its log at {last} lacks {id}")
+        ensure(!elects(image, &voters), "R11", &[node_index], || {
+            format!(
+                "after a power cut n{node_index} is electable, but its log at {last} lacks {id}"
+            )
         })?;
     }
     Ok(())
@@ -339,10 +351,12 @@ pub(super) fn survives_with(
 ///
 /// # Errors
 /// Fails with R11 if it discarded a possibly acknowledged record as a torn write.
-pub fn misses_its_end(seat: usize, found: &Image, whole: &Image) -> Verdict {
+pub fn misses_its_end(node_index: usize, found: &Image, whole: &Image) -> Verdict {
     let is_aware = found.owes.is_some();
-    ensure(found == whole || is_aware, "R11", &[seat], || {
-        format!("n{seat} cannot read the end of its log, and starts with {found:?} of {whole:?}")
+    ensure(found == whole || is_aware, "R11", &[node_index], || {
+        format!(
+            "n{node_index} cannot read the end of its log, and starts with {found:?} of {whole:?}"
+        )
     })
 }
 
@@ -350,16 +364,16 @@ pub fn misses_its_end(seat: usize, found: &Image, whole: &Image) -> Verdict {
 ///
 /// # Errors
 /// Fails with R10 if a power cut could still change its disk.
-pub fn all_synced(seat: usize, volatile: Option<String>) -> Verdict {
-    ensure(volatile.is_none(), "R10", &[seat], || {
-        format!("n{seat} is idle but never synced {volatile:?}")
+pub fn all_synced(node_index: usize, volatile: Option<String>) -> Verdict {
+    ensure(volatile.is_none(), "R10", &[node_index], || {
+        format!("n{node_index} is idle but never synced {volatile:?}")
     })
 }
 
 fn claims_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
-    let (seat, body) = (sent.seat, &sent.message.body);
+    let (node_index, body) = (sent.node_index, &sent.message.body);
     if vouches(body) {
-        checks.durability.vouches(seat)?;
+        checks.durability.vouches(node_index)?;
     }
     let MessageBody::AppendReply { outcome, .. } = body else {
         return Ok(());
@@ -373,7 +387,9 @@ fn claims_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     // Entries covered by a snapshot are committed, so the ledger has their IDs.
     let known = checks.ledger.get(through).map(|entry| entry.id);
     let known = known.filter(|_| through <= raft.log_start().index);
-    checks.durability.acknowledges(seat, through, id.or(known))
+    checks
+        .durability
+        .acknowledges(node_index, through, id.or(known))
 }
 
 #[cfg(test)]
@@ -412,14 +428,14 @@ mod tests {
 
     fn disks(logs: &[&[LogId]]) -> Durability {
         let mut disks = Durability::new(logs.len());
-        for (seat, log) in logs.iter().enumerate() {
-            disks.image_mut(seat).written(&write(1, log));
+        for (node_index, log) in logs.iter().enumerate() {
+            disks.image_mut(node_index).written(&write(1, log));
         }
         disks
     }
 
     #[test]
-    fn r10_what_is_never_synced() {
+    fn r10_a_write_that_is_never_synced() {
         assert_eq!(all_synced(0, None), Ok(()));
         assert_eq!(id_of(&all_synced(0, Some("wal.seals".to_owned()))), "R10");
     }
@@ -459,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn r10_what_one_that_lost_entries_may_say() {
+    fn r10_messages_of_a_member_that_lost_entries() {
         let last = id(1, 1);
         let through = last.index;
         let reply = |outcome, round| MessageBody::AppendReply { outcome, round };
@@ -499,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn r11_a_disk_that_lost_what_it_had() {
+    fn r11_a_disk_that_lost_synced_data() {
         let back = |log: &[LogId], term| {
             let mut found = Image::default();
             found.written(&write(term, log));
@@ -515,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn r10_r11_what_a_snapshot_makes_durable() {
+    fn r10_r11_durability_through_a_snapshot() {
         let mut disks = disks(&[&[id(1, 1), id(1, 2)]]);
         let installed = id(2, 9);
         let acknowledged = |disks: &Durability| disks.acknowledges(0, Index(9), Some(installed));
@@ -549,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn r11_a_leader_without_what_was_acknowledged() {
+    fn r11_a_leader_without_acknowledged_entries() {
         let images = |logs: &[&[LogId]]| disks(logs).images;
         let kept = images(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1), id(1, 2)]]);
         assert_eq!(survives(&kept, Some(id(1, 2))), Ok(()));

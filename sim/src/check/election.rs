@@ -78,17 +78,17 @@ pub const fn told(message: &Message) -> Term {
 }
 
 impl Election {
-    /// Creates an empty history for `seats` nodes.
+    /// Creates an empty history for `node_indexes` nodes.
     #[must_use]
-    pub fn new(seats: usize) -> Self {
+    pub fn new(node_indexes: usize) -> Self {
         Self {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
             candidates: BTreeMap::new(),
-            ballots: vec![HardState::default(); seats],
-            promised: vec![Term::ZERO; seats],
-            terms: vec![Term::ZERO; seats],
-            grants: vec![(Term::ZERO, BTreeSet::new()); seats],
+            ballots: vec![HardState::default(); node_indexes],
+            promised: vec![Term::ZERO; node_indexes],
+            terms: vec![Term::ZERO; node_indexes],
+            grants: vec![(Term::ZERO, BTreeSet::new()); node_indexes],
         }
     }
 
@@ -96,10 +96,10 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R1 if the term already has another leader.
-    pub fn leads(&mut self, seat: usize, term: Term) -> Verdict {
-        let leader = *self.leaders.entry(term).or_insert(seat);
-        ensure(leader == seat, "R1", &[leader, seat], || {
-            format!("n{leader} and n{seat} both lead in term {term}")
+    pub fn leads(&mut self, node_index: usize, term: Term) -> Verdict {
+        let leader = *self.leaders.entry(term).or_insert(node_index);
+        ensure(leader == node_index, "R1", &[leader, node_index], || {
+            format!("n{leader} and n{node_index} both lead in term {term}")
         })
     }
 
@@ -116,14 +116,14 @@ impl Election {
     /// Fails with R2 if it voted for another node in this term, or the vote is not durable.
     pub fn votes(
         &mut self,
-        seat: usize,
+        node_index: usize,
         term: Term,
         candidate: NodeId,
         durable: HardState,
     ) -> Verdict {
-        let first = *self.votes.entry((seat, term)).or_insert(candidate);
-        ensure(first == candidate, "R2", &[seat], || {
-            format!("n{seat} votes for {candidate} in term {term}, and voted for {first}")
+        let first = *self.votes.entry((node_index, term)).or_insert(candidate);
+        ensure(first == candidate, "R2", &[node_index], || {
+            format!("n{node_index} votes for {candidate} in term {term}, and voted for {first}")
         })?;
         let held = HardState {
             term,
@@ -133,8 +133,12 @@ impl Election {
         ensure(
             durable == held || durable.term > term,
             "R2",
-            &[seat],
-            || format!("n{seat} votes for {candidate} in term {term}; its disk holds {durable:?}"),
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index} votes for {candidate} in term {term}; its disk holds {durable:?}"
+                )
+            },
         )
     }
 
@@ -142,10 +146,10 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R3 if the term is not durable yet.
-    pub fn promises(&mut self, seat: usize, term: Term, durable: Term) -> Verdict {
-        self.promised[seat] = self.promised[seat].max(term);
-        ensure(durable >= term, "R3", &[seat], || {
-            format!("n{seat} sends a message in term {term}; its disk holds term {durable}")
+    pub fn promises(&mut self, node_index: usize, term: Term, durable: Term) -> Verdict {
+        self.promised[node_index] = self.promised[node_index].max(term);
+        ensure(durable >= term, "R3", &[node_index], || {
+            format!("n{node_index} sends a message in term {term}; its disk holds term {durable}")
         })
     }
 
@@ -153,16 +157,16 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R3 if the term decreased.
-    pub fn term(&mut self, seat: usize, term: Term) -> Verdict {
-        let before = std::mem::replace(&mut self.terms[seat], term);
-        ensure(term >= before, "R3", &[seat], || {
-            format!("n{seat} goes back from term {before} to {term}")
+    pub fn term(&mut self, node_index: usize, term: Term) -> Verdict {
+        let before = std::mem::replace(&mut self.terms[node_index], term);
+        ensure(term >= before, "R3", &[node_index], || {
+            format!("n{node_index} goes back from term {before} to {term}")
         })
     }
 
     /// Records that `seat` was restored from an older disk image (P8) and forgot its later terms.
-    pub(super) fn rolls_back(&mut self, seat: usize) {
-        self.promised[seat] = Term::ZERO;
+    pub(super) fn rolls_back(&mut self, node_index: usize) {
+        self.promised[node_index] = Term::ZERO;
     }
 
     /// Records that `seat` restarts in `term`. It may only forget terms in which it neither voted
@@ -170,11 +174,11 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R3 if it forgot any other term.
-    pub fn restarted(&mut self, seat: usize, term: Term) -> Verdict {
-        self.terms[seat] = term;
-        let promised = self.promised[seat];
-        ensure(term >= promised, "R3", &[seat], || {
-            format!("n{seat} sent a message in term {promised} but restarts in {term}")
+    pub fn restarted(&mut self, node_index: usize, term: Term) -> Verdict {
+        self.terms[node_index] = term;
+        let promised = self.promised[node_index];
+        ensure(term >= promised, "R3", &[node_index], || {
+            format!("n{node_index} sent a message in term {promised} but restarts in {term}")
         })
     }
 
@@ -182,15 +186,18 @@ impl Election {
     ///
     /// # Errors
     /// Fails with M8 if it starts a campaign while shutting down.
-    pub fn campaigns(seat: usize, term: Term, stops_in: Option<Term>) -> Verdict {
-        ensure(stops_in.is_none_or(|at| term <= at), "M8", &[seat], || {
-            format!("n{seat} campaigns in term {term} while shutting down")
-        })
+    pub fn campaigns(node_index: usize, term: Term, stops_in: Option<Term>) -> Verdict {
+        ensure(
+            stops_in.is_none_or(|at| term <= at),
+            "M8",
+            &[node_index],
+            || format!("n{node_index} campaigns in term {term} while shutting down"),
+        )
     }
 
     /// Records that `from` granted `seat` a pre-vote for `term`.
-    pub fn grants(&mut self, seat: usize, term: Term, from: NodeId) {
-        let (of, grants) = &mut self.grants[seat];
+    pub fn grants(&mut self, node_index: usize, term: Term, from: NodeId) {
+        let (of, grants) = &mut self.grants[node_index];
         if *of < term {
             (*of, *grants) = (term, BTreeSet::new());
         }
@@ -203,17 +210,26 @@ impl Election {
     ///
     /// # Errors
     /// Fails with V2 if it has not won the pre-vote (thesis §9.6).
-    pub fn asks(&self, seat: usize, term: Term) -> Verdict {
-        self.asks_with(seat, term, |grants| grants.len() + 1 > self.terms.len() / 2)
+    pub fn asks(&self, node_index: usize, term: Term) -> Verdict {
+        self.requests_votes_with(node_index, term, |grants| {
+            grants.len() + 1 > self.terms.len() / 2
+        })
     }
 
     /// As [`asks`](Self::asks), where `suffice` says whether these peers' pre-votes are enough.
-    fn asks_with(&self, seat: usize, term: Term, suffice: impl Fn(&[NodeId]) -> bool) -> Verdict {
-        let (of, grants) = &self.grants[seat];
+    fn requests_votes_with(
+        &self,
+        node_index: usize,
+        term: Term,
+        suffice: impl Fn(&[NodeId]) -> bool,
+    ) -> Verdict {
+        let (of, grants) = &self.grants[node_index];
         let grants: Vec<_> = grants.iter().copied().filter(|_| *of == term).collect();
         let granted = grants.len();
-        ensure(suffice(&grants), "V2", &[seat], || {
-            format!("n{seat} campaigns in term {term} with only {granted} pre-votes from peers")
+        ensure(suffice(&grants), "V2", &[node_index], || {
+            format!(
+                "n{node_index} campaigns in term {term} with only {granted} pre-votes from peers"
+            )
         })
     }
 
@@ -221,9 +237,9 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R3 if it did not adopt a later term (Raft §5.1).
-    pub fn learns(seat: usize, told: Term, term: Term) -> Verdict {
-        ensure(told <= term, "R3", &[seat], || {
-            format!("n{seat} received term {told} but stays in {term}")
+    pub fn learns(node_index: usize, told: Term, term: Term) -> Verdict {
+        ensure(told <= term, "R3", &[node_index], || {
+            format!("n{node_index} received term {told} but stays in {term}")
         })
     }
 
@@ -232,19 +248,21 @@ impl Election {
     ///
     /// # Errors
     /// Fails with R16 if its state changed.
-    pub fn ignored(seat: usize, before: &Untouched, after: &Untouched) -> Verdict {
-        ensure(before == after, "R16", &[seat], || {
-            format!("a message that n{seat} must ignore changed it from {before:?} to {after:?}")
+    pub fn ignored(node_index: usize, before: &Untouched, after: &Untouched) -> Verdict {
+        ensure(before == after, "R16", &[node_index], || {
+            format!(
+                "a message that n{node_index} must ignore changed it from {before:?} to {after:?}"
+            )
         })
     }
 }
 
 fn terms_rise(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (seat, raft) = (step.seat, step.replica.raft());
+    let (node_index, raft) = (step.node_index, step.replica.raft());
     let term = raft.hard_state().term;
-    checks.election.term(seat, term)?;
+    checks.election.term(node_index, term)?;
     if raft.role() == Role::Candidate {
-        Election::campaigns(seat, term, checks.seats[seat].stops_in)?;
+        Election::campaigns(node_index, term, checks.node_indexes[node_index].stops_in)?;
     }
     Ok(())
 }
@@ -253,50 +271,59 @@ fn one_leads_a_term(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let Some(term) = step.elected() else {
         return Ok(());
     };
-    let (seat, raft) = (step.seat, step.replica.raft());
-    checks.election.leads(seat, term)?;
+    let (node_index, raft) = (step.node_index, step.replica.raft());
+    checks.election.leads(node_index, term)?;
     let voted = |voter| checks.election.votes.get(&(voter, term)) == Some(&raft.id());
     let voters: Vec<_> = (0..checks.ids.len())
-        .filter(|&voter| voter == seat || voted(voter))
+        .filter(|&voter| voter == node_index || voted(voter))
         .collect();
     let configuration = raft.configuration();
     ensure(
         checks.is_quorum(configuration, &voters),
         "R13",
-        &[seat],
-        || format!("n{seat} wins term {term} with the votes of {voters:?} in {configuration:?}"),
+        &[node_index],
+        || {
+            format!(
+                "n{node_index} wins term {term} with the votes of {voters:?} in {configuration:?}"
+            )
+        },
     )
 }
 
 /// R19: a vote goes only to a `candidate` whose log is at least as recent as the voter's `own`.
-fn up_to_date(seat: usize, own: LogId, candidate: Option<LogId>) -> Verdict {
-    ensure(candidate >= Some(own), "R19", &[seat], || {
-        format!("n{seat}, whose log ends at {own}, votes for a log that ends at {candidate:?}")
+fn up_to_date(node_index: usize, own: LogId, candidate: Option<LogId>) -> Verdict {
+    ensure(candidate >= Some(own), "R19", &[node_index], || {
+        format!(
+            "n{node_index}, whose log ends at {own}, votes for a log that ends at {candidate:?}"
+        )
     })
 }
 
 /// Compares the actual logs, not the request, at the step in which the vote is cast.
 fn votes_respect_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (seat, raft, election) = (step.seat, step.replica.raft(), &mut checks.election);
+    let (node_index, raft, election) = (step.node_index, step.replica.raft(), &mut checks.election);
     let ballot = raft.hard_state();
-    if !checks.counts || std::mem::replace(&mut election.ballots[seat], ballot) == ballot {
+    if !checks.counts || std::mem::replace(&mut election.ballots[node_index], ballot) == ballot {
         return Ok(());
     }
-    match ballot.vote.filter(|_| !checks.seats[seat].loaded) {
+    match ballot
+        .vote
+        .filter(|_| !checks.node_indexes[node_index].loaded)
+    {
         Some(id) if id == raft.id() => {
             election.candidates.insert((ballot.term, id), raft.last());
             Ok(())
         }
         Some(id) => {
             let candidate = election.candidates.get(&(ballot.term, id));
-            up_to_date(seat, raft.last(), candidate.copied())
+            up_to_date(node_index, raft.last(), candidate.copied())
         }
         None => Ok(()),
     }
 }
 
 fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
-    let (seat, term, body) = (sent.seat, sent.message.term, &sent.message.body);
+    let (node_index, term, body) = (sent.node_index, sent.message.term, &sent.message.body);
     if let MessageBody::PreVote { .. }
     | MessageBody::PreVoteReply { .. }
     | MessageBody::Membership(
@@ -308,24 +335,24 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     }
     let (election, durable) = (
         &mut checks.election,
-        checks.durability.image(seat).hard_state(),
+        checks.durability.image(node_index).hard_state(),
     );
     if let MessageBody::Vote { transfer, .. } = body {
         // A request may leave after its sender has found a leader and a new configuration.
         let raft = sent.replica.raft();
         if checks.counts && !transfer && raft.role() == Role::Candidate {
-            election.asks_with(seat, term, |grants| {
+            election.requests_votes_with(node_index, term, |grants| {
                 is_quorum(raft.configuration(), |id| {
                     id == raft.id() || grants.contains(&id)
                 })
             })?;
         }
-        election.votes(seat, term, sent.replica.raft().id(), durable)?;
+        election.votes(node_index, term, sent.replica.raft().id(), durable)?;
     }
     if let MessageBody::VoteReply { granted: true } = body {
-        election.votes(seat, term, sent.to, durable)?;
+        election.votes(node_index, term, sent.to, durable)?;
     }
-    election.promises(seat, term, durable.term)
+    election.promises(node_index, term, durable.term)
 }
 
 #[cfg(test)]
@@ -397,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_votes_are_asked_for_in_vain() {
+    fn v2_needless_vote_requests() {
         let mut election = Election::new(4);
         election.grants(0, Term(4), NodeId(7));
         election.grants(0, Term(4), NodeId(7));

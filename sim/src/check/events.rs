@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_core::raft::Payload;
 use quorate_core::store::{Action, Event, Operation, Path};
-use quorate_core::{ClusterTime, Index, Revision};
+use quorate_core::{ClusterTime, Index, V2Index};
 
 use super::rule::{Apply, Rules};
 use super::state::Origin;
@@ -44,23 +44,25 @@ impl Events {
     /// - E5 if the event differs from the model's in another way.
     pub fn shows(
         &mut self,
-        seat: usize,
+        node_index: usize,
         index: u64,
         event: Option<&Arc<Event>>,
         ledger: &Ledger,
         model: &Model,
     ) -> Verdict {
         let Some(event) = event.filter(|event| event.id.index().0 == index) else {
-            let what = format!("n{seat} has the wrong event at v2 index {index}: {event:?}");
-            return Err(Violation::new("E3", &[seat], what));
+            let what = format!("n{node_index} has the wrong event at v2 index {index}: {event:?}");
+            return Err(Violation::new("E3", &[node_index], what));
         };
         if let Some((other, first)) = self.first.get(&index) {
-            return ensure(first == event, "E3", &[*other, seat], || {
-                format!("at v2 index {index}, n{other} has {first:?}, and n{seat} has {event:?}")
+            return ensure(first == event, "E3", &[*other, node_index], || {
+                format!(
+                    "at v2 index {index}, n{other} has {first:?}, and n{node_index} has {event:?}"
+                )
             });
         }
         if event.action == Action::Expire {
-            self.in_order(seat, index, event)?;
+            self.in_order(node_index, index, event)?;
         }
         let change = model.changes().get(place(index - 1));
         let entry = change.and_then(|change| ledger.get(change.by));
@@ -69,9 +71,9 @@ impl Events {
             && let Operation::Append(append) = &command.operation
         {
             let path = append.directory.child(format!("{index:020}").as_bytes());
-            ensure(event.path == path, "L8", &[seat], || {
+            ensure(event.path == path, "L8", &[node_index], || {
                 format!(
-                    "n{seat} names an in-order key {} instead of {path}",
+                    "n{node_index} names an in-order key {} instead of {path}",
                     event.path
                 )
             })?;
@@ -86,15 +88,16 @@ impl Events {
                 | Action::Delete
                 | Action::CompareAndDelete => "E5",
             };
-            let what =
-                format!("at v2 index {index}, n{seat} has {event:?}; the model has {change:?}");
-            return Err(Violation::new(id, &[seat], what));
+            let what = format!(
+                "at v2 index {index}, n{node_index} has {event:?}; the model has {change:?}"
+            );
+            return Err(Violation::new(id, &[node_index], what));
         }
         let stamp = entry.map(|entry| entry.stamp);
-        ensure(stamp == Some(event.at), "E5", &[seat], || {
-            format!("n{seat} has the wrong time in {event:?}; its entry has {stamp:?}")
+        ensure(stamp == Some(event.at), "E5", &[node_index], || {
+            format!("n{node_index} has the wrong time in {event:?}; its entry has {stamp:?}")
         })?;
-        self.first.insert(index, (seat, event.clone()));
+        self.first.insert(index, (node_index, event.clone()));
         Ok(())
     }
 
@@ -102,20 +105,20 @@ impl Events {
     ///
     /// # Errors
     /// Fails with E3 if it has one.
-    pub fn ends(seat: usize, counter: u64, after: Option<&Arc<Event>>) -> Verdict {
-        ensure(after.is_none(), "E3", &[seat], || {
-            format!("n{seat} is at v2 index {counter} but has the later event {after:?}")
+    pub fn ends(node_index: usize, counter: u64, after: Option<&Arc<Event>>) -> Verdict {
+        ensure(after.is_none(), "E3", &[node_index], || {
+            format!("n{node_index} is at v2 index {counter} but has the later event {after:?}")
         })
     }
 
     /// Checks that the expirations of one entry are ordered by deadline, creation index and path,
     /// and that none is for a key already removed with its directory.
-    fn in_order(&self, seat: usize, index: u64, event: &Event) -> Verdict {
+    fn in_order(&self, node_index: usize, index: u64, event: &Event) -> Verdict {
         let with_it = self.first.range(event.id.revision.0..index);
         for (_, (_, earlier)) in with_it.rev() {
             let is_taken = below(&event.path, &earlier.path).is_some();
-            ensure(!is_taken, "T10", &[seat], || {
-                format!("n{seat} has {event:?} for a key already removed by {earlier:?}")
+            ensure(!is_taken, "T10", &[node_index], || {
+                format!("n{node_index} has {event:?} for a key already removed by {earlier:?}")
             })?;
         }
         let Some((_, before)) = self.first.get(&(index - 1)) else {
@@ -125,8 +128,8 @@ impl Events {
         ensure(
             !is_with_it || rank(before) < rank(event),
             "T7",
-            &[seat],
-            || format!("n{seat} has {event:?} after {before:?}"),
+            &[node_index],
+            || format!("n{node_index} has {event:?} after {before:?}"),
         )
     }
 }
@@ -135,9 +138,9 @@ impl Events {
 ///
 /// # Errors
 /// Fails with T10 if there is one.
-pub fn gone_with(seat: usize, directory: &Path, left: Option<&Path>) -> Verdict {
-    ensure(left.is_none(), "T10", &[seat], || {
-        format!("{directory} has expired at n{seat}, and {left:?} is still there")
+pub fn gone_with(node_index: usize, directory: &Path, left: Option<&Path>) -> Verdict {
+    ensure(left.is_none(), "T10", &[node_index], || {
+        format!("{directory} has expired at n{node_index}, and {left:?} is still there")
     })
 }
 
@@ -189,30 +192,30 @@ fn place(index: u64) -> usize {
 }
 
 fn events_are_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (seat, store) = (apply.seat, apply.replica.store());
+    let (node_index, store) = (apply.node_index, apply.replica.store());
     let counter = store.revision();
-    let before = std::mem::replace(&mut checks.seats[seat].counter, counter);
+    let before = std::mem::replace(&mut checks.node_indexes[node_index].counter, counter);
     if apply.origin != Origin::Log {
         return Ok(());
     }
     // Events below the history's floor were applied and evicted in the same step.
     let first = before.next().max(store.oldest());
     for index in first.0..=counter.0 {
-        let event = store.event(Revision(index)).map(Event::to_v2);
+        let event = store.event(V2Index(index)).map(Event::to_v2);
         let (ledger, model) = (&checks.ledger, &checks.model);
         checks
             .events
-            .shows(seat, index, event.as_ref(), ledger, model)?;
+            .shows(node_index, index, event.as_ref(), ledger, model)?;
         if let Some(event) = event
             && event.action == Action::Expire
             && event.node.is_directory()
         {
             let mut gone = model.gone_below(apply.index, &event.path);
             let left = gone.find(|path| store.get(path, false).is_ok());
-            gone_with(seat, &event.path, left)?;
+            gone_with(node_index, &event.path, left)?;
         }
     }
-    Events::ends(seat, counter.0, store.event(counter.next()))
+    Events::ends(node_index, counter.0, store.event(counter.next()))
 }
 
 #[cfg(test)]
@@ -220,7 +223,7 @@ mod tests {
     use std::time::Duration;
 
     use quorate_core::store::{Append, Audience, Command, Content, Lease, NodeState, Put, When};
-    use quorate_core::{ChangeId, LeaseId, LogId, Revision, Term};
+    use quorate_core::{ChangeId, LeaseId, LogId, Term, V2Index};
 
     use super::super::id_of;
     use super::*;
@@ -229,13 +232,13 @@ mod tests {
 
     /// Test fixture: a ledger, its model, and the events that replicas reported.
     #[derive(Default)]
-    struct Story {
+    struct Fixture {
         ledger: Ledger,
         model: Model,
         events: Events,
     }
 
-    impl Story {
+    impl Fixture {
         fn commits(&mut self, stamp: u64, payload: Payload) {
             let stamp = ClusterTime(stamp);
             self.ledger.push(Committed {
@@ -292,7 +295,7 @@ mod tests {
             let revision = first.expect("at least this").index;
             Event {
                 id: ChangeId {
-                    revision: Revision(revision),
+                    revision: V2Index(revision),
                     sub: u32::try_from(index - revision).expect("few"),
                 },
                 at: stamp,
@@ -304,10 +307,10 @@ mod tests {
             }
         }
 
-        fn shows(&mut self, seat: usize, event: &Event, index: u64) -> Verdict {
+        fn shows(&mut self, node_index: usize, event: &Event, index: u64) -> Verdict {
             let event = Arc::new(event.clone());
             self.events
-                .shows(seat, index, Some(&event), &self.ledger, &self.model)
+                .shows(node_index, index, Some(&event), &self.ledger, &self.model)
         }
 
         fn shows_right(&mut self, indexes: std::ops::RangeInclusive<u64>) {
@@ -324,7 +327,7 @@ mod tests {
 
     fn state(node: &crate::check::model::Node) -> NodeState {
         let id = |index| ChangeId {
-            revision: Revision(index),
+            revision: V2Index(index),
             sub: 0,
         };
         NodeState {
@@ -341,18 +344,18 @@ mod tests {
 
     #[test]
     fn e3_an_index_without_its_event_or_with_two() {
-        let mut story = Story::default();
-        story.sets(5, "/a", 90);
-        story.sets(6, "/b", 90);
-        let (first, second) = (story.right(1), story.right(2));
-        assert_eq!(story.shows(0, &first, 1), Ok(()));
-        assert_eq!(story.shows(1, &first, 1), Ok(()));
+        let mut fixture = Fixture::default();
+        fixture.sets(5, "/a", 90);
+        fixture.sets(6, "/b", 90);
+        let (first, second) = (fixture.right(1), fixture.right(2));
+        assert_eq!(fixture.shows(0, &first, 1), Ok(()));
+        assert_eq!(fixture.shows(1, &first, 1), Ok(()));
         let mut other = first.clone();
         other.at = ClusterTime(6);
-        assert_eq!(id_of(&story.shows(1, &other, 1)), "E3", "another event");
-        assert_eq!(id_of(&story.shows(0, &first, 2)), "E3", "a hole");
-        let (ledger, model) = (&story.ledger, &story.model);
-        let none = story.events.shows(0, 2, None, ledger, model);
+        assert_eq!(id_of(&fixture.shows(1, &other, 1)), "E3", "another event");
+        assert_eq!(id_of(&fixture.shows(0, &first, 2)), "E3", "a hole");
+        let (ledger, model) = (&fixture.ledger, &fixture.model);
+        let none = fixture.events.shows(0, 2, None, ledger, model);
         assert_eq!(id_of(&none), "E3");
         assert_eq!(Events::ends(0, 2, None), Ok(()));
         assert_eq!(id_of(&Events::ends(0, 1, Some(&second.into()))), "E3");
@@ -360,82 +363,82 @@ mod tests {
 
     #[test]
     fn e5_an_event_unlike_the_models() {
-        let mut story = Story::default();
-        story.sets(5, "/a", 90);
-        let mut event = story.right(1);
+        let mut fixture = Fixture::default();
+        fixture.sets(5, "/a", 90);
+        let mut event = fixture.right(1);
         event.node.value = Some("w".into());
-        assert_eq!(id_of(&story.shows(0, &event, 1)), "E5");
-        let mut event = story.right(1);
+        assert_eq!(id_of(&fixture.shows(0, &event, 1)), "E5");
+        let mut event = fixture.right(1);
         event.at = ClusterTime(95);
-        assert_eq!(id_of(&story.shows(0, &event, 1)), "E5", "of another time");
-        story.shows_right(1..=1);
+        assert_eq!(id_of(&fixture.shows(0, &event, 1)), "E5", "of another time");
+        fixture.shows_right(1..=1);
     }
 
     #[test]
     fn l8_a_name_that_is_not_of_its_index() {
-        let mut story = Story::default();
+        let mut fixture = Fixture::default();
         for stamp in [5, 6] {
             let append = Append {
                 directory: path("/d"),
                 value: Some("v".into()),
                 ttl: None,
             };
-            story.does(stamp, Operation::Append(append));
+            fixture.does(stamp, Operation::Append(append));
         }
-        story.shows_right(1..=1);
+        fixture.shows_right(1..=1);
         for wrong in ["00000000000000000001", "00000000000000000003", "2"] {
-            let mut again = story.right(2);
+            let mut again = fixture.right(2);
             again.path = path("/d").child(wrong.as_bytes());
-            assert_eq!(id_of(&story.shows(0, &again, 2)), "L8");
+            assert_eq!(id_of(&fixture.shows(0, &again, 2)), "L8");
         }
-        story.shows_right(2..=2);
+        fixture.shows_right(2..=2);
     }
 
     #[test]
-    fn t6_the_old_deadline_of_what_was_refreshed() {
-        let mut story = Story::default();
-        story.sets(5, "/a", 10);
-        story.puts(6, "/a", Content::Kept, 90);
-        story.expires(20, 9);
+    fn t6_expiry_at_the_deadline_before_a_refresh() {
+        let mut fixture = Fixture::default();
+        fixture.sets(5, "/a", 10);
+        fixture.puts(6, "/a", Content::Kept, 90);
+        fixture.expires(20, 9);
         // A refresh is hidden from watchers but is still an event.
-        let mut refresh = story.right(2);
+        let mut refresh = fixture.right(2);
         refresh.audience = Audience::Nobody;
-        story.shows_right(1..=1);
-        assert_eq!(story.shows(0, &refresh, 2), Ok(()));
+        fixture.shows_right(1..=1);
+        assert_eq!(fixture.shows(0, &refresh, 2), Ok(()));
         let gone = Event {
             id: ChangeId {
-                revision: Revision(3),
+                revision: V2Index(3),
                 sub: 0,
             },
             at: ClusterTime(20),
             action: Action::Expire,
             previous: Some(refresh.node.clone()),
-            ..story.right(1)
+            ..fixture.right(1)
         };
-        assert_eq!(id_of(&story.shows(0, &gone, 3)), "T6");
-        story.expires(96, 9);
-        story.shows_right(3..=3);
+        assert_eq!(id_of(&fixture.shows(0, &gone, 3)), "T6");
+        fixture.expires(96, 9);
+        fixture.shows_right(3..=3);
     }
 
     #[test]
-    fn t7_what_is_due_later_goes_first() {
-        let mut story = Story::default();
-        story.sets(5, "/late", 30);
-        story.sets(5, "/b", 10);
-        story.sets(5, "/a", 10);
-        story.expires(50, 9);
-        story.shows_right(1..=5);
-        let (second, third) = (story.right(5), story.right(6));
-        assert_eq!(story.shows(0, &third, 6), Ok(()));
+    fn t7_a_later_deadline_expires_first() {
+        let mut fixture = Fixture::default();
+        fixture.sets(5, "/late", 30);
+        fixture.sets(5, "/b", 10);
+        fixture.sets(5, "/a", 10);
+        fixture.expires(50, 9);
+        fixture.shows_right(1..=5);
+        let (second, third) = (fixture.right(5), fixture.right(6));
+        assert_eq!(fixture.shows(0, &third, 6), Ok(()));
         // Equal deadlines: what was created first goes first.
-        let ranks = [story.right(4), second, third].map(|e| rank(&e).map(|r| r.1));
+        let ranks = [fixture.right(4), second, third].map(|e| rank(&e).map(|r| r.1));
         assert_eq!(ranks, [Some(2), Some(3), Some(1)]);
 
-        let swapped = |story: &Story, index, other| Event {
-            id: story.right(index).id,
-            ..story.right(other)
+        let swapped = |fixture: &Fixture, index, other| Event {
+            id: fixture.right(index).id,
+            ..fixture.right(other)
         };
-        let mut wrong = Story::default();
+        let mut wrong = Fixture::default();
         wrong.sets(5, "/b", 10);
         wrong.sets(5, "/a", 10);
         wrong.expires(50, 9);
@@ -448,26 +451,26 @@ mod tests {
     }
 
     #[test]
-    fn t10_what_went_with_its_directory_expires_again() {
-        let mut story = Story::default();
-        story.puts(5, "/d", Content::Directory, 10);
-        story.sets(5, "/d/a", 20);
-        story.expires(30, 9);
-        story.shows_right(1..=3);
+    fn t10_a_key_expires_after_its_directory() {
+        let mut fixture = Fixture::default();
+        fixture.puts(5, "/d", Content::Directory, 10);
+        fixture.sets(5, "/d/a", 20);
+        fixture.expires(30, 9);
+        fixture.shows_right(1..=3);
         let child = |at: u64, sub: u32| Event {
             id: ChangeId {
-                revision: Revision(if sub == 0 { 4 } else { 3 }),
+                revision: V2Index(if sub == 0 { 4 } else { 3 }),
                 sub,
             },
             at: ClusterTime(at),
             action: Action::Expire,
-            previous: Some(story.right(2).node),
-            ..story.right(2)
+            previous: Some(fixture.right(2).node),
+            ..fixture.right(2)
         };
         let (with_it, later) = (child(30, 1), child(40, 0));
-        assert_eq!(id_of(&story.shows(0, &with_it, 4)), "T10");
-        story.expires(40, 9);
-        assert_eq!(id_of(&story.shows(0, &later, 4)), "T10");
+        assert_eq!(id_of(&fixture.shows(0, &with_it, 4)), "T10");
+        fixture.expires(40, 9);
+        assert_eq!(id_of(&fixture.shows(0, &later, 4)), "T10");
         assert_eq!(gone_with(0, &path("/d"), None), Ok(()));
         let left = path("/d/a");
         assert_eq!(id_of(&gone_with(0, &path("/d"), Some(&left))), "T10");

@@ -76,10 +76,10 @@ impl Forwarding {
     /// # Errors
     /// Fails with L4 if it releases a response that it still awaits, and with B4 if it keeps
     /// failing to release responses that it has received.
-    pub fn passes_on(&mut self, seat: usize, requests: &[Forwarded]) -> Verdict {
+    pub fn passes_on(&mut self, node_index: usize, requests: &[Forwarded]) -> Verdict {
         for Forwarded { ticket, command } in requests {
             if let Some((session, number, acked)) = drawn(command) {
-                let waits = (seat, RequestId(*ticket));
+                let waits = (node_index, RequestId(*ticket));
                 self.open.insert((session, number), waits);
                 let mut open = self
                     .open
@@ -95,9 +95,10 @@ impl Forwarding {
                         0
                     };
                 }
-                ensure(*outdated <= OUTDATED_MAX, "B4", &[seat], || {
+                ensure(*outdated <= OUTDATED_MAX, "B4", &[node_index], || {
                     format!(
-                        "n{seat} releases responses through {acked} but needs none before {oldest}"
+                        "n{node_index} releases responses through {acked} but needs none \
+                         before {oldest}"
                     )
                 })?;
             }
@@ -114,46 +115,55 @@ impl Forwarding {
     pub fn repeats(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         term: Term,
         requests: &[Forwarded],
         pause: Duration,
     ) -> Verdict {
-        self.asked.insert(seat, term);
-        self.silent.remove(&seat);
+        self.asked.insert(node_index, term);
+        self.silent.remove(&node_index);
         for Forwarded { ticket, .. } in requests {
-            let before = self.sent.get(&(seat, *ticket)).copied();
+            let before = self.sent.get(&(node_index, *ticket)).copied();
             let early = match before {
                 Some((of, at, early)) if of == term && now.since(at) < pause => early + 1,
                 Some(_) | None => 0,
             };
-            self.sent.insert((seat, *ticket), (term, now, early));
-            ensure(early <= EARLY_MAX, "B5", &[seat], || {
-                format!("n{seat} resends forwarded write r{ticket} too fast; previously {before:?}")
+            self.sent.insert((node_index, *ticket), (term, now, early));
+            ensure(early <= EARLY_MAX, "B5", &[node_index], || {
+                format!(
+                    "n{node_index} resends forwarded write r{ticket} too fast; previously \
+                     {before:?}"
+                )
             })?;
         }
         Ok(())
     }
 
     /// Records that `seat` lost its connection to the leader, so it may resend everything.
-    pub fn forgets(&mut self, seat: usize) {
-        self.sent.retain(|&(of, _), _| of != seat);
+    pub fn forgets(&mut self, node_index: usize) {
+        self.sent.retain(|&(of, _), _| of != node_index);
     }
 
     /// Checks an idle `seat` that knows the leader of `term` and has writes to forward.
     ///
     /// # Errors
     /// Fails with V3 if it forwards nothing in that term for longer than `patience`.
-    pub fn has_asked(&mut self, now: Time, seat: usize, term: Term, patience: Duration) -> Verdict {
-        if self.asked.get(&seat) == Some(&term) {
+    pub fn has_asked(
+        &mut self,
+        now: Time,
+        node_index: usize,
+        term: Term,
+        timeout: Duration,
+    ) -> Verdict {
+        if self.asked.get(&node_index) == Some(&term) {
             return Ok(());
         }
-        let (of, since) = self.silent.entry(seat).or_insert((term, now));
+        let (of, since) = self.silent.entry(node_index).or_insert((term, now));
         if *of != term {
             (*of, *since) = (term, now);
         }
-        ensure(now.since(*since) <= patience, "V3", &[seat], || {
-            format!("n{seat} knows the leader of term {term} but does not forward its writes")
+        ensure(now.since(*since) <= timeout, "V3", &[node_index], || {
+            format!("n{node_index} knows the leader of term {term} but does not forward its writes")
         })
     }
 
@@ -173,17 +183,17 @@ impl Forwarding {
     }
 
     /// Records that `seat` responded to `request`.
-    pub fn replies(&mut self, seat: usize, request: RequestId) {
-        self.open.retain(|_, waits| *waits != (seat, request));
-        self.sent.remove(&(seat, request.0));
+    pub fn replies(&mut self, node_index: usize, request: RequestId) {
+        self.open.retain(|_, waits| *waits != (node_index, request));
+        self.sent.remove(&(node_index, request.0));
     }
 
     /// Records a restart of `seat`, which drops the previous process's pending writes.
-    pub fn starts(&mut self, seat: usize) {
-        self.open.retain(|_, (waits, _)| *waits != seat);
-        self.forgets(seat);
-        self.asked.remove(&seat);
-        self.silent.remove(&seat);
+    pub fn starts(&mut self, node_index: usize) {
+        self.open.retain(|_, (waits, _)| *waits != node_index);
+        self.forgets(node_index);
+        self.asked.remove(&node_index);
+        self.silent.remove(&node_index);
     }
 
     fn acknowledges(&self, command: &Command) -> Verdict {
@@ -193,14 +203,14 @@ impl Forwarding {
         // Like the store, do not let a request release its own response or later ones.
         let acked = acked.min(number.saturating_sub(1));
         let mut through = self.open.range((session, 0)..=(session, acked));
-        let Some(((_, waiting), (seat, request))) = through.next() else {
+        let Some(((_, waiting), (node_index, request))) = through.next() else {
             return Ok(());
         };
         let what = format!(
-            "n{seat} releases responses through {acked} of session {session} in write {number}, \
-             but still waits for {waiting} ({request})"
+            "n{node_index} releases responses through {acked} of session {session} in \
+             write {number}, but still waits for {waiting} ({request})"
         );
-        Err(Violation::new("L4", &[*seat], what))
+        Err(Violation::new("L4", &[*node_index], what))
     }
 }
 
@@ -213,13 +223,19 @@ fn repeats_are_named_and_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict 
         && checks.counts
     {
         let names = &mut checks.names;
-        names.passes_on(sent.seat, requests)?;
+        names.passes_on(sent.node_index, requests)?;
         let pause = match checks.drifts {
             true => Duration::ZERO,
             false => (checks.config.heartbeat_interval / 4).min(Duration::from_millis(2)),
         };
         let pause = pause.saturating_sub(checks.grain);
-        names.repeats(sent.now, sent.seat, sent.message.term, requests, pause)?;
+        names.repeats(
+            sent.now,
+            sent.node_index,
+            sent.message.term,
+            requests,
+            pause,
+        )?;
     }
     Ok(())
 }
@@ -230,8 +246,10 @@ fn writes_are_passed_on(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
         return Ok(());
     }
     let term = raft.hard_state().term;
-    let patience = checks.config.heartbeat_interval + checks.grain;
-    checks.names.has_asked(rest.now, rest.seat, term, patience)
+    let timeout = checks.config.heartbeat_interval + checks.grain;
+    checks
+        .names
+        .has_asked(rest.now, rest.node_index, term, timeout)
 }
 
 #[cfg(test)]
@@ -259,12 +277,12 @@ mod tests {
         })
     }
 
-    fn passes_on(names: &mut Forwarding, seat: usize, sequence: u64, acked: u64) -> Verdict {
+    fn passes_on(names: &mut Forwarding, node_index: usize, sequence: u64, acked: u64) -> Verdict {
         let forwarded = Forwarded {
             ticket: 100 + sequence,
-            command: named(DRAWN + seat as u64, sequence, acked),
+            command: named(DRAWN + node_index as u64, sequence, acked),
         };
-        names.passes_on(seat, &[forwarded])
+        names.passes_on(node_index, &[forwarded])
     }
 
     #[test]
@@ -292,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn b5_what_is_passed_on_again_and_again() {
+    fn b5_a_write_is_forwarded_too_often() {
         let pause = Duration::from_nanos(10);
         let command = named(DRAWN, 1, 0);
         let request = [Forwarded { ticket: 1, command }];
@@ -310,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn v3_what_a_new_leader_is_not_asked_for() {
+    fn v3_a_request_is_not_sent_to_a_new_leader() {
         let mut names = Forwarding::default();
         assert_eq!(
             names.repeats(Time(1), 0, Term(1), &[], Duration::ZERO),

@@ -17,9 +17,9 @@ pub fn message(from: usize, to: usize, is_refused: bool) -> Verdict {
 ///
 /// # Errors
 /// Fails with D14 if it differs from the one that was sent.
-pub fn snapshot(seat: usize, is_what_was_sent: bool) -> Verdict {
-    ensure(is_what_was_sent, "D14", &[seat], || {
-        format!("n{seat} accepts a corrupt snapshot")
+pub fn snapshot(node_index: usize, is_what_was_sent: bool) -> Verdict {
+    ensure(is_what_was_sent, "D14", &[node_index], || {
+        format!("n{node_index} accepts a corrupt snapshot")
     })
 }
 
@@ -27,9 +27,9 @@ pub fn snapshot(seat: usize, is_what_was_sent: bool) -> Verdict {
 ///
 /// # Errors
 /// Fails with P7 if its state changed.
-pub fn stranger(seat: usize, before: &Untouched, after: &Untouched) -> Verdict {
-    ensure(before == after, "P7", &[seat], || {
-        format!("an unknown peer changed n{seat} from {before:?} to {after:?}")
+pub fn stranger(node_index: usize, before: &Untouched, after: &Untouched) -> Verdict {
+    ensure(before == after, "P7", &[node_index], || {
+        format!("an unknown peer changed n{node_index} from {before:?} to {after:?}")
     })
 }
 
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn n13_d14_what_is_spoiled_is_not_taken() {
+    fn n13_d14_corrupt_data_is_rejected() {
         assert_eq!(message(0, 1, true), Ok(()));
         assert_eq!(id_of(&message(0, 1, false)), "N13");
         assert_eq!(snapshot(0, true), Ok(()));
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn p7_a_stranger_changes_nothing() {
+    fn p7_an_unknown_peer_changes_nothing() {
         let before = Untouched {
             hard_state: HardState::default(),
             role: Role::Follower,

@@ -66,14 +66,18 @@ pub fn stalled(
 ///
 /// # Errors
 /// Fails with L6 if it understates its staleness.
-pub fn aged(seat: usize, age: Duration, silence: Duration) -> Verdict {
+pub fn aged(node_index: usize, age: Duration, silence: Duration) -> Verdict {
     // Allow for coarse and slow clocks.
     let least = silence - silence / 100;
     ensure(
         age + Duration::from_millis(50) >= least,
         "L6",
-        &[seat],
-        || format!("n{seat} reports staleness {age:?} but had no peer contact for {silence:?}"),
+        &[node_index],
+        || {
+            format!(
+                "n{node_index} reports staleness {age:?} but had no peer contact for {silence:?}"
+            )
+        },
     )
 }
 
@@ -82,9 +86,9 @@ pub fn aged(seat: usize, age: Duration, silence: Duration) -> Verdict {
 ///
 /// # Errors
 /// Fails with L6 if the time moved backwards.
-pub fn remembers(seat: usize, before: Option<Instant>, now: Option<Instant>) -> Verdict {
-    ensure(now >= before, "L6", &[seat], || {
-        format!("the last leader contact of n{seat} moved back from {before:?} to {now:?}")
+pub fn remembers(node_index: usize, before: Option<Instant>, now: Option<Instant>) -> Verdict {
+    ensure(now >= before, "L6", &[node_index], || {
+        format!("the last leader contact of n{node_index} moved back from {before:?} to {now:?}")
     })
 }
 
@@ -92,10 +96,13 @@ pub fn remembers(seat: usize, before: Option<Instant>, now: Option<Instant>) -> 
 ///
 /// # Errors
 /// Fails with V3 if it is unknown or exceeds the election timeout, `unit`.
-pub fn fresh(seat: usize, age: Option<Duration>, unit: Duration) -> Verdict {
-    ensure(age.is_some_and(|age| age <= unit), "V3", &[seat], || {
-        format!("n{seat} reports staleness {age:?} in a healthy cluster")
-    })
+pub fn fresh(node_index: usize, age: Option<Duration>, unit: Duration) -> Verdict {
+    ensure(
+        age.is_some_and(|age| age <= unit),
+        "V3",
+        &[node_index],
+        || format!("n{node_index} reports staleness {age:?} in a healthy cluster"),
+    )
 }
 
 #[cfg(test)]
@@ -114,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn v8_a_leader_that_hears_from_nobody() {
+    fn v8_an_isolated_leader() {
         let at = |heard: &[u64], since| {
             let heard: Vec<Time> = heard.iter().map(|&time| Time(time)).collect();
             deposed(Time(100), lead(since), &heard, UNIT)
@@ -140,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn l6_v3_the_age_of_what_a_member_knows() {
+    fn l6_v3_the_reported_age_of_local_state() {
         let seconds = Duration::from_secs;
         assert_eq!(aged(0, seconds(9), seconds(9)), Ok(()));
         assert_eq!(id_of(&aged(0, seconds(8), seconds(9))), "L6");

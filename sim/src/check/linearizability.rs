@@ -22,13 +22,16 @@ use crate::check::ledger::Ledger;
 use crate::check::model::{Answer, Model};
 
 pub(super) const RULES: Rules = Rules {
-    commit: &[commands_were_asked_for],
+    commit: &[commands_were_requested],
     ..Rules::NONE
 };
 
+#[doc(hidden)]
+pub use {ClientHistory as Witness, Invocation as Asked};
+
 /// A client request.
 #[derive(Clone, Debug)]
-pub enum Asked {
+pub enum Invocation {
     /// A v2 write, or any v3 call.
     Write(Arc<Command>),
     /// A v2 read.
@@ -37,7 +40,7 @@ pub enum Asked {
 
 /// All client operations of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Witness {
+pub struct ClientHistory {
     open: BTreeMap<u64, Open>,
     /// The highest index that a completed write or linearizable read has shown to a client.
     shown: Index,
@@ -55,7 +58,7 @@ pub struct Witness {
 
 #[derive(Clone, Debug)]
 struct Open {
-    asked: Asked,
+    asked: Invocation,
     /// The highest index visible to any client when the operation began.
     floor: Index,
 }
@@ -69,9 +72,9 @@ struct Counts {
     expired: u64,
 }
 
-impl Witness {
+impl ClientHistory {
     /// Records the invocation of `operation`.
-    pub fn asks(&mut self, operation: u64, asked: Asked) {
+    pub fn asks(&mut self, operation: u64, asked: Invocation) {
         let floor = self.shown;
         self.open.insert(operation, Open { asked, floor });
     }
@@ -101,12 +104,14 @@ impl Witness {
     ///
     /// # Errors
     /// Fails with L5 unless a forwarded copy committed after its request ID had expired.
-    pub fn drops(&self, seat: usize, handed: u64) -> Verdict {
+    pub fn drops(&self, node_index: usize, handed: u64) -> Verdict {
         let key = &self.handed[place(handed)];
         let counts = self.counts[key];
-        ensure(counts.expired > 0, "L5", &[seat], || {
+        ensure(counts.expired > 0, "L5", &[node_index], || {
             let command: Command = postcard::from_bytes(key).expect("it was a command");
-            format!("n{seat} needlessly reports an unknown outcome for {command:?}: {counts:?}")
+            format!(
+                "n{node_index} needlessly reports an unknown outcome for {command:?}: {counts:?}"
+            )
         })
     }
 
@@ -167,7 +172,7 @@ impl Witness {
     pub fn answers(
         &mut self,
         operation: u64,
-        seat: usize,
+        node_index: usize,
         result: &Result<Response, RequestError>,
         ledger: &Ledger,
         model: &Model,
@@ -175,11 +180,11 @@ impl Witness {
         let Some(open) = self.open.get(&operation).cloned() else {
             return Err(Violation::new(
                 "L3",
-                &[seat],
+                &[node_index],
                 format!("second response to one request: {result:?}"),
             ));
         };
-        let Some(index) = self.holds(operation, seat, &open, result, ledger, model)? else {
+        let Some(index) = self.holds(operation, node_index, &open, result, ledger, model)? else {
             return Ok(());
         };
         let access = Access::of(&open.asked);
@@ -199,8 +204,8 @@ impl Witness {
     pub fn overhears(
         &mut self,
         operation: u64,
-        seat: usize,
-        asked: &Asked,
+        node_index: usize,
+        asked: &Invocation,
         result: &Result<Response, RequestError>,
         ledger: &Ledger,
         model: &Model,
@@ -208,7 +213,7 @@ impl Witness {
         let (asked, floor) = (asked.clone(), Index::ZERO);
         self.holds(
             operation,
-            seat,
+            node_index,
             &Open { asked, floor },
             result,
             ledger,
@@ -221,7 +226,7 @@ impl Witness {
     fn holds(
         &mut self,
         operation: u64,
-        seat: usize,
+        node_index: usize,
         open: &Open,
         result: &Result<Response, RequestError>,
         ledger: &Ledger,
@@ -242,31 +247,37 @@ impl Witness {
             ) => return Ok(None),
         };
         let index = header.index();
-        ensure(index <= ledger.last(), "L6", &[seat], || {
-            format!("n{seat} responds at uncommitted index {index}: {result:?}")
+        ensure(index <= ledger.last(), "L6", &[node_index], || {
+            format!("n{node_index} responds at uncommitted index {index}: {result:?}")
         })?;
         // The content of a v3 response is checked when the member produces it (A1).
         let access = Access::of(asked);
         match asked {
-            Asked::Write(command) if access.is_read() => {
+            Invocation::Write(command) if access.is_read() => {
                 ensure(
                     index >= floor || access == Access::LocalRead,
                     "R17",
-                    &[seat],
-                    || format!("n{seat} serves {command:?} at {index} after {floor} was visible"),
+                    &[node_index],
+                    || {
+                        format!(
+                            "n{node_index} serves {command:?} at {index} after {floor} was visible"
+                        )
+                    },
                 )?;
             }
-            Asked::Write(command) => {
-                ensure(index > floor, "L3", &[seat], || {
+            Invocation::Write(command) => {
+                ensure(index > floor, "L3", &[node_index], || {
                     format!(
                         "{command:?} is at {index}, but {floor} was visible before its invocation"
                     )
                 })?;
                 if access == Access::Write {
-                    self.write(operation, seat, command, header, outcome, ledger, model)?;
+                    self.write(
+                        operation, node_index, command, header, outcome, ledger, model,
+                    )?;
                 }
             }
-            Asked::Read(query) => read(seat, query, floor, header, outcome, model)?,
+            Invocation::Read(query) => read(node_index, query, floor, header, outcome, model)?,
         }
         Ok(Some(index))
     }
@@ -285,7 +296,7 @@ impl Witness {
     fn write(
         &mut self,
         operation: u64,
-        seat: usize,
+        node_index: usize,
         command: &Arc<Command>,
         header: Header,
         outcome: Result<&Body, &StoreError>,
@@ -295,7 +306,7 @@ impl Witness {
         let index = header.index();
         let is_expired = matches!(outcome, Err(error) if error.reason == Refusal::Expired);
         let has_number = matches!(command.client, Some(ClientRequest::Numbered { .. }));
-        ensure(has_number || !is_expired, "L5", &[seat], || {
+        ensure(has_number || !is_expired, "L5", &[node_index], || {
             format!("{command:?} has no sequence number but was rejected as expired")
         })?;
         let own = ledger.get(index).is_some_and(|entry| match &entry.payload {
@@ -306,11 +317,11 @@ impl Witness {
             | Payload::Membership(_)
             | Payload::Renew { .. } => false,
         });
-        ensure(own, "L3", &[seat], || {
-            format!("n{seat} responds to {command:?} with another entry's index {index}")
+        ensure(own, "L3", &[node_index], || {
+            format!("n{node_index} responds to {command:?} with another entry's index {index}")
         })?;
         let claimant = *self.claims.entry(index).or_insert(operation);
-        ensure(claimant == operation, "L3", &[seat], || {
+        ensure(claimant == operation, "L3", &[node_index], || {
             format!("entry {index} acknowledges two operations")
         })?;
         let expected = model.answer(index);
@@ -336,7 +347,7 @@ impl Witness {
         } else {
             "L1"
         };
-        ensure(agree && is_counted, id, &[seat], || {
+        ensure(agree && is_counted, id, &[node_index], || {
             format!(
                 "{command:?} returned {outcome:?} at {header:?}; expected {expected:?} at \
                  {revision:?}"
@@ -382,7 +393,7 @@ fn as_asked(command: &Command) -> Command {
 }
 
 fn read(
-    seat: usize,
+    node_index: usize,
     query: &Query,
     floor: Index,
     header: Header,
@@ -398,8 +409,10 @@ fn read(
         Consistency::Linearizable => "R17",
         Consistency::Local { .. } => "L6",
     };
-    ensure(fresh, id, &[seat], || {
-        format!("stale read: n{seat} serves {query:?} at {header:?} after {floor} was visible")
+    ensure(fresh, id, &[node_index], || {
+        format!(
+            "stale read: n{node_index} serves {query:?} at {header:?} after {floor} was visible"
+        )
     })?;
     let revision = model.revision_at(index);
     let expected = model.get(index, &query.path, query.recursive);
@@ -418,7 +431,7 @@ fn read(
         Consistency::Linearizable if is_directory => "L2",
         Consistency::Linearizable => "L1",
     };
-    ensure(agree, id, &[seat], || {
+    ensure(agree, id, &[node_index], || {
         format!("{query:?} at {header:?} returned {outcome:?}; expected {expected:?}")
     })
 }
@@ -452,7 +465,7 @@ fn encoded(command: &Command) -> Vec<u8> {
     postcard::to_allocvec(&command).expect("a command encodes")
 }
 
-fn commands_were_asked_for(checks: &mut Checks, commit: &Commit) -> Verdict {
+fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     let payload = &commit.entry(&checks.ledger).payload;
     // No client requests the two commands with which a new cluster uses up its first indexes.
     if let Some(change) = checks.model.changes().get(commit.changes)
@@ -476,7 +489,7 @@ fn commands_were_asked_for(checks: &mut Checks, commit: &Commit) -> Verdict {
 #[cfg(test)]
 mod tests {
     use quorate_core::store::{Action, Audience, Event, NodeState, Path, Put, Tree, When};
-    use quorate_core::{ChangeId, ClusterTime, LogId, NodeId, Revision, Term};
+    use quorate_core::{ChangeId, ClusterTime, LogId, NodeId, Term, V2Index};
 
     use super::super::forwarding::DRAWN;
     use super::super::id_of;
@@ -486,25 +499,25 @@ mod tests {
 
     /// Test fixture: operation 1 created `/a` at entry 1, and operation 2 failed to create it again
     /// at entry 2.
-    struct Story {
-        witness: Witness,
+    struct Fixture {
+        witness: ClientHistory,
         ledger: Ledger,
         model: Model,
     }
 
-    impl Story {
+    impl Fixture {
         fn new() -> Self {
-            let mut story = Self {
-                witness: Witness::default(),
+            let mut fixture = Self {
+                witness: ClientHistory::default(),
                 ledger: Ledger::default(),
                 model: Model::new(),
             };
             for operation in [1, 2] {
-                story.witness.asks(operation, create(operation));
-                story.hands_in(operation);
-                assert_eq!(story.commit(operation), Ok(()));
+                fixture.witness.asks(operation, create(operation));
+                fixture.hands_in(operation);
+                assert_eq!(fixture.commit(operation), Ok(()));
             }
-            story
+            fixture
         }
 
         fn hands_in(&mut self, operation: u64) -> u64 {
@@ -561,7 +574,7 @@ mod tests {
                 recursive,
                 consistency,
             };
-            self.witness.asks(9, Asked::Read(query));
+            self.witness.asks(9, Invocation::Read(query));
             let node = node(value);
             let children = Vec::new();
             let body = Body::Found(Tree {
@@ -591,13 +604,13 @@ mod tests {
             member: NodeId(1),
             term: Term(1),
             applied: at(index),
-            revision: Revision(if index == 0 { 0 } else { 1 }),
+            revision: V2Index(if index == 0 { 0 } else { 1 }),
             now: ClusterTime::ZERO,
         }
     }
 
-    fn create(operation: u64) -> Asked {
-        Asked::Write(Arc::new(command(operation)))
+    fn create(operation: u64) -> Invocation {
+        Invocation::Write(Arc::new(command(operation)))
     }
 
     fn command(operation: u64) -> Command {
@@ -616,7 +629,7 @@ mod tests {
 
     fn node(value: &str) -> NodeState {
         let id = ChangeId {
-            revision: Revision(1),
+            revision: V2Index(1),
             sub: 0,
         };
         NodeState {
@@ -647,7 +660,7 @@ mod tests {
     fn refused_at(index: u64, reason: Refusal) -> Result<Response, RequestError> {
         let error = StoreError {
             reason,
-            revision: Revision(1),
+            revision: V2Index(1),
         };
         let header = header(index);
         Err(RequestError::Store { header, error })
@@ -659,16 +672,16 @@ mod tests {
 
     #[test]
     fn l1_l3_l6_answers_to_writes() {
-        assert_eq!(Story::new().answers(1, &created(1, "v1")), Ok(()));
-        assert_eq!(id_of(&Story::new().answers(1, &created(1, "v2"))), "L1");
-        assert_eq!(id_of(&Story::new().answers(1, &created(2, "v1"))), "L3");
-        assert_eq!(id_of(&Story::new().answers(1, &created(3, "v1"))), "L6");
+        assert_eq!(Fixture::new().answers(1, &created(1, "v1")), Ok(()));
+        assert_eq!(id_of(&Fixture::new().answers(1, &created(1, "v2"))), "L1");
+        assert_eq!(id_of(&Fixture::new().answers(1, &created(2, "v1"))), "L3");
+        assert_eq!(id_of(&Fixture::new().answers(1, &created(3, "v1"))), "L6");
     }
 
     #[test]
     fn l2_answers_about_directories() {
         let answered = |name: &[u8]| {
-            let mut story = Story::new();
+            let mut fixture = Fixture::new();
             let path = Path::root().child(name);
             let put = Put {
                 path: path.clone(),
@@ -681,11 +694,13 @@ mod tests {
                 admitted: None,
                 operation: Operation::Put(put),
             };
-            story.witness.asks(3, Asked::Write(make.clone().into()));
-            story.witness.hands_in(&make);
-            assert_eq!(story.commit_as(make), Ok(()));
+            fixture
+                .witness
+                .asks(3, Invocation::Write(make.clone().into()));
+            fixture.witness.hands_in(&make);
+            assert_eq!(fixture.commit_as(make), Ok(()));
             let id = ChangeId {
-                revision: Revision(2),
+                revision: V2Index(2),
                 sub: 0,
             };
             let body = Body::Changed(Arc::new(Event {
@@ -703,8 +718,8 @@ mod tests {
                 previous: None,
             }));
             let mut header = header(3);
-            header.revision = Revision(2);
-            story.answers(3, &Ok(Response { header, body }))
+            header.revision = V2Index(2);
+            fixture.answers(3, &Ok(Response { header, body }))
         };
         assert_eq!(answered(b"d"), Ok(()));
         assert_eq!(id_of(&answered(b"e")), "L2");
@@ -713,10 +728,10 @@ mod tests {
     #[test]
     fn l4_the_answer_to_a_retry() {
         let retried = |result| {
-            let mut story = Story::new();
-            story.hands_in(2);
-            assert_eq!(story.commit(2), Ok(()));
-            story.answers(2, &result)
+            let mut fixture = Fixture::new();
+            fixture.hands_in(2);
+            assert_eq!(fixture.commit(2), Ok(()));
+            fixture.answers(2, &result)
         };
         assert_eq!(retried(refused_at(3, exists())), Ok(()));
         let gone = Refusal::NotFound(Path::root().child(b"a"));
@@ -726,7 +741,7 @@ mod tests {
 
     #[test]
     fn l7_errors_that_are_not_true() {
-        let answered = |result| Story::new().answers(2, &result);
+        let answered = |result| Fixture::new().answers(2, &result);
         assert_eq!(answered(refused_at(2, exists())), Ok(()));
         let gone = Refusal::NotFound(Path::root());
         assert_eq!(id_of(&answered(refused_at(2, gone.clone()))), "L7");
@@ -738,7 +753,7 @@ mod tests {
             else {
                 unreachable!("it is refused");
             };
-            (at.revision, why.revision) = (Revision(header), Revision(error));
+            (at.revision, why.revision) = (V2Index(header), V2Index(error));
             answered(Err(RequestError::Store {
                 header: at,
                 error: why,
@@ -747,65 +762,65 @@ mod tests {
         assert_eq!(elsewhere(1, 1), Ok(()));
         assert_eq!(id_of(&elsewhere(1, 2)), "L7", "its index");
         assert_eq!(id_of(&elsewhere(2, 1)), "L7", "the header's");
-        let mut story = Story::new();
-        story.witness.asks(
+        let mut fixture = Fixture::new();
+        fixture.witness.asks(
             9,
-            Asked::Read(Query {
+            Invocation::Read(Query {
                 path: Path::root().child(b"a"),
                 recursive: false,
                 consistency: Consistency::Linearizable,
             }),
         );
-        assert_eq!(id_of(&story.answers(9, &refused_at(2, gone))), "L7");
+        assert_eq!(id_of(&fixture.answers(9, &refused_at(2, gone))), "L7");
     }
 
     #[test]
-    fn l3_what_was_asked_later_comes_later() {
-        let mut story = Story::new();
-        assert_eq!(story.read(Consistency::Linearizable, 2, "v1"), Ok(()));
-        story.witness.asks(1, create(1));
-        assert_eq!(id_of(&story.answers(1, &created(1, "v1"))), "L3");
+    fn l3_real_time_order() {
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.read(Consistency::Linearizable, 2, "v1"), Ok(()));
+        fixture.witness.asks(1, create(1));
+        assert_eq!(id_of(&fixture.answers(1, &created(1, "v1"))), "L3");
     }
 
     #[test]
     fn l5_done_though_refused_or_twice() {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         assert_eq!(
-            id_of(&story.commit(1)),
+            id_of(&fixture.commit(1)),
             "L5",
             "handed in once, committed twice"
         );
-        let mut story = Story::new();
-        let handed = story.hands_in(1);
+        let mut fixture = Fixture::new();
+        let handed = fixture.hands_in(1);
         assert_eq!(
-            story.witness.refuses(handed),
+            fixture.witness.refuses(handed),
             Ok(()),
             "one try was refused, one was not"
         );
-        assert_eq!(id_of(&story.witness.refuses(handed)), "L5");
-        assert_eq!(id_of(&story.commit(3)), "L5", "nobody asked for it");
+        assert_eq!(id_of(&fixture.witness.refuses(handed)), "L5");
+        assert_eq!(id_of(&fixture.commit(3)), "L5", "nobody asked for it");
     }
 
     #[test]
-    fn l4_l5_what_was_passed_on_more_than_once() {
-        let mut story = Story::new();
-        story.hands_in(3);
-        assert_eq!(story.commit_given(3, 1), Ok(()));
+    fn l4_l5_a_write_forwarded_more_than_once() {
+        let mut fixture = Fixture::new();
+        fixture.hands_in(3);
+        assert_eq!(fixture.commit_given(3, 1), Ok(()));
         assert_eq!(
-            story.commit_given(3, 1),
+            fixture.commit_given(3, 1),
             Ok(()),
             "a repetition does nothing"
         );
         assert_eq!(
-            id_of(&story.commit_given(3, 2)),
+            id_of(&fixture.commit_given(3, 2)),
             "L5",
             "handed in once, done under two names"
         );
-        let mut story = Story::new();
-        story.hands_in(3);
-        story.hands_in(3);
-        assert_eq!(story.commit_given(3, 1), Ok(()));
-        let Asked::Write(again) = create(3) else {
+        let mut fixture = Fixture::new();
+        fixture.hands_in(3);
+        fixture.hands_in(3);
+        assert_eq!(fixture.commit_given(3, 1), Ok(()));
+        let Invocation::Write(again) = create(3) else {
             unreachable!("creates are writes");
         };
         let given = ClientRequest::Numbered {
@@ -818,39 +833,41 @@ mod tests {
             admitted: None,
             ..(*again).clone()
         };
-        let twice = story.witness.commits(&Payload::Command(again.into()), true);
+        let twice = fixture
+            .witness
+            .commits(&Payload::Command(again.into()), true);
         assert_eq!(id_of(&twice), "L4");
-        let mut story = Story::new();
-        let handed = story.hands_in(4);
-        assert_eq!(story.witness.refuses(handed), Ok(()));
-        assert_eq!(id_of(&story.commit_given(4, 1)), "L5", "it was refused");
+        let mut fixture = Fixture::new();
+        let handed = fixture.hands_in(4);
+        assert_eq!(fixture.witness.refuses(handed), Ok(()));
+        assert_eq!(id_of(&fixture.commit_given(4, 1)), "L5", "it was refused");
     }
 
     #[test]
-    fn l5_told_that_nobody_knows_or_that_no_id_expired() {
-        let late = |story: &mut Story, operation, sequence, acked| {
+    fn l5_unknown_outcomes_and_expired_ids() {
+        let late = |fixture: &mut Fixture, operation, sequence, acked| {
             let given = ClientRequest::Numbered {
                 client: DRAWN + 7,
                 sequence,
                 acked,
             };
-            story.commit_as(Command {
+            fixture.commit_as(Command {
                 client: Some(given),
                 admitted: None,
                 ..command(operation)
             })
         };
-        let mut story = Story::new();
-        let (first, second) = (story.hands_in(3), story.hands_in(4));
-        story.witness.asks(3, create(3));
-        assert_eq!(late(&mut story, 4, 2, 1), Ok(()));
-        let drops = |story: &Story, handed| story.witness.drops(0, handed);
-        assert_eq!(id_of(&drops(&story, first)), "L5", "nothing came of it");
-        assert_eq!(late(&mut story, 3, 1, 0), Ok(()));
-        assert_eq!(drops(&story, first), Ok(()));
-        assert_eq!(id_of(&drops(&story, second)), "L5", "it was done");
-        assert_eq!(story.answers(3, &Err(RequestError::Dropped)), Ok(()));
-        let told = story.answers(3, &refused_at(4, Refusal::Expired));
+        let mut fixture = Fixture::new();
+        let (first, second) = (fixture.hands_in(3), fixture.hands_in(4));
+        fixture.witness.asks(3, create(3));
+        assert_eq!(late(&mut fixture, 4, 2, 1), Ok(()));
+        let drops = |fixture: &Fixture, handed| fixture.witness.drops(0, handed);
+        assert_eq!(id_of(&drops(&fixture, first)), "L5", "nothing came of it");
+        assert_eq!(late(&mut fixture, 3, 1, 0), Ok(()));
+        assert_eq!(drops(&fixture, first), Ok(()));
+        assert_eq!(id_of(&drops(&fixture, second)), "L5", "it was done");
+        assert_eq!(fixture.answers(3, &Err(RequestError::Dropped)), Ok(()));
+        let told = fixture.answers(3, &refused_at(4, Refusal::Expired));
         assert_eq!(id_of(&told), "L5");
     }
 
@@ -868,37 +885,37 @@ mod tests {
                 ..command(3)
             }
         };
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         for (operation, command) in [(3, numbered(2, 1)), (4, numbered(1, 0))] {
-            story
+            fixture
                 .witness
-                .asks(operation, Asked::Write(command.clone().into()));
-            story.witness.hands_in(&command);
-            assert_eq!(story.commit_as(command), Ok(()));
+                .asks(operation, Invocation::Write(command.clone().into()));
+            fixture.witness.hands_in(&command);
+            assert_eq!(fixture.commit_as(command), Ok(()));
         }
-        assert_eq!(story.answers(4, &refused_at(4, Refusal::Expired)), Ok(()));
+        assert_eq!(fixture.answers(4, &refused_at(4, Refusal::Expired)), Ok(()));
     }
 
     #[test]
     fn l1_l6_r17_reads() {
         let stale = |at_least| Consistency::Local {
-            at_least: Revision(at_least),
+            at_least: V2Index(at_least),
         };
         assert_eq!(
-            Story::new().read(Consistency::Linearizable, 1, "v1"),
+            Fixture::new().read(Consistency::Linearizable, 1, "v1"),
             Ok(())
         );
-        assert_eq!(Story::new().read(stale(1), 1, "v1"), Ok(()));
+        assert_eq!(Fixture::new().read(stale(1), 1, "v1"), Ok(()));
         assert_eq!(
-            id_of(&Story::new().read(Consistency::Linearizable, 1, "v2")),
+            id_of(&Fixture::new().read(Consistency::Linearizable, 1, "v2")),
             "L1"
         );
-        assert_eq!(id_of(&Story::new().read(stale(0), 1, "v2")), "L6");
-        assert_eq!(id_of(&Story::new().read(stale(2), 1, "v1")), "L6");
-        let mut story = Story::new();
-        assert_eq!(story.answers(2, &refused_at(2, exists())), Ok(()));
+        assert_eq!(id_of(&Fixture::new().read(stale(0), 1, "v2")), "L6");
+        assert_eq!(id_of(&Fixture::new().read(stale(2), 1, "v1")), "L6");
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.answers(2, &refused_at(2, exists())), Ok(()));
         assert_eq!(
-            id_of(&story.read(Consistency::Linearizable, 1, "v1")),
+            id_of(&fixture.read(Consistency::Linearizable, 1, "v1")),
             "R17"
         );
     }

@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use quorate_core::replica::Impairment;
-use quorate_core::{Index, LogId, RequestId, Revision, Term, WatchId};
+use quorate_core::{Index, LogId, RequestId, Term, V2Index, WatchId};
 
 use super::rule::{Rest, Rules, Step};
 use super::{Checks, Verdict, Violation, ensure};
 
 pub(super) const RULES: Rules = Rules {
-    step: &[snapshots_leave_nobody_waiting, closed_logs_do_not_grow],
-    rest: &[repairs_end, nobody_waits_in_vain],
+    step: &[snapshots_end_pending_requests, closed_logs_do_not_grow],
+    rest: &[repairs_end, no_request_is_stuck],
     ..Rules::NONE
 };
 
@@ -79,15 +79,15 @@ pub fn still_led(core: &[usize], leads: Option<Leader>) -> Verdict {
 /// # Errors
 /// Fails with V2 if a term rose by more than the one campaign that in-flight pre-votes allow.
 pub fn stays_apart(before: &[Apart], now: &[Apart], led: Term) -> Verdict {
-    for &(seat, incarnation, term) in now {
+    for &(node_index, incarnation, term) in now {
         let before = before
             .iter()
-            .find(|was| (was.0, was.1) == (seat, incarnation));
+            .find(|was| (was.0, was.1) == (node_index, incarnation));
         let Some(&(_, _, before)) = before else {
             continue;
         };
-        ensure(term <= before.max(led).next(), "V2", &[seat], || {
-            format!("isolated n{seat} raised its term from {before} to {term}")
+        ensure(term <= before.max(led).next(), "V2", &[node_index], || {
+            format!("isolated n{node_index} raised its term from {before} to {term}")
         })?;
     }
     Ok(())
@@ -149,9 +149,9 @@ pub fn converged(
 ///
 /// # Errors
 /// Fails with V9 if it still needs repair through `owes`.
-pub fn repaired(seat: usize, owes: Option<Index>) -> Verdict {
-    ensure(owes.is_none(), "V9", &[seat], || {
-        format!("n{seat} still needs log repair through {owes:?}")
+pub fn repaired(node_index: usize, owes: Option<Index>) -> Verdict {
+    ensure(owes.is_none(), "V9", &[node_index], || {
+        format!("n{node_index} still needs log repair through {owes:?}")
     })
 }
 
@@ -159,10 +159,17 @@ pub fn repaired(seat: usize, owes: Option<Index>) -> Verdict {
 ///
 /// # Errors
 /// Fails with V9 if it still awaits repair through an index that it holds.
-pub fn whole(seat: usize, owes: Option<Index>, has: Index) -> Verdict {
-    ensure(owes.is_none_or(|owes| owes > has), "V9", &[seat], || {
-        format!("n{seat} has its log through {has} but still awaits repair through {owes:?}")
-    })
+pub fn whole(node_index: usize, owes: Option<Index>, has: Index) -> Verdict {
+    ensure(
+        owes.is_none_or(|owes| owes > has),
+        "V9",
+        &[node_index],
+        || {
+            format!(
+                "n{node_index} has its log through {has} but still awaits repair through {owes:?}"
+            )
+        },
+    )
 }
 
 /// Checks that no request is pending. `waiting` is the member and description of one that is.
@@ -170,8 +177,8 @@ pub fn whole(seat: usize, owes: Option<Index>, has: Index) -> Verdict {
 /// # Errors
 /// Fails with V5 if a request never got a response.
 pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
-    let seat: Vec<usize> = waiting.iter().map(|(seat, _)| *seat).collect();
-    ensure(waiting.is_none(), "V5", &seat, || {
+    let node_index: Vec<usize> = waiting.iter().map(|(node_index, _)| *node_index).collect();
+    ensure(waiting.is_none(), "V5", &node_index, || {
         let what = waiting.map(|(_, what)| what).unwrap_or_default();
         format!("a request never got a response: {what}")
     })
@@ -181,9 +188,9 @@ pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
 ///
 /// # Errors
 /// Fails with V8 if the request is still `open`.
-pub fn told_at_once(seat: usize, open: Option<RequestId>) -> Verdict {
-    ensure(open.is_none(), "V8", &[seat], || {
-        format!("n{seat} did not respond to cancelled request {open:?}")
+pub fn told_at_once(node_index: usize, open: Option<RequestId>) -> Verdict {
+    ensure(open.is_none(), "V8", &[node_index], || {
+        format!("n{node_index} did not respond to cancelled request {open:?}")
     })
 }
 
@@ -191,9 +198,9 @@ pub fn told_at_once(seat: usize, open: Option<RequestId>) -> Verdict {
 ///
 /// # Errors
 /// Fails with V3 if it could have served the read.
-pub fn read_here(seat: usize, at_least: Revision, has: Revision) -> Verdict {
-    ensure(at_least > has, "V3", &[seat], || {
-        format!("n{seat} is at {has} but does not serve a read with minimum index {at_least}")
+pub fn read_here(node_index: usize, at_least: V2Index, has: V2Index) -> Verdict {
+    ensure(at_least > has, "V3", &[node_index], || {
+        format!("n{node_index} is at {has} but does not serve a read with minimum index {at_least}")
     })
 }
 
@@ -201,12 +208,12 @@ pub fn read_here(seat: usize, at_least: Revision, has: Revision) -> Verdict {
 ///
 /// # Errors
 /// Fails with L3 for an open request, and with W5 for an open watch.
-pub fn leaves(seat: usize, request: Option<RequestId>, watch: Option<WatchId>) -> Verdict {
-    ensure(request.is_none(), "L3", &[seat], || {
-        format!("n{seat} shut down without responding to {request:?}")
+pub fn leaves(node_index: usize, request: Option<RequestId>, watch: Option<WatchId>) -> Verdict {
+    ensure(request.is_none(), "L3", &[node_index], || {
+        format!("n{node_index} shut down without responding to {request:?}")
     })?;
-    ensure(watch.is_none(), "W5", &[seat], || {
-        format!("n{seat} shut down without ending {watch:?}")
+    ensure(watch.is_none(), "W5", &[node_index], || {
+        format!("n{node_index} shut down without ending {watch:?}")
     })
 }
 
@@ -215,9 +222,9 @@ pub fn leaves(seat: usize, request: Option<RequestId>, watch: Option<WatchId>) -
 ///
 /// # Errors
 /// Fails with V8 if that takes longer than 6 E.
-pub fn copes(seat: usize, is_done: bool, waited: Duration, unit: Duration) -> Verdict {
-    ensure(is_done || waited <= unit * 6, "V8", &[seat], || {
-        format!("the disk of n{seat} is full for {waited:?}; it still leads, or reads fail")
+pub fn copes(node_index: usize, is_done: bool, waited: Duration, unit: Duration) -> Verdict {
+    ensure(is_done || waited <= unit * 6, "V8", &[node_index], || {
+        format!("the disk of n{node_index} is full for {waited:?}; it still leads, or reads fail")
     })
 }
 
@@ -226,9 +233,9 @@ pub fn copes(seat: usize, is_done: bool, waited: Duration, unit: Duration) -> Ve
 ///
 /// # Errors
 /// Fails with V5 if it still runs after 4 E.
-pub fn stopped(seat: usize, is_gone: bool, waited: Duration, unit: Duration) -> Verdict {
-    ensure(is_gone || waited <= unit * 4, "V5", &[seat], || {
-        format!("n{seat} has not shut down after {waited:?}")
+pub fn stopped(node_index: usize, is_gone: bool, waited: Duration, unit: Duration) -> Verdict {
+    ensure(is_gone || waited <= unit * 4, "V5", &[node_index], || {
+        format!("n{node_index} has not shut down after {waited:?}")
     })
 }
 
@@ -237,9 +244,9 @@ pub fn stopped(seat: usize, is_gone: bool, waited: Duration, unit: Duration) -> 
 ///
 /// # Errors
 /// Fails with M8 if it left them to wait for an election timeout.
-pub fn succeeded(seat: usize, led: Option<Term>, term: Option<Term>) -> Verdict {
-    ensure(led.is_none() || term > led, "M8", &[seat], || {
-        format!("n{seat}, leader in {led:?}, shut down without transferring leadership")
+pub fn succeeded(node_index: usize, led: Option<Term>, term: Option<Term>) -> Verdict {
+    ensure(led.is_none() || term > led, "M8", &[node_index], || {
+        format!("n{node_index}, leader in {led:?}, shut down without transferring leadership")
     })
 }
 
@@ -247,9 +254,9 @@ pub fn succeeded(seat: usize, led: Option<Term>, term: Option<Term>) -> Verdict 
 ///
 /// # Errors
 /// Fails with V5 if the log grows, because the shutdown would then never finish under load.
-pub fn rests(seat: usize, before: Index, last: Index) -> Verdict {
-    ensure(last <= before, "V5", &[seat], || {
-        format!("the log of n{seat} grows from {before} to {last} during shutdown")
+pub fn rests(node_index: usize, before: Index, last: Index) -> Verdict {
+    ensure(last <= before, "V5", &[node_index], || {
+        format!("the log of n{node_index} grows from {before} to {last} during shutdown")
     })
 }
 
@@ -258,9 +265,9 @@ pub fn rests(seat: usize, before: Index, last: Index) -> Verdict {
 /// # Errors
 /// Fails with V5 otherwise: it can never learn their outcomes, so they would hang until their
 /// clients time out.
-pub fn gave_up(seat: usize, writes: usize) -> Verdict {
-    ensure(writes == 0, "V5", &[seat], || {
-        format!("n{seat} is closed to peers for shutdown, but {writes} writes still wait")
+pub fn gave_up(node_index: usize, writes: usize) -> Verdict {
+    ensure(writes == 0, "V5", &[node_index], || {
+        format!("n{node_index} is closed to peers for shutdown, but {writes} writes still wait")
     })
 }
 
@@ -268,9 +275,9 @@ pub fn gave_up(seat: usize, writes: usize) -> Verdict {
 ///
 /// # Errors
 /// Fails with M8 if it exits before it knows of a successor.
-pub fn leaves_behind(seat: usize, leads: bool) -> Verdict {
-    ensure(!leads, "M8", &[seat], || {
-        format!("n{seat} exits before another member has become leader")
+pub fn leaves_behind(node_index: usize, leads: bool) -> Verdict {
+    ensure(!leads, "M8", &[node_index], || {
+        format!("n{node_index} exits before another member has become leader")
     })
 }
 
@@ -280,10 +287,10 @@ pub fn leaves_behind(seat: usize, leads: bool) -> Verdict {
 /// # Errors
 /// Fails with V5 if that entry is covered by the snapshot or is from an earlier term. It can no
 /// longer arrive, and only an unrelated write would end the wait.
-pub fn can_come(seat: usize, first: Option<LogId>, last: LogId) -> Verdict {
+pub fn can_come(node_index: usize, first: Option<LogId>, last: LogId) -> Verdict {
     let comes = first.is_none_or(|first| first.index > last.index && first.term >= last.term);
-    ensure(comes, "V5", &[seat], || {
-        format!("a request at n{seat} waits for {first:?}, which {last} has superseded")
+    ensure(comes, "V5", &[node_index], || {
+        format!("a request at n{node_index} waits for {first:?}, which {last} has superseded")
     })
 }
 
@@ -292,8 +299,8 @@ pub fn can_come(seat: usize, first: Option<LogId>, last: LogId) -> Verdict {
 /// # Errors
 /// Fails with V6 if there is one.
 pub fn told(behind: Option<(WatchId, usize)>) -> Verdict {
-    let seat: Vec<usize> = behind.iter().map(|&(_, seat)| seat).collect();
-    ensure(behind.is_none(), "V6", &seat, || {
+    let node_index: Vec<usize> = behind.iter().map(|&(_, node_index)| node_index).collect();
+    ensure(behind.is_none(), "V6", &node_index, || {
         format!("{behind:?} has not received all its events")
     })
 }
@@ -339,7 +346,7 @@ pub(crate) struct Service {
 /// # Errors
 /// V11: the write hangs, fails without a signal to fail over, or is refused by a healthy member;
 /// or the member keeps a watch open although it has fallen behind.
-pub(crate) fn serves_or_steps_aside(seat: usize, service: &Service) -> Verdict {
+pub(crate) fn serves_or_steps_aside(node_index: usize, service: &Service) -> Verdict {
     let is_served = match service.impairment {
         None => service.has_written,
         Some(_) => !service.is_healthy,
@@ -349,8 +356,8 @@ pub(crate) fn serves_or_steps_aside(seat: usize, service: &Service) -> Verdict {
     ensure(
         service.has_responded && is_served && !is_silent,
         "V11",
-        &[seat],
-        || format!("n{seat} neither serves nor steps aside: {service:?}"),
+        &[node_index],
+        || format!("n{node_index} neither serves nor steps aside: {service:?}"),
     )
 }
 
@@ -358,25 +365,29 @@ pub(crate) fn serves_or_steps_aside(seat: usize, service: &Service) -> Verdict {
 ///
 /// # Errors
 /// V11: `seat` sends its clients to the others nevertheless.
-pub(crate) fn stays(seat: usize, impairment: Option<Impairment>) -> Verdict {
-    ensure(impairment.is_none(), "V11", &[seat], || {
-        format!("n{seat} steps aside as {impairment:?}, although no majority is running")
+pub(crate) fn stays(node_index: usize, impairment: Option<Impairment>) -> Verdict {
+    ensure(impairment.is_none(), "V11", &[node_index], || {
+        format!("n{node_index} steps aside as {impairment:?}, although no majority is running")
     })
 }
 
-fn snapshots_leave_nobody_waiting(_: &mut Checks, step: &Step<'_>) -> Verdict {
+fn snapshots_end_pending_requests(_: &mut Checks, step: &Step<'_>) -> Verdict {
     if !step.installs {
         return Ok(());
     }
     let start = step.replica.raft().log_start();
-    can_come(step.seat, step.replica.first_awaited(), start)
+    can_come(step.node_index, step.replica.first_awaited(), start)
 }
 
 fn closed_logs_do_not_grow(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let state = &mut checks.seats[step.seat];
+    let state = &mut checks.node_indexes[step.node_index];
     let was_closed = std::mem::replace(&mut state.closed, step.replica.is_closed());
     if was_closed && step.leads.is_none() {
-        rests(step.seat, state.last, step.replica.raft().last().index)?;
+        rests(
+            step.node_index,
+            state.last,
+            step.replica.raft().last().index,
+        )?;
     }
     Ok(())
 }
@@ -388,15 +399,19 @@ fn repairs_end(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
         Some(_) => raft.persisted_index().min(raft.committed()),
         None => raft.persisted_index(),
     };
-    whole(rest.seat, raft.repairing(), has)
+    whole(rest.node_index, raft.repairing(), has)
 }
 
-fn nobody_waits_in_vain(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    let (seat, replica) = (rest.seat, rest.replica);
+fn no_request_is_stuck(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
+    let (node_index, replica) = (rest.node_index, rest.replica);
     if replica.is_closed() && !replica.raft().is_leader() {
-        gave_up(seat, replica.queues().writes)?;
+        gave_up(node_index, replica.queues().writes)?;
     }
-    can_come(seat, replica.first_awaited(), replica.store().applied())
+    can_come(
+        node_index,
+        replica.first_awaited(),
+        replica.store().applied(),
+    )
 }
 
 #[cfg(test)]
@@ -451,13 +466,13 @@ mod tests {
     }
 
     #[test]
-    fn v5_a_member_that_stops_and_goes_on() {
+    fn v5_a_stopping_member_that_keeps_appending() {
         assert_eq!(rests(0, Index(7), Index(5)), Ok(()), "some was cut off");
         assert_eq!(id_of(&rests(0, Index(7), Index(8))), "V5");
     }
 
     #[test]
-    fn v5_a_member_that_stops_and_waits_for_what_it_cannot_learn() {
+    fn v5_a_stopping_member_that_waits_forever() {
         assert_eq!(gave_up(0, 0), Ok(()));
         assert_eq!(id_of(&gave_up(0, 1)), "V5");
     }
@@ -476,9 +491,9 @@ mod tests {
     }
 
     #[test]
-    fn v3_a_read_that_waits_for_what_is_there() {
-        assert_eq!(read_here(0, Revision(5), Revision(4)), Ok(()));
-        assert_eq!(id_of(&read_here(0, Revision(5), Revision(5))), "V3");
+    fn v3_a_read_that_waits_for_an_applied_index() {
+        assert_eq!(read_here(0, V2Index(5), V2Index(4)), Ok(()));
+        assert_eq!(id_of(&read_here(0, V2Index(5), V2Index(5))), "V3");
     }
 
     #[test]
@@ -499,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn v5_somebody_still_waits() {
+    fn v5_a_request_is_still_pending() {
         assert_eq!(answered(None), Ok(()));
         assert_eq!(id_of(&answered(Some((1, nothing())))), "V5");
     }
@@ -521,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn v5_what_cannot_come_after_a_snapshot() {
+    fn v5_a_request_stays_pending_after_a_snapshot() {
         let id = |term, index| LogId {
             term: Term(term),
             index: Index(index),
@@ -556,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn m8_a_leader_that_stops_and_hands_over_to_nobody() {
+    fn m8_a_leader_stops_without_a_transfer() {
         let (led, next) = (Some(Term(3)), Some(Term(4)));
         assert_eq!(succeeded(1, led, next), Ok(()));
         assert_eq!(succeeded(1, None, led), Ok(()));

@@ -64,14 +64,14 @@ pub struct Marks {
 }
 
 impl Logs {
-    /// Empty logs of `seats` nodes.
+    /// Empty logs of `node_indexes` nodes.
     #[must_use]
-    pub fn new(seats: usize) -> Self {
+    pub fn new(node_indexes: usize) -> Self {
         Self {
             known: BTreeMap::new(),
-            mirrors: vec![Mirror::default(); seats],
-            marks: vec![Marks::default(); seats],
-            cuts: vec![None; seats],
+            mirrors: vec![Mirror::default(); node_indexes],
+            marks: vec![Marks::default(); node_indexes],
+            cuts: vec![None; node_indexes],
         }
     }
 
@@ -83,44 +83,44 @@ impl Logs {
     pub fn restarted<'a>(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         start: LogId,
         entries: impl IntoIterator<Item = &'a Entry>,
         applied: Index,
         ledger: &Ledger,
     ) -> Verdict {
         let Some(base) = chain_of(start, ledger) else {
-            return ensure(false, "R4", &[seat], || {
-                format!("n{seat} starts after uncommitted entry {start}")
+            return ensure(false, "R4", &[node_index], || {
+                format!("n{node_index} starts after uncommitted entry {start}")
             });
         };
-        self.mirrors[seat] = Mirror {
+        self.mirrors[node_index] = Mirror {
             base: (start, base),
             start,
             entries: Vec::new(),
         };
-        self.cuts[seat] = None;
-        self.marks[seat] = Marks {
+        self.cuts[node_index] = None;
+        self.marks[node_index] = Marks {
             applied,
             checkpointed: applied,
             ..Marks::default()
         };
-        ensure(applied <= ledger.last(), "R7", &[seat], || {
+        ensure(applied <= ledger.last(), "R7", &[node_index], || {
             format!(
-                "n{seat} starts with {applied} applied, but only {} is committed",
+                "n{node_index} starts with {applied} applied, but only {} is committed",
                 ledger.last()
             )
         })?;
         for entry in entries {
-            self.push(now, seat, entry)?;
+            self.push(now, node_index, entry)?;
         }
         Ok(())
     }
 
     /// Whether a snapshot has replaced the log of `seat`, which now begins after `start`.
     #[must_use]
-    pub fn is_replaced(&self, seat: usize, start: LogId) -> bool {
-        let mirror = &self.mirrors[seat];
+    pub fn is_replaced(&self, node_index: usize, start: LogId) -> bool {
+        let mirror = &self.mirrors[node_index];
         start != mirror.start && mirror.id_at(start.index) != Some(start)
     }
 
@@ -128,17 +128,17 @@ impl Logs {
     ///
     /// # Errors
     /// Fails with R15 if the snapshot is not in the ledger or not beyond the commit index.
-    pub fn installs(&mut self, seat: usize, start: LogId, ledger: &Ledger) -> Verdict {
-        let marks = self.marks[seat];
+    pub fn installs(&mut self, node_index: usize, start: LogId, ledger: &Ledger) -> Verdict {
+        let marks = self.marks[node_index];
         let Some(chain) = chain_of(start, ledger) else {
-            return ensure(false, "R15", &[seat], || {
-                format!("n{seat} installs a snapshot of uncommitted entry {start}")
+            return ensure(false, "R15", &[node_index], || {
+                format!("n{node_index} installs a snapshot of uncommitted entry {start}")
             });
         };
-        ensure(start.index > marks.committed, "R15", &[seat], || {
-            format!("n{seat} installs an outdated snapshot of {start} at {marks:?}")
+        ensure(start.index > marks.committed, "R15", &[node_index], || {
+            format!("n{node_index} installs an outdated snapshot of {start} at {marks:?}")
         })?;
-        self.mirrors[seat] = Mirror {
+        self.mirrors[node_index] = Mirror {
             base: (start, chain),
             start,
             entries: Vec::new(),
@@ -157,14 +157,14 @@ impl Logs {
     pub fn observe<'a>(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         leads_since_before: bool,
         start: LogId,
         last: LogId,
         term_at: impl Fn(Index) -> Option<Term>,
         entry: impl Fn(Index) -> &'a Entry,
     ) -> Verdict {
-        let mirror = &mut self.mirrors[seat];
+        let mirror = &mut self.mirrors[node_index];
         let moved = std::mem::replace(&mut mirror.start, start) != start;
         if mirror.last() == last {
             return Ok(());
@@ -178,24 +178,24 @@ impl Logs {
             mirror.entries.pop();
         }
         if let (Some(first), Some(through)) = (removed.last(), removed.first()) {
-            let cut = self.cuts[seat].get_or_insert(first.index);
+            let cut = self.cuts[node_index].get_or_insert(first.index);
             *cut = first.index.min(*cut);
-            let committed = self.marks[seat].committed;
+            let committed = self.marks[node_index].committed;
             // Entries truncated for a conflict are replaced in the same step.
             let is_replaced = term_at(first.index).is_some();
-            ensure(!moved || is_replaced, "R15", &[seat], || {
-                format!("n{seat} compacts through {start} and drops {first} to {through}")
+            ensure(!moved || is_replaced, "R15", &[node_index], || {
+                format!("n{node_index} compacts through {start} and drops {first} to {through}")
             })?;
-            ensure(!leads_since_before, "R5", &[seat], || {
-                format!("leader n{seat} truncates {first} to {through} from its own log")
+            ensure(!leads_since_before, "R5", &[node_index], || {
+                format!("leader n{node_index} truncates {first} to {through} from its own log")
             })?;
-            ensure(first.index > committed, "R14", &[seat], || {
-                format!("n{seat} truncates {first}, although {committed} is committed")
+            ensure(first.index > committed, "R14", &[node_index], || {
+                format!("n{node_index} truncates {first}, although {committed} is committed")
             })?;
         }
-        while self.mirrors[seat].last().index < last.index {
-            let next = self.mirrors[seat].last().index.next();
-            self.push(now, seat, entry(next))?;
+        while self.mirrors[node_index].last().index < last.index {
+            let next = self.mirrors[node_index].last().index.next();
+            self.push(now, node_index, entry(next))?;
         }
         Ok(())
     }
@@ -204,14 +204,16 @@ impl Logs {
     ///
     /// # Errors
     /// Fails with R6 if it lacks a committed entry.
-    pub fn elected(&self, seat: usize, term: Term, ledger: &Ledger) -> Verdict {
+    pub fn elected(&self, node_index: usize, term: Term, ledger: &Ledger) -> Verdict {
         // A delayed vote can elect a leader for a term that has already been superseded.
         let last = ledger.last_before(term);
-        let base = self.mirrors[seat].base.0.index;
-        let holds = last <= base || self.mirrors[seat].chain(last) == ledger.chain(last);
-        ensure(holds, "R6", &[seat], || {
-            let own = self.mirrors[seat].last();
-            format!("n{seat} leads term {term}, but its log at {own} lacks committed entry {last}")
+        let base = self.mirrors[node_index].base.0.index;
+        let holds = last <= base || self.mirrors[node_index].chain(last) == ledger.chain(last);
+        ensure(holds, "R6", &[node_index], || {
+            let own = self.mirrors[node_index].last();
+            format!(
+                "n{node_index} leads term {term}, but its log at {own} lacks committed entry {last}"
+            )
         })
     }
 
@@ -219,25 +221,25 @@ impl Logs {
     ///
     /// # Errors
     /// Fails with R9 if they are out of order or have regressed.
-    pub fn progress(&mut self, seat: usize, marks: Marks) -> Verdict {
-        let before = std::mem::replace(&mut self.marks[seat], marks);
+    pub fn progress(&mut self, node_index: usize, marks: Marks) -> Verdict {
+        let before = std::mem::replace(&mut self.marks[node_index], marks);
         let ordered = marks.first.0 <= marks.checkpointed.0 + 1
             && marks.checkpointed <= marks.applied
             && marks.applied <= marks.committed
             && marks.committed <= marks.last;
-        ensure(ordered, "R9", &[seat], || {
-            format!("n{seat} has indexes out of order: {marks:?}")
+        ensure(ordered, "R9", &[node_index], || {
+            format!("n{node_index} has indexes out of order: {marks:?}")
         })?;
         let forward = marks.committed >= before.committed && marks.applied >= before.applied;
-        ensure(forward, "R9", &[seat], || {
-            format!("n{seat} goes back from {before:?} to {marks:?}")
+        ensure(forward, "R9", &[node_index], || {
+            format!("n{node_index} goes back from {before:?} to {marks:?}")
         })
     }
 
     /// The last observed commit index of `seat`.
     #[must_use]
-    pub fn committed(&self, seat: usize) -> Index {
-        self.marks[seat].committed
+    pub fn committed(&self, node_index: usize) -> Index {
+        self.marks[node_index].committed
     }
 
     /// Records the commit index of `seat` in `term`, and adds newly committed entries to the
@@ -248,20 +250,23 @@ impl Logs {
     pub fn commits<'a>(
         &self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         term: Term,
         committed: Index,
         ledger: &mut Ledger,
         entry: impl Fn(Index) -> &'a Entry,
     ) -> Verdict {
-        let mirror = &self.mirrors[seat];
+        let mirror = &self.mirrors[node_index];
         while ledger.last() < committed {
             let entry = entry(ledger.last().next());
             let chain = mirror.chain(entry.id.index);
             let known = self.known.get(&entry.id);
             let (Some(chain), Some(known)) = (chain, known) else {
-                return ensure(false, "R7", &[seat], || {
-                    format!("n{seat} commits {}, which is not in its log", entry.id)
+                return ensure(false, "R7", &[node_index], || {
+                    format!(
+                        "n{node_index} commits {}, which is not in its log",
+                        entry.id
+                    )
                 });
             };
             ledger.push(Committed {
@@ -277,9 +282,11 @@ impl Logs {
         // Entries before the mirror's base were compared when they committed.
         let holds =
             committed <= mirror.base.0.index || mirror.chain(committed) == ledger.chain(committed);
-        ensure(holds, "R7", &[seat], || {
+        ensure(holds, "R7", &[node_index], || {
             let theirs = ledger.get(committed).map(|entry| entry.id);
-            format!("n{seat} commits its own log through {committed}; the ledger has {theirs:?}")
+            format!(
+                "n{node_index} commits its own log through {committed}; the ledger has {theirs:?}"
+            )
         })
     }
 
@@ -288,21 +295,24 @@ impl Logs {
     ///
     /// # Errors
     /// Fails with R14 if it overwrites an entry with itself, which discards the entries after it.
-    pub fn overwrites(&mut self, seat: usize, first: LogId, there: Option<Term>) -> Verdict {
+    pub fn overwrites(&mut self, node_index: usize, first: LogId, there: Option<Term>) -> Verdict {
         // While the disk was full, the entry may have been replaced and restored in memory only.
-        let cut = self.cuts[seat].take();
+        let cut = self.cuts[node_index].take();
         let was_cut = cut.is_some_and(|cut| cut <= first.index);
-        ensure(there != Some(first.term) || was_cut, "R14", &[seat], || {
-            format!("n{seat} truncates its log at {first} without a conflict")
-        })
+        ensure(
+            there != Some(first.term) || was_cut,
+            "R14",
+            &[node_index],
+            || format!("n{node_index} truncates its log at {first} without a conflict"),
+        )
     }
 
-    fn push(&mut self, now: Time, seat: usize, entry: &Entry) -> Verdict {
-        let mirror = &mut self.mirrors[seat];
+    fn push(&mut self, now: Time, node_index: usize, entry: &Entry) -> Verdict {
+        let mirror = &mut self.mirrors[node_index];
         let before = mirror.entries.last().map_or(mirror.base.1, |last| last.1);
         let follows = entry.id.index == mirror.last().index.next();
-        ensure(follows, "R4", &[seat], || {
-            format!("n{seat} has {} after {}", entry.id, mirror.last())
+        ensure(follows, "R4", &[node_index], || {
+            format!("n{node_index} has {} after {}", entry.id, mirror.last())
         })?;
         let chain = chained(before, entry);
         mirror.entries.push((entry.id.term, chain));
@@ -310,9 +320,9 @@ impl Logs {
             .known
             .entry(entry.id)
             .or_insert(Known { chain, seen: now });
-        ensure(known.chain == chain, "R4", &[seat], || {
+        ensure(known.chain == chain, "R4", &[node_index], || {
             format!(
-                "the log of n{seat} through {} differs from its peers'",
+                "the log of n{node_index} through {} differs from its peers'",
                 entry.id
             )
         })
@@ -331,17 +341,17 @@ fn chain_of(id: LogId, ledger: &Ledger) -> Option<u128> {
 /// # Errors
 /// Fails with R12 unless it is the ledger's latest through `start`, or else the initial one.
 pub fn in_force(
-    seat: usize,
+    node_index: usize,
     shown: &Configuration,
-    founders: &Configuration,
+    initial_members: &Configuration,
     start: LogId,
     ledger: &Ledger,
 ) -> Verdict {
     let entries = ledger.iter().rev().skip_while(|e| e.id.index > start.index);
     let mut changes = entries.filter_map(|entry| entry.payload.configuration());
-    let due = changes.next().unwrap_or(founders);
-    ensure(shown == due, "R12", &[seat], || {
-        format!("at {start}, n{seat} uses configuration {shown:?} instead of {due:?}")
+    let due = changes.next().unwrap_or(initial_members);
+    ensure(shown == due, "R12", &[node_index], || {
+        format!("at {start}, n{node_index} uses configuration {shown:?} instead of {due:?}")
     })
 }
 
@@ -377,11 +387,15 @@ impl Mirror {
 }
 
 fn beginnings_are_of_the_ledger(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (seat, raft) = (step.seat, step.replica.raft());
-    let (shown, founders, ledger) = (raft.configuration(), &checks.founders, &checks.ledger);
+    let (node_index, raft) = (step.node_index, step.replica.raft());
+    let (shown, initial_members, ledger) = (
+        raft.configuration(),
+        &checks.initial_members,
+        &checks.ledger,
+    );
     if step.installs {
-        checks.logs.installs(seat, raft.log_start(), ledger)?;
-        in_force(seat, shown, founders, raft.log_start(), ledger)?;
+        checks.logs.installs(node_index, raft.log_start(), ledger)?;
+        in_force(node_index, shown, initial_members, raft.log_start(), ledger)?;
     }
 
     Ok(())
@@ -397,14 +411,20 @@ fn logs_match(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         raft.entry(index).map(|entry| entry.id.term)
     };
     let entry = |index| raft.entry(index).expect("new entries are in memory");
-    checks
-        .logs
-        .observe(step.now, step.seat, leads, start, last, term_at, entry)
+    checks.logs.observe(
+        step.now,
+        step.node_index,
+        leads,
+        start,
+        last,
+        term_at,
+        entry,
+    )
 }
 
 fn leaders_are_complete(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     match step.elected() {
-        Some(term) => checks.logs.elected(step.seat, term, &checks.ledger),
+        Some(term) => checks.logs.elected(step.node_index, term, &checks.ledger),
         None => Ok(()),
     }
 }
@@ -428,18 +448,18 @@ mod tests {
         }
     }
 
-    fn observe(logs: &mut Logs, seat: usize, leads: bool, log: &[Entry]) -> Verdict {
+    fn observe(logs: &mut Logs, node_index: usize, leads: bool, log: &[Entry]) -> Verdict {
         let at = |index: Index| log.iter().find(|entry| entry.id.index == index);
         let last = log.last().map_or(LogId::ZERO, |entry| entry.id);
         let term_at = |index| at(index).map(|entry| entry.id.term);
         let start = LogId::ZERO;
-        logs.observe(Time(1), seat, leads, start, last, term_at, |index| {
+        logs.observe(Time(1), node_index, leads, start, last, term_at, |index| {
             at(index).expect("there")
         })
     }
 
     #[test]
-    fn r12_r15_snapshots_of_the_ledger_that_keep_what_follows() {
+    fn r12_r15_snapshots_match_the_ledger_and_keep_later_entries() {
         let log = [entry(1, 1, 5), entry(1, 2, 5), entry(1, 3, 5)];
         let (mut logs, mut ledger) = (Logs::new(2), Ledger::default());
         assert_eq!(observe(&mut logs, 0, true, &log), Ok(()));
@@ -473,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn r4_r7_a_start_from_what_never_was() {
+    fn r4_r7_a_start_from_an_impossible_log() {
         let (written, other) = ([entry(1, 1, 5)], [entry(1, 1, 6)]);
         let (mut logs, ledger) = (Logs::new(1), Ledger::default());
         assert_eq!(observe(&mut logs, 0, true, &written), Ok(()));
@@ -504,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn r5_r14_what_may_be_removed() {
+    fn r5_r14_allowed_truncation_and_trimming() {
         let long = [entry(1, 1, 5), entry(1, 2, 5)];
         let other = [entry(1, 1, 5), entry(2, 2, 5)];
         let mut logs = Logs::new(1);

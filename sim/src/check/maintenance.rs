@@ -29,7 +29,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const EARLIEST: u32 = 64;
 
 /// Limit on consecutive early checkpoints.
-const HASTY_MAX: u32 = 3;
+const EARLY_CHECKPOINTS_MAX: u32 = 3;
 
 /// Tolerance for coarse clocks and late timers.
 const SLACK: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ pub struct Maintenance {
     /// The number of consecutive failures.
     failures: u32,
     /// The number of consecutive early checkpoints.
-    hasty: u32,
+    early_checkpoints: u32,
     /// Whether it is shutting down, when early checkpoints are allowed.
     stopping: bool,
     /// Term and vote on its disk.
@@ -93,7 +93,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails with B3 if it repeatedly starts one that is nearly empty or right after a failure.
-    pub fn saves(&mut self, seat: usize, now: Time, config: &Config) -> Verdict {
+    pub fn saves(&mut self, node_index: usize, now: Time, config: &Config) -> Verdict {
         self.saving = self.unsaved.take();
         let is_due = self.saving.is_some_and(|Unsaved { bytes, since }| {
             let share = now.since(since) * EARLIEST;
@@ -105,10 +105,17 @@ impl Maintenance {
             None => !is_due,
         };
         let is_hasty = is_hasty && !self.stopping;
-        self.hasty = if is_hasty { self.hasty + 1 } else { 0 };
-        ensure(self.hasty <= HASTY_MAX, "B3", &[seat], || {
-            format!("n{seat} repeatedly takes checkpoints too early")
-        })
+        self.early_checkpoints = if is_hasty {
+            self.early_checkpoints + 1
+        } else {
+            0
+        };
+        ensure(
+            self.early_checkpoints <= EARLY_CHECKPOINTS_MAX,
+            "B3",
+            &[node_index],
+            || format!("n{node_index} repeatedly takes checkpoints too early"),
+        )
     }
 
     /// Records that the checkpoint is durable.
@@ -155,7 +162,7 @@ impl Maintenance {
     /// Fails with B2 if a checkpoint is overdue, and with D9 if an idle WAL stays unsealed.
     pub fn rests(
         &mut self,
-        seat: usize,
+        node_index: usize,
         now: Time,
         steady: Time,
         blocks: bool,
@@ -164,9 +171,12 @@ impl Maintenance {
         let lasts = |since: Time, limit: Duration| now.since(since.max(steady)) > limit + SLACK;
         if self.unsealed {
             let since = *self.idle.get_or_insert(now);
-            ensure(!lasts(since, 4 * config.seal_after), "D9", &[seat], || {
-                format!("the WAL of n{seat} is idle since {since} but not sealed")
-            })?;
+            ensure(
+                !lasts(since, 4 * config.seal_after),
+                "D9",
+                &[node_index],
+                || format!("the WAL of n{node_index} is idle since {since} but not sealed"),
+            )?;
         }
         // One checkpoint at a time.
         let waits = blocks || self.saving.is_some();
@@ -181,8 +191,8 @@ impl Maintenance {
             }
             None => lasts(since, interval) || bytes > most && lasts(since, Duration::ZERO),
         };
-        ensure(!is_late, "B2", &[seat], || {
-            format!("n{seat} has {bytes} bytes waiting for a checkpoint since {since}")
+        ensure(!is_late, "B2", &[node_index], || {
+            format!("n{node_index} has {bytes} bytes waiting for a checkpoint since {since}")
         })
     }
 }
@@ -191,9 +201,9 @@ impl Maintenance {
 ///
 /// # Errors
 /// Fails with W6 if its metadata is wrong, which would make it be evicted at the wrong time.
-pub fn closes(seat: usize, closed: &ClosedSlice) -> Verdict {
-    ensure(is_itself(closed), "W6", &[seat], || {
-        format!("n{seat} closed a slice whose metadata is wrong: {closed:?}")
+pub fn closes(node_index: usize, closed: &ClosedSlice) -> Verdict {
+    ensure(is_itself(closed), "W6", &[node_index], || {
+        format!("n{node_index} closed a slice whose metadata is wrong: {closed:?}")
     })
 }
 
@@ -209,7 +219,7 @@ fn is_itself(closed: &ClosedSlice) -> bool {
 }
 
 fn unsaved_entries_are_noted(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let upkeep = &mut checks.seats[apply.seat].upkeep;
+    let upkeep = &mut checks.node_indexes[apply.node_index].upkeep;
     if apply.origin != Origin::Log {
         upkeep.installs();
         return Ok(());
@@ -230,8 +240,11 @@ fn nothing_is_put_off(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
         || rest.replica.is_removed()
         || rest.replica.raft().is_installing()
         || rest.replica.store().has_backlog();
-    let (upkeep, steady) = (&mut checks.seats[rest.seat].upkeep, checks.suspended);
-    upkeep.rests(rest.seat, rest.now, steady, blocks, &checks.config)
+    let (upkeep, steady) = (
+        &mut checks.node_indexes[rest.node_index].upkeep,
+        checks.suspended,
+    );
+    upkeep.rests(rest.node_index, rest.now, steady, blocks, &checks.config)
 }
 
 #[cfg(test)]
@@ -265,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn b2_what_waits_for_a_checkpoint() {
+    fn b2_entries_that_await_a_checkpoint() {
         let mut upkeep = Maintenance::default();
         upkeep.applies(seconds(1), 2_000);
         assert_eq!(rests(&mut upkeep, 23), "holds");
@@ -287,7 +300,7 @@ mod tests {
         let takes = |bytes| {
             let mut upkeep = Maintenance::default();
             let mut last = Ok(());
-            for time in 1..=u64::from(HASTY_MAX) + 1 {
+            for time in 1..=u64::from(EARLY_CHECKPOINTS_MAX) + 1 {
                 upkeep.applies(seconds(time), bytes);
                 last = upkeep.saves(0, seconds(time), &config());
                 upkeep.saved();
@@ -304,7 +317,7 @@ mod tests {
             let (mut upkeep, mut now) = (Maintenance::default(), seconds(1));
             let mut last = Ok(());
             upkeep.applies(now, 2_000);
-            for _ in 0..=HASTY_MAX + 1 {
+            for _ in 0..=EARLY_CHECKPOINTS_MAX + 1 {
                 last = upkeep.saves(0, now, &config());
                 upkeep.fails(now);
                 now = now + pause;
@@ -353,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn w6_a_slice_that_is_not_as_it_says() {
+    fn w6_a_slice_that_differs_from_its_header() {
         let mut store = Store::new();
         let settings = Settings {
             slice_bytes: 1,

@@ -41,7 +41,7 @@ pub(crate) fn is_quorum(configuration: &Configuration, includes: impl Fn(NodeId)
 }
 
 /// R13: `new` has a voter, and each of its quorums intersects each quorum of `old`.
-fn quorums_intersect(seat: usize, old: &Configuration, new: &Configuration) -> Verdict {
+fn quorums_intersect(node_index: usize, old: &Configuration, new: &Configuration) -> Verdict {
     let voters: Vec<_> = old.voters.union(&old.outgoing).copied().collect();
     let can_split = (0..1_u32 << voters.len()).any(|subset| {
         let includes = |id| {
@@ -51,28 +51,33 @@ fn quorums_intersect(seat: usize, old: &Configuration, new: &Configuration) -> V
         };
         is_quorum(old, includes) && is_quorum(new, |id| !includes(id))
     });
-    ensure(!can_split && !new.voters.is_empty(), "R13", &[seat], || {
-        format!("n{seat} goes from {old:?} to {new:?}, whose quorums do not intersect")
-    })
+    ensure(
+        !can_split && !new.voters.is_empty(),
+        "R13",
+        &[node_index],
+        || format!("n{node_index} goes from {old:?} to {new:?}, whose quorums do not intersect"),
+    )
 }
 
 /// R13: a change is appended only after the `previous` one is committed. One that `changes_voters`
 /// also needs a commit in the leader's own term.
 fn in_sequence(
-    seat: usize,
+    node_index: usize,
     entry: LogId,
     previous: Index,
     committed: LogId,
     changes_voters: bool,
 ) -> Verdict {
-    ensure(previous <= committed.index, "R13", &[seat], || {
-        format!("n{seat} appends configuration {entry} while the one at {previous} is uncommitted")
+    ensure(previous <= committed.index, "R13", &[node_index], || {
+        format!(
+            "n{node_index} appends configuration {entry} while the one at {previous} is uncommitted"
+        )
     })?;
     ensure(
         !changes_voters || committed.term >= entry.term,
         "R13",
-        &[seat],
-        || format!("n{seat} changes the voters at {entry} before committing in its term"),
+        &[node_index],
+        || format!("n{node_index} changes the voters at {entry} before committing in its term"),
     )
 }
 
@@ -115,10 +120,12 @@ impl Changes {
 }
 
 impl Checks {
-    /// Whether the nodes at `seats` are a quorum of `configuration`.
-    pub(super) fn is_quorum(&self, configuration: &Configuration, seats: &[usize]) -> bool {
+    /// Whether the nodes at `node_indexes` are a quorum of `configuration`.
+    pub(super) fn is_quorum(&self, configuration: &Configuration, node_indexes: &[usize]) -> bool {
         is_quorum(configuration, |id| {
-            seats.iter().any(|&seat| self.ids[seat] == id)
+            node_indexes
+                .iter()
+                .any(|&node_index| self.ids[node_index] == id)
         })
     }
 
@@ -140,13 +147,17 @@ impl Checks {
             .appended
             .iter()
             .rfind(|(id, _)| is_in_log(**id));
-        latest.map_or((Index::ZERO, &self.founders), |(id, found)| {
+        latest.map_or((Index::ZERO, &self.initial_members), |(id, found)| {
             (id.index, found)
         })
     }
 
     /// L5: `seat` reports that `change` has no effect.
-    pub(crate) fn change_refused(&mut self, seat: usize, change: &MembershipChange) -> Verdict {
+    pub(crate) fn change_refused(
+        &mut self,
+        node_index: usize,
+        change: &MembershipChange,
+    ) -> Verdict {
         let (MembershipChange::Add { peer_urls, .. }
         | MembershipChange::UpdateUrls { peer_urls, .. }) = change
         else {
@@ -156,15 +167,15 @@ impl Checks {
         let is_unused = peer_urls.first().is_none_or(|own| {
             !current.any(|url| url == own) && self.membership.retired_urls.insert(own.clone())
         });
-        ensure(is_unused, "L5", &[seat], || {
-            format!("n{seat} refuses {change:?}, which is committed")
+        ensure(is_unused, "L5", &[node_index], || {
+            format!("n{node_index} refuses {change:?}, which is committed")
         })
     }
 }
 
 /// L3: an acknowledged `change` is part of the `committed` membership, or was superseded.
 pub(crate) fn acknowledged(
-    seat: usize,
+    node_index: usize,
     change: &MembershipChange,
     committed: &Membership,
 ) -> Verdict {
@@ -183,14 +194,14 @@ pub(crate) fn acknowledged(
     ensure(
         is_visible || committed.is_removed(*id),
         "L3",
-        &[seat],
-        || format!("n{seat} acknowledges {change:?}, but the membership is {committed:?}"),
+        &[node_index],
+        || format!("n{node_index} acknowledges {change:?}, but the membership is {committed:?}"),
     )
 }
 
 fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (seat, raft) = (step.seat, step.replica.raft());
-    for entry in checks.seats[seat].new_entries(raft) {
+    let (node_index, raft) = (step.node_index, step.replica.raft());
+    for entry in checks.node_indexes[node_index].new_entries(raft) {
         let Some(new) = entry.payload.configuration() else {
             continue;
         };
@@ -205,29 +216,33 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
             .next_back()
             .map_or(LogId::ZERO, |it| it.id);
         in_sequence(
-            seat,
+            node_index,
             entry.id,
             previous,
             committed,
             old.voters != new.voters,
         )?;
-        quorums_intersect(seat, old, new)?;
+        quorums_intersect(node_index, old, new)?;
         checks.membership.appended.insert(entry.id, new.clone());
     }
     Ok(())
 }
 
 fn latest_configuration_is_active(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (seat, raft) = (step.seat, step.replica.raft());
+    let (node_index, raft) = (step.node_index, step.replica.raft());
     let (start, last) = (raft.log_start().index, raft.last());
-    if checks.seats[seat].bounds.replace((start, last)) == Some((start, last)) {
+    if checks.node_indexes[node_index]
+        .bounds
+        .replace((start, last))
+        == Some((start, last))
+    {
         return Ok(());
     }
     let term_at = |index| raft.entry(index).map(|entry| entry.id.term);
     let (_, expected) = checks.configuration_of(start, &term_at);
     let active = raft.configuration();
-    ensure(active == expected, "R12", &[seat], || {
-        format!("at {last}, n{seat} uses {active:?} instead of {expected:?}")
+    ensure(active == expected, "R12", &[node_index], || {
+        format!("at {last}, n{node_index} uses {active:?} instead of {expected:?}")
     })
 }
 

@@ -3,11 +3,11 @@
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
 use quorate_core::store::{Body, Event, NodeState, Path, Response, Tree};
 use quorate_core::{
-    EndReason, Instant, LogId, NodeId, Replica, RequestError, RequestId, Revision, Term, WatchId,
+    EndReason, Instant, LogId, NodeId, Replica, RequestError, RequestId, Term, V2Index, WatchId,
 };
 
 use super::election::{self, Election, Untouched};
-use super::linearizability::Asked;
+use super::linearizability::Invocation;
 use super::rule::{Sent, enforce};
 use super::traffic::{self, Quiet, Traffic};
 use super::{Checks, Verdict, integrity, queues, watch};
@@ -19,7 +19,7 @@ impl Checks {
     pub fn hears(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         from: NodeId,
         message: &Message,
         replica: &Replica,
@@ -30,27 +30,29 @@ impl Checks {
         let (raft, term) = (replica.raft(), message.term);
         match &message.body {
             MessageBody::AppendReply { outcome, .. } => {
-                self.windows.hears(seat, from);
+                self.windows.hears(node_index, from);
                 if term == raft.hard_state().term {
-                    self.heard.insert((seat, from), now);
+                    self.heard.insert((node_index, from), now);
                 }
                 if !matches!(outcome, AppendOutcome::Conflict { .. }) {
-                    self.orders.ends(seat, from);
+                    self.orders.ends(node_index, from);
                 }
             }
-            MessageBody::PreVoteReply { granted: true } => self.election.grants(seat, term, from),
+            MessageBody::PreVoteReply { granted: true } => {
+                self.election.grants(node_index, term, from)
+            }
             MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {
-                self.questions.hears(seat, term, *round)
+                self.questions.hears(node_index, term, *round)
             }
             // With up to three voters, a request is a round by itself and may overtake others.
             // So the order is only checked in larger clusters of fixed size.
             MessageBody::ReadIndex { .. }
                 if self.ids.len() > 3
-                    && self.ids.len() == self.founders.voters.len()
+                    && self.ids.len() == self.initial_members.voters.len()
                     && raft.is_leader()
                     && raft.hard_state().term == term =>
             {
-                self.questions.asks(seat, term, from);
+                self.questions.asks(node_index, term, from);
             }
             MessageBody::ReadIndex { .. }
             | MessageBody::PreVote { .. }
@@ -103,17 +105,17 @@ impl Checks {
     /// Fails with R3 if it did not adopt a later term, or R16 if an ignored message had an effect.
     pub fn after(
         &self,
-        seat: usize,
+        node_index: usize,
         (told, before): (Term, Option<Untouched>),
         replica: &Replica,
     ) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        Election::learns(seat, told, replica.raft().hard_state().term)?;
+        Election::learns(node_index, told, replica.raft().hard_state().term)?;
         match before {
             None => Ok(()),
-            Some(before) => Election::ignored(seat, &before, &untouched(replica)),
+            Some(before) => Election::ignored(node_index, &before, &untouched(replica)),
         }
     }
 
@@ -128,10 +130,15 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with P7 if its state changed.
-    pub fn spoke(&self, seat: usize, before: Option<Untouched>, replica: &Replica) -> Verdict {
+    pub fn spoke(
+        &self,
+        node_index: usize,
+        before: Option<Untouched>,
+        replica: &Replica,
+    ) -> Verdict {
         match before {
             None => Ok(()),
-            Some(before) => integrity::stranger(seat, &before, &untouched(replica)),
+            Some(before) => integrity::stranger(node_index, &before, &untouched(replica)),
         }
     }
 
@@ -139,11 +146,11 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with B5 if it exceeds its accounted size.
-    pub fn sent(&self, seat: usize, body: &MessageBody, bytes: usize) -> Verdict {
+    pub fn sent(&self, node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        traffic::weighs(seat, body, bytes)
+        traffic::weighs(node_index, body, bytes)
     }
 
     /// Checks a message that a node sends.
@@ -153,7 +160,7 @@ impl Checks {
     pub fn sends(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         to: NodeId,
         replica: &Replica,
         message: &Message,
@@ -161,10 +168,10 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        self.machines[seat].messages += u64::from(self.counts);
+        self.machines[node_index].messages += u64::from(self.counts);
         let sent = Sent {
             now,
-            seat,
+            node_index,
             replica,
             to,
             message,
@@ -177,11 +184,11 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with M8 if the target lacks entries.
-    pub fn hands_over(&self, seat: usize, to: usize, last: LogId) -> Verdict {
+    pub fn hands_over(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        self.durability.hands_over(seat, to, last)
+        self.durability.hands_over(node_index, to, last)
     }
 
     /// Checks a node's response. `open` is the number of other reads pending there.
@@ -191,7 +198,7 @@ impl Checks {
     pub fn replies(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         result: &Result<Response, RequestError>,
         open: Option<usize>,
@@ -199,17 +206,19 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        self.names.replies(seat, request);
-        self.seats[seat].quota.responds(seat, request, result)?;
-        let welcome = self.seats[seat].welcome.remove(&request);
+        self.names.replies(node_index, request);
+        self.node_indexes[node_index]
+            .quota
+            .responds(node_index, request, result)?;
+        let welcome = self.node_indexes[node_index].welcome.remove(&request);
         match result {
             Ok(Response { header, body }) => {
                 if matches!(body, Body::Changed(_) | Body::Done) {
-                    self.answers.answers(now, seat, header.applied.index);
+                    self.answers.answers(now, node_index, header.applied.index);
                 }
-                let reported = &mut self.seats[seat].reported;
+                let reported = &mut self.node_indexes[node_index].reported;
                 let mut shows = |path: &Path, node: &NodeState| match node.lease {
-                    Some(lease) => reported.shows(seat, path, lease, header.now),
+                    Some(lease) => reported.shows(node_index, path, lease, header.now),
                     None => Ok(()),
                 };
                 match body {
@@ -218,10 +227,10 @@ impl Checks {
                     Body::Found(tree) => each_node(tree, &mut shows),
                 }
             }
-            Err(RequestError::Busy) if self.seats[seat].is_lagging => Ok(()),
+            Err(RequestError::Busy) if self.node_indexes[node_index].is_lagging => Ok(()),
             Err(RequestError::Busy) => match open {
-                Some(open) => queues::refused(seat, "reads", open, self.config.reads_max),
-                None => queues::took_in(seat, welcome),
+                Some(open) => queues::refused(node_index, "reads", open, self.config.reads_max),
+                None => queues::took_in(node_index, welcome),
             },
             Err(
                 RequestError::NotLeader { .. }
@@ -234,8 +243,8 @@ impl Checks {
     }
 
     /// A node has answered a request in a way that its caller checks.
-    pub(crate) fn forgets_request(&mut self, seat: usize, request: RequestId) {
-        self.names.replies(seat, request);
+    pub(crate) fn forgets_request(&mut self, node_index: usize, request: RequestId) {
+        self.names.replies(node_index, request);
     }
 
     /// Checks the response to an attempt that the client has abandoned.
@@ -245,8 +254,8 @@ impl Checks {
     pub fn overheard(
         &mut self,
         operation: u64,
-        seat: usize,
-        asked: &Asked,
+        node_index: usize,
+        asked: &Invocation,
         result: &Result<Response, RequestError>,
     ) -> Verdict {
         if !self.on {
@@ -254,7 +263,7 @@ impl Checks {
         }
         let (ledger, model) = (&self.ledger, &self.model);
         self.witness
-            .overhears(operation, seat, asked, result, ledger, model)
+            .overhears(operation, node_index, asked, result, ledger, model)
     }
 
     /// Checks an event delivered to `watch`.
@@ -278,7 +287,7 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn marked(&mut self, watch: WatchId, next: Revision) -> Verdict {
+    pub fn marked(&mut self, watch: WatchId, next: V2Index) -> Verdict {
         if !self.on {
             return Ok(());
         }
@@ -289,15 +298,22 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn watch_ends(&mut self, watch: WatchId, reason: EndReason, resume: Revision) -> Verdict {
+    pub fn watch_ends(&mut self, watch: WatchId, reason: EndReason, resume: V2Index) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        if let (EndReason::Busy, Some((seat, open))) = (reason, self.streams.joined(watch)) {
-            queues::refused(seat, "watches", open, self.config.watches_max)?;
+        if let (EndReason::Busy, Some((node_index, open))) = (reason, self.streams.joined(watch)) {
+            queues::refused(node_index, "watches", open, self.config.watches_max)?;
         }
-        if let (EndReason::HistoryLost, Some((seat, _))) = (reason, self.streams.joined(watch)) {
-            watch::lost(seat, watch, resume, self.seats[seat].oldest)?;
+        if let (EndReason::HistoryLost, Some((node_index, _))) =
+            (reason, self.streams.joined(watch))
+        {
+            watch::lost(
+                node_index,
+                watch,
+                resume,
+                self.node_indexes[node_index].oldest,
+            )?;
         }
         self.streams.ends(watch, reason, resume, &self.model)
     }
@@ -306,7 +322,7 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with W3 if a live watch missed an event, or V6 if a watch is stuck.
-    pub fn watches_meet(&mut self, seat: usize, replica: &Replica, reads: bool) -> Verdict {
+    pub fn watches_meet(&mut self, node_index: usize, replica: &Replica, reads: bool) -> Verdict {
         if !self.on {
             return Ok(());
         }
@@ -317,7 +333,8 @@ impl Checks {
         let is_live = |watch| watches.is_live(watch) && !may_be_queued;
         let goes_on = watches.has_work() || reads;
         let model = &self.model;
-        self.streams.meet(seat, counter, is_live, goes_on, model)
+        self.streams
+            .meet(node_index, counter, is_live, goes_on, model)
     }
 
     /// The traffic counters of `core` at the start of an idle period.
@@ -344,11 +361,13 @@ impl Checks {
             messages: self.messages(core) - before.messages,
             entries: self.ledger.last().0 - before.committed.0,
         };
-        traffic::quiet(core, self.seats.len(), traffic, &self.config)
+        traffic::quiet(core, self.node_indexes.len(), traffic, &self.config)
     }
 
     fn messages(&self, core: &[usize]) -> u64 {
-        core.iter().map(|&seat| self.machines[seat].messages).sum()
+        core.iter()
+            .map(|&node_index| self.machines[node_index].messages)
+            .sum()
     }
 }
 

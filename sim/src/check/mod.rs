@@ -65,8 +65,7 @@ use quorate_core::raft::{Configuration, Entry, Raft};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::Input;
 use quorate_core::{
-    ClusterTime, Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Revision,
-    Term,
+    ClusterTime, Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
 };
 
 pub(crate) use observe::without_backlog;
@@ -81,7 +80,7 @@ use durability::{Durability, Image};
 use election::Election;
 use events::Events;
 use forwarding::Forwarding;
-use linearizability::Witness;
+use linearizability::ClientHistory;
 use log::Logs;
 use maintenance::Maintenance;
 use read_rounds::ReadRounds;
@@ -113,7 +112,7 @@ pub struct Checks {
     /// The reference model of the ledger.
     pub model: Model,
     /// Client operations.
-    pub witness: Witness,
+    pub witness: ClientHistory,
     /// Forwarded writes.
     names: Forwarding,
     /// Read-index requests and rounds.
@@ -134,12 +133,12 @@ pub struct Checks {
     answers: Answers,
     /// When a leader applied entries, in which term, and the stamp of the last one.
     leader_progress: Vec<(Time, Term, ClusterTime)>,
-    seats: Vec<Seat>,
+    node_indexes: Vec<NodeRecord>,
     machines: Vec<Machine>,
     /// The limits of all members.
     config: Config,
     /// The initial configuration.
-    founders: Configuration,
+    initial_members: Configuration,
     /// The ID of the node at each seat.
     ids: Vec<NodeId>,
     membership: membership::Changes,
@@ -154,7 +153,7 @@ pub struct Checks {
 
 /// The checkers' state for one process of a node.
 #[derive(Clone, Debug, Default)]
-struct Seat {
+struct NodeRecord {
     /// The term in which it leads, if it does.
     leads: Option<Term>,
     /// The start and end of its log when its configuration was last checked.
@@ -180,7 +179,7 @@ struct Seat {
     /// The image that would result if all its submitted writes were durable.
     handed: Image,
     /// Its v2 index when its events were last checked.
-    counter: Revision,
+    counter: V2Index,
     /// The operations missing from its statistics, which start at zero in each process.
     uncounted: Option<Tally>,
     /// Its statistics at the last check.
@@ -196,7 +195,7 @@ struct Seat {
     /// The remaining TTLs that it has reported.
     reported: Reported,
     /// Its oldest retained event when a history read last completed or failed.
-    oldest: Revision,
+    oldest: V2Index,
     /// Its outstanding checkpoint and WAL seal work.
     upkeep: Maintenance,
     /// The size of its forward queue before the write that it just received.
@@ -223,7 +222,7 @@ struct Seat {
     v3: v3::Member,
 }
 
-impl Seat {
+impl NodeRecord {
     /// The entries appended since the last check.
     fn new_entries<'a>(&self, raft: &'a Raft) -> impl Iterator<Item = &'a Entry> + use<'a> {
         let known = self.last.max(raft.log_start().index);
@@ -249,21 +248,21 @@ struct Machine {
 impl Checks {
     /// Creates checkers for the nodes in `founders`. `grain` is the coarsest clock resolution.
     #[must_use]
-    pub fn new(on: bool, founders: Configuration, grain: Duration, config: Config) -> Self {
+    pub fn new(on: bool, initial_members: Configuration, grain: Duration, config: Config) -> Self {
         // With fixed members a quorum is just a count, so the order of the IDs does not matter.
-        let ids = founders.voters.iter().copied().collect();
-        Self::with_nodes(on, founders, ids, grain, config)
+        let ids = initial_members.voters.iter().copied().collect();
+        Self::with_nodes(on, initial_members, ids, grain, config)
     }
 
     /// As [`new`](Self::new), given the ID at each seat, including nodes that may join later.
     pub(crate) fn with_nodes(
         on: bool,
-        founders: Configuration,
+        initial_members: Configuration,
         ids: Vec<NodeId>,
         grain: Duration,
         config: Config,
     ) -> Self {
-        let seats = ids.len();
+        let node_indexes = ids.len();
         let window = 2 * config.election_timeout;
         Self {
             on,
@@ -273,26 +272,26 @@ impl Checks {
             counts: true,
             ledger: Ledger::default(),
             model: Model::new(),
-            witness: Witness::default(),
+            witness: ClientHistory::default(),
             names: Forwarding::default(),
-            questions: ReadRounds::new(seats),
+            questions: ReadRounds::new(node_indexes),
             streams: Streams::default(),
             v3: v3::State::default(),
-            election: Election::new(seats),
-            logs: Logs::new(seats),
-            durability: Durability::new(seats),
+            election: Election::new(node_indexes),
+            logs: Logs::new(node_indexes),
+            durability: Durability::new(node_indexes),
             states: States::default(),
             events: Events::default(),
             windows: Windows::default(),
             heard: BTreeMap::new(),
             orders: Orders::default(),
-            outages: Outages::new(seats),
+            outages: Outages::new(node_indexes),
             answers: Answers::default(),
             leader_progress: Vec::new(),
-            seats: vec![Seat::default(); seats],
-            machines: vec![Machine::default(); seats],
+            node_indexes: vec![NodeRecord::default(); node_indexes],
+            machines: vec![Machine::default(); node_indexes],
             config,
-            founders,
+            initial_members,
             ids,
             membership: membership::Changes::default(),
             decisions: decisions::State::default(),
@@ -311,18 +310,24 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
-    pub fn wants_snapshot(&mut self, now: Time, seat: usize, to: NodeId, term: Term) -> Verdict {
+    pub fn wants_snapshot(
+        &mut self,
+        now: Time,
+        node_index: usize,
+        to: NodeId,
+        term: Term,
+    ) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        self.orders.wants(now, seat, to, term)
+        self.orders.wants(now, node_index, to, term)
     }
 
     /// Whether `seat` has been shutting down long enough to give up its pending requests.
     #[must_use]
-    pub fn has_waited(&self, seat: usize, now: Time) -> bool {
-        let patience = (self.config.election_timeout / 2).saturating_sub(self.grain);
-        self.drifts || now.since(self.seats[seat].stops_at) >= patience
+    pub fn has_waited(&self, node_index: usize, now: Time) -> bool {
+        let timeout = (self.config.election_timeout / 2).saturating_sub(self.grain);
+        self.drifts || now.since(self.node_indexes[node_index].stops_at) >= timeout
     }
 
     /// From now on whole stores are compared with the model after every step.
@@ -353,7 +358,7 @@ impl Checks {
     pub fn restarted(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         hard_state: HardState,
         start: LogId,
         entries: &[Entry],
@@ -363,47 +368,49 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        self.outages.starts(now, seat);
-        self.windows.restarts(seat);
-        self.orders.restarts(seat);
-        self.questions.restarts(seat);
-        self.names.starts(seat);
+        self.outages.starts(now, node_index);
+        self.windows.restarts(node_index);
+        self.orders.restarts(node_index);
+        self.questions.restarts(node_index);
+        self.names.starts(node_index);
         let found = Image::recovered(hard_state, applied, start, entries).owing(held);
-        let handed = &self.seats[seat].handed;
-        self.durability.comes_back(seat, found.clone(), handed)?;
-        self.election.restarted(seat, found.hard_state().term)?;
-        let upkeep = self.seats[seat].upkeep.restarted(hard_state);
-        self.seats[seat] = Seat {
+        let handed = &self.node_indexes[node_index].handed;
+        self.durability
+            .comes_back(node_index, found.clone(), handed)?;
+        self.election
+            .restarted(node_index, found.hard_state().term)?;
+        let upkeep = self.node_indexes[node_index].upkeep.restarted(hard_state);
+        self.node_indexes[node_index] = NodeRecord {
             loaded: true,
             handed: found,
             upkeep,
-            ..Seat::default()
+            ..NodeRecord::default()
         };
         let ledger = &self.ledger;
         self.logs
-            .restarted(now, seat, start, entries, applied.index, ledger)
+            .restarted(now, node_index, start, entries, applied.index, ledger)
     }
 
     /// P8: the disk of a stopped node is replaced by an older copy.
-    pub(crate) fn rolls_back(&mut self, seat: usize) {
-        *self.durability.image_mut(seat) = Image::default();
-        self.election.rolls_back(seat);
+    pub(crate) fn rolls_back(&mut self, node_index: usize) {
+        *self.durability.image_mut(node_index) = Image::default();
+        self.election.rolls_back(node_index);
     }
 
     /// P8: a node that started on an older copy must not vouch until it holds `acknowledged` again.
-    pub(crate) fn owes(&mut self, seat: usize, acknowledged: Index) {
-        let image = self.durability.image_mut(seat);
+    pub(crate) fn owes(&mut self, node_index: usize, acknowledged: Index) {
+        let image = self.durability.image_mut(node_index);
         *image = std::mem::take(image).owing(Some(acknowledged));
     }
 
     /// A node steps aside, or no longer does.
-    pub(crate) fn steps_aside(&mut self, seat: usize, impairment: Option<Impairment>) {
-        self.seats[seat].is_lagging = impairment == Some(Impairment::Lagging);
+    pub(crate) fn steps_aside(&mut self, node_index: usize, impairment: Option<Impairment>) {
+        self.node_indexes[node_index].is_lagging = impairment == Some(Impairment::Lagging);
     }
 
     /// A node stops.
-    pub fn stops(&mut self, now: Time, seat: usize) {
-        self.outages.stops(now, seat);
+    pub fn stops(&mut self, now: Time, node_index: usize) {
+        self.outages.stops(now, node_index);
     }
 
     /// Records an input before the replica handles it.
@@ -414,11 +421,11 @@ impl Checks {
     pub(crate) fn before_input(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         input: &Input,
         replica: &Replica,
     ) {
-        let state = &mut self.seats[seat];
+        let state = &mut self.node_indexes[node_index];
         let counter = replica.store().revision();
         match input {
             Input::Watch { watch, credit, .. } => {
@@ -464,17 +471,17 @@ impl Checks {
                 state.stops_at = now;
             }
             Input::Unreachable { peer } => {
-                self.windows.hears(seat, *peer);
-                self.names.forgets(seat);
+                self.windows.hears(node_index, *peer);
+                self.names.forgets(node_index);
             }
             Input::SnapshotStarted { to, .. } => {
                 state.sending.insert(*to);
-                self.windows.hears(seat, *to);
+                self.windows.hears(node_index, *to);
             }
             Input::SnapshotSent { to, .. } => {
                 state.sending.remove(to);
-                self.orders.ends(seat, *to);
-                self.windows.hears(seat, *to);
+                self.orders.ends(node_index, *to);
+                self.windows.hears(node_index, *to);
             }
             _ => {}
         }
@@ -498,16 +505,16 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with E5 if they differ.
-    pub fn holds_everything(&self, seat: usize, replica: &Replica) -> Verdict {
+    pub fn holds_everything(&self, node_index: usize, replica: &Replica) -> Verdict {
         let store = replica.store();
         if !self.on || store.is_mid_entry() {
             return Ok(());
         }
-        self.check_v3_state(seat, store)?;
+        self.check_v3_state(node_index, store)?;
         for path in self.model.paths() {
             let tree = store.get(path, true).ok();
             States::holds(
-                seat,
+                node_index,
                 store.applied().index,
                 tree.as_ref(),
                 path,

@@ -20,14 +20,14 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with the first violation found.
-    pub fn observe(&mut self, now: Time, seat: usize, replica: &Replica) -> Verdict {
+    pub fn observe(&mut self, now: Time, node_index: usize, replica: &Replica) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        let (raft, state) = (replica.raft(), &mut self.seats[seat]);
+        let (raft, state) = (replica.raft(), &mut self.node_indexes[node_index]);
         let leads = raft.is_leader().then_some(raft.hard_state().term);
         let led = std::mem::replace(&mut state.leads, leads);
-        let installs = self.logs.is_replaced(seat, raft.log_start());
+        let installs = self.logs.is_replaced(node_index, raft.log_start());
         if installs {
             state.installed = true;
             state.replaced = true;
@@ -35,7 +35,7 @@ impl Checks {
         }
         let step = Step {
             now,
-            seat,
+            node_index,
             replica,
             led,
             leads,
@@ -55,14 +55,14 @@ impl Checks {
     pub fn rests(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         replica: &Replica,
         (snapshots, reading): (usize, usize),
     ) -> Verdict {
         if self.on {
             let rest = Rest {
                 now,
-                seat,
+                node_index,
                 replica,
                 snapshots,
                 reading,
@@ -74,21 +74,27 @@ impl Checks {
 
     /// Adds newly committed entries to the ledger and applies them to the model.
     fn follow_commit(&mut self, step: &Step<'_>) -> Verdict {
-        let (seat, raft) = (step.seat, step.replica.raft());
+        let (node_index, raft) = (step.node_index, step.replica.raft());
         let (known, committed) = (self.ledger.last(), raft.committed());
-        if committed > self.logs.committed(seat) {
+        if committed > self.logs.committed(node_index) {
             let entry = |index| raft.entry(index).expect("new entries are in memory");
             let term = raft.hard_state().term;
-            self.logs
-                .commits(step.now, seat, term, committed, &mut self.ledger, entry)?;
+            self.logs.commits(
+                step.now,
+                node_index,
+                term,
+                committed,
+                &mut self.ledger,
+                entry,
+            )?;
         }
         if committed <= known {
             return Ok(());
         }
         let last = self.ledger.iter().next_back().expect("just committed").id;
-        let is_quorum = |seats: &[usize]| self.is_quorum(raft.configuration(), seats);
+        let is_quorum = |node_indexes: &[usize]| self.is_quorum(raft.configuration(), node_indexes);
         self.durability
-            .commits_with(seat, last, step.leads, &is_quorum)?;
+            .commits_with(node_index, last, step.leads, &is_quorum)?;
         for index in (known.0 + 1..=last.index.0).map(Index) {
             let entry = self.ledger.get(index).expect("up to the last");
             let renews = matches!(entry.payload, Payload::Renew { .. });
@@ -104,7 +110,7 @@ impl Checks {
     }
 
     fn follow_log(&mut self, step: &Step<'_>) -> Verdict {
-        let (replica, state) = (step.replica, &mut self.seats[step.seat]);
+        let (replica, state) = (step.replica, &mut self.node_indexes[step.node_index]);
         let (raft, applied) = (replica.raft(), replica.store().applied().index);
         let log = (raft.log_start().index, raft.committed(), raft.last().index);
         if log == (state.start, state.committed, state.last) && applied == state.applied {
@@ -118,13 +124,13 @@ impl Checks {
             committed: state.committed,
             last: state.last,
         };
-        self.logs.progress(step.seat, marks)
+        self.logs.progress(step.node_index, marks)
     }
 
     fn follow_store(&mut self, step: &Step<'_>) -> Verdict {
         let (index, state) = (
             step.replica.store().applied().index,
-            &mut self.seats[step.seat],
+            &mut self.node_indexes[step.node_index],
         );
         if index == state.applied && !state.loaded || step.replica.store().is_mid_entry() {
             return Ok(());
@@ -138,7 +144,7 @@ impl Checks {
         let replica = without_backlog(step.replica);
         let apply = Apply {
             now: step.now,
-            seat: step.seat,
+            node_index: step.node_index,
             replica: &replica,
             origin,
             since: std::mem::replace(&mut state.applied, index),
@@ -146,7 +152,7 @@ impl Checks {
         };
         enforce!(self, apply, &apply);
         let apart = if self.closely { 1 } else { AUDIT_EVERY };
-        let audited = &mut self.seats[step.seat].audited;
+        let audited = &mut self.node_indexes[step.node_index].audited;
         if index.0 >= audited.0 + apart || origin != Origin::Log {
             let since = std::mem::replace(audited, index);
             enforce!(self, audit, &Apply { since, ..apply });

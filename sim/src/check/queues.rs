@@ -29,7 +29,7 @@ const WRITE_BYTES: usize = 8 << 10;
 /// Fails with B1 for too many pending writes, uncommitted bytes or held messages, and with B4 for
 /// too many reads or watches.
 pub fn within(
-    seat: usize,
+    node_index: usize,
     queues: Queues,
     (led_with, last): (usize, usize),
     peers: usize,
@@ -56,8 +56,8 @@ pub fn within(
         ("B4", "watches", queues.watches, config.watches_max),
     ];
     for (id, what, many, most) in limits {
-        ensure(many <= most, id, &[seat], || {
-            format!("n{seat} has {many} {what}; the limit is {most}")
+        ensure(many <= most, id, &[node_index], || {
+            format!("n{node_index} has {many} {what}; the limit is {most}")
         })?;
     }
     Ok(())
@@ -67,16 +67,16 @@ pub fn within(
 ///
 /// # Errors
 /// Fails with B1 for too many writes, and with B4 for too many reads.
-pub fn waiting(seat: usize, (writes, reads): (usize, usize), config: &Config) -> Verdict {
-    ensure(writes <= config.proposals_max, "B1", &[seat], || {
+pub fn waiting(node_index: usize, (writes, reads): (usize, usize), config: &Config) -> Verdict {
+    ensure(writes <= config.proposals_max, "B1", &[node_index], || {
         format!(
-            "{writes} writes wait at n{seat}; the limit is {}",
+            "{writes} writes wait at n{node_index}; the limit is {}",
             config.proposals_max
         )
     })?;
-    ensure(reads <= config.reads_max, "B4", &[seat], || {
+    ensure(reads <= config.reads_max, "B4", &[node_index], || {
         format!(
-            "{reads} reads wait at n{seat}; the limit is {}",
+            "{reads} reads wait at n{node_index}; the limit is {}",
             config.reads_max
         )
     })
@@ -86,10 +86,12 @@ pub fn waiting(seat: usize, (writes, reads): (usize, usize), config: &Config) ->
 ///
 /// # Errors
 /// Fails with B1 if it grew beyond `most`, unless it was empty.
-pub fn takes_on(seat: usize, before: usize, now: usize, most: usize) -> Verdict {
+pub fn takes_on(node_index: usize, before: usize, now: usize, most: usize) -> Verdict {
     let fits = now <= before || before == 0 || now <= most;
-    ensure(fits, "B1", &[seat], || {
-        format!("the forward queue of n{seat} grew from {before} to {now} bytes; limit {most}")
+    ensure(fits, "B1", &[node_index], || {
+        format!(
+            "the forward queue of n{node_index} grew from {before} to {now} bytes; limit {most}"
+        )
     })
 }
 
@@ -107,9 +109,9 @@ pub fn may_refuse(waits: &Queues, bytes: usize, config: &Config) -> bool {
 ///
 /// # Errors
 /// Fails with B1 if the refusal was unnecessary.
-pub fn took_in(seat: usize, free: bool) -> Verdict {
-    ensure(!free, "B1", &[seat], || {
-        format!("n{seat} rejects a write as busy although it has capacity")
+pub fn took_in(node_index: usize, free: bool) -> Verdict {
+    ensure(!free, "B1", &[node_index], || {
+        format!("n{node_index} rejects a write as busy although it has capacity")
     })
 }
 
@@ -117,12 +119,12 @@ pub fn took_in(seat: usize, free: bool) -> Verdict {
 ///
 /// # Errors
 /// D12: a write that adds data, other than a member announcement or a refresh.
-pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
+pub fn takes_in(node_index: usize, entry: &Entry) -> Verdict {
     let Payload::Command(command) = &entry.payload else {
         return Ok(());
     };
-    ensure(!is_new_data(command), "D12", &[seat], || {
-        format!("leader n{seat} accepts {} with a full disk", entry.id)
+    ensure(!is_new_data(command), "D12", &[node_index], || {
+        format!("leader n{node_index} accepts {} with a full disk", entry.id)
     })
 }
 
@@ -130,9 +132,9 @@ pub fn takes_in(seat: usize, entry: &Entry) -> Verdict {
 ///
 /// # Errors
 /// Fails with B4 if they are below the limit, less the slots that may be reserved.
-pub fn refused(seat: usize, what: &str, open: usize, most: usize) -> Verdict {
-    ensure(open >= most - most / 4, "B4", &[seat], || {
-        format!("n{seat} reports busy with only {open} of {most} {what}")
+pub fn refused(node_index: usize, what: &str, open: usize, most: usize) -> Verdict {
+    ensure(open >= most - most / 4, "B4", &[node_index], || {
+        format!("n{node_index} reports busy with only {open} of {most} {what}")
     })
 }
 
@@ -140,7 +142,7 @@ pub fn refused(seat: usize, what: &str, open: usize, most: usize) -> Verdict {
 ///
 /// # Errors
 /// Fails with B4 if it leaks closed watches.
-pub fn watches(seat: usize, queues: &Queues) -> Verdict {
+pub fn watches(node_index: usize, queues: &Queues) -> Verdict {
     let Queues {
         watches,
         unanswered,
@@ -148,8 +150,8 @@ pub fn watches(seat: usize, queues: &Queues) -> Verdict {
         ..
     } = *queues;
     let is_tidy = unanswered == 0 && watched_paths <= watches;
-    ensure(is_tidy, "B4", &[seat], || {
-        format!("n{seat} leaks closed watches: {queues:?}")
+    ensure(is_tidy, "B4", &[node_index], || {
+        format!("n{node_index} leaks closed watches: {queues:?}")
     })
 }
 
@@ -157,9 +159,9 @@ pub fn watches(seat: usize, queues: &Queues) -> Verdict {
 ///
 /// # Errors
 /// Fails with B4 if they exceed `most`.
-pub fn hot(seat: usize, held: u64, most: u64) -> Verdict {
-    ensure(held <= most, "B4", &[seat], || {
-        format!("n{seat} caches {held} bytes of persisted history; the limit is {most}")
+pub fn hot(node_index: usize, held: u64, most: u64) -> Verdict {
+    ensure(held <= most, "B4", &[node_index], || {
+        format!("n{node_index} caches {held} bytes of persisted history; the limit is {most}")
     })
 }
 
@@ -167,9 +169,9 @@ pub fn hot(seat: usize, held: u64, most: u64) -> Verdict {
 ///
 /// # Errors
 /// Fails with B4 if they exceed `most`.
-pub fn slices(seat: usize, reading: usize, most: usize) -> Verdict {
-    ensure(reading <= most, "B4", &[seat], || {
-        format!("n{seat} reads {reading} slices of history; it may hold {most}")
+pub fn slices(node_index: usize, reading: usize, most: usize) -> Verdict {
+    ensure(reading <= most, "B4", &[node_index], || {
+        format!("n{node_index} reads {reading} slices of history; it may hold {most}")
     })
 }
 
@@ -179,7 +181,7 @@ pub fn slices(seat: usize, reading: usize, most: usize) -> Verdict {
 /// # Errors
 /// Fails with B4 if too many remain.
 pub fn answers(
-    seat: usize,
+    node_index: usize,
     kept: usize,
     configured: Index,
     applied: Index,
@@ -190,27 +192,29 @@ pub fn answers(
     // Each earlier entry added at most one. Numbered requests have a separate limit.
     let most = settings.requests_max.max(configured.0.saturating_sub(gone));
     let most = most.saturating_add(settings.requests_max);
-    ensure(kept as u64 <= most, "B4", &[seat], || {
-        format!("n{seat} caches {kept} responses {entries} entries after applying {settings:?}")
+    ensure(kept as u64 <= most, "B4", &[node_index], || {
+        format!(
+            "n{node_index} caches {kept} responses {entries} entries after applying {settings:?}"
+        )
     })
 }
 
 fn full_leaders_refuse(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (raft, state) = (step.replica.raft(), &checks.seats[step.seat]);
+    let (raft, state) = (step.replica.raft(), &checks.node_indexes[step.node_index]);
     if !step.still_leads() || !state.full {
         return Ok(());
     }
     state
         .new_entries(raft)
-        .try_for_each(|entry| takes_in(step.seat, entry))
+        .try_for_each(|entry| takes_in(step.node_index, entry))
 }
 
 fn queues_are_bounded(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (seat, raft, queues) = (step.seat, step.replica.raft(), step.replica.queues());
-    let (state, config) = (&mut checks.seats[seat], &checks.config);
+    let (node_index, raft, queues) = (step.node_index, step.replica.raft(), step.replica.queues());
+    let (state, config) = (&mut checks.node_indexes[node_index], &checks.config);
     if let Some(before) = state.passed_on.take() {
         let most = config.uncommitted_bytes_max;
-        takes_on(seat, before, queues.forwarded_bytes, most)?;
+        takes_on(node_index, before, queues.forwarded_bytes, most)?;
     }
     if step.elected().is_some() {
         state.led_with = queues.uncommitted_bytes;
@@ -221,7 +225,7 @@ fn queues_are_bounded(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     state.queues = queues;
     let last = raft.entry(raft.last().index).map_or(0, Entry::weight);
     let peers = checks.ids.len() - 1;
-    within(seat, queues, (state.led_with, last), peers, config)
+    within(node_index, queues, (state.led_with, last), peers, config)
 }
 
 fn answers_are_bounded(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
@@ -230,21 +234,21 @@ fn answers_are_bounded(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
         return Ok(());
     }
     let count = apply.replica.store().answer_count();
-    answers(apply.seat, count, configured, apply.index, settings)
+    answers(apply.node_index, count, configured, apply.index, settings)
 }
 
 fn watches_are_bounded(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if !rest.replica.watches().has_work() {
-        watches(rest.seat, &rest.replica.queues())?;
+        watches(rest.node_index, &rest.replica.queues())?;
     }
-    if checks.seats[rest.seat].replaced {
+    if checks.node_indexes[rest.node_index].replaced {
         return Ok(());
     }
-    slices(rest.seat, rest.reading, checks.config.cold_slices_max)
+    slices(rest.node_index, rest.reading, checks.config.cold_slices_max)
 }
 
 fn saved_history_leaves_memory(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    if !std::mem::take(&mut checks.seats[rest.seat].saved) {
+    if !std::mem::take(&mut checks.node_indexes[rest.node_index].saved) {
         return Ok(());
     }
     let (store, checkpointed) = (rest.replica.store(), rest.replica.checkpointed().index);
@@ -258,7 +262,7 @@ fn saved_history_leaves_memory(checks: &mut Checks, rest: &Rest<'_>) -> Verdict 
     }
     // Allow for the slice that crosses the limit, and for one closed since the checkpoint.
     let most = checks.config.history_hot_bytes as u64 + 2 * longest;
-    hot(rest.seat, held, most)
+    hot(rest.node_index, held, most)
 }
 
 #[cfg(test)]
@@ -322,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn b1_busy_with_room() {
+    fn b1_busy_below_the_limit() {
         let waits = Queues {
             writes: 2,
             forwarded_bytes: 600,
@@ -352,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn d12_a_write_that_there_is_no_room_for() {
+    fn d12_a_write_without_disk_space() {
         let mut entry = entries(1..=1).remove(0);
         assert_eq!(takes_in(0, &entry), Ok(()));
         let operation = Operation::Configure(Settings::default());
@@ -369,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn b4_what_stays_of_watches_and_history() {
+    fn b4_retained_watches_and_history() {
         let seen = |unanswered, watched_paths| {
             let watches = 3;
             let queues = Queues {

@@ -74,7 +74,7 @@ impl Writes {
     /// Checks a response. Another refusal may come before the quota's.
     pub(super) fn responds(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         result: &Result<Response, RequestError>,
     ) -> Verdict {
@@ -85,10 +85,10 @@ impl Writes {
         ensure(
             is_exceeded(result) == must_refuse || is_refusal(result),
             "B7",
-            &[seat],
+            &[node_index],
             || {
                 let side = if must_refuse { "beyond" } else { "within" };
-                format!("n{seat} responds to a write {side} the quota with {result:?}")
+                format!("n{node_index} responds to a write {side} the quota with {result:?}")
             },
         )
     }
@@ -147,11 +147,11 @@ fn put_bounds(key: &Value, value: &Value, at: Index, model: &Model) -> Bounds {
 
 /// The size that the quota limits is the documented one.
 fn live_bytes_match(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (seat, found) = (apply.seat, apply.replica.store().live_bytes());
+    let (node_index, found) = (apply.node_index, apply.replica.store().live_bytes());
     let expected = live_bytes(apply.index, &checks.model);
-    ensure(found == expected as u64, "B7", &[seat], || {
+    ensure(found == expected as u64, "B7", &[node_index], || {
         format!(
-            "at index {}, n{seat} counts {found} live bytes; expected {expected}",
+            "at index {}, n{node_index} counts {found} live bytes; expected {expected}",
             apply.index
         )
     })

@@ -10,20 +10,20 @@ use super::{Checks, Verdict, ensure};
 
 pub(super) const RULES: Rules = Rules {
     send: &[answers_are_noted],
-    rest: &[no_question_is_forgotten],
+    rest: &[no_read_is_forgotten],
     ..Rules::NONE
 };
 
 /// Tracks the read-index requests that leaders receive and the rounds that followers confirm.
 #[derive(Clone, Debug)]
 pub struct ReadRounds {
-    seats: Vec<Seat>,
+    node_indexes: Vec<NodeRecord>,
     /// The number of requests so far.
     count: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Seat {
+struct NodeRecord {
     /// The term to which the other fields belong.
     term: Term,
     /// The arrival position of each peer's pending request. `None` if the peer sent another before
@@ -37,34 +37,34 @@ struct Seat {
 }
 
 impl ReadRounds {
-    /// Creates empty state for `seats` nodes.
+    /// Creates empty state for `node_indexes` nodes.
     #[must_use]
-    pub fn new(seats: usize) -> Self {
+    pub fn new(node_indexes: usize) -> Self {
         Self {
-            seats: vec![Seat::default(); seats],
+            node_indexes: vec![NodeRecord::default(); node_indexes],
             count: 0,
         }
     }
 
     /// Records a restart of `seat`.
-    pub fn restarts(&mut self, seat: usize) {
-        self.seats[seat] = Seat::default();
+    pub fn restarts(&mut self, node_index: usize) {
+        self.node_indexes[node_index] = NodeRecord::default();
     }
 
     /// Records that `seat`, the leader of `term`, received a read-index request from `from`.
-    pub fn asks(&mut self, seat: usize, term: Term, from: NodeId) {
+    pub fn asks(&mut self, node_index: usize, term: Term, from: NodeId) {
         self.count += 1;
-        if let Some(Seat { asked, .. }) = self.seats[seat].of(term) {
+        if let Some(NodeRecord { asked, .. }) = self.node_indexes[node_index].of(term) {
             let is_first = !asked.contains_key(&from);
             asked.insert(from, is_first.then_some(self.count));
         }
     }
 
     /// Records that `seat` responded to the read-index request of `to` in `term`.
-    pub fn answers(&mut self, seat: usize, term: Term, to: NodeId) {
-        if let Some(Seat {
+    pub fn answers(&mut self, node_index: usize, term: Term, to: NodeId) {
+        if let Some(NodeRecord {
             asked, answered, ..
-        }) = self.seats[seat].of(term)
+        }) = self.node_indexes[node_index].of(term)
             && let Some(place) = asked.get(&to).copied().flatten()
         {
             asked.remove(&to);
@@ -73,15 +73,15 @@ impl ReadRounds {
     }
 
     /// Records that `seat` received `round` from the leader of `term`.
-    pub fn hears(&mut self, seat: usize, term: Term, round: u64) {
-        if let Some(Seat { heard, .. }) = self.seats[seat].of(term) {
+    pub fn hears(&mut self, node_index: usize, term: Term, round: u64) {
+        if let Some(NodeRecord { heard, .. }) = self.node_indexes[node_index].of(term) {
             *heard = round.max(*heard);
         }
     }
 
     /// Records that `seat` confirmed `round` to the leader of `term`.
-    pub fn vouches(&mut self, seat: usize, term: Term, round: u64) {
-        if let Some(Seat { told, .. }) = self.seats[seat].of(term) {
+    pub fn vouches(&mut self, node_index: usize, term: Term, round: u64) {
+        if let Some(NodeRecord { told, .. }) = self.node_indexes[node_index].of(term) {
             *told = round.max(*told);
         }
     }
@@ -91,34 +91,34 @@ impl ReadRounds {
     /// # Errors
     /// Fails with V3 if a leader served a later request before an earlier one, or if a follower has
     /// not confirmed the latest round.
-    pub fn rests(&mut self, seat: usize, raft: &Raft) -> Verdict {
+    pub fn rests(&mut self, node_index: usize, raft: &Raft) -> Verdict {
         let term = raft.hard_state().term;
         let follows = raft.role() == Role::Follower
             && raft.leader_to_ask().is_some()
             && raft.repairing().is_none();
-        self.owes_nothing(seat, term, follows)
+        self.owes_nothing(node_index, term, follows)
     }
 
-    fn owes_nothing(&mut self, seat: usize, term: Term, follows: bool) -> Verdict {
-        let of = &mut self.seats[seat];
+    fn owes_nothing(&mut self, node_index: usize, term: Term, follows: bool) -> Verdict {
+        let of = &mut self.node_indexes[node_index];
         if of.term != term {
             return Ok(());
         }
         let answered = std::mem::take(&mut of.answered);
         let mut asked = of.asked.iter();
         let overtaken = asked.find(|(_, place)| place.is_some_and(|place| place < answered));
-        ensure(overtaken.is_none(), "V3", &[seat], || {
-            format!("n{seat} serves later read-index requests before {overtaken:?}")
+        ensure(overtaken.is_none(), "V3", &[node_index], || {
+            format!("n{node_index} serves later read-index requests before {overtaken:?}")
         })?;
         // Reset, since a snapshot or a lost leader can make an unconfirmed round obsolete.
         let (heard, told) = (std::mem::take(&mut of.heard), of.told);
-        ensure(!follows || told >= heard, "V3", &[seat], || {
-            format!("n{seat} confirmed read round {told} but has received round {heard}")
+        ensure(!follows || told >= heard, "V3", &[node_index], || {
+            format!("n{node_index} confirmed read round {told} but has received round {heard}")
         })
     }
 }
 
-impl Seat {
+impl NodeRecord {
     /// The state for `term`, which is reset for a new term. Returns `None` for a past term.
     fn of(&mut self, term: Term) -> Option<&mut Self> {
         if self.term < term {
@@ -135,23 +135,23 @@ fn answers_are_noted(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if !checks.counts {
         return Ok(());
     }
-    let (seat, term) = (sent.seat, sent.message.term);
+    let (node_index, term) = (sent.node_index, sent.message.term);
     if let MessageBody::AppendReply { round, .. } | MessageBody::HeartbeatReply { round, .. } =
         sent.message.body
     {
-        checks.questions.vouches(seat, term, round);
+        checks.questions.vouches(node_index, term, round);
     }
     if let MessageBody::ReadIndexReply { .. } = sent.message.body {
-        checks.questions.answers(seat, term, sent.to);
+        checks.questions.answers(node_index, term, sent.to);
     }
     Ok(())
 }
 
-fn no_question_is_forgotten(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
+fn no_read_is_forgotten(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if rest.replica.is_closed() {
         return Ok(());
     }
-    checks.questions.rests(rest.seat, rest.replica.raft())
+    checks.questions.rests(rest.node_index, rest.replica.raft())
 }
 
 #[cfg(test)]
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn v3_a_question_is_forgotten_over_a_later_one() {
+    fn v3_a_later_read_request_hides_an_earlier_one() {
         assert_eq!(leader(&[1, 2], &[1]), "holds");
         assert_eq!(leader(&[1, 2], &[2, 1]), "holds", "together");
         assert_eq!(leader(&[1, 2], &[2]), "V3");

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::space::{Eviction, QuotaAlarm, Reclaimer, SpaceLimits, Usage};
 use quorate_core::store::{Changes, Row, SliceInfo};
 
@@ -11,10 +11,10 @@ use super::{Verdict, Violation, ensure};
 /// Core's reclaimer, and a record of what really happened to its disk.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedReclaimer {
-    seat: usize,
+    node_index: usize,
     reclaimer: Reclaimer,
     limits: SpaceLimits,
-    deleted: Revision,
+    deleted: V2Index,
     /// Whether the headroom, and also a compaction, fit after the last eviction.
     fits: (bool, bool),
     was_short: bool,
@@ -22,12 +22,12 @@ pub(crate) struct CheckedReclaimer {
 }
 
 impl CheckedReclaimer {
-    pub(crate) const fn new(seat: usize, limits: SpaceLimits) -> Self {
+    pub(crate) const fn new(node_index: usize, limits: SpaceLimits) -> Self {
         Self {
-            seat,
+            node_index,
             reclaimer: Reclaimer::new(limits),
             limits,
-            deleted: Revision::ZERO,
+            deleted: V2Index::ZERO,
             fits: (true, true),
             was_short: false,
             is_rewritten: false,
@@ -68,19 +68,22 @@ impl CheckedReclaimer {
         for slice in stored.iter().chain(closed.map(|slice| &slice.info)) {
             let is_deleted = slice.last_index <= self.deleted;
             let is_known = self.reclaimer.is_evicted(slice) == is_deleted;
-            ensure(is_known, "F1", &[self.seat], || {
-                format!("n{} is wrong on whether {} exists", self.seat, slice.id)
+            ensure(is_known, "F1", &[self.node_index], || {
+                format!(
+                    "n{} is wrong on whether {} exists",
+                    self.node_index, slice.id
+                )
             })?;
             if !is_deleted && free < wanted {
                 free += slice.bytes;
                 expected.push(slice.clone());
             }
         }
-        evicts(self.seat, eviction.as_ref(), &expected)?;
+        evicts(self.node_index, eviction.as_ref(), &expected)?;
         self.was_short |= usage.available_bytes < wanted;
         self.fits = (!usage.is_full && free >= needed, free >= wanted);
         let pressure = self.is_under_pressure();
-        ensure(pressure != self.fits.0, "F2", &[self.seat], || {
+        ensure(pressure != self.fits.0, "F2", &[self.node_index], || {
             format!("pressure is {pressure} with {free} of {needed} bytes free after {usage:?}")
         })?;
         Ok(eviction)
@@ -104,7 +107,7 @@ impl CheckedReclaimer {
             (true, false) => is_paused,
             (true, true) => false,
         };
-        ensure(pauses == expected, "F2", &[self.seat], || {
+        ensure(pauses == expected, "F2", &[self.node_index], || {
             let fits = self.fits;
             format!("pausing compaction goes from {is_paused} to {pauses}; what fits: {fits:?}")
         })?;
@@ -124,7 +127,7 @@ impl CheckedReclaimer {
             && (std::mem::take(&mut self.was_short) || !self.fits.0)
             && usage.available_bytes > live
             && usage.table_bytes > live + self.tolerated(live);
-        ensure(rewrites == expected, "F2", &[self.seat], || {
+        ensure(rewrites == expected, "F2", &[self.node_index], || {
             format!("rewriting {live} live bytes is {rewrites} with {usage:?} and {self:?}")
         })?;
         self.is_rewritten |= rewrites;
@@ -134,15 +137,15 @@ impl CheckedReclaimer {
 
 /// F1: `eviction` is of exactly the `expected` slices.
 pub(crate) fn evicts(
-    seat: usize,
+    node_index: usize,
     eviction: Option<&Eviction>,
     expected: &[Arc<SliceInfo>],
 ) -> Verdict {
     let ids = |slices: &[Arc<SliceInfo>]| Vec::from_iter(slices.iter().map(|slice| slice.id));
     let found = eviction.map(|it| (it.through, ids(&it.slices)));
     let expected = expected.last().map(|last| (last.last_index, ids(expected)));
-    ensure(found == expected, "F1", &[seat], || {
-        format!("n{seat} evicts the history {found:?} instead of {expected:?}")
+    ensure(found == expected, "F1", &[node_index], || {
+        format!("n{node_index} evicts the history {found:?} instead of {expected:?}")
     })
 }
 
@@ -179,15 +182,15 @@ pub(crate) struct LogJob {
 
 /// F3: a disk counts as full from a failed allocation until nothing waits and the reserve fits.
 /// The reserve is released once, at the start.
-pub(crate) fn full_disk(seat: usize, job: LogJob) -> Verdict {
+pub(crate) fn full_disk(node_index: usize, job: LogJob) -> Verdict {
     let (is_full, releases) = match job.was_full {
         true => (job.is_waiting || !job.has_space, 0),
         false => (job.lacked_space, job.lacked_space.into()),
     };
     let expected = (is_full, releases, job.was_full && !is_full);
     let found = (job.is_full, job.releases, job.recovered);
-    ensure(found == expected, "F3", &[seat], || {
-        format!("n{seat} misjudges its disk: {job:?}")
+    ensure(found == expected, "F3", &[node_index], || {
+        format!("n{node_index} misjudges its disk: {job:?}")
     })
 }
 
@@ -210,7 +213,7 @@ pub(crate) enum AlarmEvent {
 impl CheckedAlarm {
     pub(crate) fn step(
         &mut self,
-        seat: usize,
+        node_index: usize,
         (live, quota): (u64, Option<u64>),
         event: Option<AlarmEvent>,
     ) -> Verdict {
@@ -230,8 +233,11 @@ impl CheckedAlarm {
             .refusal
             .is_some_and(|(at, least)| at > 0 && least == at);
         let expected = is_refusing || live > quota.unwrap_or(u64::MAX);
-        ensure(self.alarm.is_raised() == expected, "F4", &[seat], || {
-            format!("the alarm should be {expected} at {live} of {quota:?} bytes: {self:?}")
-        })
+        ensure(
+            self.alarm.is_raised() == expected,
+            "F4",
+            &[node_index],
+            || format!("the alarm should be {expected} at {live} of {quota:?} bytes: {self:?}"),
+        )
     }
 }

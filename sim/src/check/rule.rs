@@ -53,11 +53,11 @@ macro_rules! enforce {
 }
 pub(super) use enforce;
 
-/// A node has handled an input or produced an output. Its [`Seat`](super::Seat) still holds the
-/// previous log indexes.
+/// A node has handled an input or produced an output. Its [`NodeRecord`](super::NodeRecord) still
+/// holds the previous log indexes.
 pub(super) struct Step<'a> {
     pub now: Time,
-    pub seat: usize,
+    pub node_index: usize,
     pub replica: &'a Replica,
     /// The term in which it led before, if it did.
     pub led: Option<Term>,
@@ -100,7 +100,7 @@ impl Commit {
 /// A node's store has applied entries or was just loaded.
 pub(super) struct Apply<'a> {
     pub now: Time,
-    pub seat: usize,
+    pub node_index: usize,
     pub replica: &'a Replica,
     pub origin: Origin,
     /// The applied index when these rules last ran.
@@ -112,7 +112,7 @@ pub(super) struct Apply<'a> {
 /// A message leaves a node.
 pub(super) struct Sent<'a> {
     pub now: Time,
-    pub seat: usize,
+    pub node_index: usize,
     pub replica: &'a Replica,
     pub to: NodeId,
     pub message: &'a Message,
@@ -121,7 +121,7 @@ pub(super) struct Sent<'a> {
 /// A node has nothing left to do for now.
 pub(super) struct Rest<'a> {
     pub now: Time,
-    pub seat: usize,
+    pub node_index: usize,
     pub replica: &'a Replica,
     /// The number of received snapshots that it holds.
     pub snapshots: usize,

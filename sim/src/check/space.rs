@@ -12,7 +12,7 @@ use super::{Checks, Verdict, ensure};
 use crate::env::disk::is_segment;
 
 pub(super) const RULES: Rules = Rules {
-    step: &[needless_log_goes, needed_log_stays],
+    step: &[obsolete_log_is_removed, needed_log_stays],
     audit: &[logs_know_their_weight],
     rest: &[snapshots_do_not_pile_up],
     ..Rules::NONE
@@ -32,25 +32,30 @@ const PAGE_BYTES: u64 = 4 << 10;
 ///
 /// # Errors
 /// Fails with B2 if it retains more than `most` for its peers.
-pub fn retained(seat: usize, start: Index, own: Index, bytes: usize, most: usize) -> Verdict {
-    ensure(start.next() >= own || bytes <= most, "B2", &[seat], || {
-        format!(
-            "n{seat} needs its log from {own} but keeps {bytes} bytes from {}; the limit for \
-             lagging peers is {most}",
-            start.next()
-        )
-    })
+pub fn retained(node_index: usize, start: Index, own: Index, bytes: usize, most: usize) -> Verdict {
+    ensure(
+        start.next() >= own || bytes <= most,
+        "B2",
+        &[node_index],
+        || {
+            format!(
+                "n{node_index} needs its log from {own} but keeps {bytes} bytes from {}; \
+                 the limit for lagging peers is {most}",
+                start.next()
+            )
+        },
+    )
 }
 
 /// Checks a trim of `gone` bytes that a peer may still need, which leaves `bytes`.
 ///
 /// # Errors
 /// Fails with B2 if the log was within the `least` that must be retained for peers.
-pub fn forgotten(seat: usize, gone: usize, bytes: usize, least: usize) -> Verdict {
-    ensure(bytes + gone > least, "B2", &[seat], || {
+pub fn forgotten(node_index: usize, gone: usize, bytes: usize, least: usize) -> Verdict {
+    ensure(bytes + gone > least, "B2", &[node_index], || {
         format!(
-            "n{seat} trims {gone} log bytes that a peer may need and keeps {bytes}; the minimum \
-             is {least}"
+            "n{node_index} trims {gone} log bytes that a peer may need and keeps {bytes}; \
+             the minimum is {least}"
         )
     })
 }
@@ -59,9 +64,9 @@ pub fn forgotten(seat: usize, gone: usize, bytes: usize, least: usize) -> Verdic
 ///
 /// # Errors
 /// Fails with B2 if there is one, since it would keep its doubled retention forever.
-pub fn sent_all(seat: usize, sending: usize) -> Verdict {
-    ensure(sending == 0, "B2", &[seat], || {
-        format!("n{seat} still retains log for {sending} finished snapshot transfers")
+pub fn sent_all(node_index: usize, sending: usize) -> Verdict {
+    ensure(sending == 0, "B2", &[node_index], || {
+        format!("n{node_index} still retains log for {sending} finished snapshot transfers")
     })
 }
 
@@ -69,9 +74,9 @@ pub fn sent_all(seat: usize, sending: usize) -> Verdict {
 ///
 /// # Errors
 /// Fails with B2 if they differ, since the member would trim too much or too little.
-pub fn counted(seat: usize, said: usize, weighs: usize) -> Verdict {
-    ensure(said == weighs, "B2", &[seat], || {
-        format!("n{seat} accounts {said} bytes for a log of {weighs}")
+pub fn counted(node_index: usize, said: usize, weighs: usize) -> Verdict {
+    ensure(said == weighs, "B2", &[node_index], || {
+        format!("n{node_index} accounts {said} bytes for a log of {weighs}")
     })
 }
 
@@ -131,13 +136,13 @@ impl Written {
     /// # Errors
     /// Fails with B2 if it exceeds twice the needed writes (a segment's end may stay empty), plus
     /// spare segments: the preceding one, the preallocated one and the one being written.
-    pub fn holds(&self, seat: usize, bytes: u64, segment: u64) -> Verdict {
+    pub fn holds(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
         // A segment may be rounded up to pages.
         let segment = segment.max(self.longest).next_multiple_of(PAGE_BYTES);
         let most = 2 * self.bytes + 4 * segment;
-        ensure(bytes <= most || self.is_behind, "B2", &[seat], || {
+        ensure(bytes <= most || self.is_behind, "B2", &[node_index], || {
             let written = self.bytes;
-            format!("n{seat} uses {bytes} bytes of disk for {written} bytes of log")
+            format!("n{node_index} uses {bytes} bytes of disk for {written} bytes of log")
         })
     }
 }
@@ -154,7 +159,7 @@ pub fn weight(write: &Write) -> u64 {
 /// # Errors
 /// Fails with B3 for excess segments, an unreferenced slice or any other stray file.
 pub fn disk(
-    seat: usize,
+    node_index: usize,
     files: &[(u64, String)],
     (log, spare): (u64, u64),
     listed: &BTreeSet<SliceId>,
@@ -166,17 +171,19 @@ pub fn disk(
     };
     let (segments, others): (Vec<_>, Vec<_>) = files.iter().partition(|(_, name)| is_segment(name));
     let stray = others.iter().find(|(_, name)| !is_needed(name));
-    ensure(stray.is_none(), "B3", &[seat], || {
-        format!("n{seat} leaked a file: {stray:?}")
+    ensure(stray.is_none(), "B3", &[node_index], || {
+        format!("n{node_index} leaked a file: {stray:?}")
     })?;
     let small = others.iter().filter(|(_, name)| is_small(name));
     let small: u64 = small.map(|(bytes, _)| bytes).sum();
-    ensure(small <= SMALL_FILES_BYTES, "B3", &[seat], || {
-        format!("n{seat} has {small} bytes of WAL metadata")
+    ensure(small <= SMALL_FILES_BYTES, "B3", &[node_index], || {
+        format!("n{node_index} has {small} bytes of WAL metadata")
     })?;
     let bytes: u64 = segments.iter().map(|(bytes, _)| bytes).sum();
-    ensure(bytes <= log + spare, "B3", &[seat], || {
-        format!("n{seat} has segments of {bytes} bytes; {log} are its log, {spare} may be spare")
+    ensure(bytes <= log + spare, "B3", &[node_index], || {
+        format!(
+            "n{node_index} has segments of {bytes} bytes; {log} are its log, {spare} may be spare"
+        )
     })
 }
 
@@ -184,14 +191,17 @@ pub fn disk(
 ///
 /// # Errors
 /// Fails with B3 if there are more.
-pub fn snapshots(seat: usize, waiting: usize) -> Verdict {
-    ensure(waiting <= 2, "B3", &[seat], || {
-        format!("n{seat} keeps {waiting} received snapshots")
+pub fn snapshots(node_index: usize, waiting: usize) -> Verdict {
+    ensure(waiting <= 2, "B3", &[node_index], || {
+        format!("n{node_index} keeps {waiting} received snapshots")
     })
 }
 
-fn needless_log_goes(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (raft, state) = (step.replica.raft(), &mut checks.seats[step.seat]);
+fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let (raft, state) = (
+        step.replica.raft(),
+        &mut checks.node_indexes[step.node_index],
+    );
     let Some(needless) = state.needless.take_if(|_| !raft.is_trimming()) else {
         return Ok(());
     };
@@ -202,22 +212,22 @@ fn needless_log_goes(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let times = if is_followed { 2 } else { 1 };
     let most = checks.config.log_bytes_max.saturating_mul(times);
     let bytes = raft.log_bytes() - new;
-    retained(step.seat, raft.log_start().index, own, bytes, most)
+    retained(step.node_index, raft.log_start().index, own, bytes, most)
 }
 
 fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (seat, raft) = (step.seat, step.replica.raft());
+    let (node_index, raft) = (step.node_index, step.replica.raft());
     if step.elected().is_some() {
-        checks.heard.retain(|(of, _), _| *of != seat);
+        checks.heard.retain(|(of, _), _| *of != node_index);
     }
-    let (state, start) = (&checks.seats[seat], raft.log_start().index);
+    let (state, start) = (&checks.node_indexes[node_index], raft.log_start().index);
     let has_trimmed = state.start != start && !state.loaded && !state.installed;
     if !has_trimmed || step.leads != step.led {
         return Ok(());
     }
     // Only a leader knows its peers' progress, and it need not retain log for silent peers.
     let is_heard = |peer: &NodeId| {
-        let heard = checks.heard.get(&(seat, *peer));
+        let heard = checks.heard.get(&(node_index, *peer));
         heard.is_some_and(|&heard| step.now.since(heard) < checks.config.election_timeout / 2)
     };
     let peers = raft.matched().into_iter();
@@ -236,28 +246,32 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         true => most.saturating_add(most / 8),
         false => most / 16 * 7,
     };
-    forgotten(seat, gone, raft.log_bytes(), least)
+    forgotten(node_index, gone, raft.log_bytes(), least)
 }
 
 fn logs_know_their_weight(_: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let raft = apply.replica.raft();
     let kept = raft.log_start().index.0 + 1..=raft.last().index.0;
     let kept = kept.filter_map(|index| raft.entry(Index(index)));
-    counted(apply.seat, raft.log_bytes(), kept.map(Entry::weight).sum())
+    counted(
+        apply.node_index,
+        raft.log_bytes(),
+        kept.map(Entry::weight).sum(),
+    )
 }
 
 fn snapshots_do_not_pile_up(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if checks.drifts {
         return Ok(());
     }
-    snapshots(rest.seat, rest.snapshots)
+    snapshots(rest.node_index, rest.snapshots)
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use quorate_core::{ChangeId, HardState, LogId, Revision, WriteSeq};
+    use quorate_core::{ChangeId, HardState, LogId, V2Index, WriteSeq};
 
     use super::super::{entries, id_of};
     use super::*;
@@ -333,9 +347,9 @@ mod tests {
     }
 
     #[test]
-    fn b3_files_that_nobody_needs() {
+    fn b3_obsolete_files() {
         let id = |revision| ChangeId {
-            revision: Revision(revision),
+            revision: V2Index(revision),
             sub: 0,
         };
         let listed = BTreeSet::from([id(1), id(3)]);

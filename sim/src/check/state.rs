@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::store::{Auth, Member, Path, Row, RowKey, Settings, SliceInfo, Store, Tree};
-use quorate_core::{ClusterTime, Index, LogId, NodeId, Revision};
+use quorate_core::{ClusterTime, Index, LogId, NodeId, V2Index};
 
 use super::rule::{Apply, Rules};
 use super::{Checks, Verdict, Violation, ensure};
@@ -26,11 +26,11 @@ pub struct Shown {
     /// Its set hash: keys, order of TTLs, clock, sessions, history.
     pub hash: u128,
     /// Its v2 index.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// Its clock.
     pub clock: ClusterTime,
     /// The oldest event it keeps.
-    pub oldest: Revision,
+    pub oldest: V2Index,
 }
 
 /// How a store reached its state.
@@ -62,9 +62,9 @@ impl Shown {
 #[derive(Clone, Debug, Default)]
 pub struct Kept {
     /// The oldest event that it serves.
-    pub oldest: Revision,
+    pub oldest: V2Index,
     /// Its v2 index.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// Its clock.
     pub clock: ClusterTime,
     /// Bytes of all history.
@@ -94,7 +94,7 @@ impl Kept {
     /// Fails with W6 if history was evicted too early or too late.
     pub fn is_due(
         &self,
-        seat: usize,
+        node_index: usize,
         before: &Self,
         limits: &Settings,
         (by_count, seen): (u64, u64),
@@ -103,8 +103,9 @@ impl Kept {
         let wrong = |what: &str| {
             let (oldest, first) = (self.oldest, self.slices.first());
             let at = format!("{} of {} bytes", self.revision, self.bytes);
-            let what = format!("n{seat} at {at} retains history from {oldest}, {first:?}: {what}");
-            Err(Violation::new("W6", &[seat], what))
+            let what =
+                format!("n{node_index} at {at} retains history from {oldest}, {first:?}: {what}");
+            Err(Violation::new("W6", &[node_index], what))
         };
         let closed: u64 = self.slices.iter().map(|slice| slice.bytes).sum();
         let open = self.bytes.checked_sub(closed);
@@ -162,40 +163,51 @@ impl States {
     /// # Errors
     /// Fails with E1 if another store differed (E4 after recovery, R15 after a snapshot), and with
     /// E5 if the model has another v2 index or clock.
-    pub fn shows(&mut self, seat: usize, shown: Shown, origin: Origin, model: &Model) -> Verdict {
+    pub fn shows(
+        &mut self,
+        node_index: usize,
+        shown: Shown,
+        origin: Origin,
+        model: &Model,
+    ) -> Verdict {
         let index = shown.applied.index;
-        let &mut (other, first) = self.first.entry(index).or_insert((seat, shown));
+        let &mut (other, first) = self.first.entry(index).or_insert((node_index, shown));
         let id = match origin {
             Origin::Log => "E1",
             Origin::Disk => "E4",
             Origin::Snapshot => "R15",
         };
-        ensure(first == shown, id, &[other, seat], || {
-            format!("at index {index}, n{other} has {first:?}, and n{seat} has {shown:?}")
+        ensure(first == shown, id, &[other, node_index], || {
+            format!("at index {index}, n{other} has {first:?}, and n{node_index} has {shown:?}")
         })?;
         let revision = model.revision_at(index);
-        ensure(revision == Some(shown.revision.0), "E5", &[seat], || {
-            format!(
-                "at index {index}, n{seat} has v2 index {}; expected {revision:?}",
-                shown.revision
-            )
-        })
+        ensure(
+            revision == Some(shown.revision.0),
+            "E5",
+            &[node_index],
+            || {
+                format!(
+                    "at index {index}, n{node_index} has v2 index {}; expected {revision:?}",
+                    shown.revision
+                )
+            },
+        )
     }
 
     /// Checks a snapshot that `seat` received.
     ///
     /// # Errors
     /// Fails with R15 if it is not the ledger's state at its index.
-    pub fn receives(&mut self, seat: usize, shown: Shown, ledger: &Ledger) -> Verdict {
+    pub fn receives(&mut self, node_index: usize, shown: Shown, ledger: &Ledger) -> Verdict {
         let index = shown.applied.index;
         let entry = ledger.get(index).map(|entry| entry.id);
-        ensure(entry == Some(shown.applied), "R15", &[seat], || {
+        ensure(entry == Some(shown.applied), "R15", &[node_index], || {
             let last = shown.applied;
-            format!("n{seat} is sent a snapshot of {last}, where the ledger has {entry:?}")
+            format!("n{node_index} is sent a snapshot of {last}, where the ledger has {entry:?}")
         })?;
-        let (other, first) = *self.first.entry(index).or_insert((seat, shown));
-        ensure(first == shown, "R15", &[other, seat], || {
-            format!("at index {index}, n{other} had {first:?}, and n{seat} is sent {shown:?}")
+        let (other, first) = *self.first.entry(index).or_insert((node_index, shown));
+        ensure(first == shown, "R15", &[other, node_index], || {
+            format!("at index {index}, n{other} had {first:?}, and n{node_index} is sent {shown:?}")
         })
     }
 
@@ -204,22 +216,24 @@ impl States {
     /// # Errors
     /// Fails with E2 if it encodes to other rows, with W6 if its history size is wrong, and with B3
     /// if it has tombstones older than its history.
-    pub fn restored(seat: usize, store: &Store, rows: &Rows) -> Verdict {
+    pub fn restored(node_index: usize, store: &Store, rows: &Rows) -> Verdict {
         let again: Rows = store.encode().collect();
-        ensure(again == *rows, "E2", &[seat], || {
+        ensure(again == *rows, "E2", &[node_index], || {
             let key = again.iter().find(|(key, row)| rows.get(*key) != Some(*row));
             let lost = rows.keys().find(|key| !again.contains_key(*key));
             let last = store.applied();
-            format!("n{seat} re-encodes the snapshot of {last} differently: {key:x?}, {lost:x?}")
+            format!(
+                "n{node_index} re-encodes the snapshot of {last} differently: {key:x?}, {lost:x?}"
+            )
         })?;
         let is_event = |key: &[u8]| matches!(RowKey::decode(key), Some(RowKey::Event(_)));
         let open = rows.iter().filter(|(key, _)| is_event(key));
         let open: usize = open.map(|(key, row)| key.len() + row.len()).sum();
         let closed: u64 = store.slices().map(|slice| slice.bytes).sum();
         let bytes = closed + open as u64;
-        ensure(store.history_bytes() == bytes, "W6", &[seat], || {
+        ensure(store.history_bytes() == bytes, "W6", &[node_index], || {
             let counted = store.history_bytes();
-            format!("n{seat} accounts {counted} bytes for a history of {bytes}")
+            format!("n{node_index} accounts {counted} bytes for a history of {bytes}")
         })?;
         let closed = store.slices().next().map(|slice| slice.id.revision);
         let open = rows.keys().find_map(|key| match RowKey::decode(key) {
@@ -227,15 +241,15 @@ impl States {
             _ => None,
         });
         let first = closed.or(open).unwrap_or(store.revision().next());
-        Self::forgets(seat, first, rows)
+        Self::forgets(node_index, first, rows)
     }
 
     /// Checks the tombstones in `rows`, given that history starts at `first`.
     ///
     /// # Errors
     /// Fails with B3 if older ones remain.
-    fn forgets(seat: usize, first: Revision, rows: &Rows) -> Verdict {
-        let buried = rows.iter().filter_map(|(key, row)| {
+    fn forgets(node_index: usize, first: V2Index, rows: &Rows) -> Verdict {
+        let tombstones = rows.iter().filter_map(|(key, row)| {
             let key = RowKey::decode(key).filter(|key| matches!(key, RowKey::Tombstone(_)))?;
             if let Row::Tombstone(id) = Row::decode(&key, row)? {
                 Some(id.revision)
@@ -243,12 +257,13 @@ impl States {
                 None
             }
         });
-        let stale = buried.filter(|removed| *removed < first).count() as u64;
+        let stale = tombstones.filter(|removed| *removed < first).count() as u64;
         // An entry retires a bounded number, and each tombstone had an event of its own.
         let is_under_way = first.0 > Settings::TOMBSTONES_RETIRED_MAX as u64 + stale;
-        ensure(stale == 0 || is_under_way, "B3", &[seat], || {
+        ensure(stale == 0 || is_under_way, "B3", &[node_index], || {
             format!(
-                "n{seat} has {stale} tombstones older than its history, which starts at {first}"
+                "n{node_index} has {stale} tombstones older than its history, which \
+                 starts at {first}"
             )
         })
     }
@@ -266,7 +281,7 @@ impl States {
     /// # Errors
     /// Fails with E5 if they differ.
     pub fn holds(
-        seat: usize,
+        node_index: usize,
         applied: Index,
         tree: Option<&Tree>,
         path: &Path,
@@ -283,8 +298,10 @@ impl States {
         }
         Err(Violation::new(
             "E5",
-            &[seat],
-            format!("at index {applied}, n{seat} has {tree:?} at {path}; expected {expected:?}"),
+            &[node_index],
+            format!(
+                "at index {applied}, n{node_index} has {tree:?} at {path}; expected {expected:?}"
+            ),
         ))
     }
 
@@ -292,10 +309,13 @@ impl States {
     ///
     /// # Errors
     /// Fails with E5 if they differ.
-    pub fn keeps(seat: usize, applied: Index, answers: usize, model: &Model) -> Verdict {
+    pub fn keeps(node_index: usize, applied: Index, answers: usize, model: &Model) -> Verdict {
         let expected = model.kept(applied);
-        ensure(expected == Some(answers), "E5", &[seat], || {
-            format!("at index {applied}, n{seat} caches {answers} responses; expected {expected:?}")
+        ensure(expected == Some(answers), "E5", &[node_index], || {
+            format!(
+                "at index {applied}, n{node_index} caches {answers} responses; expected \
+                 {expected:?}"
+            )
         })
     }
 
@@ -303,17 +323,29 @@ impl States {
     ///
     /// # Errors
     /// Fails with W6 if the last entry's events were evicted before watchers could get them.
-    pub fn reaches(seat: usize, applied: Index, oldest: Revision, model: &Model) -> Verdict {
+    pub fn reaches(node_index: usize, applied: Index, oldest: V2Index, model: &Model) -> Verdict {
         let seen = model.revision_at(Index(applied.0.saturating_sub(1)));
         let cleared = model.cleared_through(applied);
-        ensure(cleared == 0 || oldest.0 > cleared, "W6", &[seat], || {
-            format!("n{seat} retains history from {oldest}, but the index skipped to {cleared}")
-        })?;
+        ensure(
+            cleared == 0 || oldest.0 > cleared,
+            "W6",
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index} retains history from {oldest}, but the index skipped \
+                     to {cleared}"
+                )
+            },
+        )?;
         ensure(
             seen.is_none_or(|seen| oldest.0 <= seen.max(cleared) + 1),
             "W6",
-            &[seat],
-            || format!("n{seat} retains history from {oldest} at {applied}; previously {seen:?}"),
+            &[node_index],
+            || {
+                format!(
+                    "n{node_index} retains history from {oldest} at {applied}; previously {seen:?}"
+                )
+            },
         )
     }
 
@@ -322,7 +354,7 @@ impl States {
     /// # Errors
     /// Fails with E5 if they differ.
     pub fn knows(
-        seat: usize,
+        node_index: usize,
         applied: Index,
         members: &BTreeMap<NodeId, Arc<Member>>,
         model: &Model,
@@ -331,9 +363,11 @@ impl States {
         let known = known.map(|(node, member)| (*node, &member.name, &member.client_urls));
         let expected = model.members(applied);
         let expected = expected.map(|said| (said.member, &said.name, &said.client_urls));
-        ensure(known.eq(expected), "E5", &[seat], || {
+        ensure(known.eq(expected), "E5", &[node_index], || {
             let expected: Vec<_> = model.members(applied).collect();
-            format!("at index {applied}, n{seat} has members {members:?}; expected {expected:?}")
+            format!(
+                "at index {applied}, n{node_index} has members {members:?}; expected {expected:?}"
+            )
         })
     }
 
@@ -341,7 +375,7 @@ impl States {
     ///
     /// # Errors
     /// Fails with E5 if they differ.
-    pub fn permits(seat: usize, applied: Index, auth: &Auth, model: &Model) -> Verdict {
+    pub fn permits(node_index: usize, applied: Index, auth: &Auth, model: &Model) -> Verdict {
         let expected = model.users(applied);
         let users = auth.users().iter().map(|(name, user)| (name, &**user));
         let roles = auth.roles().iter().map(|(name, role)| (name, &**role));
@@ -349,23 +383,23 @@ impl States {
             && auth.is_enabled() == expected.enabled
             && users.eq(&expected.users)
             && roles.eq(&expected.roles);
-        ensure(is_same, "E5", &[seat], || {
-            format!("at index {applied}, n{seat} has {auth:?}; expected {expected:?}")
+        ensure(is_same, "E5", &[node_index], || {
+            format!("at index {applied}, n{node_index} has {auth:?}; expected {expected:?}")
         })
     }
 }
 
 /// E5: within one process, statistics never fall.
-fn counts_on(seat: usize, before: &Tally, now: &Tally) -> Verdict {
-    ensure(now.covers(before), "E5", &[seat], || {
-        format!("the statistics of n{seat} fell from {before:?} to {now:?}")
+fn counts_on(node_index: usize, before: &Tally, now: &Tally) -> Verdict {
+    ensure(now.covers(before), "E5", &[node_index], || {
+        format!("the statistics of n{node_index} fell from {before:?} to {now:?}")
     })
 }
 
 /// E5: the offset between a process's statistics and the model's stays constant.
-fn counts_all(seat: usize, lacked: Option<Tally>, lacks: Option<Tally>) -> Verdict {
-    ensure(lacked == lacks, "E5", &[seat], || {
-        format!("the statistics offset of n{seat} changed from {lacked:?} to {lacks:?}")
+fn counts_all(node_index: usize, lacked: Option<Tally>, lacks: Option<Tally>) -> Verdict {
+    ensure(lacked == lacks, "E5", &[node_index], || {
+        format!("the statistics offset of n{node_index} changed from {lacked:?} to {lacks:?}")
     })
 }
 
@@ -373,32 +407,37 @@ fn stores_agree(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let shown = Shown::of(apply.replica.store());
     checks
         .states
-        .shows(apply.seat, shown, apply.origin, &checks.model)
+        .shows(apply.node_index, shown, apply.origin, &checks.model)
 }
 
 fn statistics_count_all(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (seat, store) = (apply.seat, apply.replica.store());
+    let (node_index, store) = (apply.node_index, apply.replica.store());
     let tally = Tally::of(store.stats());
-    let before = std::mem::replace(&mut checks.seats[seat].tally, tally);
+    let before = std::mem::replace(&mut checks.node_indexes[node_index].tally, tally);
     if apply.origin != Origin::Disk {
-        counts_on(seat, &before, &tally)?;
+        counts_on(node_index, &before, &tally)?;
     }
     let uncounted = States::uncounted(store, &checks.model);
-    let before = std::mem::replace(&mut checks.seats[seat].uncounted, uncounted);
+    let before = std::mem::replace(&mut checks.node_indexes[node_index].uncounted, uncounted);
     if apply.origin == Origin::Log {
-        counts_all(seat, before, uncounted)?;
+        counts_all(node_index, before, uncounted)?;
     }
     Ok(())
 }
 
 fn the_past_is_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let store = apply.replica.store();
-    States::keeps(apply.seat, apply.index, store.answer_count(), &checks.model)?;
-    States::reaches(apply.seat, apply.index, store.oldest(), &checks.model)
+    States::keeps(
+        apply.node_index,
+        apply.index,
+        store.answer_count(),
+        &checks.model,
+    )?;
+    States::reaches(apply.node_index, apply.index, store.oldest(), &checks.model)
 }
 
 fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (model, state) = (&checks.model, &mut checks.seats[apply.seat]);
+    let (model, state) = (&checks.model, &mut checks.node_indexes[apply.node_index]);
     if apply.index >= model.configured()
         && let Some(by_count) = model.counted(apply.index)
         && let Some(seen) = model.revision_at(Index(apply.index.0.saturating_sub(1)))
@@ -416,7 +455,12 @@ fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
                 && model.v3.revision_at_v2_index(first.last_index.0) == newest
         });
         if !is_pinned {
-            kept.is_due(apply.seat, &state.kept, model.settings(), (by_count, seen))?;
+            kept.is_due(
+                apply.node_index,
+                &state.kept,
+                model.settings(),
+                (by_count, seen),
+            )?;
         }
         state.kept = kept;
     }
@@ -424,12 +468,12 @@ fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 }
 
 fn tables_are_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (seat, at, store) = (apply.seat, apply.index, apply.replica.store());
-    States::knows(seat, at, store.members(), &checks.model)?;
-    States::permits(seat, at, store.auth(), &checks.model)?;
+    let (node_index, at, store) = (apply.node_index, apply.index, apply.replica.store());
+    States::knows(node_index, at, store.members(), &checks.model)?;
+    States::permits(node_index, at, store.auth(), &checks.model)?;
     let root = Path::root();
     let tree = store.get(&root, true).ok();
-    States::holds(seat, at, tree.as_ref(), &root, &checks.model)
+    States::holds(node_index, at, tree.as_ref(), &root, &checks.model)
 }
 
 #[cfg(test)]
@@ -452,9 +496,9 @@ mod tests {
                 index: Index(1),
             },
             hash,
-            revision: Revision(revision),
+            revision: V2Index(revision),
             clock: ClusterTime::ZERO,
-            oldest: Revision::ZERO,
+            oldest: V2Index::ZERO,
         }
     }
 
@@ -534,35 +578,39 @@ mod tests {
 
     #[test]
     fn b3_tombstones_that_outlive_their_history() {
-        let buried = |revisions: std::ops::Range<u64>| {
+        let tombstones = |revisions: std::ops::Range<u64>| {
             let rows = revisions.map(|revision| {
                 let key = RowKey::Tombstone(revision.to_string().as_str().into());
                 let id = ChangeId {
-                    revision: Revision(revision),
+                    revision: V2Index(revision),
                     sub: 0,
                 };
                 (key.encode(), Row::Tombstone(id).encode())
             });
             rows.collect::<Rows>()
         };
-        let forgets = |first, rows| id_of(&States::forgets(0, Revision(first), &rows));
-        assert_eq!(forgets(9, buried(9..20)), "holds");
-        assert_eq!(forgets(9, buried(8..20)), "B3");
-        assert_eq!(forgets(300, buried(260..300)), "holds", "more in a moment");
-        assert_eq!(forgets(300, buried(250..300)), "B3");
+        let forgets = |first, rows| id_of(&States::forgets(0, V2Index(first), &rows));
+        assert_eq!(forgets(9, tombstones(9..20)), "holds");
+        assert_eq!(forgets(9, tombstones(8..20)), "B3");
+        assert_eq!(
+            forgets(300, tombstones(260..300)),
+            "holds",
+            "more in a moment"
+        );
+        assert_eq!(forgets(300, tombstones(250..300)), "B3");
     }
 
     #[test]
     fn w6_history_kept_too_long_or_dropped_too_early() {
         let slice = |first, last| {
             let id = |revision| ChangeId {
-                revision: Revision(revision),
+                revision: V2Index(revision),
                 sub: 0,
             };
             Arc::new(SliceInfo {
                 id: id(first),
                 last: id(last),
-                last_index: Revision(last),
+                last_index: V2Index(last),
                 rows: 5,
                 bytes: 50,
                 hash: 0,
@@ -570,8 +618,8 @@ mod tests {
             })
         };
         let kept = |oldest, first| Kept {
-            oldest: Revision(oldest),
-            revision: Revision(20),
+            oldest: V2Index(oldest),
+            revision: V2Index(20),
             clock: ClusterTime(20),
             bytes: if first == 1 { 150 } else { 100 },
             slices: if first == 1 {
@@ -616,17 +664,17 @@ mod tests {
     }
 
     #[test]
-    fn w6_what_just_happened_is_kept() {
+    fn w6_the_newest_event_is_kept() {
         let mut model = model();
         let seen = model.revision_at(Index(0)).expect("before all");
-        let reaches = |oldest, model: &Model| States::reaches(0, Index(1), Revision(oldest), model);
+        let reaches = |oldest, model: &Model| States::reaches(0, Index(1), V2Index(oldest), model);
         model.apply(ClusterTime::ZERO, &Payload::Empty);
         assert_eq!(reaches(seen + 1, &model), Ok(()));
         assert_eq!(id_of(&reaches(seen + 2, &model)), "W6");
     }
 
     #[test]
-    fn w6_what_was_dropped_by_number_does_not_come_back() {
+    fn w6_events_dropped_by_count_do_not_return() {
         let configure = |history_events| {
             let operation = Operation::Configure(Settings {
                 history_events,
@@ -705,7 +753,7 @@ mod tests {
     }
 
     #[test]
-    fn e5_members_unlike_what_they_made_known() {
+    fn e5_members_that_differ_from_their_announcements() {
         let publish = |name: &str| {
             let operation = Operation::Publish(Publish {
                 member: NodeId(2),

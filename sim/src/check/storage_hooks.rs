@@ -14,8 +14,8 @@ use crate::env::tables::Rows;
 
 impl Checks {
     /// Records the size of the WAL that recovery found at `seat`.
-    pub fn log_found(&mut self, seat: usize, bytes: u64) {
-        let machine = &mut self.machines[seat];
+    pub fn log_found(&mut self, node_index: usize, bytes: u64) {
+        let machine = &mut self.machines[node_index];
         machine.written = Written::found(machine.highest, bytes, machine.longest);
         machine.trims.clear();
     }
@@ -24,20 +24,20 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with R14 if it truncates the log without a conflict.
-    pub fn persists(&mut self, seat: usize, write: &Write) -> Verdict {
+    pub fn persists(&mut self, node_index: usize, write: &Write) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        let handed = &mut self.seats[seat].handed;
+        let handed = &mut self.node_indexes[node_index].handed;
         if let Some(first) = write.entries.first() {
             let there = handed.term_at(first.id.index);
-            self.logs.overwrites(seat, first.id, there)?;
+            self.logs.overwrites(node_index, first.id, there)?;
         }
         handed.written(write);
-        self.seats[seat].upkeep.writes();
-        self.seats[seat].switching |= write.install.is_some();
+        self.node_indexes[node_index].upkeep.writes();
+        self.node_indexes[node_index].switching |= write.install.is_some();
         if self.counts {
-            let machine = &mut self.machines[seat];
+            let machine = &mut self.machines[node_index];
             machine.longest = space::weight(write).max(machine.longest);
             let last = write.entries.last().map(|last| last.id.index);
             machine.highest = machine.highest.max(last.unwrap_or_default());
@@ -46,12 +46,12 @@ impl Checks {
     }
 
     /// Records that `writes` became durable at `seat`.
-    pub fn durable(&mut self, seat: usize, writes: &[Write]) {
+    pub fn durable(&mut self, node_index: usize, writes: &[Write]) {
         for write in writes {
-            self.durability.image_mut(seat).written(write);
-            self.seats[seat].upkeep.written(write);
-            self.seats[seat].switching &= write.install.is_none();
-            let machine = &mut self.machines[seat];
+            self.durability.image_mut(node_index).written(write);
+            self.node_indexes[node_index].upkeep.written(write);
+            self.node_indexes[node_index].switching &= write.install.is_none();
+            let machine = &mut self.machines[node_index];
             if self.counts {
                 machine.written.adds(write);
             }
@@ -59,14 +59,14 @@ impl Checks {
     }
 
     /// Records a request by `seat` to trim its WAL below `below`.
-    pub fn trims(&mut self, seat: usize, below: Index) {
-        self.machines[seat].trims.push(below);
+    pub fn trims(&mut self, node_index: usize, below: Index) {
+        self.machines[node_index].trims.push(below);
     }
 
     /// Records that the WAL handled the oldest `trims` trim requests. A full disk may have
     /// prevented the trimming.
-    pub fn trimmed(&mut self, seat: usize, trims: usize, is_full: bool) {
-        let machine = &mut self.machines[seat];
+    pub fn trimmed(&mut self, node_index: usize, trims: usize, is_full: bool) {
+        let machine = &mut self.machines[node_index];
         let trims = trims.min(machine.trims.len());
         for below in machine.trims.drain(..trims) {
             machine.written.trims(below, is_full);
@@ -77,11 +77,13 @@ impl Checks {
     ///
     /// # Errors
     /// Fails with B2 if it retains too much.
-    pub fn log_holds(&self, seat: usize, bytes: u64, segment: u64) -> Verdict {
+    pub fn log_holds(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        self.machines[seat].written.holds(seat, bytes, segment)
+        self.machines[node_index]
+            .written
+            .holds(node_index, bytes, segment)
     }
 
     /// Checks the `files` of an idle node. `log` holds the WAL's size and its allowance for
@@ -91,7 +93,7 @@ impl Checks {
     /// Fails with B3 if disk use exceeds its bound.
     pub fn on_disk(
         &self,
-        seat: usize,
+        node_index: usize,
         files: &[(u64, String)],
         log: (u64, u64),
         listed: &BTreeSet<SliceId>,
@@ -99,7 +101,7 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        space::disk(seat, files, log, listed)
+        space::disk(node_index, files, log, listed)
     }
 
     /// Checks a checkpoint that `seat` starts.
@@ -107,34 +109,35 @@ impl Checks {
     /// # Errors
     /// Fails with B3 or W6 if it breaks the rules for checkpoints or history slices, and with E4 if
     /// a snapshot is being installed.
-    pub fn saves(&mut self, now: Time, seat: usize, changes: &Changes) -> Verdict {
+    pub fn saves(&mut self, now: Time, node_index: usize, changes: &Changes) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        let state = &mut self.seats[seat];
-        state.upkeep.saves(seat, now, &self.config)?;
-        ensure(!state.switching, "E4", &[seat], || {
-            format!("n{seat} takes a checkpoint while installing a snapshot")
+        let state = &mut self.node_indexes[node_index];
+        state.upkeep.saves(node_index, now, &self.config)?;
+        ensure(!state.switching, "E4", &[node_index], || {
+            format!("n{node_index} takes a checkpoint while installing a snapshot")
         })?;
         let mut closed = changes.closed.iter();
-        closed.try_for_each(|closed| maintenance::closes(seat, closed))
+        closed.try_for_each(|closed| maintenance::closes(node_index, closed))
     }
 
     /// Records that a received snapshot durably replaced the tables, before the WAL records it.
-    pub fn switched(&mut self, seat: usize, last: LogId) {
-        self.durability.image_mut(seat).switched(last);
+    pub fn switched(&mut self, node_index: usize, last: LogId) {
+        self.durability.image_mut(node_index).switched(last);
     }
 
     /// Checks a snapshot that was received, verified and loaded.
     ///
     /// # Errors
     /// Fails with R15 if it does not match the ledger, and with E2 if it does not match its rows.
-    pub fn received(&mut self, seat: usize, store: &Store, rows: &Rows) -> Verdict {
+    pub fn received(&mut self, node_index: usize, store: &Store, rows: &Rows) -> Verdict {
         if !self.on {
             return Ok(());
         }
-        self.states.receives(seat, Shown::of(store), &self.ledger)?;
-        States::restored(seat, store, rows)
+        self.states
+            .receives(node_index, Shown::of(store), &self.ledger)?;
+        States::restored(node_index, store, rows)
     }
 
     /// Checks the images recovered from copies of all disks after a simulated power cut.

@@ -26,14 +26,14 @@ const MESSAGES_AN_ENTRY: u64 = 4;
 ///
 /// # Errors
 /// Fails with B5 if it exceeds its entries' weight, on which batch and queue limits rely.
-pub fn weighs(seat: usize, body: &MessageBody, bytes: usize) -> Verdict {
+pub fn weighs(node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
     let MessageBody::Append { entries, .. } = body else {
         return Ok(());
     };
     let (each, fixed) = ENCODED_BYTES;
     let weight: usize = entries.iter().map(|entry| entry.weight() + each).sum();
-    ensure(bytes <= weight + fixed, "B5", &[seat], || {
-        format!("n{seat} sends {bytes} bytes for entries accounted as {weight}")
+    ensure(bytes <= weight + fixed, "B5", &[node_index], || {
+        format!("n{node_index} sends {bytes} bytes for entries accounted as {weight}")
     })
 }
 
@@ -52,7 +52,7 @@ impl Windows {
     /// responded. A retransmission does not count as a new batch.
     pub fn sends(
         &mut self,
-        seat: usize,
+        node_index: usize,
         to: NodeId,
         term: Term,
         entries: &[Entry],
@@ -64,29 +64,29 @@ impl Windows {
         let bytes: usize = entries.iter().map(Entry::weight).sum();
         let fits = entries.len() == 1
             || entries.len() <= config.batch_entries_max && bytes <= config.batch_bytes_max;
-        ensure(fits, "B5", &[seat], || {
+        ensure(fits, "B5", &[node_index], || {
             let many = entries.len();
-            format!("n{seat} sends {to} {many} entries of {bytes} bytes at once")
+            format!("n{node_index} sends {to} {many} entries of {bytes} bytes at once")
         })?;
-        let (of, sent) = self.0.entry((seat, to)).or_default();
+        let (of, sent) = self.0.entry((node_index, to)).or_default();
         if *of != term {
             sent.clear();
         }
         *of = term;
         sent.insert(first.id);
-        ensure(sent.len() <= BATCHES_MAX, "B5", &[seat], || {
-            format!("n{seat} has too many unacknowledged batches to {to} in term {term}")
+        ensure(sent.len() <= BATCHES_MAX, "B5", &[node_index], || {
+            format!("n{node_index} has too many unacknowledged batches to {to} in term {term}")
         })
     }
 
     /// Clears the window when `seat` hears from the peer, loses it, or sends it a snapshot.
-    pub fn hears(&mut self, seat: usize, from: NodeId) {
-        self.0.remove(&(seat, from));
+    pub fn hears(&mut self, node_index: usize, from: NodeId) {
+        self.0.remove(&(node_index, from));
     }
 
     /// Records a restart of `seat`.
-    pub fn restarts(&mut self, seat: usize) {
-        self.0.retain(|(sender, _), _| *sender != seat);
+    pub fn restarts(&mut self, node_index: usize) {
+        self.0.retain(|(sender, _), _| *sender != node_index);
     }
 }
 
@@ -103,26 +103,29 @@ impl Orders {
     ///
     /// # Errors
     /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
-    pub fn wants(&mut self, now: Time, seat: usize, to: NodeId, term: Term) -> Verdict {
-        let before = self.0.get(&(seat, to)).filter(|&&(of, ..)| of == term);
+    pub fn wants(&mut self, now: Time, node_index: usize, to: NodeId, term: Term) -> Verdict {
+        let before = self
+            .0
+            .get(&(node_index, to))
+            .filter(|&&(of, ..)| of == term);
         let times = match before {
             Some(&(_, at, times)) => times + u32::from(now > at),
             None => 1,
         };
-        self.0.insert((seat, to), (term, now, times));
-        ensure(times <= ORDERS_MAX, "B5", &[seat], || {
-            format!("n{seat} repeatedly starts a snapshot for {to} in term {term}")
+        self.0.insert((node_index, to), (term, now, times));
+        ensure(times <= ORDERS_MAX, "B5", &[node_index], || {
+            format!("n{node_index} repeatedly starts a snapshot for {to} in term {term}")
         })
     }
 
     /// Records that the snapshot arrived, failed, or is no longer needed.
-    pub fn ends(&mut self, seat: usize, to: NodeId) {
-        self.0.remove(&(seat, to));
+    pub fn ends(&mut self, node_index: usize, to: NodeId) {
+        self.0.remove(&(node_index, to));
     }
 
     /// Records a restart of `seat`.
-    pub fn restarts(&mut self, seat: usize) {
-        self.0.retain(|&(of, _), _| of != seat);
+    pub fn restarts(&mut self, node_index: usize) {
+        self.0.retain(|&(of, _), _| of != node_index);
     }
 }
 
@@ -180,7 +183,7 @@ fn appends_keep_their_window(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         && checks.counts
     {
         let (windows, term) = (&mut checks.windows, sent.message.term);
-        windows.sends(sent.seat, sent.to, term, entries, &checks.config)?;
+        windows.sends(sent.node_index, sent.to, term, entries, &checks.config)?;
     }
     Ok(())
 }
@@ -244,7 +247,8 @@ mod tests {
             assert_eq!(orders.wants(Time(at), 0, to, term), Ok(()), "at once");
         }
         let now = Time(moments);
-        let wants = |orders: &Orders, seat, term| orders.clone().wants(now, seat, to, term);
+        let wants =
+            |orders: &Orders, node_index, term| orders.clone().wants(now, node_index, to, term);
         assert_eq!(id_of(&wants(&orders, 0, term)), "B5");
         assert_eq!(wants(&orders, 1, term), Ok(()), "another leader");
         assert_eq!(wants(&orders, 0, term.next()), Ok(()));

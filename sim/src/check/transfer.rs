@@ -17,7 +17,7 @@ use super::{Verdict, Violation, ensure};
 /// streams without progress.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedSender {
-    seat: usize,
+    node_index: usize,
     sender: Sender,
     limits: TransferLimits,
     /// For each stream, the position that the receiver asked for.
@@ -27,9 +27,9 @@ pub(crate) struct CheckedSender {
 }
 
 impl CheckedSender {
-    pub(crate) fn new(seat: usize, limits: TransferLimits) -> Self {
+    pub(crate) fn new(node_index: usize, limits: TransferLimits) -> Self {
         Self {
-            seat,
+            node_index,
             sender: Sender::new(limits),
             limits,
             streams: vec![None],
@@ -60,7 +60,7 @@ impl CheckedSender {
             Some(result) => finish_of(&step) == Some(result),
             None => matches!(step, SendStep::Stream(_)),
         };
-        ensure(is_right, "H1", &[self.seat], || {
+        ensure(is_right, "H1", &[self.node_index], || {
             format!("a snapshot sender responds to {reply:?} with {step:?}")
         })?;
         Ok(step)
@@ -84,7 +84,7 @@ impl CheckedSender {
             true => matches!(step, SendStep::Reconnect { pause } if pause == expected),
             false => finish_of(&step) == Some((false, expected)),
         };
-        ensure(is_right, "H1", &[self.seat], || {
+        ensure(is_right, "H1", &[self.node_index], || {
             format!("after {stalled} streams without progress, a snapshot sender does {step:?}")
         })?;
         self.streams.push(None);
@@ -98,9 +98,12 @@ impl CheckedSender {
             let nanos = bytes as u64 * 1_000_000_000 / self.limits.bytes_per_second;
             now.max(at + Duration::from_nanos(nanos))
         });
-        ensure(at.0.abs_diff(allowed.0) < 1_000, "H1", &[self.seat], || {
-            format!("a snapshot frame is sent at {at}, but its rate allows it at {allowed}")
-        })?;
+        ensure(
+            at.0.abs_diff(allowed.0) < 1_000,
+            "H1",
+            &[self.node_index],
+            || format!("a snapshot frame is sent at {at}, but its rate allows it at {allowed}"),
+        )?;
         self.sent = Some((at, bytes));
         Ok(at.since(now))
     }
@@ -124,7 +127,7 @@ impl CheckedSender {
             }
             SnapshotFrame::Header(_) | SnapshotFrame::End { .. } => true,
         };
-        ensure(fits, "H1", &[self.seat], || {
+        ensure(fits, "H1", &[self.node_index], || {
             format!("a snapshot frame does not keep to the size of {limit} bytes")
         })
     }
@@ -153,7 +156,7 @@ struct Partial {
 /// ends, and asks for exactly the history that it lacks and has space for.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedReceiver {
-    seat: usize,
+    node_index: usize,
     receiver: Receiver,
     resume_timeout: Duration,
     partial: Option<Partial>,
@@ -164,9 +167,9 @@ pub(crate) struct CheckedReceiver {
 }
 
 impl CheckedReceiver {
-    pub(crate) const fn new(seat: usize, limits: &TransferLimits) -> Self {
+    pub(crate) const fn new(node_index: usize, limits: &TransferLimits) -> Self {
         Self {
-            seat,
+            node_index,
             receiver: Receiver::new(limits),
             resume_timeout: limits.resume_timeout,
             partial: None,
@@ -177,7 +180,7 @@ impl CheckedReceiver {
     }
 
     fn ensure(&self, holds: bool, what: impl FnOnce() -> String) -> Verdict {
-        ensure(holds, "H2", &[self.seat], || {
+        ensure(holds, "H2", &[self.node_index], || {
             format!("a snapshot receiver {}", what())
         })
     }
@@ -281,8 +284,11 @@ impl CheckedReceiver {
             SnapshotFrame::Header(_) | SnapshotFrame::End { .. } => Cursor::End,
         });
         self.receiver.on_frame(frame).map_err(|what| {
-            let what = format!("n{} rejects a valid snapshot frame: {what}", self.seat);
-            Violation::new("R15", &[self.seat], what)
+            let what = format!(
+                "n{} rejects a valid snapshot frame: {what}",
+                self.node_index
+            );
+            Violation::new("R15", &[self.node_index], what)
         })
     }
 
@@ -362,7 +368,7 @@ fn next_slice(partial: &Partial, place: u32) -> Cursor {
 
 /// H3: `header` has verified `store`, so it must reject every alteration of itself or a slice.
 pub(crate) fn verification_is_strict(
-    seat: usize,
+    node_index: usize,
     header: &SnapshotHeader,
     store: &Store,
     sum_of: impl Fn(SliceId) -> Option<SliceSum>,
@@ -381,7 +387,7 @@ pub(crate) fn verification_is_strict(
         }
     }
     is_strict &= altered.iter().all(|it| it.verify(store, &sum_of).is_err());
-    ensure(is_strict, "H3", &[seat], || {
-        format!("n{seat} misjudges an altered copy of the snapshot {header:?}")
+    ensure(is_strict, "H3", &[node_index], || {
+        format!("n{node_index} misjudges an altered copy of the snapshot {header:?}")
     })
 }

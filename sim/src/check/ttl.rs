@@ -65,10 +65,13 @@ pub fn stamps(
 ///
 /// # Errors
 /// Fails with T9 otherwise: as leader it would stamp entries based on the discarded log.
-pub fn anchored(seat: usize, clock: ClusterTime, last: Option<ClusterTime>) -> Verdict {
-    ensure(last.is_none_or(|last| last == clock), "T9", &[seat], || {
-        format!("n{seat} resumes cluster time at {clock}, but its log ends at {last:?}")
-    })
+pub fn anchored(node_index: usize, clock: ClusterTime, last: Option<ClusterTime>) -> Verdict {
+    ensure(
+        last.is_none_or(|last| last == clock),
+        "T9",
+        &[node_index],
+        || format!("n{node_index} resumes cluster time at {clock}, but its log ends at {last:?}"),
+    )
 }
 
 /// Checks the timestamps of two consecutive entries of one leader while no clock was suspended.
@@ -106,27 +109,27 @@ pub struct Outages {
 }
 
 impl Outages {
-    /// Creates a record in which none of the `seats` members has started.
+    /// Creates a record in which none of the `node_indexes` members has started.
     #[must_use]
-    pub fn new(seats: usize) -> Self {
+    pub fn new(node_indexes: usize) -> Self {
         Self {
-            up: vec![false; seats],
+            up: vec![false; node_indexes],
             over: Vec::new(),
             since: Time(0),
         }
     }
 
     /// `seat` runs from `now` on.
-    pub fn starts(&mut self, now: Time, seat: usize) {
+    pub fn starts(&mut self, now: Time, node_index: usize) {
         if !self.up.contains(&true) {
             self.over.push((self.since, now));
         }
-        self.up[seat] = true;
+        self.up[node_index] = true;
     }
 
     /// `seat` no longer runs.
-    pub fn stops(&mut self, now: Time, seat: usize) {
-        let was_up = std::mem::replace(&mut self.up[seat], false);
+    pub fn stops(&mut self, now: Time, node_index: usize) {
+        let was_up = std::mem::replace(&mut self.up[node_index], false);
         if was_up && !self.up.contains(&true) {
             self.since = now;
         }
@@ -146,17 +149,19 @@ impl Outages {
 ///
 /// # Errors
 /// Fails with T5 if a restart changed a deadline.
-pub fn kept(seat: usize, tree: &Tree, found: &Found) -> Verdict {
+pub fn kept(node_index: usize, tree: &Tree, found: &Found) -> Verdict {
     let (node, expected) = (&tree.node, &found.node);
     let is_same = tree.path == found.path && node.modified.index().0 == expected.modified;
     let deadline = node.lease.map(|lease| lease.deadline);
     let due = expected.lease.map(|lease| lease.deadline);
-    ensure(!is_same || deadline == due, "T5", &[seat], || {
+    ensure(!is_same || deadline == due, "T5", &[node_index], || {
         let path = &tree.path;
-        format!("after n{seat} restarts, {path} expires at {deadline:?} instead of {due:?}")
+        format!("after n{node_index} restarts, {path} expires at {deadline:?} instead of {due:?}")
     })?;
     let children = tree.children.iter().zip(&found.children);
-    children.into_iter().try_for_each(|(t, f)| kept(seat, t, f))
+    children
+        .into_iter()
+        .try_for_each(|(t, f)| kept(node_index, t, f))
 }
 
 /// Checks the renewal done by a new leader's first entry, which follows an entry stamped `last`.
@@ -193,21 +198,27 @@ impl Reported {
     ///
     /// # Errors
     /// Fails with T8 if it exceeds the grant, or an earlier report for the same deadline.
-    pub fn shows(&mut self, seat: usize, path: &Path, lease: Shown, now: ClusterTime) -> Verdict {
+    pub fn shows(
+        &mut self,
+        node_index: usize,
+        path: &Path,
+        lease: Shown,
+        now: ClusterTime,
+    ) -> Verdict {
         let left = lease.deadline.since(now);
-        ensure(left <= lease.granted, "T8", &[seat], || {
+        ensure(left <= lease.granted, "T8", &[node_index], || {
             let granted = lease.granted;
-            format!("n{seat} reports TTL {left:?} for {path}, which was granted {granted:?}")
+            format!("n{node_index} reports TTL {left:?} for {path}, which was granted {granted:?}")
         })?;
         let before = self.0.insert(path.clone(), (lease.deadline, left));
         let before = before.filter(|before| before.0 == lease.deadline);
         ensure(
             before.is_none_or(|before| left <= before.1),
             "T8",
-            &[seat],
+            &[node_index],
             || {
                 let before = before.map(|before| before.1);
-                format!("the TTL of {path} at n{seat} rose from {before:?} to {left:?}")
+                format!("the TTL of {path} at n{node_index} rose from {before:?} to {left:?}")
             },
         )
     }
@@ -288,8 +299,8 @@ pub struct Answers(BTreeMap<Index, Vec<(usize, Time)>>);
 
 impl Answers {
     /// Records that `seat` responded to the write at `index`.
-    pub fn answers(&mut self, now: Time, seat: usize, index: Index) {
-        self.0.entry(index).or_default().push((seat, now));
+    pub fn answers(&mut self, now: Time, node_index: usize, index: Index) {
+        self.0.entry(index).or_default().push((node_index, now));
     }
 
     /// When a member other than `leader` last responded to the write at `index`. Returns `None` if
@@ -297,7 +308,7 @@ impl Answers {
     #[must_use]
     pub fn elsewhere(&self, index: Index, leader: usize) -> Option<Time> {
         let answers = self.0.get(&index)?;
-        let is_own = answers.iter().any(|&(seat, _)| seat == leader);
+        let is_own = answers.iter().any(|&(node_index, _)| node_index == leader);
         answers.iter().map(|&(_, at)| at).max().filter(|_| !is_own)
     }
 }
@@ -453,7 +464,11 @@ fn snapshots_set_the_clock(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let start = checks.ledger.get(raft.log_start().index);
     let last = raft.entry(raft.last().index).map(|entry| entry.stamp);
     let clock = raft.cluster_time(Instant::default());
-    anchored(step.seat, clock, last.or(start.map(|entry| entry.stamp)))
+    anchored(
+        step.node_index,
+        clock,
+        last.or(start.map(|entry| entry.stamp)),
+    )
 }
 
 fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
@@ -552,7 +567,7 @@ fn deadlines_outlive_restarts(checks: &mut Checks, apply: &Apply<'_>) -> Verdict
         && let Ok(tree) = apply.replica.store().get(&Path::root(), true)
         && let Ok(found) = checks.model.get(apply.index, &Path::root(), true)
     {
-        kept(apply.seat, &tree, &found)?;
+        kept(apply.node_index, &tree, &found)?;
     }
     Ok(())
 }
@@ -561,7 +576,7 @@ fn deadlines_outlive_restarts(checks: &mut Checks, apply: &Apply<'_>) -> Verdict
 mod tests {
     use quorate_core::raft::Payload;
     use quorate_core::store::{Command, Content, NodeState, Operation, Put, When};
-    use quorate_core::{ChangeId, LeaseId, LogId, Revision, Term};
+    use quorate_core::{ChangeId, LeaseId, LogId, Term, V2Index};
 
     use super::super::id_of;
     use super::*;
@@ -625,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn t9_a_clock_that_goes_on_from_a_log_that_is_gone() {
+    fn t9_a_clock_that_continues_from_a_truncated_log() {
         let at = |clock| id_of(&anchored(0, ClusterTime(clock), Some(ClusterTime(7))));
         assert_eq!([6, 7, 8].map(at), ["T9", "holds", "T9"]);
         assert_eq!(anchored(0, ClusterTime(6), None), Ok(()));
@@ -651,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn t1_early_for_who_was_told_by_the_next_leader() {
+    fn t1_early_after_a_response_from_the_next_leader() {
         let of_term = |index, term, stamp, time| {
             let mut entry = committed(index, stamp, time, time + 20);
             entry.id.term = Term(term);
@@ -677,7 +692,7 @@ mod tests {
     }
 
     #[test]
-    fn t1_early_for_who_was_told_by_another_member() {
+    fn t1_early_after_a_response_from_another_member() {
         let path = Path::root().child(b"a");
         // Stamped at 100, committed at 120.
         let at = |time, told: u64| {
@@ -763,7 +778,7 @@ mod tests {
     }
 
     #[test]
-    fn t5_cluster_time_that_goes_on_while_nobody_runs() {
+    fn t5_cluster_time_advances_while_all_members_are_down() {
         let mut outages = Outages::new(2);
         outages.starts(Time(10), 0);
         outages.starts(Time(20), 1);
@@ -801,7 +816,7 @@ mod tests {
                 value: None,
                 created: ChangeId::ZERO,
                 modified: ChangeId {
-                    revision: Revision(index),
+                    revision: V2Index(index),
                     sub: 0,
                 },
                 lease,
@@ -822,7 +837,7 @@ mod tests {
     }
 
     #[test]
-    fn t5_what_a_new_leader_may_grant_anew() {
+    fn t5_ttls_that_a_new_leader_may_restart() {
         let path = Path::root().child(b"a");
         let leases = |deadline| {
             let deadline = ClusterTime(deadline);
@@ -844,7 +859,7 @@ mod tests {
     }
 
     #[test]
-    fn t5_time_that_no_entry_tells() {
+    fn t5_time_that_no_entry_records() {
         let last = committed(1, 0, 100, 120);
         let at = |now| keeps_time(&[0], &last, Time(now), Duration::from_nanos(50));
         assert_eq!(at(150), Ok(()));

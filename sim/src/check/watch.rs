@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::store::{Event, Filter};
-use quorate_core::{EndReason, Revision, WatchId};
+use quorate_core::{EndReason, V2Index, WatchId};
 
 use super::rule::{Rest, Rules, Step};
 use super::{Checks, Verdict, Violation, ensure};
@@ -11,7 +11,7 @@ use crate::check::model::{Change, Model};
 
 pub(super) const RULES: Rules = Rules {
     step: &[streams_cross_snapshots],
-    rest: &[history_is_asked_for],
+    rest: &[history_is_requested],
     ..Rules::NONE
 };
 
@@ -41,7 +41,7 @@ struct Stream {
 #[derive(Clone, Copy, Debug)]
 struct Watch {
     stream: u64,
-    seat: usize,
+    node_index: usize,
     /// Events that may still be delivered.
     credit: u64,
     /// The v2 index when credit last arrived. Events up to it are replayed, and later ones are
@@ -59,14 +59,14 @@ impl Streams {
         &mut self,
         stream: u64,
         watch: WatchId,
-        seat: usize,
+        node_index: usize,
         filter: &Filter,
-        since: Option<Revision>,
+        since: Option<V2Index>,
         once: bool,
     ) {
         let opened = Watch {
             stream,
-            seat,
+            node_index,
             credit: 0,
             history: 0,
             looked: 0,
@@ -82,7 +82,7 @@ impl Streams {
     }
 
     /// Grants `watch` credit for more `events`. Those after v2 index `counter` are live.
-    pub fn credits(&mut self, watch: WatchId, events: u32, counter: Revision) {
+    pub fn credits(&mut self, watch: WatchId, events: u32, counter: V2Index) {
         if let Some(watch) = self.names.get_mut(&watch) {
             watch.credit += u64::from(events);
             watch.history = counter.0;
@@ -100,26 +100,32 @@ impl Streams {
     #[must_use]
     pub fn joined(&self, watch: WatchId) -> Option<(usize, usize)> {
         let watch = self.names.get(&watch)?;
-        Some((watch.seat, watch.others))
+        Some((watch.node_index, watch.others))
     }
 
     /// Records the response headers of `watch`, which carry the v2 index at which it began.
-    pub fn begins(&mut self, watch: WatchId, revision: Revision) {
+    pub fn begins(&mut self, watch: WatchId, revision: V2Index) {
         if let Some((_, stream)) = self.find(watch) {
             stream.next.get_or_insert(revision.0 + 1);
         }
     }
 
     /// Records that `seat` installed a snapshot.
-    pub fn installs(&mut self, seat: usize) {
-        let there = self.names.iter().filter(|(_, watch)| watch.seat == seat);
+    pub fn installs(&mut self, node_index: usize) {
+        let there = self
+            .names
+            .iter()
+            .filter(|(_, watch)| watch.node_index == node_index);
         self.across.extend(there.map(|(&watch, _)| watch));
     }
 
     /// Records a history read error (D10) at `seat`. Its watches may then end with lost history,
     /// even after a snapshot.
-    pub fn unreadable(&mut self, seat: usize) {
-        let there = self.names.iter().filter(|(_, watch)| watch.seat == seat);
+    pub fn unreadable(&mut self, node_index: usize) {
+        let there = self
+            .names
+            .iter()
+            .filter(|(_, watch)| watch.node_index == node_index);
         self.excused.extend(there.map(|(&watch, _)| watch));
     }
 
@@ -147,7 +153,7 @@ impl Streams {
         if let Some(watch) = self.names.get_mut(&watch) {
             let credit = watch.credit;
             watch.credit = credit.saturating_sub(1);
-            ensure(credit > 0, "W11", &[watch.seat], || {
+            ensure(credit > 0, "W11", &[watch.node_index], || {
                 format!("{watch:?} receives {event:?} without credit")
             })?;
         }
@@ -166,35 +172,35 @@ impl Streams {
             let what = format!("{watch} is not open: {event:?}");
             return Err(Violation::new("W1", &[], what));
         };
-        let seat = of.seat;
+        let node_index = of.node_index;
         let index = event.id.index().0;
         let Some(change) = model.change_at(index) else {
             let what = format!("{watch} receives uncommitted {event:?}");
-            return Err(Violation::new("W2", &[seat], what));
+            return Err(Violation::new("W2", &[node_index], what));
         };
         let is_replay = index <= of.history;
         let is_same = original.is_none_or(|original| original == event);
-        ensure(!is_replay || is_same, "W4", &[seat], || {
+        ensure(!is_replay || is_same, "W4", &[node_index], || {
             format!("{watch} replays {event:?}; the original was {original:?}")
         })?;
-        ensure(change.agrees(event), "W9", &[seat], || {
+        ensure(change.agrees(event), "W9", &[node_index], || {
             format!("{watch} receives {event:?} for {change:?}")
         })?;
         let filter = &stream.filter;
         ensure(
             model.wants(&filter.path, filter.recursive, change),
             "W8",
-            &[seat],
+            &[node_index],
             || format!("{watch} of {filter:?} receives unrelated {event:?}"),
         )?;
         let Some(next) = stream.next else {
             let what = format!("{watch} has not begun: {event:?}");
-            return Err(Violation::new("W1", &[seat], what));
+            return Err(Violation::new("W1", &[node_index], what));
         };
         ensure(
             stream.asked.is_none_or(|asked| index >= asked),
             "W7",
-            &[seat],
+            &[node_index],
             || {
                 let asked = stream.asked;
                 format!("{watch} of {filter:?} starts at {asked:?} but receives {index}")
@@ -205,7 +211,7 @@ impl Streams {
         } else {
             "W1"
         };
-        ensure(index >= next, id, &[seat], || {
+        ensure(index >= next, id, &[node_index], || {
             format!("{watch} of {filter:?} is at {next} but receives {index}")
         })?;
         if let Some(missed) = first_missed(model, filter, next.max(of.looked + 1), index) {
@@ -227,19 +233,19 @@ impl Streams {
     /// # Errors
     /// Fails with W1 if the watch is closed, and with W13 if an event below `mark` was skipped or
     /// `mark` is behind the watch. Both become W10 if a snapshot was installed during the watch.
-    pub fn marks(&mut self, watch: WatchId, mark: Revision, model: &Model) -> Verdict {
+    pub fn marks(&mut self, watch: WatchId, mark: V2Index, model: &Model) -> Verdict {
         let verdict = self.marks_in_order(watch, mark, model);
         self.across_install(watch, verdict)
     }
 
-    fn marks_in_order(&mut self, watch: WatchId, mark: Revision, model: &Model) -> Verdict {
+    fn marks_in_order(&mut self, watch: WatchId, mark: V2Index, model: &Model) -> Verdict {
         let Some((of, Stream { filter, next, .. })) = self.find(watch) else {
             let what = format!("closed {watch} receives progress {mark}");
             return Err(Violation::new("W1", &[], what));
         };
         // The member has already reported the watch as caught up through `looked`.
         let from = next.unwrap_or_default().max(of.looked + 1);
-        ensure(mark.0 >= from, "W13", &[of.seat], || {
+        ensure(mark.0 >= from, "W13", &[of.node_index], || {
             format!("{watch} is at {from} but receives progress {mark}")
         })?;
         if let Some(missed) = first_missed(model, filter, from, mark.0) {
@@ -258,16 +264,19 @@ impl Streams {
     /// but will never make progress.
     pub fn meet(
         &mut self,
-        seat: usize,
-        counter: Revision,
+        node_index: usize,
+        counter: V2Index,
         is_live: impl Fn(WatchId) -> bool,
         goes_on: bool,
         model: &Model,
     ) -> Verdict {
-        let here = self.names.iter_mut().filter(|(_, of)| of.seat == seat);
+        let here = self
+            .names
+            .iter_mut()
+            .filter(|(_, of)| of.node_index == node_index);
         for (&watch, of) in here {
             if !is_live(watch) {
-                ensure(goes_on || of.credit == 0, "V6", &[seat], || {
+                ensure(goes_on || of.credit == 0, "V6", &[node_index], || {
                     let credit = of.credit;
                     format!("{watch} is stuck with credit for {credit} events")
                 })?;
@@ -309,7 +318,7 @@ impl Streams {
         &mut self,
         watch: WatchId,
         reason: EndReason,
-        resume: Revision,
+        resume: V2Index,
         model: &Model,
     ) -> Verdict {
         let lost = reason == EndReason::HistoryLost
@@ -338,7 +347,7 @@ impl Streams {
         &mut self,
         watch: WatchId,
         reason: EndReason,
-        resume: Revision,
+        resume: V2Index,
         model: &Model,
     ) -> Verdict {
         let Some((of, stream)) = self.find(watch) else {
@@ -356,11 +365,11 @@ impl Streams {
         let mut id = "W5";
         if let EndReason::Cleared { oldest } = reason {
             id = "W11";
-            ensure(from < oldest.0, "W6", &[of.seat], || {
+            ensure(from < oldest.0, "W6", &[of.node_index], || {
                 format!("{watch} at {from} is cleared, but history starts at {oldest}")
             })?;
         }
-        ensure(resume.0 >= from, id, &[of.seat], || {
+        ensure(resume.0 >= from, id, &[of.node_index], || {
             format!("{watch} is at {from} but gets resume index {resume}")
         })?;
         if let Some(missed) = first_missed(model, &stream.filter, from, resume.0) {
@@ -400,7 +409,7 @@ impl Streams {
             first_missed(model, filter, *next, end).is_some()
         };
         let found = self.names.iter().find(|(_, of)| behind(of));
-        found.map(|(&watch, of)| (watch, of.seat))
+        found.map(|(&watch, of)| (watch, of.node_index))
     }
 
     fn find(&mut self, watch: WatchId) -> Option<(Watch, &mut Stream)> {
@@ -413,9 +422,11 @@ impl Streams {
 ///
 /// # Errors
 /// Fails with V6 if watches are waiting but no slice is being read.
-pub fn gets_on(seat: usize, needed: usize, reading: usize) -> Verdict {
-    ensure(needed == 0 || reading > 0, "V6", &[seat], || {
-        format!("watches of n{seat} wait for {needed} slices of history, and none is being read")
+pub fn gets_on(node_index: usize, needed: usize, reading: usize) -> Verdict {
+    ensure(needed == 0 || reading > 0, "V6", &[node_index], || {
+        format!(
+            "watches of n{node_index} wait for {needed} slices of history, and none is being read"
+        )
     })
 }
 
@@ -424,8 +435,8 @@ pub fn gets_on(seat: usize, needed: usize, reading: usize) -> Verdict {
 ///
 /// # Errors
 /// Fails with W6 if that history was already evicted, which must be reported as cleared.
-pub fn lost(seat: usize, watch: WatchId, resume: Revision, oldest: Revision) -> Verdict {
-    ensure(resume >= oldest, "W6", &[seat], || {
+pub fn lost(node_index: usize, watch: WatchId, resume: V2Index, oldest: V2Index) -> Verdict {
+    ensure(resume >= oldest, "W6", &[node_index], || {
         format!("{watch} falsely reports lost history at {resume}; it starts at {oldest}")
     })
 }
@@ -448,21 +459,21 @@ fn gap(
     missed: &Change,
 ) -> Violation {
     let what = format!("{watch} of {filter:?} skipped {missed:?} between {from} and {to}");
-    Violation::new(id, &[of.seat], what)
+    Violation::new(id, &[of.node_index], what)
 }
 
 fn streams_cross_snapshots(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     if step.installs {
-        checks.streams.installs(step.seat);
+        checks.streams.installs(step.node_index);
     }
     Ok(())
 }
 
-fn history_is_asked_for(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
+fn history_is_requested(_: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if rest.replica.watches().has_work() {
         return Ok(());
     }
-    gets_on(rest.seat, rest.replica.queues().slices, rest.reading)
+    gets_on(rest.node_index, rest.replica.queues().slices, rest.reading)
 }
 
 #[cfg(test)]
@@ -502,11 +513,11 @@ mod tests {
         let at = |index| NodeState {
             value: Some("v".into()),
             created: ChangeId {
-                revision: Revision(index),
+                revision: V2Index(index),
                 sub: 0,
             },
             modified: ChangeId {
-                revision: Revision(index),
+                revision: V2Index(index),
                 sub: 0,
             },
             lease: None,
@@ -539,8 +550,8 @@ mod tests {
             path: Path::root().child(b"a"),
             recursive: false,
         };
-        streams.opens(1, watch, 0, &filter, since.map(Revision), once);
-        streams.credits(watch, 10, Revision(counter));
+        streams.opens(1, watch, 0, &filter, since.map(V2Index), once);
+        streams.credits(watch, 10, V2Index(counter));
     }
 
     impl Streams {
@@ -550,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn w1_v6_gaps_and_repeats_and_what_is_complete() {
+    fn w1_v6_gaps_repeats_and_completeness() {
         let (model, mut streams) = (model(), streams(1));
         assert_eq!(id_of(&streams.gives(3, Some(1))), "W1");
         for (index, previous) in [(1, None), (3, Some(1)), (4, Some(3))] {
@@ -571,26 +582,33 @@ mod tests {
     }
 
     #[test]
-    fn w3_history_and_what_happens_now() {
+    fn w3_history_and_live_events() {
         // The store was at index 3 when the watch from 1 began.
-        let story = || opened(Some(1), false, 3);
-        let mut legal = story();
+        let fixture = || opened(Some(1), false, 3);
+        let mut legal = fixture();
         for (index, previous) in [(1, None), (3, Some(1)), (4, Some(3))] {
             assert_eq!(legal.gives(index, previous), Ok(()));
         }
         assert_eq!(id_of(&legal.gives(3, Some(1))), "W3", "history once more");
-        let mut hasty = story();
-        assert_eq!(hasty.gives(1, None), Ok(()));
-        assert_eq!(id_of(&hasty.gives(4, Some(3))), "W3");
+        let mut early_checkpoints = fixture();
+        assert_eq!(early_checkpoints.gives(1, None), Ok(()));
+        assert_eq!(id_of(&early_checkpoints.gives(4, Some(3))), "W3");
         let model = model();
-        let live = |streams: &mut Streams| streams.meet(0, Revision(4), |_| true, true, &model);
-        assert_eq!(id_of(&live(&mut hasty)), "W3", "it says that it is there");
-        assert_eq!(hasty.meet(0, Revision(4), |_| false, true, &model), Ok(()));
+        let live = |streams: &mut Streams| streams.meet(0, V2Index(4), |_| true, true, &model);
+        assert_eq!(
+            id_of(&live(&mut early_checkpoints)),
+            "W3",
+            "it says that it is there"
+        );
+        assert_eq!(
+            early_checkpoints.meet(0, V2Index(4), |_| false, true, &model),
+            Ok(())
+        );
         assert_eq!(live(&mut legal), Ok(()));
     }
 
     #[test]
-    fn w4_history_unlike_what_happened() {
+    fn w4_history_differs_from_live_events() {
         let was = event(1, None);
         let mut now = was.clone();
         now.at = ClusterTime(7);
@@ -605,38 +623,37 @@ mod tests {
     #[test]
     fn w1_a_watch_that_ends_twice() {
         let (model, mut streams) = (model(), streams(2));
-        let mut end = || streams.ends(WATCH, EndReason::Stopping, Revision(2), &model);
+        let mut end = || streams.ends(WATCH, EndReason::Stopping, V2Index(2), &model);
         assert_eq!(end(), Ok(()));
         assert_eq!(id_of(&end()), "W1");
     }
 
     #[test]
-    fn w5_another_watch_goes_on() {
+    fn w5_a_resumed_watch() {
         let again = WatchId(2);
         let resumed = |since| {
             let (model, mut streams) = (model(), streams(1));
             assert_eq!(streams.gives(1, None), Ok(()));
-            let end = streams.ends(WATCH, EndReason::Stopping, Revision(2), &model);
+            let end = streams.ends(WATCH, EndReason::Stopping, V2Index(2), &model);
             assert_eq!(end, Ok(()));
             open(&mut streams, again, Some(2), false, 0);
             streams.delivers(again, &event(since, Some(since - 1)), None, &model)
         };
         assert_eq!(id_of(&resumed(4)), "W1");
         let model = model();
-        let end = |resume| streams(2).ends(WATCH, EndReason::Stopping, Revision(resume), &model);
+        let end = |resume| streams(2).ends(WATCH, EndReason::Stopping, V2Index(resume), &model);
         assert_eq!(end(3), Ok(()));
         assert_eq!(id_of(&end(4)), "W5", "something is left out");
         assert_eq!(id_of(&end(1)), "W5", "something is repeated");
     }
 
     #[test]
-    fn w6_w11_what_is_cleared() {
+    fn w6_w11_cleared_indexes() {
         let model = model();
         let cleared = |oldest| EndReason::Cleared {
-            oldest: Revision(oldest),
+            oldest: V2Index(oldest),
         };
-        let end =
-            |oldest, resume| streams(2).ends(WATCH, cleared(oldest), Revision(resume), &model);
+        let end = |oldest, resume| streams(2).ends(WATCH, cleared(oldest), V2Index(resume), &model);
         assert_eq!(end(3, 3), Ok(()));
         assert_eq!(end(3, 2), Ok(()));
         assert_eq!(id_of(&end(2, 2)), "W6");
@@ -648,19 +665,19 @@ mod tests {
     fn quiet() -> (Model, Streams) {
         let (model, mut streams) = (model(), streams(4));
         assert_eq!(streams.gives(4, Some(3)), Ok(()));
-        let seen = streams.meet(0, Revision(6), |_| true, true, &model);
+        let seen = streams.meet(0, V2Index(6), |_| true, true, &model);
         assert_eq!(seen, Ok(()));
         (model, streams)
     }
 
     #[test]
-    fn w5_w6_w11_what_a_quiet_watch_has_seen() {
+    fn w5_w6_w11_the_position_of_an_idle_watch() {
         let end = |reason, resume| {
             let (model, mut streams) = quiet();
-            streams.ends(WATCH, reason, Revision(resume), &model)
+            streams.ends(WATCH, reason, V2Index(resume), &model)
         };
         let cleared = |oldest| EndReason::Cleared {
-            oldest: Revision(oldest),
+            oldest: V2Index(oldest),
         };
         assert_eq!(end(EndReason::Stopping, 7), Ok(()));
         assert_eq!(id_of(&end(EndReason::Stopping, 6)), "W5");
@@ -677,39 +694,39 @@ mod tests {
     fn w13_marks_pass_nothing_and_do_not_go_back() {
         let mark = |at| {
             let (model, mut streams) = (model(), streams(2));
-            streams.marks(WATCH, Revision(at), &model)
+            streams.marks(WATCH, V2Index(at), &model)
         };
         assert_eq!(mark(2), Ok(()));
         assert_eq!(mark(3), Ok(()), "what happened at 2 is not for it");
         assert_eq!(id_of(&mark(4)), "W13", "3 is");
         assert_eq!(id_of(&mark(1)), "W13", "it is further");
         let (model, mut quiet) = quiet();
-        assert_eq!(id_of(&quiet.marks(WATCH, Revision(6), &model)), "W13");
-        assert_eq!(quiet.marks(WATCH, Revision(7), &model), Ok(()));
+        assert_eq!(id_of(&quiet.marks(WATCH, V2Index(6), &model)), "W13");
+        assert_eq!(quiet.marks(WATCH, V2Index(7), &model), Ok(()));
         // After a progress notification, earlier events must not be delivered.
         assert_eq!(id_of(&quiet.gives(4, Some(3))), "W1");
         quiet.forgets(1);
-        assert_eq!(id_of(&quiet.marks(WATCH, Revision(7), &model)), "W1");
+        assert_eq!(id_of(&quiet.marks(WATCH, V2Index(7), &model)), "W1");
     }
 
     #[test]
     fn w6_nothing_is_lost_that_was_dropped() {
-        let lost = |resume| lost(0, WATCH, Revision(resume), Revision(5));
+        let lost = |resume| lost(0, WATCH, V2Index(resume), V2Index(5));
         assert_eq!(lost(5), Ok(()));
         assert_eq!(id_of(&lost(4)), "W6");
     }
 
     #[test]
-    fn v6_credit_that_nothing_comes_of() {
+    fn v6_unused_credit() {
         let meet = |credit, is_live, goes_on| {
             let mut streams = Streams::default();
             let filter = Filter {
                 path: Path::root().child(b"a"),
                 recursive: false,
             };
-            streams.opens(1, WATCH, 0, &filter, Some(Revision(5)), false);
-            streams.credits(WATCH, credit, Revision(0));
-            streams.meet(0, Revision(4), |_| is_live, goes_on, &model())
+            streams.opens(1, WATCH, 0, &filter, Some(V2Index(5)), false);
+            streams.credits(WATCH, credit, V2Index(0));
+            streams.meet(0, V2Index(4), |_| is_live, goes_on, &model())
         };
         assert_eq!(meet(1, true, false), Ok(()));
         assert_eq!(meet(1, false, true), Ok(()));
@@ -718,28 +735,28 @@ mod tests {
     }
 
     #[test]
-    fn v6_waits_for_what_nobody_reads() {
+    fn v6_waits_for_a_slice_that_is_not_being_read() {
         assert_eq!(gets_on(0, 0, 0), Ok(()));
         assert_eq!(gets_on(0, 3, 1), Ok(()), "its turn comes");
         assert_eq!(id_of(&gets_on(0, 1, 0)), "V6");
     }
 
     #[test]
-    fn w7_older_than_asked_for() {
+    fn w7_an_event_before_the_start_index() {
         let mut streams = streams(3);
         assert_eq!(id_of(&streams.gives(1, None)), "W7");
         assert_eq!(streams.gives(3, Some(1)), Ok(()));
     }
 
     #[test]
-    fn w8_what_is_not_for_this_watch() {
+    fn w8_an_event_outside_the_filter() {
         let mut streams = streams(1);
         assert_eq!(id_of(&streams.gives(2, None)), "W8");
         assert_eq!(streams.gives(1, None), Ok(()));
     }
 
     #[test]
-    fn w9_what_did_not_happen_so() {
+    fn w9_an_event_with_wrong_contents() {
         let mut streams = streams(1);
         assert_eq!(id_of(&streams.gives(1, Some(1))), "W9");
         assert_eq!(streams.gives(1, None), Ok(()));
@@ -752,17 +769,13 @@ mod tests {
         assert_eq!(streams.gives(1, None), Ok(()));
         streams.installs(0);
         assert_eq!(id_of(&streams.gives(4, Some(3))), "W10");
-        let live = streams.meet(0, Revision(4), |_| true, true, &model);
+        let live = streams.meet(0, V2Index(4), |_| true, true, &model);
         assert_eq!(id_of(&live), "W10");
         assert_eq!(streams.gives(3, Some(1)), Ok(()));
-        let end = |reason, resume| {
-            streams
-                .clone()
-                .ends(WATCH, reason, Revision(resume), &model)
-        };
-        let oldest = Revision(5);
+        let end = |reason, resume| streams.clone().ends(WATCH, reason, V2Index(resume), &model);
+        let oldest = V2Index(5);
         assert_eq!(end(EndReason::Cleared { oldest }, 4), Ok(()));
-        let oldest = Revision(4);
+        let oldest = V2Index(4);
         assert_eq!(id_of(&end(EndReason::Cleared { oldest }, 4)), "W10");
         assert_eq!(id_of(&end(EndReason::HistoryLost, 4)), "W10");
     }
@@ -774,11 +787,11 @@ mod tests {
             path: Path::root().child(b"a"),
             recursive: false,
         };
-        streams.opens(1, WATCH, 0, &filter, Some(Revision(1)), false);
-        streams.credits(WATCH, 1, Revision(0));
+        streams.opens(1, WATCH, 0, &filter, Some(V2Index(1)), false);
+        streams.credits(WATCH, 1, V2Index(0));
         assert_eq!(streams.gives(1, None), Ok(()));
         assert_eq!(id_of(&streams.gives(3, Some(1))), "W11");
-        streams.credits(WATCH, 1, Revision(4));
+        streams.credits(WATCH, 1, V2Index(4));
         assert_eq!(streams.gives(3, Some(1)), Ok(()));
     }
 

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspended_clock_goes_on_where_it_stopped() {
+    fn a_suspended_clock_resumes_where_it_stopped() {
         for (mut clock, _) in clocks() {
             let (from, until) = (Time(2_000_000_000), Time(5_000_000_000));
             let reading = clock.exact(from);

@@ -51,10 +51,10 @@ const MILLI: u64 = 1_000_000;
 #[derive(Debug)]
 pub struct Network {
     seed: Seed,
-    seats: usize,
+    node_indexes: usize,
     /// The longest election timeout, which is the unit for partition durations.
     unit: Duration,
-    /// Per directed link, `from * seats + to`.
+    /// Per directed link, `from * node_indexes + to`.
     links: Vec<Link>,
     cuts: Vec<Cut>,
 }
@@ -66,7 +66,7 @@ struct Link {
     base: Duration,
     mean: Duration,
     /// Arrival times of messages in flight, for queue overflow (N10).
-    flying: VecDeque<Time>,
+    in_flight: VecDeque<Time>,
     capacity: usize,
     /// The bandwidth limit (N15), if any.
     bandwidth: Option<Bandwidth>,
@@ -100,17 +100,17 @@ pub(crate) struct Cut {
 }
 
 impl Network {
-    /// The network of `seats` nodes.
+    /// The network of `node_indexes` nodes.
     #[must_use]
-    pub fn new(seed: Seed, seats: usize, fates: &mut FaultSchedule, unit: Duration) -> Self {
-        let links = (0..seats * seats).map(|link| {
-            let place = Place::Link(link / seats, link % seats);
+    pub fn new(seed: Seed, node_indexes: usize, fates: &mut FaultSchedule, unit: Duration) -> Self {
+        let links = (0..node_indexes * node_indexes).map(|link| {
+            let place = Place::Link(link / node_indexes, link % node_indexes);
             let mut draw = seed.draw(Purpose::Message, link as u64, 0);
             Link::new(fates.at(place, 0), &mut draw)
         });
         Self {
             seed,
-            seats,
+            node_indexes,
             unit,
             links: links.collect(),
             cuts: Vec::new(),
@@ -126,7 +126,7 @@ impl Network {
         kind: u8,
         fates: &mut FaultSchedule,
     ) -> Arrivals {
-        let name = from * self.seats + to;
+        let name = from * self.node_indexes + to;
         let link = &mut self.links[name];
         link.sent += 1;
         let mut draw = self.seed.draw(Purpose::Message, name as u64, link.sent);
@@ -155,10 +155,14 @@ impl Network {
                 };
             }
         }
-        while link.flying.front().is_some_and(|&arrival| arrival <= now) {
-            link.flying.pop_front();
+        while link
+            .in_flight
+            .front()
+            .is_some_and(|&arrival| arrival <= now)
+        {
+            link.in_flight.pop_front();
         }
-        if link.flying.len() >= link.capacity {
+        if link.in_flight.len() >= link.capacity {
             here.count(Fault::N10);
             return Arrivals::default();
         }
@@ -174,7 +178,7 @@ impl Network {
             // Order is kept by the queue's insertion numbers.
             at = through;
         }
-        link.flying.push_back(at);
+        link.in_flight.push_back(at);
         arrivals.push(at);
         let is_doubled = chance(&here, &mut draw, Fault::N3, 50);
         if here.strikes(Fault::N3, is_doubled) {
@@ -196,7 +200,7 @@ impl Network {
         lane: Lane,
         bytes: usize,
     ) -> Option<Duration> {
-        match &mut self.links[from * self.seats + to].bandwidth {
+        match &mut self.links[from * self.node_indexes + to].bandwidth {
             None => Some(Duration::ZERO),
             Some(link) if link.backlog(now, lane) > self.unit * 4 => None,
             Some(link) => Some(link.transmit(now, lane, bytes)),
@@ -220,7 +224,7 @@ impl Network {
     /// The fault that blocks a packet of `kind` now, if any.
     #[must_use]
     pub fn cut(&self, now: Time, from: usize, to: usize, kind: u8) -> Option<Fault> {
-        let link = from * self.seats + to;
+        let link = from * self.node_indexes + to;
         self.cuts
             .iter()
             .find(|cut| cut.stops(now, link, kind))
@@ -255,20 +259,20 @@ impl Network {
     /// Whether a packet sent at `sent` was lost to a connection reset.
     #[must_use]
     pub fn was_reset(&self, from: usize, to: usize, sent: Time) -> bool {
-        sent < self.links[from * self.seats + to].reset
+        sent < self.links[from * self.node_indexes + to].reset
     }
 
     /// Resets the connection between two nodes (N11).
     pub fn reset(&mut self, now: Time, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
-            self.links[from * self.seats + to].reset = now;
+            self.links[from * self.node_indexes + to].reset = now;
         }
     }
 
     /// The arrival time of a stream chunk sent now. Streams are reliable, so chunks are only
     /// delayed.
     pub fn stream(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
-        let link = &self.links[from * self.seats + to];
+        let link = &self.links[from * self.node_indexes + to];
         let way = link.base + Duration::from_nanos(draw.skewed(nanos(link.mean)));
         link.lets_through(now + way)
     }
@@ -288,15 +292,17 @@ impl Network {
         self.cuts.retain(|cut| cut.until > now);
         // 1–100 E, mostly short.
         let held = Duration::from_nanos(draw.skewed(nanos(self.unit) * 6) + nanos(self.unit));
-        let drawn = draw.place(self.seats);
+        let drawn = draw.place(self.node_indexes);
         let node = victim.unwrap_or(drawn);
         let mut kind = None;
         let mut period = None;
         let links: Vec<bool> = match fault {
             Fault::N6 => {
                 let side: Vec<bool> = match draw.below(3) {
-                    0 => (0..self.seats).map(|seat| seat == node).collect(),
-                    1 => (0..self.seats).map(|_| draw.percent(50)).collect(),
+                    0 => (0..self.node_indexes)
+                        .map(|node_index| node_index == node)
+                        .collect(),
+                    1 => (0..self.node_indexes).map(|_| draw.percent(50)).collect(),
                     _ => self.halves(node),
                 };
                 self.links_where(|from, to| side[from] != side[to])
@@ -325,7 +331,7 @@ impl Network {
                 period = Some(Duration::from_nanos(
                     draw.between(MILLI, nanos(self.unit) / 2),
                 ));
-                let peer = (node + 1 + draw.place(self.seats - 1)) % self.seats;
+                let peer = (node + 1 + draw.place(self.node_indexes - 1)) % self.node_indexes;
                 self.links_where(|from, to| {
                     (from, to) == (node, peer) || (from, to) == (peer, node)
                 })
@@ -423,8 +429,11 @@ impl Network {
     }
 
     fn halves(&self, first: usize) -> Vec<bool> {
-        (0..self.seats)
-            .map(|seat| (seat + self.seats - first) % self.seats < self.seats.div_ceil(2))
+        (0..self.node_indexes)
+            .map(|node_index| {
+                (node_index + self.node_indexes - first) % self.node_indexes
+                    < self.node_indexes.div_ceil(2)
+            })
             .collect()
     }
 
@@ -433,8 +442,9 @@ impl Network {
     }
 
     fn pairs(&self) -> impl Iterator<Item = (usize, usize, usize)> + use<> {
-        let seats = self.seats;
-        (0..seats * seats).map(move |link| (link, link / seats, link % seats))
+        let node_indexes = self.node_indexes;
+        (0..node_indexes * node_indexes)
+            .map(move |link| (link, link / node_indexes, link % node_indexes))
     }
 }
 
@@ -463,7 +473,7 @@ impl Link {
             sent: 0,
             base: Duration::from_micros(200),
             mean: Duration::from_micros(50),
-            flying: VecDeque::new(),
+            in_flight: VecDeque::new(),
             capacity: usize::MAX,
             bandwidth: None,
             clogged_until: Time(0),

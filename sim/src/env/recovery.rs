@@ -7,7 +7,7 @@ use quorate_core::membership::Membership;
 use quorate_core::raft::Entry;
 use quorate_core::store::Store;
 use quorate_core::wal::{Tail, Wal, WalError, WalLimits};
-use quorate_core::{BirthRecord, HardState, NodeId, Opening};
+use quorate_core::{BootstrapRecord, HardState, NodeId, RecoveredState};
 
 use crate::env::disk::{Disk, SimFiles};
 use crate::env::tables::{Tables, read_slice, remove_slices};
@@ -48,14 +48,14 @@ pub struct Log {
 /// # Errors
 /// Fails if the disk is full or unrecoverable.
 pub fn recover(
-    birth: &BirthRecord,
+    bootstrap: &BootstrapRecord,
     node: NodeId,
     disk: &Rc<RefCell<Disk>>,
     tables: &Tables,
     limits: WalLimits,
     impaired: bool,
     seed: u64,
-) -> Result<(Opening, Wal<SimFiles>), Refusal> {
+) -> Result<(RecoveredState, Wal<SimFiles>), Refusal> {
     let store = if tables.rows.is_empty() {
         Store::new()
     } else {
@@ -70,10 +70,11 @@ pub fn recover(
         let what = format!("the tables hold {applied} and {listed:?}, not {tables:?}");
         return Err(Refusal::Broken(what));
     }
-    let is_alone = |log: &[Entry]| Membership::recovered(birth, &store, log).is_sole_voter(node);
+    let is_alone =
+        |log: &[Entry]| Membership::recovered(bootstrap, &store, log).is_sole_voter(node);
     let log = open_log(disk, tables, limits, impaired, &is_alone)?;
-    let opening = Opening {
-        birth: birth.clone(),
+    let opening = RecoveredState {
+        birth: bootstrap.clone(),
         node,
         hard_state: log.hard_state,
         store,
@@ -91,14 +92,14 @@ pub fn recover(
 /// # Errors
 /// Fails like [`recover`].
 pub fn recover_log(
-    birth: &BirthRecord,
+    bootstrap: &BootstrapRecord,
     disk: &Rc<RefCell<Disk>>,
     tables: &Tables,
     limits: WalLimits,
     impaired: bool,
 ) -> Result<Log, Refusal> {
     open_log(disk, tables, limits, impaired, &|_| {
-        birth.founders.len() == 1
+        bootstrap.founders.len() == 1
     })
 }
 
@@ -122,7 +123,7 @@ fn open_log(
     let alone = is_alone(&recovered.entries);
     let tail = recovered
         .beside(tables.applied, alone)
-        .map_err(|misfit| Refusal::Broken(misfit.to_string()))?;
+        .map_err(|mismatch| Refusal::Broken(mismatch.to_string()))?;
     wal.resume_with(&tail).map_err(Refusal::of_log)?;
     for &slice in &tables.slices {
         if read_slice(&files, slice).is_err() {

@@ -173,13 +173,17 @@ impl Outgoing {
     /// The next frame of a stream that has not sent its end.
     pub(crate) fn next_frame(
         &self,
-        seat: usize,
+        node_index: usize,
         framer: &mut Framer,
     ) -> Result<SnapshotFrame, Violation> {
         let frame = framer.next_frame(&self.header, &mut &*self.data);
         let frame = frame.unwrap_or_else(|| Err("it stops before the end".into()));
         frame.map_err(|what| {
-            Violation::new("H1", &[seat], format!("cannot send a snapshot: {what}"))
+            Violation::new(
+                "H1",
+                &[node_index],
+                format!("cannot send a snapshot: {what}"),
+            )
         })
     }
 }
@@ -276,14 +280,14 @@ fn flip(bytes: &mut [u8], draw: &mut Draw) {
 mod tests {
     use std::cell::RefCell;
 
-    use quorate_core::{ChangeId, Index, LogId, Revision, Term};
+    use quorate_core::{ChangeId, Index, LogId, Term, V2Index};
 
     use super::*;
     use crate::env::disk::Disk;
 
     fn parcel() -> SnapshotData {
         let slices = [1, 9].map(|revision| ChangeId {
-            revision: Revision(revision),
+            revision: V2Index(revision),
             sub: 0,
         });
         let rows = (0..200_u8).map(|key| (vec![key], vec![key; 100]));
@@ -307,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_arrives_wherever_its_stream_breaks_off() {
+    fn a_snapshot_arrives_wherever_its_stream_breaks() {
         let sent = Rc::new(parcel());
         let files = SimFiles::new(Rc::new(RefCell::new(Disk::default())));
         for frames in 0.. {
@@ -330,10 +334,10 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_slice_takes_no_place() {
+    fn a_corrupt_slice_is_not_installed() {
         let mut sent = parcel();
         let id = ChangeId {
-            revision: Revision(1),
+            revision: V2Index(1),
             sub: 0,
         };
         let mut memory = MemoryFiles::new();
@@ -354,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_repeats_or_leaves_out_is_refused() {
+    fn repeated_or_missing_frames_are_refused() {
         let mut source = Source::new(Rc::new(parcel()));
         let files = SimFiles::new(Rc::new(RefCell::new(Disk::default())));
         let begun = Incoming::new(source.header().clone(), &files);

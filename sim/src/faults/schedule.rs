@@ -43,15 +43,15 @@ impl Place {
 
 /// The index of `seat` after removing node `gone`, or `None` for `gone` itself.
 #[must_use]
-pub fn seat_without(seat: usize, gone: usize) -> Option<usize> {
-    (seat != gone).then(|| seat - usize::from(seat > gone))
+pub fn seat_without(node_index: usize, gone: usize) -> Option<usize> {
+    (node_index != gone).then(|| node_index - usize::from(node_index > gone))
 }
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cluster => f.write_str("all"),
-            Self::Node(seat) => write!(f, "n{seat}"),
+            Self::Node(node_index) => write!(f, "n{node_index}"),
             Self::Link(from, to) => write!(f, "n{from}>n{to}"),
             Self::Request(operation) => {
                 write!(f, "c{}#{}", operation >> 32, operation & 0xffff_ffff)
@@ -70,20 +70,21 @@ impl FromStr for Place {
             let digits = text.strip_prefix(letter);
             digits.and_then(|digits| digits.parse::<u64>().ok())
         };
-        let seat = |text: &str| number(text, 'n').and_then(|seat| usize::try_from(seat).ok());
+        let node_index =
+            |text: &str| number(text, 'n').and_then(|node_index| usize::try_from(node_index).ok());
         if text == "all" {
             return Ok(Self::Cluster);
         }
         let place = if let Some((from, to)) = text.split_once('>') {
-            seat(from)
-                .zip(seat(to))
+            node_index(from)
+                .zip(node_index(to))
                 .map(|(from, to)| Self::Link(from, to))
         } else if let Some((client, operation)) = text.split_once('#') {
             let operation = operation.parse::<u32>().ok();
             let request = |(client, number)| Self::Request((client << 32) | u64::from(number));
             number(client, 'c').zip(operation).map(request)
         } else {
-            let node = seat(text).map(Self::Node);
+            let node = node_index(text).map(Self::Node);
             node.or_else(|| number(text, 's').map(Self::Snapshot))
         };
         place.ok_or_else(bad)
@@ -409,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_overrules_chance_and_what_happens_is_remembered() {
+    fn a_plan_overrides_random_faults_and_faults_are_recorded() {
         let occasion = Occasion {
             fault: Fault::N2,
             place: Place::Link(0, 1),

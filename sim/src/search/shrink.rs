@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_core::store::Settings;
-use quorate_core::{Config, Revision};
+use quorate_core::{Config, V2Index};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::env::clock::Time;
@@ -24,7 +24,7 @@ use crate::plan::KILLS;
 use crate::plan::{End, Knobs, Plan, PlannedOperation};
 use crate::run::{Failure, Instrumentation, Report, planned, replanned};
 use crate::trace::coverage::Mark;
-use crate::workload::Wish;
+use crate::workload::PlannedRequest;
 
 /// A plan that is being made smaller.
 #[derive(Debug)]
@@ -303,8 +303,10 @@ impl Shrink {
 
     fn without_nodes(&mut self) {
         while self.plan.knobs.members > 1 {
-            let seats = 0..self.plan.knobs.members;
-            let candidates = seats.rev().map(|seat| without_node(&self.plan, seat));
+            let node_indexes = 0..self.plan.knobs.members;
+            let candidates = node_indexes
+                .rev()
+                .map(|node_index| without_node(&self.plan, node_index));
             let candidates: Candidates = candidates.collect();
             if self.take(candidates).is_none() {
                 return;
@@ -538,14 +540,14 @@ fn without_node(plan: &Plan, gone: usize) -> Plan {
 
 /// Whether it is a write.
 fn writes(operation: &PlannedOperation) -> bool {
-    matches!(operation.wanted.wish, Wish::Write(_))
+    matches!(operation.wanted.wish, PlannedRequest::Write(_))
 }
 
 /// The start index of a watch, if it has one.
-fn since(operation: &mut PlannedOperation) -> Option<&mut Revision> {
+fn since(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
     match &mut operation.wanted.wish {
-        Wish::Watch { since, .. } => since.as_mut(),
-        Wish::Write(_) | Wish::Read(_) => None,
+        PlannedRequest::Watch { since, .. } => since.as_mut(),
+        PlannedRequest::Write(_) | PlannedRequest::Read(_) => None,
     }
 }
 
@@ -594,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_needed_goes_and_the_rest_still_fails() {
+    fn a_shrunk_plan_is_smaller_and_still_fails() {
         let (plan, look) = way_to(Mark::RepeatedInLog, "swarm:3");
         let failure = run_plan(&plan, look).failure.expect("it fails alone");
         assert_eq!(failure.violation.id, "mark");
@@ -603,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn what_holds_is_not_shrunk() {
+    fn a_passing_plan_is_not_shrunk() {
         let (_, plan) = planned(
             Options::new("tiny:1".parse().expect("a run")),
             Instrumentation::default(),

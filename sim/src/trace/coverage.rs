@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_marks_are_named() {
         let mut marks = Marks::default();
         for row in TABLE.iter().filter(|row| row.mark != Mark::VoteLost) {
             marks.add_if(row.reach == Reach::Due, row.mark);

@@ -8,9 +8,9 @@ use quorate_core::store::{
     Body, Command, Compare, Consistency, Content, Event, Filter, Operation, Query, Response, Scope,
     Tree, When,
 };
-use quorate_core::{LogId, RequestError, Revision};
+use quorate_core::{LogId, RequestError, V2Index};
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::v3::request::Access;
 
 /// Labels are truncated to this many characters.
@@ -18,13 +18,13 @@ const LONGEST: usize = 240;
 
 /// A request's description, its key, and whether it is a write.
 #[must_use]
-pub fn asked(asked: &Asked) -> (String, String, bool) {
+pub fn asked(asked: &Invocation) -> (String, String, bool) {
     match asked {
-        Asked::Write(command) => {
+        Invocation::Write(command) => {
             let (what, key) = self::command(command);
             (what, key, !Access::of(asked).is_read())
         }
-        Asked::Read(query) => (question(query), query.path.to_string(), false),
+        Invocation::Read(query) => (question(query), query.path.to_string(), false),
     }
 }
 
@@ -179,7 +179,7 @@ pub(crate) fn v3_update(update: &WatchUpdate) -> String {
 
 /// Describes a v2 watch request.
 #[must_use]
-pub fn watch(filter: &Filter, since: Option<Revision>) -> String {
+pub fn watch(filter: &Filter, since: Option<V2Index>) -> String {
     let deep = if filter.recursive { "/**" } else { "" };
     let since = since.map_or("now".to_owned(), |since| since.to_string());
     cut(format!("watch {}{deep} from {since}", filter.path))

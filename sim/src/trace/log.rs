@@ -84,19 +84,19 @@ impl Log {
     clippy::wildcard_enum_match_arm,
     reason = "the others are short enough"
 )]
-pub(crate) fn input_line(seat: usize, input: &Input) -> String {
+pub(crate) fn input_line(node_index: usize, input: &Input) -> String {
     match input {
         Input::SnapshotReceived { store } => {
-            format!("n{seat} < snapshot of {}", store.applied())
+            format!("n{node_index} < snapshot of {}", store.applied())
         }
         Input::CheckpointFailed { changes } => {
-            format!("n{seat} < checkpoint of {} failed", changes.applied)
+            format!("n{node_index} < checkpoint of {} failed", changes.applied)
         }
         Input::HistoryRead { slice, events } => {
-            format!("n{seat} < slice {slice}: {}", events.is_ok())
+            format!("n{node_index} < slice {slice}: {}", events.is_ok())
         }
-        Input::CacheView(_) => format!("n{seat} < cache a view"),
-        _ => format!("n{seat} < {input:?}"),
+        Input::CacheView(_) => format!("n{node_index} < cache a view"),
+        _ => format!("n{node_index} < {input:?}"),
     }
 }
 
@@ -105,25 +105,28 @@ pub(crate) fn input_line(seat: usize, input: &Input) -> String {
     clippy::wildcard_enum_match_arm,
     reason = "the others are short enough"
 )]
-pub(crate) fn output_line(seat: usize, output: &Output) -> String {
+pub(crate) fn output_line(node_index: usize, output: &Output) -> String {
     match output {
-        Output::Persist(write) => format!("n{seat} > persist {write}"),
+        Output::Persist(write) => format!("n{node_index} > persist {write}"),
         Output::Send {
             to,
             message: PeerMessage::Raft(message),
         } => {
-            format!("n{seat} > {to} @{} {:?}", message.term, message.body)
+            format!("n{node_index} > {to} @{} {:?}", message.term, message.body)
         }
-        Output::Checkpoint(changes) => format!("n{seat} > checkpoint of {}", changes.applied),
+        Output::Checkpoint(changes) => format!("n{node_index} > checkpoint of {}", changes.applied),
         Output::Reply { request, result } => {
             let result = result.clone().map(Reply::into_response);
-            format!("n{seat} > {request} {result:?}")
+            format!("n{node_index} > {request} {result:?}")
         }
         Output::WatchUpdate(it) => {
             let update = labels::v3_update(&it.update);
-            format!("n{seat} > stream {} {:?} {update}", it.stream, it.watch)
+            format!(
+                "n{node_index} > stream {} {:?} {update}",
+                it.stream, it.watch
+            )
         }
-        Output::Free(slices) => format!("n{seat} > free {} slices", slices.len()),
-        _ => format!("n{seat} > {output:?}"),
+        Output::Free(slices) => format!("n{node_index} > free {} slices", slices.len()),
+        _ => format!("n{node_index} > {output:?}"),
     }
 }

@@ -3,24 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::store::{ClientRequest, Operation, Scope, When};
 
-use super::Wish;
+use super::PlannedRequest;
 use crate::rng::Draw;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Replaces the TTLs, indexes and limits in `wish`.
-pub(super) fn apply(wish: &mut Wish, draw: &mut Draw) {
+pub(super) fn apply(wish: &mut PlannedRequest, draw: &mut Draw) {
     let command = match wish {
-        Wish::Write(command) => Arc::make_mut(command),
-        Wish::Watch { since, .. } => {
-            *since = Some(Revision(number(draw)));
+        PlannedRequest::Write(command) => Arc::make_mut(command),
+        PlannedRequest::Watch { since, .. } => {
+            *since = Some(V2Index(number(draw)));
             return;
         }
         // A read with a huge minimum index would rightly never finish.
-        Wish::Read(_) => return,
+        PlannedRequest::Read(_) => return,
     };
     if let Some(ClientRequest::Numbered { acked, .. }) = &mut command.client {
         *acked = number(draw);
@@ -29,13 +29,13 @@ pub(super) fn apply(wish: &mut Wish, draw: &mut Draw) {
         Operation::Put(put) => {
             put.ttl = Some(duration(draw));
             if let When::Matches(compare) = &mut put.when {
-                compare.modified = Some(Revision(number(draw)));
+                compare.modified = Some(V2Index(number(draw)));
             }
         }
         Operation::Append(append) => append.ttl = Some(duration(draw)),
         Operation::Delete(delete) => {
             if let Scope::Matches(compare) = &mut delete.scope {
-                compare.modified = Some(Revision(number(draw)));
+                compare.modified = Some(V2Index(number(draw)));
             }
         }
         Operation::Configure(settings) => {

@@ -10,16 +10,16 @@ use std::time::Duration;
 use quorate_core::store::{
     Body, ClientRequest, Consistency, Event, Filter, Operation, Path, Response, Value,
 };
-use quorate_core::{EndReason, NodeId, RequestError, Revision, WatchId};
+use quorate_core::{EndReason, NodeId, RequestError, V2Index, WatchId};
 use serde::{Deserialize, Serialize};
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::v3::request::Access;
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::FaultSite;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
-use crate::workload::{Memory, Wish, contend, v3, wish};
+use crate::workload::{Memory, PlannedRequest, contend, v3, wish};
 
 /// Open watches of one client; one more closes the oldest.
 const STREAMS_MAX: usize = 4;
@@ -60,7 +60,7 @@ pub struct Pending {
     /// Its number, unique in the run.
     pub operation: u64,
     /// The request.
-    pub asked: Asked,
+    pub asked: Invocation,
     /// The attempt's number.
     pub attempt: u64,
     /// The node asked.
@@ -71,7 +71,7 @@ impl Pending {
     /// Whether it carries a request id, and so may be repeated.
     #[must_use]
     pub fn is_named(&self) -> bool {
-        matches!(&self.asked, Asked::Write(command) if command.client.is_some())
+        matches!(&self.asked, Invocation::Write(command) if command.client.is_some())
     }
 }
 
@@ -88,7 +88,7 @@ pub struct Attempt {
     /// The node asked.
     pub seat: usize,
     /// The request.
-    pub asked: Asked,
+    pub asked: Invocation,
     /// Whether this is a duplicate whose response the client does not await.
     pub is_needless: bool,
 }
@@ -114,7 +114,7 @@ pub struct Stream {
     /// The keys watched.
     pub filter: Filter,
     /// The index at which to resume, or `None` to start from now.
-    pub next: Option<Revision>,
+    pub next: Option<V2Index>,
     /// Whether it ends after one event.
     pub once: bool,
     /// How often it was opened.
@@ -212,23 +212,23 @@ impl Client {
             // The black-box checker of v2 runs does not know this operation.
             if options.run.has_v3()
                 && apart.one_in(300)
-                && let Wish::Write(command) = &mut wish
+                && let PlannedRequest::Write(command) = &mut wish
             {
                 let to = self.memory.revision.plus(apart.below(30));
                 Arc::make_mut(command).operation = Operation::advance_index(to);
             }
             if options.keeps_history()
-                && let Wish::Write(command) = &mut wish
+                && let PlannedRequest::Write(command) = &mut wish
                 && let Operation::Configure(settings) = &mut Arc::make_mut(command).operation
             {
                 settings.clone_from(&options.settings);
             }
             wish
         };
-        let (mut seat, mut pace) = (self.favourite, (1_000, Duration::ZERO));
+        let (mut node_index, mut pace) = (self.favourite, (1_000, Duration::ZERO));
         let mut early = 0;
         match &wish {
-            Wish::Watch { .. } => {
+            PlannedRequest::Watch { .. } => {
                 let take = *draw.pick(&[1, 2, 10, 1_000]);
                 let slow = *draw.pick(&[0, 1, 20, SLOWEST_MILLIS]);
                 pace = (take, Duration::from_millis(slow));
@@ -241,18 +241,18 @@ impl Client {
                         u32::try_from(apart.below(u64::from(take))).expect("less than it takes");
                 }
             }
-            Wish::Write(_) | Wish::Read(_) => {
-                let is_local = matches!(&wish, Wish::Read(query)
+            PlannedRequest::Write(_) | PlannedRequest::Read(_) => {
+                let is_local = matches!(&wish, PlannedRequest::Read(query)
                     if matches!(query.consistency, Consistency::Local { .. }));
                 let strays = is_local || draw.one_in(10);
                 if strays || draw.percent(dials.scale(Fault::K9, 95)) {
-                    seat = draw.place(options.members);
+                    node_index = draw.place(options.members);
                 }
             }
         }
         Wanted {
             number,
-            seat,
+            seat: node_index,
             pace,
             early,
             wish,
@@ -263,9 +263,9 @@ impl Client {
     pub fn begin(&mut self, wanted: Wanted) -> Begun {
         self.begun = wanted.number;
         let operation = ((self.number as u64) << 32) | self.begun;
-        let seat = wanted.seat;
+        let node_index = wanted.seat;
         let asked = match wanted.wish {
-            Wish::Watch {
+            PlannedRequest::Watch {
                 filter,
                 since,
                 once,
@@ -290,20 +290,20 @@ impl Client {
                     closed,
                 };
             }
-            Wish::Write(command) => Asked::Write(command),
-            Wish::Read(query) => Asked::Read(query),
+            PlannedRequest::Write(command) => Invocation::Write(command),
+            PlannedRequest::Read(query) => Invocation::Read(query),
         };
         self.pending = Some(Pending {
             operation,
             asked,
             attempt: 1,
-            seat,
+            seat: node_index,
         });
-        Begun::Operation { seat }
+        Begun::Operation { seat: node_index }
     }
 
     /// Creates a stream for the first event from `since` on, at any key, and returns its number.
-    pub fn looks_back(&mut self, since: Revision) -> u64 {
+    pub fn looks_back(&mut self, since: V2Index) -> u64 {
         self.begun += 1;
         let number = ((self.number as u64) << 32) | self.begun;
         let stream = Stream {
@@ -327,7 +327,7 @@ impl Client {
     pub fn answered(
         &mut self,
         result: &Result<Response, RequestError>,
-        seat_of: impl Fn(NodeId) -> Option<usize>,
+        node_index_of: impl Fn(NodeId) -> Option<usize>,
         options: &Options,
         here: FaultSite<'_>,
         draw: &mut Draw,
@@ -342,8 +342,8 @@ impl Client {
                 Step::Over
             }
             Err(RequestError::NotLeader { leader }) => {
-                self.favourite = match leader.and_then(seat_of) {
-                    Some(seat) => seat,
+                self.favourite = match leader.and_then(node_index_of) {
+                    Some(node_index) => node_index,
                     None => draw.place(options.members),
                 };
                 self.again(options.config.heartbeat_interval, draw)
@@ -363,10 +363,10 @@ impl Client {
         self.favourite = draw.place(options.members);
         let persists = self.is_persistent;
         let repeatable = match &pending.asked {
-            Asked::Write(command) if Access::of(&pending.asked) == Access::Write => {
+            Invocation::Write(command) if Access::of(&pending.asked) == Access::Write => {
                 command.client.is_some() && (persists || draw.percent(80))
             }
-            Asked::Write(_) | Asked::Read(_) => draw.percent(50),
+            Invocation::Write(_) | Invocation::Read(_) => draw.percent(50),
         };
         let is_elsewhere = |draw: &mut Draw| draw.percent(here.dials().scale(Fault::K2, 100));
         if pending.is_named() && options.members > 1 {
@@ -418,7 +418,7 @@ impl Client {
     }
 
     /// Handles the end of a watch of `stream`, and returns whether to reopen it.
-    pub fn ended(&mut self, stream: u64, reason: EndReason, resume: Revision) -> bool {
+    pub fn ended(&mut self, stream: u64, reason: EndReason, resume: V2Index) -> bool {
         let Some(state) = self.streams.get_mut(&stream) else {
             return false;
         };
@@ -506,7 +506,7 @@ pub struct Wanted {
     #[serde(default)]
     pub early: u32,
     /// The operation.
-    pub wish: Wish,
+    pub wish: PlannedRequest,
 }
 
 impl Wanted {
@@ -514,7 +514,7 @@ impl Wanted {
     #[must_use]
     pub fn is_slow(&self) -> bool {
         let slowest = Duration::from_millis(SLOWEST_MILLIS);
-        matches!(self.wish, Wish::Watch { .. }) && self.pace.1 >= slowest
+        matches!(self.wish, PlannedRequest::Watch { .. }) && self.pace.1 >= slowest
     }
 }
 

@@ -9,7 +9,7 @@ use quorate_core::store::{
     Append, AuthEdit, ClientRequest, Command, Compare, Consistency, Content, Delete, Filter,
     Operation, Path, Publish, Put, Query, Role, Scope, Settings, User, Value, When,
 };
-use quorate_core::{Index, NodeId, Revision};
+use quorate_core::{Index, NodeId, V2Index};
 use serde::{Deserialize, Serialize};
 
 use crate::env::clock::nanos;
@@ -183,9 +183,12 @@ impl fmt::Display for Mix {
     }
 }
 
+#[doc(hidden)]
+pub use PlannedRequest as Wish;
+
 /// A client's next operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Wish {
+pub enum PlannedRequest {
     /// A write.
     Write(Arc<Command>),
     /// A read.
@@ -195,7 +198,7 @@ pub enum Wish {
         /// The keys to watch.
         filter: Filter,
         /// The first index to deliver, or `None` to start from now.
-        since: Option<Revision>,
+        since: Option<V2Index>,
         /// Whether it ends after the first event.
         once: bool,
     },
@@ -204,7 +207,7 @@ pub enum Wish {
 /// Longer values count as large requests (K8).
 const VALUE_BYTES_MAX: usize = 30;
 
-impl Wish {
+impl PlannedRequest {
     /// Pads the written value, if any, to `bytes` beyond the threshold for large requests (K8).
     pub fn swell(&mut self, bytes: usize) {
         let Self::Write(command) = self else {
@@ -350,16 +353,16 @@ fn value_of(operation: &mut Operation) -> Option<&mut Value> {
 /// What a client remembers of the answers it got.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
-    seen: BTreeMap<Path, (Value, Revision)>,
+    seen: BTreeMap<Path, (Value, V2Index)>,
     /// The highest store index seen.
-    pub revision: Revision,
+    pub revision: V2Index,
     /// The last change of users and roles seen.
     pub authorized: Index,
 }
 
 impl Memory {
     /// Remembers a key.
-    pub fn saw(&mut self, path: &Path, value: &Value, modified: Revision) {
+    pub fn saw(&mut self, path: &Path, value: &Value, modified: V2Index) {
         self.seen.insert(path.clone(), (value.clone(), modified));
     }
 
@@ -417,7 +420,7 @@ pub fn wish(
     memory: &Memory,
     name: Option<ClientRequest>,
     draw: &mut Draw,
-) -> Wish {
+) -> PlannedRequest {
     let (kind, _) = Kind::ALL[draw.weighted(&mix.weights)];
     let path = choose(paths, draw);
     // Values are unique, so each identifies its write.
@@ -432,7 +435,7 @@ pub fn wish(
         })
     };
     let query = |path, recursive, consistency| {
-        Wish::Read(Query {
+        PlannedRequest::Read(Query {
             path,
             recursive,
             consistency,
@@ -452,7 +455,7 @@ pub fn wish(
     };
     let compare_index = Compare {
         value: None,
-        modified: Some(known.map_or(Revision(1 + draw.below(9)), |known| known.1)),
+        modified: Some(known.map_or(V2Index(1 + draw.below(9)), |known| known.1)),
     };
     let ttl = mix.ttl(draw);
     let short = draw.one_in(8).then_some(ttl);
@@ -462,7 +465,7 @@ pub fn wish(
             let at_least = if draw.percent(50) {
                 memory.revision
             } else {
-                Revision::ZERO
+                V2Index::ZERO
             };
             return query(path, draw.percent(20), Consistency::Local { at_least });
         }
@@ -550,7 +553,7 @@ pub fn wish(
             put(above, Content::Directory, when, Some(ttl))
         }
     };
-    Wish::Write(Arc::new(Command {
+    PlannedRequest::Write(Arc::new(Command {
         client: name,
         admitted: None,
         operation,
@@ -568,10 +571,10 @@ pub(super) fn contend(
     value: &str,
     client: Option<ClientRequest>,
     draw: &mut Draw,
-) -> Wish {
+) -> PlannedRequest {
     let path = contended_key();
     if draw.percent(50) {
-        return Wish::Read(Query {
+        return PlannedRequest::Read(Query {
             path,
             recursive: false,
             consistency: Consistency::Linearizable,
@@ -584,14 +587,14 @@ pub(super) fn contend(
         when,
         ttl: None,
     });
-    Wish::Write(Arc::new(Command {
+    PlannedRequest::Write(Arc::new(Command {
         client,
         admitted: None,
         operation,
     }))
 }
 
-fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) -> Wish {
+fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) -> PlannedRequest {
     let recursive = draw.percent(50);
     let path = match draw.below(4) {
         0 => Path::root(),
@@ -605,9 +608,9 @@ fn watch(path: Path, above: Path, memory: &Memory, once: bool, draw: &mut Draw) 
         2 => Some(now + draw.between(1, 20)),
         _ => Some(now.saturating_sub(draw.below(20)).max(1)),
     };
-    Wish::Watch {
+    PlannedRequest::Watch {
         filter: Filter { path, recursive },
-        since: since.map(Revision),
+        since: since.map(V2Index),
         once,
     }
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::session::WatchOptions;
 use quorate_core::store::v3::{self, KeyRange, Op, Request, Txn, Watch};
 use quorate_core::store::{
@@ -219,7 +219,7 @@ fn path(draw: &mut Draw) -> (Value, Path) {
 /// A v2 read.
 pub(crate) fn read(draw: &mut Draw) -> Intent {
     let (spelled, path) = path(draw);
-    let at_least = Revision::ZERO;
+    let at_least = V2Index::ZERO;
     let query = Query {
         path,
         recursive: draw.percent(30),

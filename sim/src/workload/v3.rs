@@ -8,9 +8,9 @@ use quorate_core::store::v3::{
     SortBy, TTL_MAX, Target, Txn, Watch,
 };
 use quorate_core::store::{ClientRequest, Command, Filter, Operation, Path, Value};
-use quorate_core::{Index, Revision};
+use quorate_core::{Index, V2Index};
 
-use super::{Wish, choose, contended_key};
+use super::{PlannedRequest, choose, contended_key};
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
 use crate::rng::Draw;
@@ -124,7 +124,7 @@ impl Generator<'_> {
         mix: &mut Draw,
         id: Option<ClientRequest>,
         authorized: Index,
-    ) -> Wish {
+    ) -> PlannedRequest {
         if self.draw.percent(*mix.pick(&[2, 8, 20])) {
             let filter = Filter {
                 path: self.path(),
@@ -133,8 +133,8 @@ impl Generator<'_> {
             let since = self
                 .draw
                 .percent(70)
-                .then(|| Revision(self.revision().max(1).cast_unsigned()));
-            return Wish::Watch {
+                .then(|| V2Index(self.revision().max(1).cast_unsigned()));
+            return PlannedRequest::Watch {
                 filter,
                 since,
                 once: false,
@@ -158,7 +158,7 @@ impl Generator<'_> {
         // The store ignores the user of these two. It identifies them in the log, where grants are
         // rewritten and compactions may be automatic.
         let user = (is_grant || matches!(request, Request::Compact(_))).then(|| self.tag.clone());
-        Wish::Write(Arc::new(Command {
+        PlannedRequest::Write(Arc::new(Command {
             client: id.filter(|_| is_write && !is_grant),
             admitted: (is_write && self.draw.one_in(4)).then_some(authorized),
             operation: Operation::V3(Box::new(Call { user, request })),
@@ -410,9 +410,9 @@ impl Generator<'_> {
     }
 }
 
-/// The v3 watch that a v3 client's [`Wish::Watch`] stands for. `draw` must be the same each time
-/// that the watch is reopened.
-pub(crate) fn watch(filter: &Filter, next: Option<Revision>, draw: &mut Draw) -> Watch {
+/// The v3 watch that a v3 client's [`PlannedRequest::Watch`] stands for. `draw` must be the same
+/// each time that the watch is reopened.
+pub(crate) fn watch(filter: &Filter, next: Option<V2Index>, draw: &mut Draw) -> Watch {
     Watch {
         keys: match filter.recursive {
             true => range_around(&filter.path, draw),

@@ -15,7 +15,7 @@ pub(crate) enum Due {
     Inject {
         fault: FaultId,
         count: u64,
-        seat: Option<usize>,
+        node_index: Option<usize>,
     },
     /// Another thread evaluates a large result.
     Evaluate(Box<DeferredReply>),

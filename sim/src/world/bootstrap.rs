@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::time::{Duration, Instant};
 use quorate_core::{
-    Birth, BirthError, BirthInput, BirthOutput, BirthRecord, BirthState, Confirmation, DiskId,
-    Founder,
+    Bootstrap, BootstrapInput, BootstrapOutput, BootstrapRecord, BootstrapState, Confirmation,
+    DiskId, InitialClusterError, MemberIdentity,
 };
 
 use crate::check::{Verdict, Violation, ensure};
@@ -36,24 +36,27 @@ const ID: &str = "birth";
 
 /// Simulates the bootstrap of several clusters, restoring old disks at the intensity of P8.
 pub fn found(seed: Seed, dials: &Intensities, marks: &mut Marks) -> (BootstrapStats, Verdict) {
-    let mut founded = BootstrapStats::default();
+    let mut bootstrapped = BootstrapStats::default();
     for cluster in 0..CLUSTERS {
         let mut draw = seed.draw(Purpose::Birth, cluster, 0);
-        let mut founding = Founding::new(&mut draw);
+        let mut bootstrapping = Bootstrapping::new(&mut draw);
         let mut kind = seed.draw(Purpose::Birth, cluster, 1);
-        founding.returns = kind.percent(dials.scale(Fault::P8, 80));
-        founding.is_late = kind.one_in(3);
-        let verdict = founding.run(&mut draw);
-        founded.events += founding.events;
-        founded.returned += u64::from(founding.returned);
-        let mut told = founding.members.iter().flat_map(|member| &member.errors);
-        let refused = told.any(|error| matches!(error, BirthError::NotFounded { .. }));
+        bootstrapping.returns = kind.percent(dials.scale(Fault::P8, 80));
+        bootstrapping.is_late = kind.one_in(3);
+        let verdict = bootstrapping.run(&mut draw);
+        bootstrapped.events += bootstrapping.events;
+        bootstrapped.returned += u64::from(bootstrapping.returned);
+        let mut told = bootstrapping
+            .members
+            .iter()
+            .flat_map(|member| &member.errors);
+        let refused = told.any(|error| matches!(error, InitialClusterError::NotFounded { .. }));
         marks.add_if(refused, Mark::EmptyRefused);
         if verdict.is_err() {
-            return (founded, verdict);
+            return (bootstrapped, verdict);
         }
     }
-    (founded, Ok(()))
+    (bootstrapped, Ok(()))
 }
 
 /// Statistics of the bootstrap simulation.
@@ -67,18 +70,18 @@ pub struct BootstrapStats {
 
 /// A cluster that is bootstrapping.
 #[derive(Debug)]
-struct Founding {
+struct Bootstrapping {
     members: Vec<Member>,
     listed: BTreeSet<String>,
     /// Every message ever sent. Each may arrive at any time, repeatedly or never.
-    letters: Vec<Letter>,
+    packets: Vec<Packet>,
     wipes: u64,
     wipes_left: u64,
     /// Whether wipes wait until a member has finished bootstrapping.
     is_late: bool,
     crashes_left: u64,
     /// Replaced disks and their members, kept so that they can be restored (P8).
-    shelf: Vec<(usize, Founder, BirthState)>,
+    replaced_disks: Vec<(usize, MemberIdentity, BootstrapState)>,
     /// Whether a replaced disk may be restored (P8), and whether one was.
     returns: bool,
     returned: bool,
@@ -90,56 +93,56 @@ struct Founding {
 
 #[derive(Debug)]
 struct Member {
-    birth: Birth,
-    own: Founder,
-    disk: BirthState,
-    writing: Option<BirthState>,
+    bootstrap: Bootstrap,
+    own: MemberIdentity,
+    disk: BootstrapState,
+    writing: Option<BootstrapState>,
     /// Responses to its challenges that are in flight.
-    answers: Vec<(u64, Founder)>,
+    answers: Vec<(u64, MemberIdentity)>,
     challenges: u64,
     /// The disk that each peer last proved to have.
     met: BTreeMap<String, DiskId>,
     /// The record with which it finished bootstrapping.
-    born: Option<BirthRecord>,
-    errors: BTreeSet<BirthError>,
+    initialized: Option<BootstrapRecord>,
+    errors: BTreeSet<InitialClusterError>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Letter {
+struct Packet {
     from: usize,
     disk: DiskId,
     to: usize,
     confirmation: Confirmation,
 }
 
-impl Founding {
+impl Bootstrapping {
     fn new(draw: &mut Draw) -> Self {
         let size = *draw.pick(&[1, 2, 2, 3, 3, 3, 4, 5]);
         let now = Instant(1);
-        let founders: Vec<_> = (0..size).map(|place| founder(place, 0)).collect();
-        let listed: BTreeSet<_> = founders.iter().map(|own| own.name.clone()).collect();
-        let member = |own: Founder| Member {
-            birth: start(&own, &listed, BirthState::default(), now),
+        let initial_members: Vec<_> = (0..size).map(|place| initial_member(place, 0)).collect();
+        let listed: BTreeSet<_> = initial_members.iter().map(|own| own.name.clone()).collect();
+        let member = |own: MemberIdentity| Member {
+            bootstrap: start(&own, &listed, BootstrapState::default(), now),
             own,
-            disk: BirthState::default(),
+            disk: BootstrapState::default(),
             writing: None,
             answers: Vec::new(),
             challenges: 0,
             met: BTreeMap::new(),
-            born: None,
+            initialized: None,
             errors: BTreeSet::new(),
         };
-        let members = founders.into_iter().map(member).collect();
+        let members = initial_members.into_iter().map(member).collect();
         let wipes = *draw.pick(&[0, 1, 1, 2, 3]);
         Self {
             members,
             listed,
-            letters: Vec::new(),
+            packets: Vec::new(),
             wipes,
             wipes_left: wipes,
             is_late: false,
             crashes_left: draw.below(4),
-            shelf: Vec::new(),
+            replaced_disks: Vec::new(),
             returns: false,
             returned: false,
             held: BTreeSet::new(),
@@ -176,17 +179,20 @@ impl Founding {
             0 if self.may_wipe() && draw.one_in(2) => {
                 self.wipes_left -= 1;
                 // Wiping a member that has already bootstrapped is the hardest case.
-                let born = (0..self.members.len()).find(|&place| self.members[place].disk.born);
-                let place = born.filter(|_| draw.percent(50)).unwrap_or(place);
+                let initialized =
+                    (0..self.members.len()).find(|&place| self.members[place].disk.born);
+                let place = initialized.filter(|_| draw.percent(50)).unwrap_or(place);
                 let formatted = self.wipes - self.wipes_left;
                 let member = &mut self.members[place];
-                let own = std::mem::replace(&mut member.own, founder(place, formatted));
+                let own = std::mem::replace(&mut member.own, initial_member(place, formatted));
                 let disk = std::mem::take(&mut member.disk);
-                self.shelf.push((place, own, disk));
+                self.replaced_disks.push((place, own, disk));
                 self.restart(place)
             }
-            0 if self.returns && !self.shelf.is_empty() => {
-                let (place, own, disk) = self.shelf.remove(draw.place(self.shelf.len()));
+            0 if self.returns && !self.replaced_disks.is_empty() => {
+                let (place, own, disk) = self
+                    .replaced_disks
+                    .remove(draw.place(self.replaced_disks.len()));
                 let member = &mut self.members[place];
                 (member.own, member.disk) = (own, disk);
                 self.returned = true;
@@ -202,7 +208,7 @@ impl Founding {
             }
             2 => {
                 self.now = self.now + INTERVAL;
-                self.members[place].birth.step(BirthInput::Deadline);
+                self.members[place].bootstrap.step(BootstrapInput::Deadline);
                 self.poll(place)
             }
             3..8 => {
@@ -218,11 +224,11 @@ impl Founding {
                 self.answer(place, nth)
             }
             11..14 => self.persist(place),
-            _ if self.letters.is_empty() => Ok(()),
+            _ if self.packets.is_empty() => Ok(()),
             _ => {
-                let nth = self.next_letter(draw);
-                let letter = self.letters[nth].clone();
-                self.arrive(letter)
+                let nth = self.next_packet(draw);
+                let packet = self.packets[nth].clone();
+                self.arrive(packet)
             }
         }
     }
@@ -234,17 +240,17 @@ impl Founding {
 
     /// Picks a message: usually a recent one, sometimes a stale one. Stale records from
     /// bootstrapped members are the most dangerous, so they are preferred.
-    fn next_letter(&self, draw: &mut Draw) -> usize {
-        let count = self.letters.len();
+    fn next_packet(&self, draw: &mut Draw) -> usize {
+        let count = self.packets.len();
         let recent = count.saturating_sub(6);
         if draw.percent(60) {
             return recent + draw.place(count - recent);
         }
         let shown =
-            |letter: &Letter| letter.confirmation.born && letter.confirmation.record.is_some();
-        let letters = self.letters.iter().enumerate();
-        let shown: Vec<usize> = letters
-            .filter(|(_, letter)| shown(letter))
+            |packet: &Packet| packet.confirmation.born && packet.confirmation.record.is_some();
+        let packets = self.packets.iter().enumerate();
+        let shown: Vec<usize> = packets
+            .filter(|(_, packet)| shown(packet))
             .map(|(nth, _)| nth)
             .collect();
         if shown.is_empty() || draw.percent(50) {
@@ -256,7 +262,7 @@ impl Founding {
     /// Runs a round in which every member retries and every message arrives.
     fn quiet_round(&mut self) -> Verdict {
         self.now = self.now + INTERVAL;
-        let mut heard = self.letters.len();
+        let mut heard = self.packets.len();
         for place in 0..self.members.len() {
             self.events += 1;
             for other in 0..self.members.len() {
@@ -268,16 +274,16 @@ impl Founding {
             while !self.members[place].answers.is_empty() {
                 self.answer(place, 0)?;
             }
-            self.members[place].birth.step(BirthInput::Deadline);
+            self.members[place].bootstrap.step(BootstrapInput::Deadline);
             self.poll(place)?;
             // One write stores the record, and a second that all members have confirmed it.
             self.persist(place)?;
             self.persist(place)?;
             // Responses trigger no further messages, so this terminates.
-            while heard < self.letters.len() {
-                let letter = self.letters[heard].clone();
+            while heard < self.packets.len() {
+                let packet = self.packets[heard].clone();
                 heard += 1;
-                self.arrive(letter)?;
+                self.arrive(packet)?;
             }
         }
         Ok(())
@@ -295,22 +301,25 @@ impl Founding {
 
     fn answer(&mut self, place: usize, nth: usize) -> Verdict {
         let member = &mut self.members[place];
-        let (challenge, founder) = member.answers.remove(nth);
-        member.met.insert(founder.name.clone(), founder.disk);
+        let (challenge, initial_member) = member.answers.remove(nth);
         member
-            .birth
-            .step(BirthInput::Handshake { challenge, founder });
+            .met
+            .insert(initial_member.name.clone(), initial_member.disk);
+        member.bootstrap.step(BootstrapInput::Handshake {
+            challenge,
+            founder: initial_member,
+        });
         self.poll(place)
     }
 
-    fn arrive(&mut self, letter: Letter) -> Verdict {
-        let Letter {
+    fn arrive(&mut self, packet: Packet) -> Verdict {
+        let Packet {
             from,
             disk,
             to,
             confirmation,
-        } = letter;
-        self.members[to].birth.step(BirthInput::Confirm {
+        } = packet;
+        self.members[to].bootstrap.step(BootstrapInput::Confirm {
             from: name(from),
             disk,
             confirmation,
@@ -322,7 +331,9 @@ impl Founding {
         if !self.write(place) {
             return Ok(());
         }
-        self.members[place].birth.step(BirthInput::Persisted);
+        self.members[place]
+            .bootstrap
+            .step(BootstrapInput::Persisted);
         self.poll(place)
     }
 
@@ -341,24 +352,24 @@ impl Founding {
 
     fn restart(&mut self, place: usize) -> Verdict {
         let member = &mut self.members[place];
-        member.birth = start(&member.own, &self.listed, member.disk.clone(), self.now);
+        member.bootstrap = start(&member.own, &self.listed, member.disk.clone(), self.now);
         member.writing = None;
         member.answers.clear();
         member.challenges = 0;
         member.met.clear();
-        member.born = None;
+        member.initialized = None;
         self.poll(place)
     }
 
     fn poll(&mut self, place: usize) -> Verdict {
-        while let Some(output) = self.members[place].birth.poll(self.now) {
+        while let Some(output) = self.members[place].bootstrap.poll(self.now) {
             let member = &mut self.members[place];
             match output {
-                BirthOutput::Persist(state) => {
+                BootstrapOutput::Persist(state) => {
                     assert!(member.writing.is_none(), "two writes in flight");
-                    let was_born = member.disk.born;
+                    let was_initialized = member.disk.born;
                     let same = member.disk.record == state.record;
-                    ensure(!was_born || same, ID, &[place], || {
+                    ensure(!was_initialized || same, ID, &[place], || {
                         format!(
                             "already bootstrapped with {:?}, but writes {state:?}",
                             member.disk.record
@@ -366,33 +377,33 @@ impl Founding {
                     })?;
                     member.writing = Some(state);
                 }
-                BirthOutput::Send { to, confirmation } => {
-                    let on_disk = member.disk.record.as_ref().map(BirthRecord::hash);
-                    let born = member.disk.born || !confirmation.born;
-                    let said = on_disk == Some(confirmation.hash) && born;
+                BootstrapOutput::Send { to, confirmation } => {
+                    let on_disk = member.disk.record.as_ref().map(BootstrapRecord::hash);
+                    let initialized = member.disk.born || !confirmation.born;
+                    let said = on_disk == Some(confirmation.hash) && initialized;
                     ensure(said, ID, &[place], || {
                         format!(
                             "n{place} confirms {confirmation:?}, but its disk has {:?}",
                             member.disk
                         )
                     })?;
-                    let letter = Letter {
+                    let packet = Packet {
                         from: place,
                         disk: member.own.disk,
                         to: place_of(&to),
                         confirmation,
                     };
-                    self.letters.push(letter);
+                    self.packets.push(packet);
                 }
-                BirthOutput::Born(record) => {
+                BootstrapOutput::Born(record) => {
                     let disk = &member.disk;
                     let knows = disk.born && disk.record.as_ref() == Some(&record);
                     ensure(knows, ID, &[place], || {
                         format!("n{place} serves with {record:?}; its disk has {disk:?}")
                     })?;
-                    member.born = Some(record);
+                    member.initialized = Some(record);
                 }
-                BirthOutput::Error(error) => {
+                BootstrapOutput::Error(error) => {
                     member.errors.insert(error);
                 }
             }
@@ -403,14 +414,16 @@ impl Founding {
     /// Checks that every disk listed in a record in use has stored that record, and that no disk is
     /// in two such records. Restoring an old disk (P8) undetectably breaks the latter.
     fn is_sound(&self) -> Verdict {
-        let born: BTreeSet<_> = self
+        let initialized: BTreeSet<_> = self
             .members
             .iter()
-            .flat_map(|member| &member.born)
+            .flat_map(|member| &member.initialized)
             .collect();
-        for record in &born {
+        for record in &initialized {
             let hash = record.hash();
-            let never_held = |founder: &&Founder| !self.held.contains(&(founder.disk, hash));
+            let never_held = |initial_member: &&MemberIdentity| {
+                !self.held.contains(&(initial_member.disk, hash))
+            };
             let missing = record.founders.iter().find(never_held);
             ensure(missing.is_none(), ID, &[], || {
                 format!("bootstrapped with {record:?}, which {missing:?} never stored")
@@ -418,7 +431,7 @@ impl Founding {
             if self.returned {
                 continue;
             }
-            for other in born.iter().filter(|other| *other != record) {
+            for other in initialized.iter().filter(|other| *other != record) {
                 let shared = record.founders.iter().find(|one| other.names(one.disk));
                 ensure(shared.is_none(), ID, &[], || {
                     format!("{shared:?} is in two clusters: {record:?} and {other:?}")
@@ -434,23 +447,35 @@ impl Founding {
         if self.wipes - self.wipes_left > 1 || self.returned {
             return Ok(());
         }
-        let Some(record) = self.members.iter().find_map(|member| member.born.as_ref()) else {
-            let waiting: Vec<_> = self.members.iter().map(|m| m.birth.waiting_for()).collect();
+        let Some(record) = self
+            .members
+            .iter()
+            .find_map(|member| member.initialized.as_ref())
+        else {
+            let waiting: Vec<_> = self
+                .members
+                .iter()
+                .map(|m| m.bootstrap.waiting_for())
+                .collect();
             let what = format!("no member finished bootstrap; waiting for {waiting:?}");
             return Err(Violation::new(ID, &[], what));
         };
         for (place, member) in self.members.iter().enumerate() {
-            let left_out = BirthError::NotFounded {
+            let left_out = InitialClusterError::NotFounded {
                 member: member.own.name.clone(),
             };
             let right = if record.names(member.own.disk) {
-                member.born.as_ref() == Some(record) && member.birth.waiting_for().is_empty()
+                member.initialized.as_ref() == Some(record)
+                    && member.bootstrap.waiting_for().is_empty()
             } else {
-                member.born.is_none() && member.errors.contains(&left_out)
+                member.initialized.is_none() && member.errors.contains(&left_out)
             };
             ensure(right, ID, &[place], || {
-                let (born, errors) = (&member.born, &member.errors);
-                format!("peers bootstrapped with {record:?}; n{place} has {born:?} and {errors:?}")
+                let (initialized, errors) = (&member.initialized, &member.errors);
+                format!(
+                    "peers bootstrapped with {record:?}; n{place} has {initialized:?} and \
+                     {errors:?}"
+                )
             })?;
         }
         Ok(())
@@ -466,8 +491,8 @@ fn place_of(name: &str) -> usize {
 }
 
 /// A member whose disk has been formatted `formatted` times before.
-fn founder(place: usize, formatted: u64) -> Founder {
-    Founder {
+fn initial_member(place: usize, formatted: u64) -> MemberIdentity {
+    MemberIdentity {
         name: name(place),
         peer_urls: Vec::new(),
         disk: DiskId(u128::from(formatted) + 100 * (1 + place as u128)),
@@ -475,8 +500,13 @@ fn founder(place: usize, formatted: u64) -> Founder {
     }
 }
 
-fn start(own: &Founder, listed: &BTreeSet<String>, state: BirthState, now: Instant) -> Birth {
-    Birth::new(
+fn start(
+    own: &MemberIdentity,
+    listed: &BTreeSet<String>,
+    state: BootstrapState,
+    now: Instant,
+) -> Bootstrap {
+    Bootstrap::new(
         "sim".to_owned(),
         own.clone(),
         listed.clone(),
@@ -504,10 +534,11 @@ mod tests {
 
     #[test]
     fn a_record_that_a_disk_never_held_is_seen() {
-        let mut founding = Founding::new(&mut Seed::new(1).draw(Purpose::Birth, 0, 0));
-        let founders = vec![founder(0, 0), founder(1, 0)];
-        founding.members[0].born = Some(BirthRecord::new("sim".to_owned(), founders));
-        let verdict = founding.is_sound();
+        let mut bootstrapping = Bootstrapping::new(&mut Seed::new(1).draw(Purpose::Birth, 0, 0));
+        let initial_members = vec![initial_member(0, 0), initial_member(1, 0)];
+        bootstrapping.members[0].initialized =
+            Some(BootstrapRecord::new("sim".to_owned(), initial_members));
+        let verdict = bootstrapping.is_sound();
         assert_eq!(crate::check::id_of(&verdict), ID);
     }
 }

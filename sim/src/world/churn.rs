@@ -17,12 +17,12 @@ const MEMBERS_MAX: usize = 7;
 impl World {
     /// Injects `fault`, at `seat` unless the fault implies its target.
     #[expect(clippy::wildcard_enum_match_arm, reason = "only membership faults")]
-    pub(super) fn churn(&mut self, fault: Fault, seat: usize, draw: &mut Draw) -> Verdict {
-        let leader = self.leader().unwrap_or(seat);
+    pub(super) fn churn(&mut self, fault: Fault, node_index: usize, draw: &mut Draw) -> Verdict {
+        let leader = self.leader().unwrap_or(node_index);
         let change = match fault {
             Fault::M1 => {
                 if draw.percent(60) {
-                    let change = self.doubtful_change(draw);
+                    let change = self.likely_invalid_change(draw);
                     self.submit(change, draw)?;
                 }
                 self.growth(draw)
@@ -37,27 +37,27 @@ impl World {
             }
             Fault::M6 => {
                 if draw.one_in(5) && self.is_awake(leader) {
-                    self.transfer_leadership(leader, self.nodes[seat].id)?;
+                    self.transfer_leadership(leader, self.nodes[node_index].id)?;
                 }
                 self.operator.interrupt_after = Some(draw.below(2));
                 self.any_change(draw)
             }
             _ if !self.may_shrink(draw) => self.growth(draw),
             Fault::M2 => {
-                let others = self.seats_where(|it| it != leader && self.is_member(it));
-                self.removal(pick(&others, draw).unwrap_or(seat))
+                let others = self.nodes_where(|it| it != leader && self.is_member(it));
+                self.removal(pick(&others, draw).unwrap_or(node_index))
             }
             Fault::M3 => self.removal(leader),
             Fault::M4 => {
                 // The operator's periodic work removes the lost member.
-                if self.can_progress_without(&[seat]) {
-                    self.decommission(seat);
+                if self.can_progress_without(&[node_index]) {
+                    self.decommission(node_index);
                 }
                 self.growth(draw)
             }
             Fault::M7 => {
-                self.roster.machines[seat].ignores_removal = true;
-                self.removal(seat)
+                self.roster.machines[node_index].ignores_removal = true;
+                self.removal(node_index)
             }
             _ => unreachable!("{fault} is not a membership fault"),
         };
@@ -65,9 +65,9 @@ impl World {
     }
 
     /// Switches a machine off for good.
-    pub(super) fn decommission(&mut self, seat: usize) {
-        self.crash(seat, None);
-        self.nodes[seat].dead = true;
+    pub(super) fn decommission(&mut self, node_index: usize) {
+        self.crash(node_index, None);
+        self.nodes[node_index].dead = true;
     }
 
     /// M6: `leader` has appended a configuration that it has not sent yet.
@@ -78,22 +78,31 @@ impl World {
             return;
         }
         let mut draw = self.operator_draw(1);
-        let seat = pick(&self.in_service(), &mut draw).unwrap_or(leader);
+        let node_index = pick(&self.in_service(), &mut draw).unwrap_or(leader);
         let unit = self.options.unit();
         match draw.below(5) {
             0 | 1 => self.strand(leader, &mut draw),
-            2 => self.network.cut_off(seat, self.now, self.now + unit * 3),
+            2 => self
+                .network
+                .cut_off(node_index, self.now, self.now + unit * 3),
             _ => {
                 let at = self.now + Duration::from_nanos(draw.skewed(nanos(unit) / 20));
-                let incarnation = self.nodes[seat].incarnation;
-                self.queue.push(at, Event::Burn { seat, incarnation });
+                let incarnation = self.nodes[node_index].incarnation;
+                self.queue.push(
+                    at,
+                    Event::Burn {
+                        seat: node_index,
+                        incarnation,
+                    },
+                );
             }
         }
     }
 
     /// The next machine to add. The last one is reserved for the heal phase.
     fn spare(&self) -> Option<usize> {
-        (0..self.nodes.len() - 1).find(|&seat| !self.is_member(seat) && !self.is_removed(seat))
+        (0..self.nodes.len() - 1)
+            .find(|&node_index| !self.is_member(node_index) && !self.is_removed(node_index))
     }
 
     /// Keeps most clusters from spending the run with a single voter.
@@ -109,7 +118,7 @@ impl World {
     }
 
     /// A request that is probably invalid, and must then be refused for the right reason.
-    fn doubtful_change(&mut self, draw: &mut Draw) -> MembershipChange {
+    fn likely_invalid_change(&mut self, draw: &mut Draw) -> MembershipChange {
         // The last machine is reserved for the heal phase.
         let any = draw.place(self.nodes.len() - 1);
         let (id, committed) = (self.nodes[any].id, self.roster.committed.clone());
@@ -178,34 +187,34 @@ impl World {
 
     /// A change that removes no member. Some of these are invalid and must be refused.
     fn growth(&mut self, draw: &mut Draw) -> MembershipChange {
-        let members = self.seats_where(|seat| self.is_member(seat));
-        let learners = self.seats_where(|it| self.roster.committed.is_learner(self.nodes[it].id));
-        if let Some(seat) = pick(&learners, draw).filter(|_| draw.percent(50)) {
-            self.roster.machines[seat].is_held_back = false;
+        let members = self.nodes_where(|node_index| self.is_member(node_index));
+        let learners = self.nodes_where(|it| self.roster.committed.is_learner(self.nodes[it].id));
+        if let Some(node_index) = pick(&learners, draw).filter(|_| draw.percent(50)) {
+            self.roster.machines[node_index].is_held_back = false;
             return MembershipChange::Promote {
-                id: self.nodes[seat].id,
+                id: self.nodes[node_index].id,
             };
         }
-        if let Some(seat) = self.spare()
+        if let Some(node_index) = self.spare()
             && members.len() < MEMBERS_MAX
             && draw.percent(75)
         {
-            self.roster.machines[seat].is_held_back = draw.percent(15);
-            return self.addition(seat, draw.percent(30));
+            self.roster.machines[node_index].is_held_back = draw.percent(15);
+            return self.addition(node_index, draw.percent(30));
         }
-        let seat = *draw.pick(&self.seats_where(|seat| self.has_joined(seat)));
+        let node_index = *draw.pick(&self.nodes_where(|node_index| self.has_joined(node_index)));
         match draw.below(4) {
             // A wiped disk claims the ID of its predecessor.
-            0 => self.claim(seat, DiskId(draw.next_u64().into())),
-            1 => self.addition(seat, true),
+            0 => self.claim(node_index, DiskId(draw.next_u64().into())),
+            1 => self.addition(node_index, true),
             _ => MembershipChange::UpdateUrls {
-                id: self.nodes[seat].id,
+                id: self.nodes[node_index].id,
                 peer_urls: self.unique_urls(),
             },
         }
     }
 }
 
-fn pick(seats: &[usize], draw: &mut Draw) -> Option<usize> {
-    (!seats.is_empty()).then(|| *draw.pick(seats))
+fn pick(node_indexes: &[usize], draw: &mut Draw) -> Option<usize> {
+    (!node_indexes.is_empty()).then(|| *draw.pick(node_indexes))
 }

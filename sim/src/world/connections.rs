@@ -28,13 +28,19 @@ pub(super) struct Connections {
 }
 
 impl World {
-    pub(super) fn new_connections(&self, seat: usize) -> Result<Connections, Violation> {
-        let node = &self.nodes[seat];
+    pub(super) fn new_connections(&self, node_index: usize) -> Result<Connections, Violation> {
+        let node = &self.nodes[node_index];
         let process = node.process().expect("it has just started");
         let directory = process.replica.peer_directory().clone();
-        let (token, limit) = (&self.birth.token, PeerRoster::PEERS_MAX);
-        let mut roster = CheckedRoster::new(seat, identity(seat), token, &BTreeMap::new(), limit)?;
-        roster.initialize(&self.birth, node.id, &directory.peers)?;
+        let (token, limit) = (&self.bootstrap.token, PeerRoster::PEERS_MAX);
+        let mut roster = CheckedRoster::new(
+            node_index,
+            identity(node_index),
+            token,
+            &BTreeMap::new(),
+            limit,
+        )?;
+        roster.initialize(&self.bootstrap, node.id, &directory.peers)?;
         roster.update(&directory)?;
         Ok(Connections {
             roster,
@@ -44,10 +50,10 @@ impl World {
     }
 
     /// Connects a process to the peers that it can reach.
-    pub(super) fn connect(&mut self, seat: usize) -> Verdict {
-        for peer in self.seats_where(|peer| self.can_reach(seat, peer)) {
-            self.handshake(seat, peer, true)?;
-            self.handshake(peer, seat, true)?;
+    pub(super) fn connect(&mut self, node_index: usize) -> Verdict {
+        for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
+            self.handshake(node_index, peer, true)?;
+            self.handshake(peer, node_index, true)?;
             // The peer may have something to say to the new process.
             let incarnation = self.nodes[peer].incarnation;
             let turn = Event::Turn {
@@ -59,16 +65,18 @@ impl World {
         Ok(())
     }
 
-    fn can_reach(&self, seat: usize, peer: usize) -> bool {
+    fn can_reach(&self, node_index: usize, peer: usize) -> bool {
         let is_open = |from, to| self.network.cut(self.now, from, to, 0).is_none();
-        let is_running = peer != seat && self.nodes[peer].process().is_some();
-        is_running && self.is_awake(peer) && is_open(seat, peer) && is_open(peer, seat)
+        let is_running = peer != node_index && self.nodes[peer].process().is_some();
+        is_running && self.is_awake(peer) && is_open(node_index, peer) && is_open(peer, node_index)
     }
 
     /// Brings the roster of `seat` up to date with its replica.
-    fn follow_directory(&mut self, seat: usize) -> Verdict {
-        let (Some(process), Some(host)) = (self.nodes[seat].process(), &mut self.hosts[seat])
-        else {
+    fn follow_directory(&mut self, node_index: usize) -> Verdict {
+        let (Some(process), Some(host)) = (
+            self.nodes[node_index].process(),
+            &mut self.hosts[node_index],
+        ) else {
             return Ok(());
         };
         let (connections, current) = (&mut host.connections, process.replica.peer_directory());
@@ -126,8 +134,8 @@ impl World {
         if !connections.directory.peers.contains_key(&id.node) {
             self.collect_secrets(to)?;
         }
-        let mut hello = Handshake::new(identity(from), self.birth.token.clone());
-        (hello.cluster, hello.node) = (Some(self.birth.hash()), Some(id.node));
+        let mut hello = Handshake::new(identity(from), self.bootstrap.token.clone());
+        (hello.cluster, hello.node) = (Some(self.bootstrap.hash()), Some(id.node));
         hello.addressee = Some((identity(to).name, Some(self.nodes[to].id)));
         let process = self.nodes[to].process().expect("it runs");
         hello.has_leader = process.replica.raft().leader().is_some();
@@ -146,13 +154,13 @@ impl World {
     }
 
     /// The members that are connected to `seat` have sent it their copies of the secret.
-    fn collect_secrets(&mut self, seat: usize) -> Verdict {
-        for peer in self.seats_where(|peer| self.can_reach(seat, peer)) {
+    fn collect_secrets(&mut self, node_index: usize) -> Verdict {
+        for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
             self.follow_directory(peer)?;
             let directory = &self.host(peer).connections.directory;
-            let is_listed = directory.peers.contains_key(&self.nodes[seat].id);
+            let is_listed = directory.peers.contains_key(&self.nodes[node_index].id);
             let (secret, node) = (directory.secret, Some(self.nodes[peer].id));
-            let roster = &mut self.host_mut(seat).connections.roster;
+            let roster = &mut self.host_mut(node_index).connections.roster;
             let entry = roster
                 .roster()
                 .entries()
@@ -168,23 +176,29 @@ impl World {
     }
 
     /// `by` has refused `seat` as removed, which `seat` believes of a peer that it knows.
-    fn report_removal(&mut self, seat: usize, by: usize) -> Verdict {
-        ensure(self.is_removed(seat), "I1", &[seat, by], || {
-            format!("n{by} refuses n{seat} as removed, but no removal is committed")
+    fn report_removal(&mut self, node_index: usize, by: usize) -> Verdict {
+        ensure(self.is_removed(node_index), "I1", &[node_index, by], || {
+            format!("n{by} refuses n{node_index} as removed, but no removal is committed")
         })?;
-        let peers = &self.host(seat).connections.directory.peers;
+        let peers = &self.host(node_index).connections.directory.peers;
         if peers.contains_key(&self.nodes[by].id)
-            && self.can_reach(by, seat)
-            && !self.ignores_removal(seat)
-            && !self.nodes[seat].dead
+            && self.can_reach(by, node_index)
+            && !self.ignores_removal(node_index)
+            && !self.nodes[node_index].dead
         {
-            self.absorb(seat, Input::Removed);
-            let incarnation = self.nodes[seat].incarnation;
-            self.nodes[seat]
+            self.absorb(node_index, Input::Removed);
+            let incarnation = self.nodes[node_index].incarnation;
+            self.nodes[node_index]
                 .process_mut()
                 .expect("it runs")
                 .turn_pending = true;
-            self.queue.push(self.now, Event::Turn { seat, incarnation });
+            self.queue.push(
+                self.now,
+                Event::Turn {
+                    seat: node_index,
+                    incarnation,
+                },
+            );
         }
         Ok(())
     }

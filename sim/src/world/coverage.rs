@@ -7,7 +7,7 @@ use quorate_core::raft::{Entry, Message, MessageBody, Payload, Raft, Role};
 use quorate_core::replica::{Output, Reply};
 use quorate_core::store::{Action, Body, Content, Operation, Refusal, Response};
 use quorate_core::{
-    EndReason, HardState, Index, LogId, NodeId, Replica, RequestError, RequestId, Revision, Term,
+    EndReason, HardState, Index, LogId, NodeId, Replica, RequestError, RequestId, Term, V2Index,
     WatchId, Write,
 };
 
@@ -28,7 +28,7 @@ const FIRST_ENTRIES: u64 = 2;
 pub(crate) struct CoverageTracker {
     /// The marks reached so far.
     pub marks: Marks,
-    seats: Vec<Seat>,
+    node_indexes: Vec<NodeRecord>,
     /// The last entry and the number of changes examined, and the first entry of the latest term.
     seen: (Index, usize, LogId),
     /// The term in which each request was last forwarded, by node, incarnation and request.
@@ -43,14 +43,14 @@ pub(crate) struct CoverageTracker {
 
 /// The tracked state of one member.
 #[derive(Clone, Debug, Default)]
-struct Seat {
+struct NodeRecord {
     /// Its incarnation, role and number of pending reads when last observed.
     incarnation: u64,
     standing: Option<(Role, Term)>,
     reads: usize,
     impaired: bool,
     full: bool,
-    oldest: Revision,
+    oldest: V2Index,
     /// The term in which leadership was last transferred to it.
     asked: Term,
     /// The log as last submitted to its disk.
@@ -60,7 +60,7 @@ struct Seat {
     /// The terms in which it led.
     led: BTreeSet<Term>,
     /// The v2 index of the last installed snapshot, and whether no entry was written since.
-    installed: Option<Revision>,
+    installed: Option<V2Index>,
     just_installed: bool,
     /// Whether a snapshot has replaced its tables but not yet its log.
     installing: bool,
@@ -72,7 +72,7 @@ struct Seat {
     failed: bool,
 }
 
-impl Seat {
+impl NodeRecord {
     /// Forgets the configuration entries from index `from` on, and returns their number.
     fn cut_configurations(&mut self, from: Index) -> usize {
         let kept = self.configurations.partition_point(|&index| index < from);
@@ -89,9 +89,9 @@ pub(super) struct Heard {
 }
 
 impl CoverageTracker {
-    pub(super) fn new(seats: usize) -> Self {
+    pub(super) fn new(node_indexes: usize) -> Self {
         Self {
-            seats: vec![Seat::default(); seats],
+            node_indexes: vec![NodeRecord::default(); node_indexes],
             ..Self::default()
         }
     }
@@ -161,7 +161,7 @@ impl CoverageTracker {
                 let by_lease = message.term > after.term && !transfer;
                 marks.add_if(by_lease, Mark::VoteRefusedByLease);
             }
-            MessageBody::TimeoutNow => self.seats[to].asked = message.term.next(),
+            MessageBody::TimeoutNow => self.node_indexes[to].asked = message.term.next(),
             MessageBody::PreVote { .. }
             | MessageBody::Heartbeat { .. }
             | MessageBody::HeartbeatReply { .. }
@@ -183,31 +183,35 @@ impl CoverageTracker {
     }
 
     /// Records a write that a member submits to its disk.
-    fn writes(&mut self, seat: usize, write: &Write) {
-        let seat = &mut self.seats[seat];
+    fn writes(&mut self, node_index: usize, write: &Write) {
+        let node_index = &mut self.node_indexes[node_index];
         if write.install.is_some() {
-            seat.handed.clear();
-            seat.configurations.clear();
+            node_index.handed.clear();
+            node_index.configurations.clear();
         }
         let Some(first) = write.entries.first() else {
             return;
         };
-        seat.just_installed = false;
-        let truncated = seat.cut_configurations(first.id.index);
+        node_index.just_installed = false;
+        let truncated = node_index.cut_configurations(first.id.index);
         self.marks
             .add_if(truncated > 0, Mark::ConfigurationTruncated);
         let changes = write
             .entries
             .iter()
             .filter(|entry| entry.payload.configuration().is_some());
-        seat.configurations
+        node_index
+            .configurations
             .extend(changes.map(|entry| entry.id.index));
-        let kept = seat.handed.partition_point(|id| id.index < first.id.index);
-        let gone = seat.handed.split_off(kept);
-        seat.handed
+        let kept = node_index
+            .handed
+            .partition_point(|id| id.index < first.id.index);
+        let gone = node_index.handed.split_off(kept);
+        node_index
+            .handed
             .extend(write.entries.iter().map(|entry| entry.id));
         self.marks.add_if(gone.len() >= 2, Mark::TwoTruncated);
-        let own = gone.iter().any(|id| seat.led.contains(&id.term));
+        let own = gone.iter().any(|id| node_index.led.contains(&id.term));
         self.marks.add_if(own, Mark::LeaderTruncated);
         let has = |is: fn(&Entry) -> bool| write.entries.iter().any(is);
         let both = has(is_refresh) && has(is_expiry);
@@ -215,9 +219,9 @@ impl CoverageTracker {
     }
 
     /// Records that `writes` became durable.
-    pub(super) fn durable(&mut self, seat: usize, writes: &[Write]) {
+    pub(super) fn durable(&mut self, node_index: usize, writes: &[Write]) {
         if writes.iter().any(|write| write.install.is_some()) {
-            self.seats[seat].installing = false;
+            self.node_indexes[node_index].installing = false;
         }
     }
 
@@ -227,34 +231,35 @@ impl CoverageTracker {
     }
 
     /// Records that a snapshot replaced a member's tables, before the WAL records it.
-    pub(super) fn installed(&mut self, seat: usize, process: &Process) {
-        let seat = &mut self.seats[seat];
+    pub(super) fn installed(&mut self, node_index: usize, process: &Process) {
+        let node_index = &mut self.node_indexes[node_index];
         let has_watches = !process.watches.is_empty();
         self.marks.add_if(has_watches, Mark::InstalledUnderWatches);
-        self.marks.add_if(seat.just_installed, Mark::InstalledTwice);
-        seat.just_installed = true;
-        seat.installing = true;
-        seat.installed = Some(process.replica.store().revision());
-        seat.across.extend(process.watches.keys());
+        self.marks
+            .add_if(node_index.just_installed, Mark::InstalledTwice);
+        node_index.just_installed = true;
+        node_index.installing = true;
+        node_index.installed = Some(process.replica.store().revision());
+        node_index.across.extend(process.watches.keys());
     }
 
     /// Adds the marks for a member's response.
     fn replies(
         &mut self,
-        (seat, incarnation): (usize, u64),
+        (node_index, incarnation): (usize, u64),
         request: RequestId,
         is_write: bool,
         result: &Result<Response, RequestError>,
         term: Term,
     ) {
-        let passed_on = self.forwarded.remove(&(seat, incarnation, request));
+        let passed_on = self.forwarded.remove(&(node_index, incarnation, request));
         let marks = &mut self.marks;
         match result {
             Ok(response) => {
                 let is_late = passed_on.is_some_and(|passed_on| passed_on < term);
                 marks.add_if(is_late, Mark::ForwardOutlivesLeader);
                 if let (Body::Changed(event), true) = (&response.body, is_write) {
-                    let installed = self.seats[seat].installed;
+                    let installed = self.node_indexes[node_index].installed;
                     let is_old = installed.is_some_and(|at| event.id.index() <= at);
                     marks.add_if(is_old, Mark::RetryAfterSnapshot);
                 }
@@ -317,37 +322,37 @@ impl CoverageTracker {
         let incarnation = node.incarnation;
         let marks = &mut self.marks;
         let Some(process) = node.process() else {
-            self.seats[place].standing = None;
+            self.node_indexes[place].standing = None;
             return;
         };
         let (raft, store) = (process.replica.raft(), process.replica.store());
         let (role, term) = (raft.role(), raft.hard_state().term);
-        let seat = &mut self.seats[place];
+        let node_index = &mut self.node_indexes[place];
         let (impaired, full) = (node.is_impaired(), process.disk_full);
         let (reads, oldest) = (raft.reads(), store.oldest());
-        let before = seat.standing.replace((role, term));
-        if seat.incarnation == incarnation {
+        let before = node_index.standing.replace((role, term));
+        if node_index.incarnation == incarnation {
             let steps_down = matches!(before, Some((Role::Leader, _))) && role != Role::Leader;
             let in_term = before.is_some_and(|(_, before)| before == term);
             marks.add_if(steps_down && in_term, Mark::QuorumLost);
-            marks.add_if(steps_down && seat.reads > 0, Mark::ReadDropped);
-            marks.add_if(seat.impaired && !impaired, Mark::DamageRecovered);
-            marks.add_if(seat.full && !full, Mark::FullRecovered);
-            marks.add_if(oldest > seat.oldest, Mark::HistoryMoved);
+            marks.add_if(steps_down && node_index.reads > 0, Mark::ReadDropped);
+            marks.add_if(node_index.impaired && !impaired, Mark::DamageRecovered);
+            marks.add_if(node_index.full && !full, Mark::FullRecovered);
+            marks.add_if(oldest > node_index.oldest, Mark::HistoryMoved);
         }
-        seat.incarnation = incarnation;
-        (seat.impaired, seat.full) = (impaired, full);
-        (seat.reads, seat.oldest) = (reads, oldest);
+        node_index.incarnation = incarnation;
+        (node_index.impaired, node_index.full) = (impaired, full);
+        (node_index.reads, node_index.oldest) = (reads, oldest);
         if before == Some((role, term)) {
             return;
         }
         if role == Role::Leader {
-            marks.add_if(seat.asked == term, Mark::HandedOver);
-            seat.led.insert(term);
+            marks.add_if(node_index.asked == term, Mark::HandedOver);
+            node_index.led.insert(term);
         }
-        let others = self.seats.iter().enumerate();
+        let others = self.node_indexes.iter().enumerate();
         let others = others.filter(|(other, _)| *other != place);
-        let mut others = others.filter_map(|(_, seat)| seat.standing);
+        let mut others = others.filter_map(|(_, node_index)| node_index.standing);
         let is_like = |standing| standing == (role, term);
         match role {
             Role::Leader => {
@@ -361,7 +366,13 @@ impl CoverageTracker {
 
     /// Adds the marks for an imminent crash. Returns whether the node has unsynced entries that
     /// were acknowledged to clients.
-    fn crashes(&mut self, seat: usize, node: &Node, sends: bool, acknowledged: Index) -> bool {
+    fn crashes(
+        &mut self,
+        node_index: usize,
+        node: &Node,
+        sends: bool,
+        acknowledged: Index,
+    ) -> bool {
         let marks = &mut self.marks;
         let process = match &node.life {
             ProcessState::Down => return false,
@@ -375,7 +386,10 @@ impl CoverageTracker {
         let writing = process.writing.iter().flat_map(|writing| &writing.writes);
         marks.add_if(writing.clone().next().is_some(), Mark::CrashInLogWrite);
         marks.add_if(process.switching.is_some(), Mark::CrashInSwitch);
-        marks.add_if(self.seats[seat].installing, Mark::CrashInInstall);
+        marks.add_if(
+            self.node_indexes[node_index].installing,
+            Mark::CrashInInstall,
+        );
         marks.add_if(process.checkpoint.is_some(), Mark::CrashInCheckpoint);
         marks.add_if(!process.storing.is_empty(), Mark::CrashWhileStoring);
         marks.add_if(sends, Mark::CrashWhileSending);
@@ -388,44 +402,44 @@ impl CoverageTracker {
     }
 
     /// Adds the marks after a crash. The fault counters `before` and `after` show what was lost.
-    fn crashed(&mut self, seat: usize, was_due: bool, before: &Counters, after: &Counters) {
+    fn crashed(&mut self, node_index: usize, was_due: bool, before: &Counters, after: &Counters) {
         let lost = |fault| after.of(fault) > before.of(fault);
-        let seat = &mut self.seats[seat];
+        let node_index = &mut self.node_indexes[node_index];
         let (torn, reordered) = (lost(Fault::D4), lost(Fault::D5));
         let any = torn || reordered || lost(Fault::D3);
         let both = was_due && any;
         self.marks.add_if(both, Mark::AcknowledgedInFlight);
-        *seat = Seat {
-            torn: seat.torn || torn,
-            failed: seat.failed,
-            reordered: seat.reordered || reordered,
-            led: std::mem::take(&mut seat.led),
-            configurations: std::mem::take(&mut seat.configurations),
-            ..Seat::default()
+        *node_index = NodeRecord {
+            torn: node_index.torn || torn,
+            failed: node_index.failed,
+            reordered: node_index.reordered || reordered,
+            led: std::mem::take(&mut node_index.led),
+            configurations: std::mem::take(&mut node_index.configurations),
+            ..NodeRecord::default()
         };
     }
 
     /// Records a failed fsync (D11).
-    pub(super) fn failed(&mut self, seat: usize) {
-        self.seats[seat].failed = true;
+    pub(super) fn failed(&mut self, node_index: usize) {
+        self.node_indexes[node_index].failed = true;
     }
 
     /// Adds the marks for a completed recovery.
-    pub(super) fn started(&mut self, seat: usize, replica: &Replica) {
+    pub(super) fn started(&mut self, node_index: usize, replica: &Replica) {
         let raft = replica.raft();
-        let seat = &mut self.seats[seat];
-        let lost = seat.cut_configurations(raft.last().index.next());
+        let node_index = &mut self.node_indexes[node_index];
+        let lost = node_index.cut_configurations(raft.last().index.next());
         self.marks
             .add_if(lost >= 2, Mark::TwoConfigurationsTruncated);
-        let torn = std::mem::take(&mut seat.torn);
-        let failed = std::mem::take(&mut seat.failed);
+        let torn = std::mem::take(&mut node_index.torn);
+        let failed = std::mem::take(&mut node_index.failed);
         self.marks.add_if(failed, Mark::SyncErrorRecovered);
         self.marks.add_if(torn, Mark::TornRecovered);
-        let reordered = std::mem::take(&mut seat.reordered);
+        let reordered = std::mem::take(&mut node_index.reordered);
         self.marks.add_if(reordered, Mark::ReorderedRecovered);
         let indexes = raft.log_start().index.0 + 1..=raft.last().index.0;
         let entries = indexes.filter_map(|index| raft.entry(Index(index)));
-        seat.handed = entries.map(|entry| entry.id).collect();
+        node_index.handed = entries.map(|entry| entry.id).collect();
     }
 
     /// Records a one-way partition that lasts until the other members have healed.
@@ -441,12 +455,12 @@ impl CoverageTracker {
 
 impl World {
     /// Adds the marks after an event at `seat`, or checks all nodes if it is `None`.
-    pub(super) fn mark_standing(&mut self, seat: Option<usize>) {
-        match seat {
-            Some(seat) => self.marking.stands(seat, &self.nodes[seat]),
+    pub(super) fn mark_standing(&mut self, node_index: Option<usize>) {
+        match node_index {
+            Some(node_index) => self.marking.stands(node_index, &self.nodes[node_index]),
             None => {
-                for (seat, node) in self.nodes.iter().enumerate() {
-                    self.marking.stands(seat, node);
+                for (node_index, node) in self.nodes.iter().enumerate() {
+                    self.marking.stands(node_index, node);
                 }
             }
         }
@@ -455,22 +469,22 @@ impl World {
 
     /// Adds the marks for a member's output.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no mark")]
-    pub(super) fn mark_output(&mut self, seat: usize, output: &Output) {
-        let incarnation = self.nodes[seat].incarnation;
-        let Some(process) = self.nodes[seat].process() else {
+    pub(super) fn mark_output(&mut self, node_index: usize, output: &Output) {
+        let incarnation = self.nodes[node_index].incarnation;
+        let Some(process) = self.nodes[node_index].process() else {
             return;
         };
         let term = process.replica.raft().hard_state().term;
         let marking = &mut self.marking;
         match output {
-            Output::Persist(write) => marking.writes(seat, write),
+            Output::Persist(write) => marking.writes(node_index, write),
             Output::Send {
                 message: PeerMessage::Raft(message),
                 ..
             } => match &message.body {
                 MessageBody::Propose { requests } => {
                     for request in requests {
-                        let name = (seat, incarnation, RequestId(request.ticket));
+                        let name = (node_index, incarnation, RequestId(request.ticket));
                         marking.forwarded.insert(name, term);
                     }
                 }
@@ -492,13 +506,13 @@ impl World {
                 let caller = process.requests.get(request);
                 let is_write = caller.is_some_and(|caller| caller.handed.is_some());
                 let result = result.clone().map(Reply::into_response);
-                marking.replies((seat, incarnation), *request, is_write, &result, term);
+                marking.replies((node_index, incarnation), *request, is_write, &result, term);
             }
             Output::Watching { watch, .. } => {
                 marking.begun.insert(*watch);
             }
             Output::Notify { watches, .. } => {
-                let across = &marking.seats[seat].across;
+                let across = &marking.node_indexes[node_index].across;
                 let goes_on = watches.iter().any(|watch| across.contains(watch));
                 marking.marks.add_if(goes_on, Mark::WatchAcrossSnapshot);
             }
@@ -511,25 +525,25 @@ impl World {
 
     /// Call before a crash. Returns whether acknowledged entries are unsynced, and the fault
     /// counters so far.
-    pub(super) fn mark_crash(&mut self, seat: usize) -> (bool, Counters) {
-        let sends = self.is_sending(seat);
+    pub(super) fn mark_crash(&mut self, node_index: usize) -> (bool, Counters) {
+        let sends = self.is_sending(node_index);
         let acknowledged = self.checks.witness.acknowledged();
-        let node = &self.nodes[seat];
-        let owes = self.marking.crashes(seat, node, sends, acknowledged);
+        let node = &self.nodes[node_index];
+        let owes = self.marking.crashes(node_index, node, sends, acknowledged);
         (owes, self.fates.counters.clone())
     }
 
     /// Call after a crash, with the result of `mark_crash`.
-    pub(super) fn mark_crashed(&mut self, seat: usize, (owes, before): &(bool, Counters)) {
+    pub(super) fn mark_crashed(&mut self, node_index: usize, (owes, before): &(bool, Counters)) {
         let after = &self.fates.counters;
-        self.marking.crashed(seat, *owes, before, after);
+        self.marking.crashed(node_index, *owes, before, after);
     }
 
     /// Adds the marks for a watch request.
-    pub(super) fn mark_watch(&mut self, seat: usize, since: Option<Revision>) {
-        let store = self.nodes[seat].process().map(|p| p.replica.store());
+    pub(super) fn mark_watch(&mut self, node_index: usize, since: Option<V2Index>) {
+        let store = self.nodes[node_index].process().map(|p| p.replica.store());
         let now = store.map(quorate_core::store::Store::revision);
-        let future = since > now.map(Revision::next) && now.is_some();
+        let future = since > now.map(V2Index::next) && now.is_some();
         self.marking.marks.add_if(future, Mark::WatchFromFuture);
     }
 }

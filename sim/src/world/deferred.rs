@@ -18,7 +18,7 @@ use crate::rng::{Draw, Purpose};
 /// A reply whose result is still to be computed from its snapshot.
 #[derive(Debug)]
 pub(crate) struct DeferredReply {
-    seat: usize,
+    node_index: usize,
     incarnation: u64,
     request: RequestId,
     caller: Caller,
@@ -28,7 +28,7 @@ pub(crate) struct DeferredReply {
 /// The snapshot from which a backup is streamed.
 #[derive(Debug)]
 pub(crate) struct Backup {
-    seat: usize,
+    node_index: usize,
     snapshot: Snapshot,
 }
 
@@ -45,7 +45,7 @@ pub(super) fn is_deferred(reply: &Reply) -> bool {
 impl World {
     pub(super) fn defer_reply(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         caller: Caller,
         reply: Reply,
@@ -59,8 +59,8 @@ impl World {
             Some(_) => 1_000,
         };
         let deferred = DeferredReply {
-            seat,
-            incarnation: self.nodes[seat].incarnation,
+            node_index,
+            incarnation: self.nodes[node_index].incarnation,
             request,
             caller,
             reply,
@@ -72,14 +72,14 @@ impl World {
     /// If the process has ended meanwhile, the client times out.
     pub(super) fn evaluate(&mut self, deferred: DeferredReply) -> Verdict {
         let DeferredReply {
-            seat,
+            node_index,
             incarnation,
             request,
             caller,
             reply,
         } = deferred;
-        let process = self.nodes[seat].process();
-        let Some(process) = process.filter(|_| self.is(seat, incarnation)) else {
+        let process = self.nodes[node_index].process();
+        let Some(process) = process.filter(|_| self.is(node_index, incarnation)) else {
             return Ok(());
         };
         let is_overtaken = process.replica.store().revision() > reply.header.revision;
@@ -87,15 +87,17 @@ impl World {
             .model
             .marks
             .add_if(is_overtaken, CoverageMark::ReadOvertaken);
-        self.respond(seat, request, caller, Ok(reply))
+        self.respond(node_index, request, caller, Ok(reply))
     }
 
     /// O1. Like the runtime, it takes no snapshot in the middle of an entry.
-    pub(super) fn take_backup(&mut self, seat: usize, draw: &mut Draw) {
-        let store = self.nodes[seat].process().map(|it| it.replica.store());
+    pub(super) fn take_backup(&mut self, node_index: usize, draw: &mut Draw) {
+        let store = self.nodes[node_index]
+            .process()
+            .map(|it| it.replica.store());
         if let Some(store) = store.filter(|store| !store.is_mid_entry()) {
             let backup = Backup {
-                seat,
+                node_index,
                 snapshot: store.snapshot(),
             };
             let at = self.now + Duration::from_nanos(draw.skewed(nanos(self.options.unit())));
@@ -104,6 +106,6 @@ impl World {
     }
 
     pub(super) fn restore(&mut self, backup: Backup) -> Verdict {
-        self.checks.check_backup(backup.seat, backup.snapshot)
+        self.checks.check_backup(backup.node_index, backup.snapshot)
     }
 }

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::World;
 use super::coverage::CoverageTracker;
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::reclaim::AlarmEvent;
 use crate::check::{Verdict, Violation, integrity, liveness, queues, quota};
 use crate::env::bandwidth::Lane;
@@ -100,64 +100,74 @@ impl World {
     }
 
     /// Feeds `input` to a replica, and polls it now or soon.
-    pub(crate) fn input(&mut self, seat: usize, input: Input) -> Verdict {
-        self.absorb(seat, input);
-        self.take_turn(seat)
+    pub(crate) fn input(&mut self, node_index: usize, input: Input) -> Verdict {
+        self.absorb(node_index, input);
+        self.take_turn(node_index)
     }
 
-    pub(super) fn absorb(&mut self, seat: usize, input: Input) {
-        self.allow_activation(seat);
-        let local = self.nodes[seat].clock.read(self.now);
-        let Some(process) = self.nodes[seat].process_mut() else {
+    pub(super) fn absorb(&mut self, node_index: usize, input: Input) {
+        self.allow_activation(node_index);
+        let local = self.nodes[node_index].clock.read(self.now);
+        let Some(process) = self.nodes[node_index].process_mut() else {
             return;
         };
-        self.log.line(self.now, self.trace.steps(), &[seat], || {
-            trace::log::input_line(seat, &input)
-        });
+        self.log
+            .line(self.now, self.trace.steps(), &[node_index], || {
+                trace::log::input_line(node_index, &input)
+            });
         self.checks
-            .before_input(self.now, seat, &input, &process.replica);
+            .before_input(self.now, node_index, &input, &process.replica);
         process.replica.handle_input(local, input);
     }
 
-    pub(super) fn take_turn(&mut self, seat: usize) -> Verdict {
+    pub(super) fn take_turn(&mut self, node_index: usize) -> Verdict {
         let mut turn = self.options.turn;
-        if self.ponders && seat == self.options.members - 1 {
+        if self.is_last_slow && node_index == self.options.members - 1 {
             turn += Duration::from_micros(self.fates.dials.scale(Fault::P6, 20_000));
         }
-        let (is_awake, incarnation) = (self.is_awake(seat), self.nodes[seat].incarnation);
+        let (is_awake, incarnation) = (
+            self.is_awake(node_index),
+            self.nodes[node_index].incarnation,
+        );
         self.checks
-            .set_clock(seat, self.nodes[seat].clock.read(self.now));
-        let Some(process) = self.nodes[seat].process_mut() else {
+            .set_clock(node_index, self.nodes[node_index].clock.read(self.now));
+        let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
-        self.checks.observe(self.now, seat, &process.replica)?;
+        self.checks
+            .observe(self.now, node_index, &process.replica)?;
         // A paused node is polled when its pause ends.
         if turn.is_zero() && is_awake {
-            return self.turn(seat);
+            return self.turn(node_index);
         }
         if !process.turn_pending {
             process.turn_pending = true;
-            self.queue
-                .push(self.now + turn, Event::Turn { seat, incarnation });
+            self.queue.push(
+                self.now + turn,
+                Event::Turn {
+                    seat: node_index,
+                    incarnation,
+                },
+            );
         }
         Ok(())
     }
 
-    pub(super) fn turn_of(&mut self, seat: usize, incarnation: u64) -> Verdict {
-        if !self.is(seat, incarnation) {
+    pub(super) fn turn_of(&mut self, node_index: usize, incarnation: u64) -> Verdict {
+        if !self.is(node_index, incarnation) {
             return Ok(());
         }
-        if let Some(process) = self.nodes[seat].process_mut() {
+        if let Some(process) = self.nodes[node_index].process_mut() {
             process.turn_pending = false;
         }
-        self.turn(seat)
+        self.turn(node_index)
     }
 
     /// Polls a replica until it has found the history that a new watch needs.
-    pub(super) fn scan_history(&mut self, seat: usize) -> Verdict {
+    pub(super) fn scan_history(&mut self, node_index: usize) -> Verdict {
         for _ in 0..SCANS_MAX {
-            self.turn(seat)?;
-            let process = self.nodes[seat].process();
+            self.turn(node_index)?;
+            let process = self.nodes[node_index].process();
             if process.is_none_or(|process| !process.replica.watches().has_work()) {
                 break;
             }
@@ -166,87 +176,92 @@ impl World {
     }
 
     /// Polls a replica until there is nothing left to do.
-    fn turn(&mut self, seat: usize) -> Verdict {
-        let incarnation = self.nodes[seat].incarnation;
+    fn turn(&mut self, node_index: usize) -> Verdict {
+        let incarnation = self.nodes[node_index].incarnation;
         loop {
-            let local = self.nodes[seat].clock.read(self.now);
-            let Some(process) = self.nodes[seat].process_mut() else {
+            let local = self.nodes[node_index].clock.read(self.now);
+            let Some(process) = self.nodes[node_index].process_mut() else {
                 return Ok(());
             };
             let output = process.replica.poll_output(local);
-            self.checks.set_clock(seat, local);
-            self.checks.observe(self.now, seat, &process.replica)?;
-            self.track_membership(seat);
+            self.checks.set_clock(node_index, local);
+            self.checks
+                .observe(self.now, node_index, &process.replica)?;
+            self.track_membership(node_index);
             let Some(output) = output else {
                 break;
             };
-            if let Some(fuse) = self.nodes[seat]
+            if let Some(fuse) = self.nodes[node_index]
                 .process_mut()
                 .and_then(|it| it.fuse.as_mut())
             {
                 if *fuse == 0 {
                     self.fates.count(Fault::P2);
                     self.marking.marks.add(Mark::CrashBetweenEffects);
-                    self.crash_for_a_while(seat);
+                    self.crash_for_a_while(node_index);
                     return Ok(());
                 }
                 *fuse -= 1;
             }
-            self.output(seat, output)?;
-            if !self.is(seat, incarnation) {
+            self.output(node_index, output)?;
+            if !self.is(node_index, incarnation) {
                 return Ok(());
             }
         }
-        if let Some(process) = self.nodes[seat].process() {
+        if let Some(process) = self.nodes[node_index].process() {
             let jobs = (process.received.len(), process.reading.len());
-            self.checks.rests(self.now, seat, &process.replica, jobs)?;
+            self.checks
+                .rests(self.now, node_index, &process.replica, jobs)?;
         }
-        self.update_alarm(seat, None)?;
-        self.set_alarm(seat);
-        self.look_at_who_waits(seat)?;
-        self.cancelled_are_answered(seat)?;
-        self.exit_if_removed(seat)?;
-        self.maybe_stop(seat)
+        self.update_alarm(node_index, None)?;
+        self.set_alarm(node_index);
+        self.check_pending_requests(node_index)?;
+        self.cancelled_are_answered(node_index)?;
+        self.exit_if_removed(node_index)?;
+        self.maybe_stop(node_index)
     }
 
     /// Checks the limits on pending requests, and that local reads are served as soon as possible.
-    fn look_at_who_waits(&self, seat: usize) -> Verdict {
-        let Some(process) = self.nodes[seat].process().filter(|_| self.checks.are_on()) else {
+    fn check_pending_requests(&self, node_index: usize) -> Verdict {
+        let Some(process) = self.nodes[node_index]
+            .process()
+            .filter(|_| self.checks.are_on())
+        else {
             return Ok(());
         };
         let writes = process.requests.values().filter(|it| it.handed.is_some());
         let writes = writes.count();
         let reads = process.pending_reads();
-        queues::waiting(seat, (writes, reads), &self.options.config)?;
+        queues::waiting(node_index, (writes, reads), &self.options.config)?;
         if process.replica.store().is_mid_entry() {
             return Ok(());
         }
         let has = process.replica.store().revision();
         for caller in process.requests.values() {
-            if let Asked::Read(query) = &caller.letter.asked
+            if let Invocation::Read(query) = &caller.letter.asked
                 && let Consistency::Local { at_least } = query.consistency
             {
-                liveness::read_here(seat, at_least, has)?;
+                liveness::read_here(node_index, at_least, has)?;
             }
         }
         Ok(())
     }
 
     /// Checks that cancelled requests got an immediate response.
-    fn cancelled_are_answered(&mut self, seat: usize) -> Verdict {
-        let Some(process) = self.nodes[seat].process_mut() else {
+    fn cancelled_are_answered(&mut self, node_index: usize) -> Verdict {
+        let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
         let cancelled = std::mem::take(&mut process.cancelled);
         let mut cancelled = cancelled.into_iter();
         let open = cancelled.find(|request| process.requests.contains_key(request));
-        liveness::told_at_once(seat, open)
+        liveness::told_at_once(node_index, open)
     }
 
     /// Ends a process whose graceful shutdown (P10) is complete, and checks that it left nothing
     /// open.
-    fn maybe_stop(&mut self, seat: usize) -> Verdict {
-        let Some(process) = self.nodes[seat].process() else {
+    fn maybe_stop(&mut self, node_index: usize) -> Verdict {
+        let Some(process) = self.nodes[node_index].process() else {
             return Ok(());
         };
         if !process.is_finished() {
@@ -256,93 +271,96 @@ impl World {
         let is_open = |caller: &Caller| self.awaits(&caller.letter);
         let open = process.requests.iter().find(|(_, caller)| is_open(caller));
         let open = open.map(|(&request, _)| request);
-        liveness::leaves(seat, open, process.watches.keys().next().copied())?;
-        let hands_over = self.heal.as_ref().is_some_and(|heal| heal.hands_over(seat));
+        liveness::leaves(node_index, open, process.watches.keys().next().copied())?;
+        let hands_over = self
+            .heal
+            .as_ref()
+            .is_some_and(|heal| heal.hands_over(node_index));
         let leads = process.replica.raft().is_leader();
-        liveness::leaves_behind(seat, leads && hands_over)?;
-        self.crash_for_a_while(seat);
+        liveness::leaves_behind(node_index, leads && hands_over)?;
+        self.crash_for_a_while(node_index);
         Ok(())
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
-    fn output(&mut self, seat: usize, output: Output) -> Verdict {
+    fn output(&mut self, node_index: usize, output: Output) -> Verdict {
         let step = self.trace.steps();
-        self.log.line(self.now, step, &[seat], || {
-            trace::log::output_line(seat, &output)
+        self.log.line(self.now, step, &[node_index], || {
+            trace::log::output_line(node_index, &output)
         });
-        self.mark_output(seat, &output);
-        if let Some(process) = self.nodes[seat].process() {
+        self.mark_output(node_index, &output);
+        if let Some(process) = self.nodes[node_index].process() {
             self.checks
-                .check_output(self.now, seat, &output, &process.replica)?;
+                .check_output(self.now, node_index, &output, &process.replica)?;
         }
         match output {
             Output::Persist(write) => {
-                self.see_write(seat, &write);
-                self.checks.persists(seat, &write)?;
+                self.see_write(node_index, &write);
+                self.checks.persists(node_index, &write)?;
                 self.trace
-                    .event(self.now, trace::PERSISTS, seat as u64, write.seq.0);
+                    .event(self.now, trace::PERSISTS, node_index as u64, write.seq.0);
                 if let Some(last) = write.install {
-                    return self.install(seat, last, write);
+                    return self.install(node_index, last, write);
                 }
-                if let Some(process) = self.nodes[seat].process_mut() {
+                if let Some(process) = self.nodes[node_index].process_mut() {
                     process.backlog.push_back(LogTask::Append(write));
                 }
-                self.kick_log(seat)
+                self.kick_log(node_index)
             }
             Output::TrimLog { below } => {
-                self.checks.trims(seat, below);
-                if let Some(process) = self.nodes[seat].process_mut() {
+                self.checks.trims(node_index, below);
+                if let Some(process) = self.nodes[node_index].process_mut() {
                     process.backlog.push_back(LogTask::Trim(below));
                 }
-                self.kick_log(seat)
+                self.kick_log(node_index)
             }
             Output::Send {
                 to,
                 message: PeerMessage::Raft(message),
             } => {
-                if let Some(process) = self.nodes[seat].process_mut()
+                if let Some(process) = self.nodes[node_index].process_mut()
                     && let MessageBody::ReadIndex { nonce, .. } = message.body
                 {
                     process.nonce = nonce;
                 }
-                if let Some(process) = self.nodes[seat].process() {
-                    self.scene.leaves(seat, to, &message);
+                if let Some(process) = self.nodes[node_index].process() {
+                    self.scene.leaves(node_index, to, &message);
                     // A removed leader has already stepped down, so any successor will do.
                     if matches!(message.body, MessageBody::TimeoutNow)
                         && process.replica.raft().is_leader()
-                        && let Some(to) = self.seat_of(to)
+                        && let Some(to) = self.node_index_of(to)
                     {
                         let last = process.replica.raft().last();
-                        self.checks.hands_over(seat, to, last)?;
+                        self.checks.hands_over(node_index, to, last)?;
                     }
                     self.checks
-                        .sends(self.now, seat, to, &process.replica, &message)?;
+                        .sends(self.now, node_index, to, &process.replica, &message)?;
                 }
                 let bytes = encode_message(&message);
-                self.checks.sent(seat, &message.body, bytes.len())?;
+                self.checks.sent(node_index, &message.body, bytes.len())?;
                 self.trace
-                    .event(self.now, trace::SENDS, seat as u64, xxh3_64(&bytes));
-                self.send(seat, to, &message.body, bytes.into())
+                    .event(self.now, trace::SENDS, node_index as u64, xxh3_64(&bytes));
+                self.send(node_index, to, &message.body, bytes.into())
             }
-            Output::Checkpoint(changes) => self.checkpoint(seat, changes),
+            Output::Checkpoint(changes) => self.checkpoint(node_index, changes),
             Output::SendSnapshot { to } => {
-                if let Some(process) = self.nodes[seat].process() {
+                if let Some(process) = self.nodes[node_index].process() {
                     let term = process.replica.raft().hard_state().term;
-                    self.checks.wants_snapshot(self.now, seat, to, term)?;
+                    self.checks.wants_snapshot(self.now, node_index, to, term)?;
                 }
-                self.send_snapshot(seat, to)
+                self.send_snapshot(node_index, to)
             }
-            Output::DropSnapshot { last } => self.drop_snapshot(seat, last),
+            Output::DropSnapshot { last } => self.drop_snapshot(node_index, last),
             Output::ReadHistory { slice } => {
-                let incarnation = self.nodes[seat].incarnation;
-                if let Some(process) = self.nodes[seat].process_mut() {
+                let incarnation = self.nodes[node_index].incarnation;
+                if let Some(process) = self.nodes[node_index].process_mut() {
                     process.reading.insert(slice);
                 }
-                let at = self.now + self.disk_latency(seat, LatencyModel::slice_latency);
+                let at = self.now + self.disk_latency(node_index, LatencyModel::slice_latency);
                 self.queue.push(
                     at,
                     Event::SliceRead {
-                        seat,
+                        seat: node_index,
                         incarnation,
                         slice,
                     },
@@ -350,23 +368,25 @@ impl World {
                 Ok(())
             }
             Output::Reply { request, result } => {
-                if self.transfer_completed(seat, request, result.is_err()) {
+                if self.transfer_completed(node_index, request, result.is_err()) {
                     return Ok(());
                 }
                 if result.as_ref().is_err_and(quota::is_quota_error) {
-                    self.update_alarm(seat, Some(AlarmEvent::Refusal))?;
+                    self.update_alarm(node_index, Some(AlarmEvent::Refusal))?;
                 }
-                match self.operator.pending.remove(&(seat, request)) {
-                    Some((change, _)) => {
-                        self.change_completed(seat, &change, &result.map(Reply::into_response))
-                    }
-                    None => self.reply(seat, request, result),
+                match self.operator.pending.remove(&(node_index, request)) {
+                    Some((change, _)) => self.change_completed(
+                        node_index,
+                        &change,
+                        &result.map(Reply::into_response),
+                    ),
+                    None => self.reply(node_index, request, result),
                 }
             }
             Output::Watching { watch, header } => {
                 self.checks.streams.begins(watch, header.revision);
-                self.plan_mark(seat, watch);
-                if let Some((client, stream)) = self.watcher(seat, watch)
+                self.plan_mark(node_index, watch);
+                if let Some((client, stream)) = self.watcher(node_index, watch)
                     && let Some(state) = self.clients[client].streams.get_mut(&stream)
                 {
                     state.next.get_or_insert(header.revision.next());
@@ -374,33 +394,37 @@ impl World {
                 Ok(())
             }
             Output::Notify { watches, event } => {
-                self.trace
-                    .event(self.now, trace::NOTIFIES, seat as u64, event.id.index().0);
+                self.trace.event(
+                    self.now,
+                    trace::NOTIFIES,
+                    node_index as u64,
+                    event.id.index().0,
+                );
                 for watch in watches {
-                    self.notify(seat, watch, &event)?;
+                    self.notify(node_index, watch, &event)?;
                 }
                 Ok(())
             }
-            Output::Progress { watch, next } => self.mark(seat, watch, next),
+            Output::Progress { watch, next } => self.mark(node_index, watch, next),
             Output::WatchEnd {
                 watch,
                 reason,
                 resume,
                 ..
-            } => self.watch_ends(seat, watch, reason, resume),
+            } => self.watch_ends(node_index, watch, reason, resume),
             Output::Fault {
                 fault:
                     PeerFault::WrongIdentity | PeerFault::NotAMember | PeerFault::Malformed { .. },
                 ..
-            } if self.expects_strangers(seat) => Ok(()),
+            } if self.expects_unknown_peers(node_index) => Ok(()),
             Output::Fault { peer, fault } => {
                 // All peers here are honest.
-                let what = format!("n{seat} reports a protocol violation by {peer}: {fault}");
-                Err(Violation::new("peer-fault", &[seat], what))
+                let what = format!("n{node_index} reports a protocol violation by {peer}: {fault}");
+                Err(Violation::new("peer-fault", &[node_index], what))
             }
-            Output::WatchUpdate(notification) => self.on_v3_update(seat, &notification),
+            Output::WatchUpdate(notification) => self.on_v3_update(node_index, &notification),
             Output::Impairment(impairment) => {
-                self.checks.steps_aside(seat, impairment);
+                self.checks.steps_aside(node_index, impairment);
                 Ok(())
             }
             Output::Free(_) => Ok(()),
@@ -410,7 +434,7 @@ impl World {
 
     fn send(&mut self, from: usize, to: NodeId, body: &MessageBody, packet: Packet) -> Verdict {
         let kind = kind_of(body);
-        let to = self.seat_of(to).expect("members send to members");
+        let to = self.node_index_of(to).expect("members send to members");
         let replays = self.fates.counters.of(Fault::N4);
         let mut arrivals = self.network.send(self.now, from, to, kind, &mut self.fates);
         // The old version sends everything on one stream.
@@ -464,9 +488,9 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn set_alarm(&mut self, seat: usize) {
+    pub(super) fn set_alarm(&mut self, node_index: usize) {
         let now = self.now;
-        let node = &mut self.nodes[seat];
+        let node = &mut self.nodes[node_index];
         let ProcessState::Up(process) = &mut node.life else {
             return;
         };
@@ -481,48 +505,54 @@ impl World {
             *number += 1;
             *set = Some(at);
             let number = (node.incarnation << 32) | *number;
-            let at = self.oversleep(seat, number, at) + self.step_delay(seat, number);
-            self.queue.push(at, Event::Alarm { seat, number });
+            let at = self.oversleep(node_index, number, at) + self.step_delay(node_index, number);
+            self.queue.push(
+                at,
+                Event::Alarm {
+                    seat: node_index,
+                    number,
+                },
+            );
         }
     }
 
     /// Recomputes the timer, after a change to the node's clock.
-    pub(crate) fn set_alarm_anew(&mut self, seat: usize) {
-        if let Some(process) = self.nodes[seat].process_mut() {
+    pub(crate) fn reset_alarm(&mut self, node_index: usize) {
+        if let Some(process) = self.nodes[node_index].process_mut() {
             process.alarm.0 = None;
         }
-        self.set_alarm(seat);
+        self.set_alarm(node_index);
     }
 
     /// The time at which timer `number` fires, which may be later than `due` (C7).
-    fn oversleep(&mut self, seat: usize, number: u64, due: Time) -> Time {
+    fn oversleep(&mut self, node_index: usize, number: u64, due: Time) -> Time {
         if !self.fates.dials.on(Fault::C7) {
             return due;
         }
-        let mut draw = self.seed.draw(Purpose::Alarm, seat as u64, number);
+        let mut draw = self.seed.draw(Purpose::Alarm, node_index as u64, number);
         let is_late = draw.percent(self.fates.dials.scale(Fault::C7, 20));
         if !self
             .fates
-            .strikes(Fault::C7, Place::Node(seat), number, is_late)
+            .strikes(Fault::C7, Place::Node(node_index), number, is_late)
         {
             return due;
         }
         let unit = nanos(self.options.unit());
         let late = due + Duration::from_nanos(draw.skewed(unit / 8).min(2 * unit));
-        self.watchdog.oversleeps(seat, late);
+        self.watchdog.oversleeps(node_index, late);
         late
     }
 
-    pub(super) fn alarm(&mut self, seat: usize, number: u64) -> Verdict {
-        let incarnation = self.nodes[seat].incarnation;
-        let Some(process) = self.nodes[seat].process_mut() else {
+    pub(super) fn alarm(&mut self, node_index: usize, number: u64) -> Verdict {
+        let incarnation = self.nodes[node_index].incarnation;
+        let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
         if (incarnation << 32) | process.alarm.1 != number {
             return Ok(());
         }
         process.alarm.0 = None;
-        self.input(seat, Input::Deadline)
+        self.input(node_index, Input::Deadline)
     }
 }
 

@@ -145,19 +145,43 @@ impl Event {
     #[must_use]
     pub fn seat(&self) -> Option<usize> {
         match *self {
-            Self::Deliver { to: seat, .. }
-            | Self::Alarm { seat, .. }
-            | Self::Turn { seat, .. }
-            | Self::LogDone { seat, .. }
-            | Self::LogRetry { seat, .. }
-            | Self::CheckpointDone { seat, .. }
-            | Self::SliceRead { seat, .. }
-            | Self::SnapshotStored { seat, .. }
-            | Self::SnapshotTold { seat, .. }
-            | Self::SnapshotAgain { seat, .. }
-            | Self::Switched { seat, .. }
-            | Self::Cancel { seat, .. }
-            | Self::GaveUp { seat, .. } => Some(seat),
+            Self::Deliver { to: node_index, .. }
+            | Self::Alarm {
+                seat: node_index, ..
+            }
+            | Self::Turn {
+                seat: node_index, ..
+            }
+            | Self::LogDone {
+                seat: node_index, ..
+            }
+            | Self::LogRetry {
+                seat: node_index, ..
+            }
+            | Self::CheckpointDone {
+                seat: node_index, ..
+            }
+            | Self::SliceRead {
+                seat: node_index, ..
+            }
+            | Self::SnapshotStored {
+                seat: node_index, ..
+            }
+            | Self::SnapshotTold {
+                seat: node_index, ..
+            }
+            | Self::SnapshotAgain {
+                seat: node_index, ..
+            }
+            | Self::Switched {
+                seat: node_index, ..
+            }
+            | Self::Cancel {
+                seat: node_index, ..
+            }
+            | Self::GaveUp {
+                seat: node_index, ..
+            } => Some(node_index),
             Self::Piece { .. }
             | Self::Resume { .. }
             | Self::Watchdog
@@ -201,32 +225,64 @@ impl Event {
     pub fn place(&self) -> (u8, u64) {
         match *self {
             // Deferred events go before new ones.
-            Self::Resume { seat } => (0, seat as u64),
+            Self::Resume { seat: node_index } => (0, node_index as u64),
             Self::Arrive { ref letter } => (16, letter.client as u64),
             Self::Answer { ref letter, .. } => (17, letter.client as u64),
             Self::Deliver { to, .. } => (1, to as u64),
-            Self::Alarm { seat, .. } => (2, seat as u64),
-            Self::Turn { seat, .. } => (3, seat as u64),
-            Self::LogDone { seat, .. } => (4, seat as u64),
-            Self::LogRetry { seat, .. } => (5, seat as u64),
-            Self::CheckpointDone { seat, .. } => (6, seat as u64),
-            Self::SliceRead { seat, .. } => (7, seat as u64),
-            Self::Start { seat } => (8, seat as u64),
-            Self::Started { seat, .. } => (9, seat as u64),
-            Self::FailStart { seat, .. } => (10, seat as u64),
-            Self::GaveUp { seat, .. } => (11, seat as u64),
-            Self::Burn { seat, .. } => (25, seat as u64),
-            Self::Stopped { seat, .. } => (26, seat as u64),
+            Self::Alarm {
+                seat: node_index, ..
+            } => (2, node_index as u64),
+            Self::Turn {
+                seat: node_index, ..
+            } => (3, node_index as u64),
+            Self::LogDone {
+                seat: node_index, ..
+            } => (4, node_index as u64),
+            Self::LogRetry {
+                seat: node_index, ..
+            } => (5, node_index as u64),
+            Self::CheckpointDone {
+                seat: node_index, ..
+            } => (6, node_index as u64),
+            Self::SliceRead {
+                seat: node_index, ..
+            } => (7, node_index as u64),
+            Self::Start { seat: node_index } => (8, node_index as u64),
+            Self::Started {
+                seat: node_index, ..
+            } => (9, node_index as u64),
+            Self::FailStart {
+                seat: node_index, ..
+            } => (10, node_index as u64),
+            Self::GaveUp {
+                seat: node_index, ..
+            } => (11, node_index as u64),
+            Self::Burn {
+                seat: node_index, ..
+            } => (25, node_index as u64),
+            Self::Stopped {
+                seat: node_index, ..
+            } => (26, node_index as u64),
             Self::Piece { transfer } => (27, transfer),
-            Self::SnapshotStored { seat, .. } => (28, seat as u64),
-            Self::SnapshotTold { seat, .. } => (29, seat as u64),
-            Self::SnapshotAgain { seat, .. } => (30, seat as u64),
-            Self::Switched { seat, .. } => (31, seat as u64),
+            Self::SnapshotStored {
+                seat: node_index, ..
+            } => (28, node_index as u64),
+            Self::SnapshotTold {
+                seat: node_index, ..
+            } => (29, node_index as u64),
+            Self::SnapshotAgain {
+                seat: node_index, ..
+            } => (30, node_index as u64),
+            Self::Switched {
+                seat: node_index, ..
+            } => (31, node_index as u64),
             Self::Watchdog => (32, 0),
-            Self::Cancel { seat, .. } => (33, seat as u64),
+            Self::Cancel {
+                seat: node_index, ..
+            } => (33, node_index as u64),
             Self::Strike { fault, .. } => (12, fault as u64),
             Self::KillLeader { .. } => (13, 0),
-            Self::Unfull { seat } => (14, seat as u64),
+            Self::Unfull { seat: node_index } => (14, node_index as u64),
             Self::Begin { client } => (15, client as u64),
             Self::Lose { client, .. } => (18, client as u64),
             Self::Timeout { client, .. } => (19, client as u64),

@@ -27,23 +27,29 @@ pub(super) struct Host {
 
 impl World {
     /// Creates the machines of a process that has just started.
-    pub(super) fn start_host(&mut self, seat: usize) -> Verdict {
-        self.hosts[seat] = Some(Host {
-            connections: self.new_connections(seat)?,
-            receiver: CheckedReceiver::new(seat, &self.transfer_limits()),
+    pub(super) fn start_host(&mut self, node_index: usize) -> Verdict {
+        self.hosts[node_index] = Some(Host {
+            connections: self.new_connections(node_index)?,
+            receiver: CheckedReceiver::new(node_index, &self.transfer_limits()),
             stored_header: None,
             verified: None,
-            space: self.new_space(seat),
+            space: self.new_space(node_index),
         });
-        let process = self.nodes[seat].process().expect("it has just started");
-        self.adopt_tables(seat, slices_of(process.replica.store()))
+        let process = self.nodes[node_index]
+            .process()
+            .expect("it has just started");
+        self.adopt_tables(node_index, slices_of(process.replica.store()))
     }
 
-    pub(super) fn host(&self, seat: usize) -> &Host {
-        self.hosts[seat].as_ref().expect("the node has started")
+    pub(super) fn host(&self, node_index: usize) -> &Host {
+        self.hosts[node_index]
+            .as_ref()
+            .expect("the node has started")
     }
 
-    pub(super) fn host_mut(&mut self, seat: usize) -> &mut Host {
-        self.hosts[seat].as_mut().expect("the node has started")
+    pub(super) fn host_mut(&mut self, node_index: usize) -> &mut Host {
+        self.hosts[node_index]
+            .as_mut()
+            .expect("the node has started")
     }
 }

@@ -32,13 +32,13 @@ struct Injection {
 }
 
 impl Injection {
-    fn seat(&self) -> usize {
+    fn node_index(&self) -> usize {
         self.victim.unwrap_or(self.drawn)
     }
 }
 
 impl World {
-    pub(super) fn schedule_strike(&mut self, fault: Fault, count: u64) {
+    pub(super) fn schedule_injection(&mut self, fault: Fault, count: u64) {
         let mut draw = self.seed.draw(Purpose::Fault, fault as u64, 2 * count);
         let intensity = self.fates.dials.of(fault);
         if intensity > 0 {
@@ -58,7 +58,7 @@ impl World {
                 Due::Inject {
                     fault,
                     count,
-                    seat: None,
+                    node_index: None,
                 },
             );
         }
@@ -83,53 +83,54 @@ impl World {
             .draw(Purpose::Fault, fault.stream(), 2 * count + 1);
         let targets = self.in_service();
         let drawn = targets.get(draw.place(targets.len().max(1))).copied();
-        let seat = planned.or(drawn).unwrap_or(0);
-        self.log.line(self.now, self.trace.steps(), &[seat], || {
-            format!("inject {fault} at n{seat}")
-        });
-        self.fates.note(fault, Place::Node(seat), count);
+        let node_index = planned.or(drawn).unwrap_or(0);
+        self.log
+            .line(self.now, self.trace.steps(), &[node_index], || {
+                format!("inject {fault} at n{node_index}")
+            });
+        self.fates.note(fault, Place::Node(node_index), count);
         match fault {
-            FaultId::O1 => self.take_backup(seat, &mut draw),
+            FaultId::O1 => self.take_backup(node_index, &mut draw),
             _ => unreachable!("{fault} is not scheduled"),
         }
         Ok(())
     }
 
     /// P11: the time until the next step of a large operation at `seat`.
-    pub(super) fn step_delay(&mut self, seat: usize, alarm: u64) -> Duration {
+    pub(super) fn step_delay(&mut self, node_index: usize, alarm: u64) -> Duration {
         let intensity = self.fates.dials.level(FaultId::P11);
-        let process = self.nodes[seat].process().filter(|_| intensity > 0);
+        let process = self.nodes[node_index].process().filter(|_| intensity > 0);
         if !process.is_some_and(|it| it.replica.store().has_backlog()) {
             return Duration::ZERO;
         }
         self.fates.counters.record(FaultId::P11);
         let mut draw = self
             .seed
-            .draw(Purpose::Alarm, (1 << 32) | seat as u64, alarm);
+            .draw(Purpose::Alarm, (1 << 32) | node_index as u64, alarm);
         Duration::from_micros(draw.below(intensity * 100))
     }
 
     /// K10: the client of a request that has just arrived may cancel it within 2 ms.
-    pub(super) fn cancel_soon(&mut self, seat: usize, request: RequestId) {
+    pub(super) fn cancel_soon(&mut self, node_index: usize, request: RequestId) {
         let intensity = self.fates.dials.level(FaultId::K10);
         if intensity == 0 {
             return;
         }
-        let incarnation = self.nodes[seat].incarnation;
+        let incarnation = self.nodes[node_index].incarnation;
         let count = (incarnation << 32) | request.0;
         let mut draw = self
             .seed
-            .draw(Purpose::Request, (1 << 63) | seat as u64, count);
+            .draw(Purpose::Request, (1 << 63) | node_index as u64, count);
         let chance = draw.percent(intensity / 5);
         if self
             .fates
-            .strikes(FaultId::K10, Place::Node(seat), count, chance)
+            .strikes(FaultId::K10, Place::Node(node_index), count, chance)
         {
             let at = self.now + Duration::from_micros(draw.below(2_000));
             self.queue.push(
                 at,
                 Event::Cancel {
-                    seat,
+                    seat: node_index,
                     incarnation,
                     request,
                 },
@@ -141,11 +142,11 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "the others strike links; what has occasions of its own has no gap"
     )]
-    pub(super) fn strike(&mut self, fault: Fault, count: u64) -> Verdict {
+    pub(super) fn inject(&mut self, fault: Fault, count: u64) -> Verdict {
         let script = self.script.as_ref();
         let victim = script.map(|script| script.victim(fault, count));
         if victim.is_none() {
-            self.schedule_strike(fault, count + 1);
+            self.schedule_injection(fault, count + 1);
         }
         let mut draw = self.seed.draw(Purpose::Fault, fault as u64, 2 * count + 1);
         let targets = self.in_service();
@@ -153,91 +154,92 @@ impl World {
             .get(draw.place(targets.len().max(1)))
             .copied()
             .unwrap_or(0);
-        let mut stroke = Injection {
+        let mut injection = Injection {
             fault,
             count,
             victim,
             drawn,
             draw,
         };
-        let seat = stroke.seat();
-        self.log.line(self.now, self.trace.steps(), &[seat], || {
-            format!("inject {fault} at n{seat}")
-        });
-        self.see_strike(fault, seat);
+        let node_index = injection.node_index();
+        self.log
+            .line(self.now, self.trace.steps(), &[node_index], || {
+                format!("inject {fault} at n{node_index}")
+            });
+        self.record_injection(fault, node_index);
         match fault {
-            Fault::P1 => self.strike_down(stroke),
-            Fault::P2 => self.light_fuse(stroke),
-            Fault::P4 => self.cut_power(stroke),
-            Fault::P5 => self.suspend_process(stroke),
-            Fault::P7 => return self.meet_stranger(stroke),
+            Fault::P1 => self.crash_node(injection),
+            Fault::P2 => self.light_fuse(injection),
+            Fault::P4 => self.cut_power(injection),
+            Fault::P5 => self.suspend_process(injection),
+            Fault::P7 => return self.connect_unknown_peer(injection),
             Fault::P9 => {
-                self.note(&stroke, seat);
-                return self.change_version(seat, &mut stroke.draw);
+                self.note(&injection, node_index);
+                return self.change_version(node_index, &mut injection.draw);
             }
             Fault::P10 => {
-                self.note(&stroke, seat);
-                return self.shut_down(seat);
+                self.note(&injection, node_index);
+                return self.shut_down(node_index);
             }
             Fault::M1 | Fault::M2 | Fault::M3 | Fault::M4 | Fault::M5 | Fault::M6 | Fault::M7 => {
                 if self.options.has_churn() {
-                    self.note(&stroke, seat);
-                    return self.churn(fault, seat, &mut stroke.draw);
+                    self.note(&injection, node_index);
+                    return self.churn(fault, node_index, &mut injection.draw);
                 }
             }
-            Fault::M8 => return self.transfer(stroke),
-            Fault::C1 | Fault::C2 => self.jump_clock(&stroke),
-            Fault::C3 => self.change_rate(stroke),
-            Fault::C5 => self.suspend_machine(stroke),
-            Fault::D12 => self.fill_disk(stroke),
-            Fault::N11 => return self.reset_connection(stroke),
+            Fault::M8 => return self.transfer(injection),
+            Fault::C1 | Fault::C2 => self.jump_clock(&injection),
+            Fault::C3 => self.change_rate(injection),
+            Fault::C5 => self.suspend_machine(injection),
+            Fault::D12 => self.fill_disk(injection),
+            Fault::N11 => return self.reset_connection(injection),
             Fault::K4 | Fault::K6 | Fault::K7 => {
-                let mut draw = stroke.draw;
+                let mut draw = injection.draw;
                 self.fates.note(fault, Place::Cluster, count);
-                return self.strike_clients(fault, &mut draw);
+                return self.inject_client_fault(fault, &mut draw);
             }
-            _ => self.cut_links(stroke),
+            _ => self.cut_links(injection),
         }
         Ok(())
     }
 
     /// The planned target, or else the leader (60%) or a random node.
-    fn leader_mostly(&self, stroke: &mut Injection) -> usize {
-        let leader = self.leader().filter(|_| stroke.draw.percent(60));
-        stroke.victim.or(leader).unwrap_or(stroke.drawn)
+    fn leader_mostly(&self, injection: &mut Injection) -> usize {
+        let leader = self.leader().filter(|_| injection.draw.percent(60));
+        injection.victim.or(leader).unwrap_or(injection.drawn)
     }
 
     /// Whether the node is not paused.
-    pub(super) fn is_awake(&self, seat: usize) -> bool {
-        self.nodes[seat].paused_until <= self.now
+    pub(super) fn is_awake(&self, node_index: usize) -> bool {
+        self.nodes[node_index].paused_until <= self.now
     }
 
-    fn note(&mut self, stroke: &Injection, seat: usize) {
+    fn note(&mut self, injection: &Injection, node_index: usize) {
         self.fates
-            .note(stroke.fault, Place::Node(seat), stroke.count);
+            .note(injection.fault, Place::Node(node_index), injection.count);
     }
 
     /// Crashes a node (P1).
-    fn strike_down(&mut self, mut stroke: Injection) {
-        let seat = stroke.seat();
-        if self.nodes[seat].process().is_none() {
+    fn crash_node(&mut self, mut injection: Injection) {
+        let node_index = injection.node_index();
+        if self.nodes[node_index].process().is_none() {
             return;
         }
-        self.note(&stroke, seat);
-        if stroke.draw.percent(25) {
-            self.kill(seat);
+        self.note(&injection, node_index);
+        if injection.draw.percent(25) {
+            self.kill(node_index);
         } else {
-            self.crash_for_a_while(seat);
+            self.crash_for_a_while(node_index);
         }
     }
 
     /// Arms a crash between two effects or during a WAL write (P2).
-    fn light_fuse(&mut self, mut stroke: Injection) {
-        let seat = self.leader_mostly(&mut stroke);
-        let (effects, at_log) = (stroke.draw.below(12), stroke.draw.percent(50));
+    fn light_fuse(&mut self, mut injection: Injection) {
+        let node_index = self.leader_mostly(&mut injection);
+        let (effects, at_log) = (injection.draw.below(12), injection.draw.percent(50));
         self.fates
-            .remember_one(stroke.fault, Place::Node(seat), stroke.count);
-        if let Some(process) = self.nodes[seat].process_mut() {
+            .remember_one(injection.fault, Place::Node(node_index), injection.count);
+        if let Some(process) = self.nodes[node_index].process_mut() {
             if at_log {
                 process.log_fuse = true;
             } else {
@@ -247,44 +249,47 @@ impl World {
     }
 
     /// Cuts power to all nodes (P4).
-    fn cut_power(&mut self, mut stroke: Injection) {
+    fn cut_power(&mut self, mut injection: Injection) {
         let unit = nanos(self.options.unit());
-        self.fates.note(stroke.fault, Place::Cluster, stroke.count);
-        for seat in 0..self.nodes.len() {
-            let downtime = Duration::from_nanos(stroke.draw.below(unit));
+        self.fates
+            .note(injection.fault, Place::Cluster, injection.count);
+        for node_index in 0..self.nodes.len() {
+            let downtime = Duration::from_nanos(injection.draw.below(unit));
             // A machine whose process is down can still have unsynced writes.
-            let is_down = matches!(self.nodes[seat].life, ProcessState::Down);
-            self.crash(seat, (!is_down).then_some(downtime));
+            let is_down = matches!(self.nodes[node_index].life, ProcessState::Down);
+            self.crash(node_index, (!is_down).then_some(downtime));
         }
     }
 
     /// Pauses a process (P5).
-    fn suspend_process(&mut self, mut stroke: Injection) {
-        let seat = stroke.seat();
-        if self.nodes[seat].process().is_none() {
+    fn suspend_process(&mut self, mut injection: Injection) {
+        let node_index = injection.node_index();
+        if self.nodes[node_index].process().is_none() {
             return;
         }
-        self.note(&stroke, seat);
+        self.note(&injection, node_index);
         // Do not shorten a suspension in progress.
-        let until = self.now + process::pause(self.options.unit(), &mut stroke.draw);
-        let node = &mut self.nodes[seat];
+        let until = self.now + process::pause(self.options.unit(), &mut injection.draw);
+        let node = &mut self.nodes[node_index];
         node.paused_until = node.paused_until.max(until);
     }
 
     /// Defers `event` until the node's pause (P5) ends.
-    pub(super) fn hold_back(&mut self, seat: usize, event: Event) {
-        let node = &mut self.nodes[seat];
+    pub(super) fn hold_back(&mut self, node_index: usize, event: Event) {
+        let node = &mut self.nodes[node_index];
         if node.held_back.is_empty() {
-            self.queue.push(node.paused_until, Event::Resume { seat });
+            self.queue
+                .push(node.paused_until, Event::Resume { seat: node_index });
         }
         node.held_back.push(event);
     }
 
     /// If the pause is over, runs the deferred events in order, before all others.
-    pub(crate) fn resume(&mut self, seat: usize) {
-        let node = &mut self.nodes[seat];
+    pub(crate) fn resume(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
         if node.paused_until > self.now {
-            self.queue.push(node.paused_until, Event::Resume { seat });
+            self.queue
+                .push(node.paused_until, Event::Resume { seat: node_index });
             return;
         }
         for event in mem::take(&mut node.held_back) {
@@ -293,61 +298,78 @@ impl World {
     }
 
     /// Suspends a machine together with its clock (C5).
-    fn suspend_machine(&mut self, mut stroke: Injection) {
-        let seat = self.leader_mostly(&mut stroke);
-        if self.nodes[seat].process().is_none() {
+    fn suspend_machine(&mut self, mut injection: Injection) {
+        let node_index = self.leader_mostly(&mut injection);
+        if self.nodes[node_index].process().is_none() {
             return;
         }
-        self.note(&stroke, seat);
-        let (unit, draw) = (self.options.unit(), &mut stroke.draw);
+        self.note(&injection, node_index);
+        let (unit, draw) = (self.options.unit(), &mut injection.draw);
         // Usually long enough for another leader to be elected.
         let span = process::pause(unit, draw) + unit;
-        let until = (self.now + span).max(self.nodes[seat].paused_until);
-        self.nodes[seat].clock.suspend(self.now, until);
+        let until = (self.now + span).max(self.nodes[node_index].paused_until);
+        self.nodes[node_index].clock.suspend(self.now, until);
         self.checks.suspends(until);
-        self.nodes[seat].paused_until = until;
+        self.nodes[node_index].paused_until = until;
         // It does not know how long it was suspended, and may not hear from its peers at once.
         let told = until + Duration::from_nanos(draw.below(2 * nanos(unit)));
         match draw.below(3) {
             0 => {}
-            1 => self.network.cut_off(seat, self.now, told),
-            _ => self.network.clog(seat, told),
+            1 => self.network.cut_off(node_index, self.now, told),
+            _ => self.network.clog(node_index, told),
         }
     }
 
     /// Injects a message from an unknown peer (P7).
-    fn meet_stranger(&mut self, mut stroke: Injection) -> Verdict {
-        let seat = stroke.seat();
-        if !self.is_awake(seat) {
+    fn connect_unknown_peer(&mut self, mut injection: Injection) -> Verdict {
+        let node_index = injection.node_index();
+        if !self.is_awake(node_index) {
             return Ok(());
         }
-        self.note(&stroke, seat);
-        self.stranger(seat, &mut stroke.draw)
+        self.note(&injection, node_index);
+        self.stranger(node_index, &mut injection.draw)
     }
 
     /// P10: begins a graceful shutdown, and kills the process if that takes too long.
-    pub(super) fn shut_down(&mut self, seat: usize) -> Verdict {
-        let (is_awake, incarnation) = (self.is_awake(seat), self.nodes[seat].incarnation);
-        let process = self.nodes[seat].process_mut();
+    pub(super) fn shut_down(&mut self, node_index: usize) -> Verdict {
+        let (is_awake, incarnation) = (
+            self.is_awake(node_index),
+            self.nodes[node_index].incarnation,
+        );
+        let process = self.nodes[node_index].process_mut();
         let Some(process) = process.filter(|process| is_awake && !process.stopping) else {
             return Ok(());
         };
         process.stopping = true;
         let at = self.now + self.options.unit() * 4;
-        self.queue.push(at, Event::Stopped { seat, incarnation });
-        self.input(seat, Input::Shutdown)
+        self.queue.push(
+            at,
+            Event::Stopped {
+                seat: node_index,
+                incarnation,
+            },
+        );
+        self.input(node_index, Input::Shutdown)
     }
 
     /// Requests a leadership transfer (M8).
-    fn transfer(&mut self, mut stroke: Injection) -> Verdict {
+    fn transfer(&mut self, mut injection: Injection) -> Verdict {
         // Some requests go to any node, or name any node, and must then be refused.
-        let (any, kind) = (stroke.draw.place(self.nodes.len()), stroke.draw.below(8));
-        let to = self.nodes[if kind == 0 { any } else { stroke.seat() }].id;
+        let (any, kind) = (
+            injection.draw.place(self.nodes.len()),
+            injection.draw.below(8),
+        );
+        let to = self.nodes[if kind == 0 {
+            any
+        } else {
+            injection.node_index()
+        }]
+        .id;
         let asked = if kind == 1 { Some(any) } else { self.leader() };
-        let Some(leader) = asked.filter(|&seat| self.is_awake(seat)) else {
+        let Some(leader) = asked.filter(|&node_index| self.is_awake(node_index)) else {
             return Ok(());
         };
-        self.note(&stroke, stroke.seat());
+        self.note(&injection, injection.node_index());
         self.transfer_leadership(leader, to)?;
         if kind == 2 {
             self.transfer_leadership(leader, self.nodes[any].id)?;
@@ -356,65 +378,71 @@ impl World {
     }
 
     /// Makes the wall clock jump (C1, C2).
-    fn jump_clock(&mut self, stroke: &Injection) {
+    fn jump_clock(&mut self, injection: &Injection) {
         // A member has no wall clock: core cannot ask for the time of day.
-        self.note(stroke, stroke.seat());
+        self.note(injection, injection.node_index());
     }
 
     /// Changes a clock's rate (C3).
-    fn change_rate(&mut self, mut stroke: Injection) {
-        let seat = stroke.seat();
-        self.note(&stroke, seat);
+    fn change_rate(&mut self, mut injection: Injection) {
+        let node_index = injection.node_index();
+        self.note(&injection, node_index);
         let bound = self.fates.dials.scale(Fault::C3, RATE_ERROR_PPM);
-        let clock = &mut self.nodes[seat].clock;
-        clock.change_rate(self.now, bound, &mut stroke.draw);
-        self.set_alarm_anew(seat);
+        let clock = &mut self.nodes[node_index].clock;
+        clock.change_rate(self.now, bound, &mut injection.draw);
+        self.reset_alarm(node_index);
     }
 
     /// Fills a disk for a while (D12).
-    fn fill_disk(&mut self, mut stroke: Injection) {
-        let (seat, unit) = (stroke.seat(), nanos(self.options.unit()));
+    fn fill_disk(&mut self, mut injection: Injection) {
+        let (node_index, unit) = (injection.node_index(), nanos(self.options.unit()));
         self.fates
-            .remember_one(stroke.fault, Place::Node(seat), stroke.count);
-        self.nodes[seat].disk.borrow_mut().set_full(true);
-        let mut until = self.now + Duration::from_nanos(stroke.draw.skewed(2 * unit));
+            .remember_one(injection.fault, Place::Node(node_index), injection.count);
+        self.nodes[node_index].disk.borrow_mut().set_full(true);
+        let mut until = self.now + Duration::from_nanos(injection.draw.skewed(2 * unit));
         // Sometimes keep it full long enough for a leader to find no successor and refuse writes.
-        let place = (1 << 36) | seat as u64;
-        let mut draw = self.seed.draw(Purpose::Fault, place, stroke.count);
+        let place = (1 << 36) | node_index as u64;
+        let mut draw = self.seed.draw(Purpose::Fault, place, injection.count);
         // A single member cannot transfer leadership, so it refuses writes until then.
         let longest = if self.nodes.len() == 1 { 150 } else { 30 };
         if draw.one_in(2) {
             until = until + Duration::from_nanos(draw.skewed(longest * unit));
         }
-        self.queue.push(until, Event::Unfull { seat });
+        self.queue.push(until, Event::Unfull { seat: node_index });
     }
 
     /// Resets a connection (N11).
-    fn reset_connection(&mut self, mut stroke: Injection) -> Verdict {
+    fn reset_connection(&mut self, mut injection: Injection) -> Verdict {
         if self.nodes.len() < 2 {
             return Ok(());
         }
-        let (seat, draw) = (stroke.seat(), &mut stroke.draw);
-        let other = (seat + 1 + draw.place(self.nodes.len() - 1)) % self.nodes.len();
+        let (node_index, draw) = (injection.node_index(), &mut injection.draw);
+        let other = (node_index + 1 + draw.place(self.nodes.len() - 1)) % self.nodes.len();
         self.fates
-            .note(stroke.fault, Place::Node(seat), stroke.count);
-        self.network.reset(self.now, seat, other);
-        for (seat, peer) in [(seat, other), (other, seat)] {
+            .note(injection.fault, Place::Node(node_index), injection.count);
+        self.network.reset(self.now, node_index, other);
+        for (node_index, peer) in [(node_index, other), (other, node_index)] {
             let after = Duration::from_nanos(draw.below(2 * nanos(self.options.unit())));
             let told = self.now + after.min(after * u32::from(draw.percent(80)));
-            self.queue.push(told, Event::GaveUp { seat, peer });
+            self.queue.push(
+                told,
+                Event::GaveUp {
+                    seat: node_index,
+                    peer,
+                },
+            );
         }
-        self.reset_transfers(seat, other)
+        self.reset_transfers(node_index, other)
     }
 
     /// Injects a partition or another scheduled link fault.
-    fn cut_links(&mut self, mut stroke: Injection) {
+    fn cut_links(&mut self, mut injection: Injection) {
         if self.nodes.len() > 1 {
-            let (fault, victim) = (stroke.fault, Some(stroke.seat()));
+            let (fault, victim) = (injection.fault, Some(injection.node_index()));
             let node = self
                 .network
-                .strike(fault, self.now, victim, &mut stroke.draw);
-            self.note(&stroke, node);
+                .strike(fault, self.now, victim, &mut injection.draw);
+            self.note(&injection, node);
         }
     }
 
@@ -429,13 +457,14 @@ impl World {
         let victim = self.script.as_ref();
         let victim = victim.map(|script| script.victim(Fault::P1, KILLS | count));
         let mut draw = self.seed.draw(Purpose::Fault, 1 << 33, count);
-        if let Some(seat) = victim.or_else(|| self.leader()) {
-            self.fates.note(Fault::P1, Place::Node(seat), KILLS | count);
+        if let Some(node_index) = victim.or_else(|| self.leader()) {
+            self.fates
+                .note(Fault::P1, Place::Node(node_index), KILLS | count);
             if strands {
-                self.strand(seat, &mut draw);
+                self.strand(node_index, &mut draw);
             } else {
                 let downtime = Duration::from_nanos(draw.between(nanos(unit) / 4, nanos(unit)));
-                self.crash(seat, Some(downtime));
+                self.crash(node_index, Some(downtime));
             }
         }
         if victim.is_none() {
@@ -448,15 +477,21 @@ impl World {
 
     /// Partitions a leader, so that its new entries exist nowhere else. It usually crashes before
     /// it reconnects, leaving a log tail that may conflict with the others'.
-    pub(super) fn strand(&mut self, seat: usize, draw: &mut Draw) {
+    pub(super) fn strand(&mut self, node_index: usize, draw: &mut Draw) {
         let unit = nanos(self.options.unit());
         let away = draw.between(unit / 2, 2 * unit);
         let back = self.now + Duration::from_nanos(away);
-        self.network.cut_off(seat, self.now, back);
-        let incarnation = self.nodes[seat].incarnation;
+        self.network.cut_off(node_index, self.now, back);
+        let incarnation = self.nodes[node_index].incarnation;
         if draw.percent(70) {
             let at = self.now + Duration::from_nanos(draw.below(away));
-            self.queue.push(at, Event::Burn { seat, incarnation });
+            self.queue.push(
+                at,
+                Event::Burn {
+                    seat: node_index,
+                    incarnation,
+                },
+            );
         }
     }
 }

@@ -45,10 +45,10 @@ use std::time::Duration;
 use quorate_core::replica::Input;
 use quorate_core::store::{ClientRequest, Command, Operation, Path, SliceId};
 use quorate_core::wal::WalLimits;
-use quorate_core::{BirthRecord, LogId, NodeId};
+use quorate_core::{BootstrapRecord, LogId, NodeId};
 
 use crate::check::blackbox::{Clocks, History, Tally, judge};
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{BEGINNING, Clock, Time, grain};
 use crate::env::disk::LatencyModel;
@@ -69,7 +69,7 @@ use crate::workload::client::Client;
 use crate::world::bootstrap::BootstrapStats;
 use crate::world::event::Event;
 use crate::world::heal::{DiskCopy, Heal};
-use crate::world::node::{Node, birth, node_ids};
+use crate::world::node::{Node, bootstrap_record, node_ids};
 use agenda::{Agenda, Due};
 use coverage::CoverageTracker;
 use host::Host;
@@ -101,7 +101,7 @@ pub struct World {
     pub options: Options,
     /// The fault schedule.
     pub fates: FaultSchedule,
-    pub(crate) birth: BirthRecord,
+    pub(crate) bootstrap: BootstrapRecord,
     pub(crate) limits: WalLimits,
     /// True time.
     pub now: Time,
@@ -123,7 +123,7 @@ pub struct World {
     /// P8: copies of disks, by seat.
     disk_copies: BTreeMap<usize, DiskCopy>,
     /// P6: the last initial member is slow.
-    ponders: bool,
+    is_last_slow: bool,
     /// The clients; the last one only configures and probes.
     pub(crate) clients: Vec<Client>,
     paths: Vec<Path>,
@@ -169,7 +169,7 @@ impl World {
     pub fn new(options: Options, course: FaultSource<'_>, checks: bool, log: Log) -> Self {
         let seed = Seed::new(options.run.number());
         let members = options.members;
-        let birth = birth(members);
+        let bootstrap = bootstrap_record(members);
         let limits = WalLimits {
             segment_bytes: options.segment_bytes,
             ready_segments: 1,
@@ -191,54 +191,58 @@ impl World {
         }
         let slow = seed.draw(Purpose::DiskLatency, u64::MAX, 0).place(members);
         let ids = node_ids(&options);
-        let seats = ids.len();
-        let nodes = ids.iter().enumerate().map(|(seat, &id)| {
-            let mut draw = seed.draw(Purpose::Clock, seat as u64, 0);
-            let clock = Clock::new(Time(0), fates.at(Place::Node(seat), BEGINNING), &mut draw);
-            let slow = options.dials.on(Fault::D15) && seat == slow;
-            let slow = fates.strikes(Fault::D15, Place::Node(seat), 0, slow);
+        let node_indexes = ids.len();
+        let nodes = ids.iter().enumerate().map(|(node_index, &id)| {
+            let mut draw = seed.draw(Purpose::Clock, node_index as u64, 0);
+            let clock = Clock::new(
+                Time(0),
+                fates.at(Place::Node(node_index), BEGINNING),
+                &mut draw,
+            );
+            let slow = options.dials.on(Fault::D15) && node_index == slow;
+            let slow = fates.strikes(Fault::D15, Place::Node(node_index), 0, slow);
             let times = match slow {
                 // Up to 40 times as long as others.
                 true => 2 + options.dials.of(Fault::D15) * 38 / 100,
                 false => 1,
             };
             let times = u32::try_from(times).expect("a small factor");
-            let mut draw = seed.draw(Purpose::DiskLatency, seat as u64, 0);
+            let mut draw = seed.draw(Purpose::DiskLatency, node_index as u64, 0);
             Node {
-                dead: seat >= members,
+                dead: node_index >= members,
                 ..Node::formatted(id, clock, LatencyModel::new(times, &mut draw), limits)
             }
         });
         let nodes: Vec<Node> = nodes.collect();
         // With a slow CPU (P6), one node handles many inputs per turn.
-        let ponders = Place::Node(members - 1);
-        let ponders = fates.strikes(Fault::P6, ponders, 0, options.dials.on(Fault::P6));
+        let is_last_slow = Place::Node(members - 1);
+        let is_last_slow = fates.strikes(Fault::P6, is_last_slow, 0, options.dials.on(Fault::P6));
         let mut world = Self {
             seed,
             limits,
             now: Time(0),
             queue: Agenda::default(),
             trace: Trace::new(),
-            network: Network::new(seed, seats, &mut fates, options.unit()),
+            network: Network::new(seed, node_indexes, &mut fates, options.unit()),
             nodes,
-            hosts: (0..seats).map(|_| None).collect(),
-            evicted: vec![BTreeSet::new(); seats],
+            hosts: (0..node_indexes).map(|_| None).collect(),
+            evicted: vec![BTreeSet::new(); node_indexes],
             state_hashes: BTreeMap::new(),
-            roster: Roster::new(&birth, seats),
+            roster: Roster::new(&bootstrap, node_indexes),
             operator: Operator::default(),
             sessions: session::Sessions::default(),
-            versions: (0..seats)
-                .map(|seat| Version::initial(&options, seat))
+            versions: (0..node_indexes)
+                .map(|node_index| Version::initial(&options, node_index))
                 .collect(),
             disk_copies: BTreeMap::new(),
-            ponders,
+            is_last_slow,
             clients: (0..=options.clients)
                 .map(|n| Client::new(n, &options))
                 .collect(),
             paths: options.mix.paths(seed),
             checks: Checks::with_nodes(
                 checks,
-                birth.configuration(),
+                bootstrap.configuration(),
                 ids,
                 grain(&options.dials),
                 options.config.clone(),
@@ -253,8 +257,8 @@ impl World {
             installed: 0,
             transfers: BTreeMap::new(),
             parcels: Vec::new(),
-            watchdog: Watchdog::new(seats),
-            marking: CoverageTracker::new(seats),
+            watchdog: Watchdog::new(node_indexes),
+            marking: CoverageTracker::new(node_indexes),
             heal: None,
             finished: false,
             unwanted: None,
@@ -267,7 +271,7 @@ impl World {
             chaos_ended: None,
             log,
             scene: Timeline::Off,
-            birth,
+            bootstrap,
             options,
         };
         if world.options.dials.on(Fault::C4) {
@@ -286,16 +290,16 @@ impl World {
     /// Fails with the first violation found.
     pub fn run(&mut self, until: Option<u64>) -> Verdict {
         if self.trace.steps() == 0 {
-            let births = self.options.births;
-            let (founded, verdict) = match births {
+            let bootstraps = self.options.births;
+            let (bootstrapped, verdict) = match bootstraps {
                 true => {
                     let dials = &self.options.dials;
                     bootstrap::found(self.seed, dials, &mut self.marking.marks)
                 }
                 false => (BootstrapStats::default(), Ok(())),
             };
-            let events = founded.events;
-            (0..founded.returned).for_each(|_| self.fates.count(Fault::P8));
+            let events = bootstrapped.events;
+            (0..bootstrapped.returned).for_each(|_| self.fates.count(Fault::P8));
             self.trace.event(self.now, trace::FOUNDED, 0, events);
             if self.checks.are_on() {
                 verdict?;
@@ -362,15 +366,19 @@ impl World {
         self.fates.now = time;
         let event = match due {
             Due::Event(event) => event,
-            Due::Inject { fault, count, seat } => return self.inject_added(fault, count, seat),
+            Due::Inject {
+                fault,
+                count,
+                node_index,
+            } => return self.inject_added(fault, count, node_index),
             Due::Evaluate(deferred) => return self.evaluate(*deferred),
             Due::Session(event) => return self.on_session_event(event),
             Due::Restore(backup) => return self.restore(*backup),
         };
-        if let Some(seat) = event.seat()
-            && self.nodes[seat].paused_until > time
+        if let Some(node_index) = event.seat()
+            && self.nodes[node_index].paused_until > time
         {
-            self.hold_back(seat, event);
+            self.hold_back(node_index, event);
             return Ok(());
         }
         // A plan omits injections that had no effect, so only their effects are hashed.
@@ -379,19 +387,19 @@ impl World {
             self.trace.event(time, kind, place, event.payload());
         }
         self.scene.begins(time, self.trace.steps(), &event);
-        let seat = event.seat();
+        let node_index = event.seat();
         let verdict = self.handle(event);
-        self.mark_standing(seat);
-        if let Some(seat) = seat {
-            self.leads_again(seat);
+        self.mark_standing(node_index);
+        if let Some(node_index) = node_index {
+            self.leads_again(node_index);
         }
         self.see();
         verdict
     }
 
     fn begin(&mut self) {
-        for seat in 0..self.nodes.len() {
-            self.queue.push(Time(0), Event::Start { seat });
+        for node_index in 0..self.nodes.len() {
+            self.queue.push(Time(0), Event::Start { seat: node_index });
         }
         match self.script.take() {
             None => self.begin_by_chance(),
@@ -406,7 +414,7 @@ impl World {
             admitted: None,
             operation: Operation::Configure(self.options.settings.clone()),
         };
-        self.ask_apart(Asked::Write(configure.into()), 0);
+        self.send_probe(Invocation::Write(configure.into()), 0);
     }
 
     fn begin_by_chance(&mut self) {
@@ -415,7 +423,7 @@ impl World {
         }
         for kind in kinds() {
             if kind.gap > 0 && self.fates.dials.on(kind.fault) {
-                self.schedule_strike(kind.fault, 0);
+                self.schedule_injection(kind.fault, 0);
             }
         }
         for kind in ADDED.iter().filter(|kind| kind.gap > 0) {
@@ -440,13 +448,20 @@ impl World {
             self.queue.push(at, Event::Strike { fault, count });
         }
         for &(at, occasion) in &script.added {
-            let seat = if let Place::Node(seat) = occasion.place {
-                seat
+            let node_index = if let Place::Node(node_index) = occasion.place {
+                node_index
             } else {
                 0
             };
-            let (fault, count, seat) = (occasion.fault, occasion.count, Some(seat));
-            self.queue.push(at, Due::Inject { fault, count, seat });
+            let (fault, count, node_index) = (occasion.fault, occasion.count, Some(node_index));
+            self.queue.push(
+                at,
+                Due::Inject {
+                    fault,
+                    count,
+                    node_index,
+                },
+            );
         }
         for &(at, count) in &script.kills {
             self.queue.push(at, Event::KillLeader { count });
@@ -483,86 +498,119 @@ impl World {
                 packet,
                 sent,
             } => self.deliver(to, from, kind, &packet, sent),
-            Event::Alarm { seat, number } => self.alarm(seat, number),
-            Event::Turn { seat, incarnation } => self.turn_of(seat, incarnation),
+            Event::Alarm {
+                seat: node_index,
+                number,
+            } => self.alarm(node_index, number),
+            Event::Turn {
+                seat: node_index,
+                incarnation,
+            } => self.turn_of(node_index, incarnation),
             Event::LogDone {
-                seat,
+                seat: node_index,
                 incarnation,
                 job,
-            } => self.log_done(seat, incarnation, job),
-            Event::LogRetry { seat, incarnation } => self.look_for_room(seat, incarnation),
-            Event::CheckpointDone { seat, incarnation } => self.checkpoint_done(seat, incarnation),
+            } => self.log_done(node_index, incarnation, job),
+            Event::LogRetry {
+                seat: node_index,
+                incarnation,
+            } => self.check_disk_space(node_index, incarnation),
+            Event::CheckpointDone {
+                seat: node_index,
+                incarnation,
+            } => self.checkpoint_done(node_index, incarnation),
             Event::SliceRead {
-                seat,
+                seat: node_index,
                 incarnation,
                 slice,
             } => {
-                if !self.is(seat, incarnation) {
+                if !self.is(node_index, incarnation) {
                     return Ok(());
                 }
-                self.slice_read(seat, slice)
+                self.slice_read(node_index, slice)
             }
             Event::Piece { transfer } => self.piece(transfer),
             Event::SnapshotStored {
-                seat,
+                seat: node_index,
                 incarnation,
                 number,
-            } => self.snapshot_stored(seat, incarnation, number),
+            } => self.snapshot_stored(node_index, incarnation, number),
             Event::SnapshotTold {
-                seat,
+                seat: node_index,
                 incarnation,
                 peer,
                 last,
                 delivered,
-            } => self.snapshot_told(seat, incarnation, peer, last, delivered),
-            Event::SnapshotAgain { seat, parcel } => self.snapshot_again(seat, parcel),
-            Event::Switched { seat, incarnation } => self.switched(seat, incarnation),
-            Event::Resume { seat } => {
-                self.resume(seat);
+            } => self.snapshot_reported(node_index, incarnation, peer, last, delivered),
+            Event::SnapshotAgain {
+                seat: node_index,
+                parcel,
+            } => self.snapshot_again(node_index, parcel),
+            Event::Switched {
+                seat: node_index,
+                incarnation,
+            } => self.switched(node_index, incarnation),
+            Event::Resume { seat: node_index } => {
+                self.resume(node_index);
                 Ok(())
             }
             Event::Watchdog => {
                 if self.options.has_churn() && self.heal.is_none() {
                     self.operate()?;
                 }
-                for seat in 0..self.nodes.len() {
-                    self.expire_snapshot(seat)?;
+                for node_index in 0..self.nodes.len() {
+                    self.expire_snapshot(node_index)?;
                 }
                 self.watch_over()
             }
             Event::Cancel {
-                seat,
+                seat: node_index,
                 incarnation,
                 request,
-            } => self.cancel(seat, incarnation, request),
-            Event::Start { seat } => self.start(seat),
-            Event::Started { seat, incarnation } => self.started(seat, incarnation),
-            Event::FailStart { seat, incarnation } => {
-                self.fail_start(seat, incarnation);
+            } => self.cancel(node_index, incarnation, request),
+            Event::Start { seat: node_index } => self.start(node_index),
+            Event::Started {
+                seat: node_index,
+                incarnation,
+            } => self.started(node_index, incarnation),
+            Event::FailStart {
+                seat: node_index,
+                incarnation,
+            } => {
+                self.fail_start(node_index, incarnation);
                 Ok(())
             }
-            Event::Burn { seat, incarnation } => {
-                if self.is(seat, incarnation) && self.heal.is_none() {
+            Event::Burn {
+                seat: node_index,
+                incarnation,
+            } => {
+                if self.is(node_index, incarnation) && self.heal.is_none() {
                     self.fates.count(Fault::P2);
-                    self.crash_for_a_while(seat);
+                    self.crash_for_a_while(node_index);
                 }
                 Ok(())
             }
-            Event::Stopped { seat, incarnation } => {
-                if self.is(seat, incarnation) && self.heal.is_none() {
-                    self.crash_for_a_while(seat);
+            Event::Stopped {
+                seat: node_index,
+                incarnation,
+            } => {
+                if self.is(node_index, incarnation) && self.heal.is_none() {
+                    self.crash_for_a_while(node_index);
                 }
                 Ok(())
             }
-            Event::GaveUp { seat, peer } => {
+            Event::GaveUp {
+                seat: node_index,
+                peer,
+            } => {
                 let peer = self.nodes[peer].id;
-                self.input(seat, Input::Unreachable { peer })
+                self.input(node_index, Input::Unreachable { peer })
             }
-            Event::Strike { fault, count } => self.strike(fault, count),
+            Event::Strike { fault, count } => self.inject(fault, count),
             Event::KillLeader { count } => self.kill_leader(count),
-            Event::Unfull { seat } => {
+            Event::Unfull { seat: node_index } => {
                 if self.heal.is_none() {
-                    self.nodes[seat].disk.borrow_mut().set_full(false);
+                    self.nodes[node_index].disk.borrow_mut().set_full(false);
                 }
                 Ok(())
             }
@@ -605,20 +653,26 @@ impl World {
         }
     }
 
-    pub(crate) fn is(&self, seat: usize, incarnation: u64) -> bool {
-        self.nodes[seat].incarnation == incarnation && self.nodes[seat].process().is_some()
+    pub(crate) fn is(&self, node_index: usize, incarnation: u64) -> bool {
+        self.nodes[node_index].incarnation == incarnation
+            && self.nodes[node_index].process().is_some()
     }
 
-    pub(crate) fn seat_of(&self, id: NodeId) -> Option<usize> {
+    pub(crate) fn node_index_of(&self, id: NodeId) -> Option<usize> {
         self.nodes.iter().position(|node| node.id == id)
     }
 
     /// The running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<usize> {
-        let leaders = self.nodes.iter().enumerate().filter_map(|(seat, node)| {
-            let raft = node.process()?.replica.raft();
-            raft.is_leader().then(|| (raft.hard_state().term, seat))
-        });
-        leaders.max().map(|(_, seat)| seat)
+        let leaders = self
+            .nodes
+            .iter()
+            .enumerate()
+            .filter_map(|(node_index, node)| {
+                let raft = node.process()?.replica.raft();
+                raft.is_leader()
+                    .then(|| (raft.hard_state().term, node_index))
+            });
+        leaders.max().map(|(_, node_index)| node_index)
     }
 }

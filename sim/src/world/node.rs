@@ -10,7 +10,8 @@ use quorate_core::space::FullDisk;
 use quorate_core::store::{Changes, SliceId};
 use quorate_core::wal::{Wal, WalError, WalLimits};
 use quorate_core::{
-    BirthRecord, DiskId, Founder, Index, NodeId, Opening, Replica, RequestId, WatchId, Write,
+    BootstrapRecord, DiskId, Index, MemberIdentity, NodeId, RecoveredState, Replica, RequestId,
+    WatchId, Write,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -66,7 +67,7 @@ pub enum ProcessState {
         /// What it writes.
         job: Job,
         /// What it found.
-        opening: Box<Opening>,
+        opening: Box<RecoveredState>,
         /// The log.
         wal: Box<Wal<SimFiles>>,
     },
@@ -445,10 +446,10 @@ impl Process {
             }
         }
         // Trim first, since that may free the space that the writes need.
-        let mut has_room = true;
+        let mut has_space = true;
         if let Some(&below) = below.iter().max() {
             // On a full disk the segments stay until the next checkpoint trims again.
-            has_room = or_full(self.wal.trim(below))?;
+            has_space = or_full(self.wal.trim(below))?;
         }
         let replaces = self.replaces(&writes);
         if !or_full(self.wal.append_all(&writes))? && on_no_space() {
@@ -475,7 +476,7 @@ impl Process {
             number,
             job,
             writes,
-            trims: (below.len(), has_room),
+            trims: (below.len(), has_space),
             full,
             replaces,
             fails: false,
@@ -517,8 +518,8 @@ fn or_full(outcome: Result<(), WalError>) -> Result<bool, WalError> {
 /// The member ID of the node at each seat.
 pub(crate) fn node_ids(options: &Options) -> Vec<NodeId> {
     let spares = (options.members..options.nodes())
-        .map(|seat| NodeId(xxh3_64(&(seat as u64).to_le_bytes())));
-    birth(options.members)
+        .map(|node_index| NodeId(xxh3_64(&(node_index as u64).to_le_bytes())));
+    bootstrap_record(options.members)
         .nodes()
         .map(|(id, _)| id)
         .chain(spares)
@@ -526,23 +527,26 @@ pub(crate) fn node_ids(options: &Options) -> Vec<NodeId> {
 }
 
 /// The ID of the data directory at `seat`.
-pub(super) const fn disk_id(seat: usize) -> DiskId {
-    DiskId(seat as u128 + 1)
+pub(super) const fn disk_id(node_index: usize) -> DiskId {
+    DiskId(node_index as u128 + 1)
 }
 
 /// The name, first peer URL, disk ID and key of the machine at `seat`.
-pub(super) fn identity(seat: usize) -> Founder {
-    let number = u8::try_from(seat + 1).expect("a handful of members");
-    Founder {
+pub(super) fn identity(node_index: usize) -> MemberIdentity {
+    let number = u8::try_from(node_index + 1).expect("a handful of members");
+    MemberIdentity {
         name: format!("n{number}"),
         peer_urls: vec![format!("http://n{number}:2380")],
-        disk: disk_id(seat),
+        disk: disk_id(node_index),
         key: [number; 32],
     }
 }
 
+#[doc(hidden)]
+pub use bootstrap_record as birth;
+
 /// The bootstrap record for `members` members, whose disks are numbered from 1.
 #[must_use]
-pub fn birth(members: usize) -> BirthRecord {
-    BirthRecord::new("sim".to_owned(), (0..members).map(identity).collect())
+pub fn bootstrap_record(members: usize) -> BootstrapRecord {
+    BootstrapRecord::new("sim".to_owned(), (0..members).map(identity).collect())
 }

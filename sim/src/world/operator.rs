@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::replica::Input;
 use quorate_core::store::Response;
-use quorate_core::{DiskId, Founder, NodeId, RequestError, RequestId};
+use quorate_core::{DiskId, MemberIdentity, NodeId, RequestError, RequestId};
 
 use super::World;
 use super::event::Event;
@@ -40,47 +40,47 @@ impl World {
         vec![format!("http://host{}:2380", self.operator.urls_issued)]
     }
 
-    pub(super) fn addition(&mut self, seat: usize, learner: bool) -> MembershipChange {
+    pub(super) fn addition(&mut self, node_index: usize, learner: bool) -> MembershipChange {
         MembershipChange::Add {
-            id: self.nodes[seat].id,
+            id: self.nodes[node_index].id,
             peer_urls: self.unique_urls(),
             learner,
         }
     }
 
-    pub(super) fn removal(&self, seat: usize) -> MembershipChange {
+    pub(super) fn removal(&self, node_index: usize) -> MembershipChange {
         MembershipChange::Remove {
-            id: self.nodes[seat].id,
+            id: self.nodes[node_index].id,
         }
     }
 
-    pub(super) fn claim(&self, seat: usize, disk: DiskId) -> MembershipChange {
+    pub(super) fn claim(&self, node_index: usize, disk: DiskId) -> MembershipChange {
         MembershipChange::Claim {
-            id: self.nodes[seat].id,
-            identity: Identity::new(format!("n{}", disk.0), disk, identity(seat).key),
+            id: self.nodes[node_index].id,
+            identity: Identity::new(format!("n{}", disk.0), disk, identity(node_index).key),
         }
     }
 
     /// Sends `change` to a random node, unless the same request is still pending.
     pub(super) fn submit(&mut self, change: MembershipChange, draw: &mut Draw) -> Verdict {
-        let seats = self.seats_where(|seat| self.accepts_changes(seat));
-        if seats.is_empty() || self.is_pending(&change) {
+        let node_indexes = self.nodes_where(|node_index| self.accepts_changes(node_index));
+        if node_indexes.is_empty() || self.is_pending(&change) {
             return Ok(());
         }
-        self.submit_to(*draw.pick(&seats), change)
+        self.submit_to(*draw.pick(&node_indexes), change)
     }
 
-    pub(super) fn submit_to(&mut self, seat: usize, change: MembershipChange) -> Verdict {
-        if !self.accepts_changes(seat) {
+    pub(super) fn submit_to(&mut self, node_index: usize, change: MembershipChange) -> Verdict {
+        if !self.accepts_changes(node_index) {
             return Ok(());
         }
-        let process = self.nodes[seat].process_mut().expect("checked above");
+        let process = self.nodes[node_index].process_mut().expect("checked above");
         process.taken += 1;
         let request = RequestId(process.taken);
         self.checks
-            .before_change(self.now, seat, request, &change, &process.replica);
+            .before_change(self.now, node_index, request, &change, &process.replica);
         self.absorb(
-            seat,
+            node_index,
             Input::ChangeMembership {
                 request,
                 change: change.clone(),
@@ -89,34 +89,36 @@ impl World {
         let deadline = self.now + self.options.unit() * 2;
         self.operator
             .pending
-            .insert((seat, request), (change, deadline));
-        self.take_turn(seat)
+            .insert((node_index, request), (change, deadline));
+        self.take_turn(node_index)
     }
 
     /// Asks the member at `seat` to transfer its leadership.
-    pub(super) fn transfer_leadership(&mut self, seat: usize, to: NodeId) -> Verdict {
-        let incarnation = self.nodes[seat].incarnation;
+    pub(super) fn transfer_leadership(&mut self, node_index: usize, to: NodeId) -> Verdict {
+        let incarnation = self.nodes[node_index].incarnation;
         self.checks
-            .set_clock(seat, self.nodes[seat].clock.read(self.now));
-        let Some(process) = self.nodes[seat].process_mut() else {
+            .set_clock(node_index, self.nodes[node_index].clock.read(self.now));
+        let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
         process.taken += 1;
         let request = RequestId(process.taken);
         self.checks
-            .before_transfer(seat, request, to, &process.replica);
-        self.operator.transfers.insert((seat, incarnation, request));
-        self.input(seat, Input::TransferLeadership { request, to })
+            .before_transfer(node_index, request, to, &process.replica);
+        self.operator
+            .transfers
+            .insert((node_index, incarnation, request));
+        self.input(node_index, Input::TransferLeadership { request, to })
     }
 
     /// Whether `request` was a leadership transfer, whose reply only the checkers need.
     pub(super) fn transfer_completed(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         is_refused: bool,
     ) -> bool {
-        let key = (seat, self.nodes[seat].incarnation, request);
+        let key = (node_index, self.nodes[node_index].incarnation, request);
         let is_transfer = self.operator.transfers.remove(&key);
         self.checks
             .model
@@ -143,33 +145,39 @@ impl World {
         Ok(is_refused)
     }
 
-    fn accepts_changes(&self, seat: usize) -> bool {
-        self.nodes[seat].process().is_some() && self.is_awake(seat) && !self.versions[seat].is_old()
+    fn accepts_changes(&self, node_index: usize) -> bool {
+        self.nodes[node_index].process().is_some()
+            && self.is_awake(node_index)
+            && !self.versions[node_index].is_old()
     }
 
     /// Checks the response to a request, and starts a machine whose claim succeeded.
     pub(super) fn change_completed(
         &mut self,
-        seat: usize,
+        node_index: usize,
         change: &MembershipChange,
         result: &Result<Response, RequestError>,
     ) -> Verdict {
         match result {
-            Ok(_) => membership::acknowledged(seat, change, &self.roster.committed)?,
+            Ok(_) => membership::acknowledged(node_index, change, &self.roster.committed)?,
             Err(RequestError::Dropped) => {}
-            Err(_) => self.checks.change_refused(seat, change)?,
+            Err(_) => self.checks.change_refused(node_index, change)?,
         }
-        let replica = &self.nodes[seat].process().expect("it responded").replica;
+        let replica = &self.nodes[node_index]
+            .process()
+            .expect("it responded")
+            .replica;
         // Claims are rarely refused, so every change's result is also judged as that of a claim.
-        let mut id = self.nodes[seat].id;
+        let mut id = self.nodes[node_index].id;
         if let MembershipChange::Claim { id: it, .. } | MembershipChange::Remove { id: it } =
             *change
         {
             id = it;
         }
-        if let Some(ticket) = admission::claim_result(seat, replica, id, result.as_ref().err())?
+        if let Some(ticket) =
+            admission::claim_result(node_index, replica, id, result.as_ref().err())?
             && matches!(change, MembershipChange::Claim { .. })
-            && let Some(joiner) = self.seat_of(id).filter(|&it| !self.has_joined(it))
+            && let Some(joiner) = self.node_index_of(id).filter(|&it| !self.has_joined(it))
             && *change == self.claim(joiner, disk_id(joiner))
         {
             self.roster.machines[joiner].ticket = Some(ticket);
@@ -182,15 +190,17 @@ impl World {
     /// Periodic work: cancels overdue requests, lets added machines join and removes lost ones.
     pub(super) fn operate(&mut self) -> Verdict {
         let is_healing = self.chaos_ended.is_some();
-        for (&(seat, request), &(_, deadline)) in &self.operator.pending.clone() {
-            let is_pending = self.operator.pending.contains_key(&(seat, request));
-            if !is_healing && deadline < self.now && is_pending && self.is_awake(seat) {
-                self.input(seat, Input::Cancel { request })?;
+        for (&(node_index, request), &(_, deadline)) in &self.operator.pending.clone() {
+            let is_pending = self.operator.pending.contains_key(&(node_index, request));
+            if !is_healing && deadline < self.now && is_pending && self.is_awake(node_index) {
+                self.input(node_index, Input::Cancel { request })?;
             }
         }
         let mut draw = self.operator_draw(0);
-        for seat in self.seats_where(|seat| self.nodes[seat].dead && self.is_member(seat)) {
-            let id = self.nodes[seat].id;
+        for node_index in
+            self.nodes_where(|node_index| self.nodes[node_index].dead && self.is_member(node_index))
+        {
+            let id = self.nodes[node_index].id;
             let bound = self
                 .roster
                 .committed
@@ -198,21 +208,27 @@ impl World {
                 .get(&id)
                 .and_then(|it| it.identity.clone());
             let is_taken = bound.is_some_and(|identity| {
-                MembershipChange::Claim { id, identity } != self.claim(seat, disk_id(seat))
+                MembershipChange::Claim { id, identity }
+                    != self.claim(node_index, disk_id(node_index))
             });
-            if self.has_joined(seat) || is_taken {
-                self.submit(self.removal(seat), &mut draw)?;
-            } else if is_healing || !self.roster.machines[seat].is_held_back {
-                self.join(seat, &mut draw)?;
+            if self.has_joined(node_index) || is_taken {
+                self.submit(self.removal(node_index), &mut draw)?;
+            } else if is_healing || !self.roster.machines[node_index].is_held_back {
+                self.join(node_index, &mut draw)?;
             }
         }
         self.join_wrongly(&mut draw)
     }
 
     /// The machine at `seat`, with the peer URLs under which it is a member, if it is one.
-    fn joiner(&self, seat: usize) -> Founder {
-        let mut joiner = identity(seat);
-        if let Some(member) = self.roster.committed.members().get(&self.nodes[seat].id) {
+    fn joiner(&self, node_index: usize) -> MemberIdentity {
+        let mut joiner = identity(node_index);
+        if let Some(member) = self
+            .roster
+            .committed
+            .members()
+            .get(&self.nodes[node_index].id)
+        {
             joiner.peer_urls.clone_from(&member.peer_urls);
         }
         joiner
@@ -221,20 +237,20 @@ impl World {
     /// Asks a random node what `joiner` may claim. Returns that node and the claim.
     fn request_claim(
         &self,
-        joiner: &Founder,
+        joiner: &MemberIdentity,
         draw: &mut Draw,
     ) -> Result<Option<(usize, MembershipChange)>, Violation> {
-        let seats = self.seats_where(|seat| self.accepts_changes(seat));
-        if seats.is_empty() {
+        let node_indexes = self.nodes_where(|node_index| self.accepts_changes(node_index));
+        if node_indexes.is_empty() {
             return Ok(None);
         }
-        let seat = *draw.pick(&seats);
-        let replica = &self.nodes[seat].process().expect("it runs").replica;
-        Ok(admission::claim(seat, replica, joiner)?.map(|change| (seat, change)))
+        let node_index = *draw.pick(&node_indexes);
+        let replica = &self.nodes[node_index].process().expect("it runs").replica;
+        Ok(admission::claim(node_index, replica, joiner)?.map(|change| (node_index, change)))
     }
 
-    fn join(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
-        match self.request_claim(&self.joiner(seat), draw)? {
+    fn join(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
+        match self.request_claim(&self.joiner(node_index), draw)? {
             Some((via, change)) if !self.is_pending(&change) => self.submit_to(via, change),
             Some(_) | None => Ok(()),
         }
@@ -257,21 +273,21 @@ impl World {
         self.operator.pending.values().any(|(it, _)| it == change)
     }
 
-    pub(super) fn ignores_removal(&self, seat: usize) -> bool {
-        self.roster.machines[seat].ignores_removal && self.chaos_ended.is_none()
+    pub(super) fn ignores_removal(&self, node_index: usize) -> bool {
+        self.roster.machines[node_index].ignores_removal && self.chaos_ended.is_none()
     }
 
     /// Shuts a member down for good once it knows of its removal, as the runtime does.
-    pub(super) fn exit_if_removed(&mut self, seat: usize) -> Verdict {
-        let node = &self.nodes[seat];
+    pub(super) fn exit_if_removed(&mut self, node_index: usize) -> Verdict {
+        let node = &self.nodes[node_index];
         let knows = node.process().is_some_and(|it| it.replica.is_removed());
-        if !knows || node.dead || self.ignores_removal(seat) {
+        if !knows || node.dead || self.ignores_removal(node_index) {
             return Ok(());
         }
-        ensure(self.is_removed(seat), "R13", &[seat], || {
-            format!("n{seat} exits although its removal is not committed")
+        ensure(self.is_removed(node_index), "R13", &[node_index], || {
+            format!("n{node_index} exits although its removal is not committed")
         })?;
-        self.nodes[seat].dead = true;
-        self.shut_down(seat)
+        self.nodes[node_index].dead = true;
+        self.shut_down(node_index)
     }
 }

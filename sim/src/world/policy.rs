@@ -80,18 +80,18 @@ fn lower_limits(policy: &mut Policy, config: &Config, draw: &mut Draw, percent: 
 
 impl World {
     /// Random numbers that are the same throughout a run; `None` if `seat` has no policy.
-    fn policy_draw(&self, seat: usize, concern: u64) -> Option<Draw> {
+    fn policy_draw(&self, node_index: usize, concern: u64) -> Option<Draw> {
         let is_enabled = self.seed.draw(Purpose::Options, STREAM, 0).percent(90);
         let draw = || {
             self.seed
-                .draw(Purpose::Options, STREAM | concern, seat as u64)
+                .draw(Purpose::Options, STREAM | concern, node_index as u64)
         };
-        (is_enabled && !self.versions[seat].is_old()).then(draw)
+        (is_enabled && !self.versions[node_index].is_old()).then(draw)
     }
 
     /// The policy with which a member starts.
-    pub(super) fn policy(&mut self, seat: usize) -> Policy {
-        let Some(mut draw) = self.policy_draw(seat, 1) else {
+    pub(super) fn policy(&mut self, node_index: usize) -> Policy {
+        let Some(mut draw) = self.policy_draw(node_index, 1) else {
             return Policy::default();
         };
         let reserve_bytes = *draw.pick(&[0, 1_600, 8_000]);
@@ -130,9 +130,10 @@ impl World {
 
     /// Gives the running members production's limits when the fault phase ends.
     pub(super) fn restore_policies(&mut self) -> Verdict {
-        for seat in self.seats_where(|seat| self.nodes[seat].process().is_some()) {
-            let policy = self.policy(seat);
-            self.input(seat, Input::SetPolicy(policy))?;
+        for node_index in self.nodes_where(|node_index| self.nodes[node_index].process().is_some())
+        {
+            let policy = self.policy(node_index);
+            self.input(node_index, Input::SetPolicy(policy))?;
         }
         Ok(())
     }
@@ -153,9 +154,9 @@ impl World {
     }
 
     /// Returns what a large event cost beyond the one credit that clients account for.
-    pub(super) fn refund_credit(&mut self, seat: usize, watch: WatchId, event: &Event) {
-        let local = self.nodes[seat].clock.read(self.now);
-        if let Some(process) = self.nodes[seat].process_mut() {
+    pub(super) fn refund_credit(&mut self, node_index: usize, watch: WatchId, event: &Event) {
+        let local = self.nodes[node_index].clock.read(self.now);
+        if let Some(process) = self.nodes[node_index].process_mut() {
             let events = event.credits(process.replica.policy().watch_credit_bytes) - 1;
             if events > 0 {
                 process

@@ -45,12 +45,12 @@ impl World {
             return Ok(());
         }
         let mut draw = self.seed.draw(Purpose::Fork, count, u64::MAX);
-        let seat = draw.place(self.options.members);
-        let node = &self.nodes[seat];
+        let node_index = draw.place(self.options.members);
+        let node = &self.nodes[node_index];
         let mut fates = FaultSchedule::of_chance(Intensities::off());
-        let (disk, tables) = node.fork(fates.at(Place::Node(seat), 0), &mut draw);
+        let (disk, tables) = node.fork(fates.at(Place::Node(node_index), 0), &mut draw);
         match recover(
-            &self.birth,
+            &self.bootstrap,
             node.id,
             &disk,
             &tables,
@@ -60,7 +60,7 @@ impl World {
         ) {
             Ok((found, _)) => self
                 .checks
-                .check_recovery(seat, found.store, &found.entries),
+                .check_recovery(node_index, found.store, &found.entries),
             // R11 decides whether that is allowed.
             Err(_) => Ok(()),
         }
@@ -73,31 +73,32 @@ impl World {
             return Ok(());
         }
         let mut images = Vec::new();
-        for seat in 0..self.nodes.len() {
-            match self.after_power_cut(seat, count, None) {
+        for node_index in 0..self.nodes.len() {
+            match self.after_power_cut(node_index, count, None) {
                 Ok(image) => images.push(image),
                 Err(refusal) => {
-                    let what = format!("n{seat} could not start after a power cut: {refusal:?}");
-                    return Err(Violation::new("R11", &[seat], what));
+                    let what =
+                        format!("n{node_index} could not start after a power cut: {refusal:?}");
+                    return Err(Violation::new("R11", &[node_index], what));
                 }
             }
         }
         self.checks.forked(&images)?;
-        let seat = count % self.nodes.len() as u64;
-        let seat = usize::try_from(seat).expect("a seat");
-        self.without_the_end(seat, count, &images[seat])
+        let node_index = count % self.nodes.len() as u64;
+        let node_index = usize::try_from(node_index).expect("a seat");
+        self.without_the_end(node_index, count, &images[node_index])
     }
 
     /// Repeats the recovery of `seat` with an unreadable WAL tail (D10). Without that fault it
     /// recovers `whole`.
-    fn without_the_end(&self, seat: usize, count: u64, whole: &Image) -> Verdict {
-        let node = &self.nodes[seat];
+    fn without_the_end(&self, node_index: usize, count: u64, whole: &Image) -> Verdict {
+        let node = &self.nodes[node_index];
         let mut draw = self.seed.draw(Purpose::Fork, count, 0);
         let Some(bad) = node.disk.borrow().end_of_log(&mut draw) else {
             return Ok(());
         };
-        match self.after_power_cut(seat, count, Some(bad)) {
-            Ok(found) if !node.impaired => misses_its_end(seat, &found, whole),
+        match self.after_power_cut(node_index, count, Some(bad)) {
+            Ok(found) if !node.impaired => misses_its_end(node_index, &found, whole),
             // A member that detects the loss refuses to start, and is replaced.
             Ok(_) | Err(_) => Ok(()),
         }
@@ -106,35 +107,35 @@ impl World {
     /// The state that `seat` would recover after a power cut now, with sector `bad` unreadable.
     fn after_power_cut(
         &self,
-        seat: usize,
+        node_index: usize,
         count: u64,
         bad: Option<Sector>,
     ) -> Result<Image, Refusal> {
-        if !self.has_joined(seat) {
+        if !self.has_joined(node_index) {
             return Ok(Image::default());
         }
-        let node = &self.nodes[seat];
-        let mut draw = self.seed.draw(Purpose::Fork, count, seat as u64 + 1);
+        let node = &self.nodes[node_index];
+        let mut draw = self.seed.draw(Purpose::Fork, count, node_index as u64 + 1);
         // Enable every kind of loss, regardless of this run's faults.
         let losses = [Fault::D3, Fault::D4, Fault::D5, Fault::D13].map(|fault| (fault, 100));
         let mut fates = FaultSchedule::of_chance(Intensities::off().with(&losses));
-        let here = fates.at(Place::Node(seat), 0);
+        let here = fates.at(Place::Node(node_index), 0);
         let (disk, tables) = node.fork(here, &mut draw);
         if let Some(bad) = bad {
             disk.borrow_mut().lose(bad);
         }
-        let (birth, limits, impaired) = (&self.birth, self.limits, node.impaired);
+        let (bootstrap, limits, impaired) = (&self.bootstrap, self.limits, node.impaired);
         // A power cut does not affect the tables, so loading them occasionally is enough.
         if count.is_multiple_of(TABLES_EVERY)
             || self.options.fork_every == 0
             || self.options.has_churn()
         {
-            let (found, _) = recover(birth, node.id, &disk, &tables, limits, impaired, 0)?;
+            let (found, _) = recover(bootstrap, node.id, &disk, &tables, limits, impaired, 0)?;
             let (term, applied) = (found.hard_state, found.store.applied());
             let image = Image::recovered(term, applied, found.log_start, &found.entries);
             return Ok(image.owing(found.held));
         }
-        let log = recover_log(birth, &disk, &tables, limits, impaired)?;
+        let log = recover_log(bootstrap, &disk, &tables, limits, impaired)?;
         let tail = log.tail;
         let image = Image::recovered(log.hard_state, tables.applied, tail.start, &tail.entries);
         Ok(image.owing(tail.held))

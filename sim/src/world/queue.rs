@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_first_does_so_in_its_order() {
+    fn prioritized_events_keep_their_order() {
         let mut queue = Queue::new();
         queue.push(Time(1), (0, 1, 'c'));
         queue.push_first(Time(1), (9, 9, 'a'));

@@ -11,7 +11,7 @@ use quorate_core::{NodeId, RequestError, RequestId};
 use super::World;
 use super::deferred::is_deferred;
 use super::session::{may_share_id, task_of};
-use crate::check::linearizability::{Asked, is_refusal};
+use crate::check::linearizability::{Invocation, is_refusal};
 use crate::check::session::Answer;
 use crate::check::v3::request::Access;
 use crate::check::{Checks, Verdict, Violation, quota};
@@ -45,8 +45,8 @@ impl World {
             });
         }
         match self.clients[client].begin(wanted) {
-            Begun::Operation { seat } => {
-                if self.fates.dials.on(Fault::K9) && self.leader() != Some(seat) {
+            Begun::Operation { seat: node_index } => {
+                if self.fates.dials.on(Fault::K9) && self.leader() != Some(node_index) {
                     self.fates.count(Fault::K9);
                 }
                 let pending = self.clients[client].pending.clone().expect("just begun");
@@ -56,11 +56,11 @@ impl World {
             Begun::Stream { opened, closed } => {
                 if let Some((stream, state)) = closed {
                     self.checks.streams.forgets(stream);
-                    if let Some((watch, seat)) = state.open
-                        && let Some(process) = self.nodes[seat].process_mut()
+                    if let Some((watch, node_index)) = state.open
+                        && let Some(process) = self.nodes[node_index].process_mut()
                         && process.watches.remove(&watch).is_some()
                     {
-                        self.input(seat, Input::Unwatch { watch })?;
+                        self.input(node_index, Input::Unwatch { watch })?;
                     }
                 }
                 self.queue.push(
@@ -98,12 +98,12 @@ impl World {
     }
 
     /// Sends a request from the probe client.
-    pub(crate) fn ask_apart(&mut self, asked: Asked, seat: usize) {
-        self.ask_as(self.options.clients, asked, seat);
+    pub(crate) fn send_probe(&mut self, asked: Invocation, node_index: usize) {
+        self.ask_as(self.options.clients, asked, node_index);
     }
 
     /// Sends a request from an idle client.
-    pub(crate) fn ask_as(&mut self, client: usize, asked: Asked, seat: usize) {
+    pub(crate) fn ask_as(&mut self, client: usize, asked: Invocation, node_index: usize) {
         self.clients[client].begun += 1;
         let number = ((client as u64) << 32) | self.clients[client].begun;
         self.checks.witness.asks(number, asked.clone());
@@ -111,14 +111,14 @@ impl World {
             operation: number,
             asked,
             attempt: 1,
-            seat,
+            seat: node_index,
         });
         self.ask(client, Duration::ZERO);
     }
 
     /// Sends a duplicate of the client's pending request to the same member, and abandons it at
     /// once.
-    pub(crate) fn ask_needlessly(&mut self, client: usize) {
+    pub(crate) fn send_duplicate(&mut self, client: usize) {
         if let Some(pending) = &self.clients[client].pending {
             let letter = Rc::new(pending.letter(client, true));
             let later = Duration::from_millis(1);
@@ -129,15 +129,17 @@ impl World {
     /// Clients only know the initial members. As a proxy would, this spreads their requests over
     /// the machines that are in service now.
     fn reroute(&mut self, client: usize) {
-        let seats = self.in_service();
+        let node_indexes = self.in_service();
         if let Some(pending) = &mut self.clients[client].pending {
             let mut draw = self.seed.draw(
                 Purpose::Request,
                 pending.operation,
                 (1 << 33) | pending.attempt,
             );
-            if !seats.contains(&pending.seat) || self.chaos_ended.is_none() && draw.percent(30) {
-                pending.seat = *draw.pick(&seats);
+            if !node_indexes.contains(&pending.seat)
+                || self.chaos_ended.is_none() && draw.percent(30)
+            {
+                pending.seat = *draw.pick(&node_indexes);
             }
         }
     }
@@ -146,7 +148,7 @@ impl World {
         if self.options.has_churn() {
             self.reroute(client);
         }
-        self.see_asked(client, after);
+        self.record_request(client, after);
         let Some(pending) = &self.clients[client].pending else {
             return;
         };
@@ -176,15 +178,15 @@ impl World {
             Some(_) => 1,
             None => self.options.waits,
         };
-        let mut patience = self.options.patience * waits;
+        let mut timeout = self.options.patience * waits;
         let mut draw = self
             .seed
             .draw(Purpose::Request, operation, (1 << 32) | attempt);
         let gives_up = !probes && draw.percent(self.fates.dials.scale(Fault::K1, 30));
         if self.fates.strikes(Fault::K1, place, attempt, gives_up) {
-            patience = Duration::from_nanos(draw.below(nanos(self.options.unit()) / 8));
+            timeout = Duration::from_nanos(draw.below(nanos(self.options.unit()) / 8));
         }
-        self.time_out(at + patience, client, operation, attempt);
+        self.time_out(at + timeout, client, operation, attempt);
     }
 
     fn time_out(&mut self, at: Time, client: usize, operation: u64, attempt: u64) {
@@ -197,7 +199,7 @@ impl World {
     }
 
     /// Restores the normal timeout for pending requests at the end of the fault phase.
-    pub(crate) fn lose_patience(&mut self) {
+    pub(crate) fn restore_timeouts(&mut self) {
         if self.options.waits == 1 {
             return;
         }
@@ -217,23 +219,23 @@ impl World {
             client,
             operation,
             attempt,
-            seat,
+            seat: node_index,
             ref asked,
             is_needless,
         } = **letter;
-        if !self.is_awake(seat) {
+        if !self.is_awake(node_index) {
             let letter = letter.clone();
-            self.hold_back(seat, Event::Arrive { letter });
+            self.hold_back(node_index, Event::Arrive { letter });
             return Ok(());
         }
-        self.see_arrived(seat, operation, attempt);
+        self.see_arrived(node_index, operation, attempt);
         let is_awaited = self.awaits(letter);
         if !is_awaited && !is_needless && self.chaos_ended.is_some() {
             // Drop requests that timed out in the fault phase.
             return Ok(());
         }
-        let incarnation = self.nodes[seat].incarnation;
-        let Some(process) = self.nodes[seat].process_mut() else {
+        let incarnation = self.nodes[node_index].incarnation;
+        let Some(process) = self.nodes[node_index].process_mut() else {
             if !is_awaited {
                 return Ok(());
             }
@@ -247,10 +249,10 @@ impl World {
         process.taken += 1;
         let request = RequestId(process.taken);
         let handed = match asked {
-            Asked::Write(command) if Access::of(asked) == Access::Write => {
+            Invocation::Write(command) if Access::of(asked) == Access::Write => {
                 Some(self.checks.witness.hands_in(command))
             }
-            Asked::Write(_) | Asked::Read(_) => None,
+            Invocation::Write(_) | Invocation::Read(_) => None,
         };
         let caller = Caller {
             letter: letter.clone(),
@@ -258,49 +260,54 @@ impl World {
         };
         process.requests.insert(request, caller);
         self.checks
-            .before_request(self.now, seat, request, asked, &process.replica);
+            .before_request(self.now, node_index, request, asked, &process.replica);
         if is_needless || !is_awaited && attempt.is_multiple_of(2) {
             // Its connection is already closed, which some nodes notice soon.
             let cancel = Event::Cancel {
-                seat,
+                seat: node_index,
                 incarnation,
                 request,
             };
             self.queue.push(self.now, cancel);
         }
         if client < self.options.clients {
-            self.cancel_soon(seat, request);
+            self.cancel_soon(node_index, request);
         }
         match asked {
-            Asked::Write(command) => {
+            Invocation::Write(command) => {
                 let command = (**command).clone();
                 self.set_quota(letter);
                 match asked.v3() {
                     // Only a proposal can carry a request ID.
                     Some(call) if command.client.is_none() => {
-                        self.submit_v3(seat, request, &command, call)?
+                        self.submit_v3(node_index, request, &command, call)?
                     }
-                    Some(_) | None => self.input(seat, Input::Propose { request, command })?,
+                    Some(_) | None => {
+                        self.input(node_index, Input::Propose { request, command })?
+                    }
                 }
-                self.got_to_do(seat)
+                self.got_to_do(node_index)
             }
-            Asked::Read(query) => {
+            Invocation::Read(query) => {
                 let query = query.clone();
-                self.input(seat, Input::Read { request, query })
+                self.input(node_index, Input::Read { request, query })
             }
         }
     }
 
     pub(super) fn reply(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         result: Result<Reply, RequestError>,
     ) -> Verdict {
-        let process = self.nodes[seat].process_mut().expect("it just replied");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("it just replied");
         let Some(caller) = process.requests.remove(&request) else {
-            let what = format!("n{seat} responds to {request}, which is not pending: {result:?}");
-            return Err(Violation::new("L3", &[seat], what));
+            let what =
+                format!("n{node_index} responds to {request}, which is not pending: {result:?}");
+            return Err(Violation::new("L3", &[node_index], what));
         };
         match result {
             Ok(reply) if is_deferred(&reply) => {
@@ -309,19 +316,19 @@ impl World {
                 if asked.v3().is_none() || !Access::of(asked).is_read() {
                     let result = Ok(reply.clone().into_response());
                     self.checks
-                        .replies(self.now, seat, request, &result, None)?;
+                        .replies(self.now, node_index, request, &result, None)?;
                 }
-                self.defer_reply(seat, request, caller, reply);
+                self.defer_reply(node_index, request, caller, reply);
                 Ok(())
             }
-            result => self.respond(seat, request, caller, result),
+            result => self.respond(node_index, request, caller, result),
         }
     }
 
     /// Evaluates and checks a result, and sends it to the client.
     pub(super) fn respond(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         Caller { letter, handed }: Caller,
         result: Result<Reply, RequestError>,
@@ -338,28 +345,34 @@ impl World {
             Ok(_) | Err(_) => None,
         };
         let mut result = result.map(Reply::into_response);
-        let process = self.nodes[seat].process().expect("it just replied");
+        let process = self.nodes[node_index].process().expect("it just replied");
         let (operation, attempt) = (letter.operation, letter.attempt);
         let is_read = Access::of(&letter.asked).is_read();
         let open = (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
         let (mut is_capable, mut is_v3_read, mut v3) = (true, false, None);
         if let (Some(call), Ok(response)) = (letter.asked.v3(), &result) {
-            let response =
-                self.complete_v3(seat, letter.client, request, call, response.header, outcome)?;
+            let response = self.complete_v3(
+                node_index,
+                letter.client,
+                request,
+                call,
+                response.header,
+                outcome,
+            )?;
             is_capable = v3.insert(response).1 != Err(v3::Error::NotCapable);
             is_v3_read = is_read;
         }
         // Those two replies look like the acknowledgement of a write, but are none.
         if is_capable && !is_v3_read && !was_deferred {
             self.checks
-                .replies(self.now, seat, request, &result, open)?;
+                .replies(self.now, node_index, request, &result, open)?;
         }
         if !is_capable || quota::is_exceeded(&result) {
             // From here on it counts like any write that was refused before reaching the log.
             result = Err(RequestError::Busy);
         }
         self.trace
-            .event(self.now, trace::ANSWERS, seat as u64, digest(&result));
+            .event(self.now, trace::ANSWERS, node_index as u64, digest(&result));
         self.see_reply(operation, attempt);
         let not_done = is_refusal(&result);
         if not_done {
@@ -371,7 +384,7 @@ impl World {
         if let Some(handed) = handed.filter(|_| result == Err(RequestError::Dropped))
             && !may_share_id(&letter)
         {
-            self.dropped(seat, request, handed)?;
+            self.dropped(node_index, request, handed)?;
         }
         if task_of(operation).is_some() {
             return self.answer_task(&letter, Answer { result, v3 });
@@ -387,10 +400,10 @@ impl World {
 
     /// Checks a report of an unknown outcome. It is justified if the request was cancelled, the
     /// member is shutting down, or a snapshot may hide a write without a request ID.
-    fn dropped(&self, seat: usize, request: RequestId, handed: u64) -> Verdict {
-        let process = self.nodes[seat].process().expect("it just replied");
+    fn dropped(&self, node_index: usize, request: RequestId, handed: u64) -> Verdict {
+        let process = self.nodes[node_index].process().expect("it just replied");
         let witness = &self.checks.witness;
-        let gives_up = process.stopping && self.checks.has_waited(seat, self.now);
+        let gives_up = process.stopping && self.checks.has_waited(node_index, self.now);
         let is_over = gives_up || process.cancelled.contains(&request);
         let installs = process.replica.raft().is_installing();
         let may_hide = installs || request <= RequestId(process.hidden);
@@ -398,7 +411,7 @@ impl World {
         if is_over || is_hidden || !self.checks.are_on() {
             return Ok(());
         }
-        witness.drops(seat, handed)
+        witness.drops(node_index, handed)
     }
 
     pub(super) fn answer(
@@ -410,13 +423,13 @@ impl World {
             client,
             operation,
             attempt,
-            seat,
+            seat: node_index,
             ref asked,
             ..
         } = *letter;
         if !self.awaits(letter) {
             // The client has given up, but the response must still be correct.
-            return self.checks.overheard(operation, seat, asked, result);
+            return self.checks.overheard(operation, node_index, asked, result);
         }
         self.see_answer(operation, attempt, result);
         self.history.returns(self.now, operation, result);
@@ -427,15 +440,16 @@ impl World {
                 model,
                 ..
             } = &mut self.checks;
-            witness.answers(operation, seat, result, ledger, model)?;
+            witness.answers(operation, node_index, result, ledger, model)?;
         }
         let mut draw = self
             .seed
             .draw(Purpose::ClientLink, operation, (1 << 32) | attempt);
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
-        let seat_of = |id| ids.iter().position(|&node| node == id);
+        let node_index_of = |id| ids.iter().position(|&node| node == id);
         let here = self.fates.at(Place::Request(operation), attempt);
-        let step = self.clients[client].answered(result, seat_of, &self.options, here, &mut draw);
+        let step =
+            self.clients[client].answered(result, node_index_of, &self.options, here, &mut draw);
         if client == self.options.clients
             && let Ok(Response { body, .. }) = &result
         {
@@ -449,15 +463,15 @@ impl World {
         client: usize,
         operation: u64,
         attempt: u64,
-        patience: bool,
+        timeout: bool,
     ) -> Verdict {
         let Some(pending) = self.current(client, operation, attempt) else {
             return Ok(());
         };
-        let seat = pending.seat;
-        let open = self.open_requests(seat, client, operation, attempt);
+        let node_index = pending.seat;
+        let open = self.open_requests(node_index, client, operation, attempt);
         // After the faults end, clients keep waiting: every accepted request must finish (V5).
-        if patience && self.chaos_ended.is_some() && !open.is_empty() {
+        if timeout && self.chaos_ended.is_some() && !open.is_empty() {
             let at = self.now + self.options.patience;
             self.time_out(at, client, operation, attempt);
             return Ok(());
@@ -465,16 +479,16 @@ impl World {
         let mut draw = self
             .seed
             .draw(Purpose::ClientLink, operation, (1 << 33) | attempt);
-        self.see_loss(operation, attempt, patience);
+        self.see_loss(operation, attempt, timeout);
         let here = self.fates.at(Place::Request(operation), attempt);
         let step = self.clients[client].lost(&self.options, here, &mut draw);
         self.follow(client, operation, step)?;
-        let incarnation = self.nodes[seat].incarnation;
-        for request in open.into_iter().filter(|_| patience) {
+        let incarnation = self.nodes[node_index].incarnation;
+        for request in open.into_iter().filter(|_| timeout) {
             self.queue.push(
                 self.now,
                 Event::Cancel {
-                    seat,
+                    seat: node_index,
                     incarnation,
                     request,
                 },
@@ -484,16 +498,23 @@ impl World {
     }
 
     /// Tells a member that a client has cancelled its request.
-    pub(super) fn cancel(&mut self, seat: usize, incarnation: u64, request: RequestId) -> Verdict {
-        if !self.is(seat, incarnation) {
+    pub(super) fn cancel(
+        &mut self,
+        node_index: usize,
+        incarnation: u64,
+        request: RequestId,
+    ) -> Verdict {
+        if !self.is(node_index, incarnation) {
             return Ok(());
         }
-        let process = self.nodes[seat].process_mut().expect("this incarnation");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("this incarnation");
         if !process.requests.contains_key(&request) {
             return Ok(());
         }
         process.cancelled.insert(request);
-        self.input(seat, Input::Cancel { request })
+        self.input(node_index, Input::Cancel { request })
     }
 
     /// A client gives up on its pending operation, if any, and closes the connection.
@@ -501,11 +522,11 @@ impl World {
         let Some(pending) = self.clients[client].pending.clone() else {
             return Ok(());
         };
-        let (seat, operation) = (pending.seat, pending.operation);
-        let incarnation = self.nodes[seat].incarnation;
-        for request in self.open_requests(seat, client, operation, pending.attempt) {
+        let (node_index, operation) = (pending.seat, pending.operation);
+        let incarnation = self.nodes[node_index].incarnation;
+        for request in self.open_requests(node_index, client, operation, pending.attempt) {
             let cancel = Event::Cancel {
-                seat,
+                seat: node_index,
                 incarnation,
                 request,
             };
@@ -517,12 +538,12 @@ impl World {
     /// The member's pending requests for this attempt.
     fn open_requests(
         &self,
-        seat: usize,
+        node_index: usize,
         client: usize,
         operation: u64,
         attempt: u64,
     ) -> Vec<RequestId> {
-        let Some(process) = self.nodes[seat].process() else {
+        let Some(process) = self.nodes[node_index].process() else {
             return Vec::new();
         };
         let asked = (client, operation, attempt);

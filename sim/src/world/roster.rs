@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_core::membership::{JoinTicket, Membership};
 use quorate_core::raft::Configuration;
-use quorate_core::{BirthRecord, Index, LogId};
+use quorate_core::{BootstrapRecord, Index, LogId};
 
 use super::World;
 use crate::check::membership::is_quorum;
@@ -42,10 +42,10 @@ pub(super) struct Machine {
 }
 
 impl Roster {
-    pub(super) fn new(birth: &BirthRecord, nodes: usize) -> Self {
+    pub(super) fn new(bootstrap: &BootstrapRecord, nodes: usize) -> Self {
         Self {
             applied: LogId::ZERO,
-            committed: Arc::new(Membership::initial(birth)),
+            committed: Arc::new(Membership::initial(bootstrap)),
             proposed: Vec::new(),
             changed_at: Time(0),
             machines: vec![Machine::default(); nodes],
@@ -59,8 +59,8 @@ impl Roster {
 
 impl World {
     /// Updates the roster after the replica at `seat` was polled.
-    pub(super) fn track_membership(&mut self, seat: usize) {
-        let Some(process) = self.nodes[seat].process() else {
+    pub(super) fn track_membership(&mut self, node_index: usize) {
+        let Some(process) = self.nodes[node_index].process() else {
             return;
         };
         let (replica, roster) = (&process.replica, &mut self.roster);
@@ -91,7 +91,7 @@ impl World {
         if !raft.is_leader() || !self.options.has_churn() {
             return;
         }
-        roster.machines[seat].has_led = true;
+        roster.machines[node_index].has_led = true;
         let (last, active) = (raft.last(), raft.configuration());
         let mut proposed = roster.proposed.iter();
         if last > roster.applied
@@ -100,48 +100,50 @@ impl World {
         {
             roster.proposed.push((last, active.clone()));
             roster.changed_at = self.now;
-            self.interrupt_change(seat);
+            self.interrupt_change(node_index);
         }
     }
 
-    pub(super) fn seats_where(&self, wanted: impl Fn(usize) -> bool) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|&seat| wanted(seat)).collect()
+    pub(super) fn nodes_where(&self, wanted: impl Fn(usize) -> bool) -> Vec<usize> {
+        (0..self.nodes.len())
+            .filter(|&node_index| wanted(node_index))
+            .collect()
     }
 
     /// The voters of the committed configuration.
     pub(super) fn voters(&self) -> Vec<usize> {
         let configuration = self.roster.committed.configuration();
-        self.seats_where(|seat| configuration.is_voter(self.nodes[seat].id))
+        self.nodes_where(|node_index| configuration.is_voter(self.nodes[node_index].id))
     }
 
     /// The nodes that are running or will be restarted.
     pub(super) fn in_service(&self) -> Vec<usize> {
-        self.seats_where(|seat| !self.nodes[seat].dead)
+        self.nodes_where(|node_index| !self.nodes[node_index].dead)
     }
 
-    pub(super) fn is_member(&self, seat: usize) -> bool {
+    pub(super) fn is_member(&self, node_index: usize) -> bool {
         self.roster
             .committed
             .members()
-            .contains_key(&self.nodes[seat].id)
+            .contains_key(&self.nodes[node_index].id)
     }
 
-    pub(super) fn is_removed(&self, seat: usize) -> bool {
-        self.roster.committed.is_removed(self.nodes[seat].id)
+    pub(super) fn is_removed(&self, node_index: usize) -> bool {
+        self.roster.committed.is_removed(self.nodes[node_index].id)
     }
 
     /// Whether `seat` is an initial member or has received a join ticket.
-    pub(super) fn has_joined(&self, seat: usize) -> bool {
-        seat < self.options.members || self.roster.machines[seat].ticket.is_some()
+    pub(super) fn has_joined(&self, node_index: usize) -> bool {
+        node_index < self.options.members || self.roster.machines[node_index].ticket.is_some()
     }
 
     /// Whether the intact nodes other than `excluded` can elect a leader, whichever of the
     /// proposed configurations takes effect.
     pub(super) fn can_progress_without(&self, excluded: &[usize]) -> bool {
         let is_available = |id| {
-            self.seat_of(id).is_some_and(|seat| {
-                let node = &self.nodes[seat];
-                !node.dead && !node.is_impaired() && !excluded.contains(&seat)
+            self.node_index_of(id).is_some_and(|node_index| {
+                let node = &self.nodes[node_index];
+                !node.dead && !node.is_impaired() && !excluded.contains(&node_index)
             })
         };
         let committed = self.roster.committed.configuration();
@@ -159,9 +161,9 @@ impl World {
 
     /// Whether the cluster could repair the log of `seat`. A member refuses to start if
     /// corruption takes it back to a configuration in which it was the only voter.
-    pub(super) fn can_repair(&self, seat: usize) -> bool {
-        let checkpoint = self.nodes[seat].tables.applied.index;
-        checkpoint >= self.roster.machines[seat].sole_voter_until
-            && self.can_progress_without(&[seat])
+    pub(super) fn can_repair(&self, node_index: usize) -> bool {
+        let checkpoint = self.nodes[node_index].tables.applied.index;
+        checkpoint >= self.roster.machines[node_index].sole_voter_until
+            && self.can_progress_without(&[node_index])
     }
 }

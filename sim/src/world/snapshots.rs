@@ -32,12 +32,12 @@ impl World {
     /// All frames of `sent` have arrived at `seat`. If it `may_corrupt`, D14 can strike.
     pub(super) fn store_snapshot(
         &mut self,
-        seat: usize,
+        node_index: usize,
         number: u64,
         sent: &Outgoing,
         may_corrupt: bool,
     ) -> Verdict {
-        let process = self.nodes[seat].process_mut().expect("it runs");
+        let process = self.nodes[node_index].process_mut().expect("it runs");
         let incoming = process.incoming.take().expect("it is built");
         let header = incoming.header().clone();
         let mut data = incoming.into_parcel();
@@ -53,20 +53,26 @@ impl World {
         // An evicted slice keeps its file here, so that recovery need not know the markers.
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
         data.add_files(sent.data.with_only(&absent.map(|file| file.id).collect()));
-        self.host_mut(seat).stored_header = Some(header);
-        self.put_on_disk(seat, number, Rc::new(data), sent.data.clone(), is_corrupt)
+        self.host_mut(node_index).stored_header = Some(header);
+        self.put_on_disk(
+            node_index,
+            number,
+            Rc::new(data),
+            sent.data.clone(),
+            is_corrupt,
+        )
     }
 
     /// A snapshot has arrived: its slices are put on disk, and its rows beside the tables.
     fn put_on_disk(
         &mut self,
-        seat: usize,
+        node_index: usize,
         number: u64,
         parcel: Rc<SnapshotData>,
         sent: Rc<SnapshotData>,
         is_damaged: bool,
     ) -> Verdict {
-        let node = &mut self.nodes[seat];
+        let node = &mut self.nodes[node_index];
         let incarnation = node.incarnation;
         let mut files = SimFiles::new(node.disk.clone());
         let full = parcel.unpack(&mut files).is_err();
@@ -80,12 +86,12 @@ impl World {
             is_damaged,
             full,
         });
-        let latency = self.disk_latency(seat, LatencyModel::sync_latency) * 4;
-        self.burn_within(seat, latency, 20, 1 << 41);
+        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4;
+        self.arm_crash_within(node_index, latency, 20, 1 << 41);
         self.queue.push(
             self.now + latency,
             Event::SnapshotStored {
-                seat,
+                seat: node_index,
                 incarnation,
                 number,
             },
@@ -96,14 +102,14 @@ impl World {
     /// Verifies a snapshot that has become durable, and passes it to the replica.
     pub(super) fn snapshot_stored(
         &mut self,
-        seat: usize,
+        node_index: usize,
         incarnation: u64,
         number: u64,
     ) -> Verdict {
-        if !self.is(seat, incarnation) {
+        if !self.is(node_index, incarnation) {
             return Ok(());
         }
-        let node = &mut self.nodes[seat];
+        let node = &mut self.nodes[node_index];
         let disk = node.disk.clone();
         let process = node.process_mut().expect("it is this incarnation");
         let place = process.storing.iter().position(|s| s.number == number);
@@ -119,30 +125,31 @@ impl World {
             ..
         } = process.storing.remove(place);
         disk.borrow_mut().complete(job);
-        let header = self.host_mut(seat).stored_header.take();
+        let header = self.host_mut(node_index).stored_header.take();
         let header = header.expect("it was being stored");
         if full {
-            self.sweep_slices(seat);
-            return self.conclude_transfer(seat, number, Err(SnapshotRefusal::Disk));
+            self.sweep_slices(node_index);
+            return self.conclude_transfer(node_index, number, Err(SnapshotRefusal::Disk));
         }
-        let store = match verify(seat, &header, &parcel, &SimFiles::new(disk))? {
+        let store = match verify(node_index, &header, &parcel, &SimFiles::new(disk))? {
             Ok(store) => {
-                integrity::snapshot(seat, parcel.tables.rows == sent.tables.rows)?;
+                integrity::snapshot(node_index, parcel.tables.rows == sent.tables.rows)?;
                 store
             }
             Err(_) if is_damaged => {
                 self.fates.count(Fault::D14);
-                self.sweep_slices(seat);
-                return self.conclude_transfer(seat, number, Err(SnapshotRefusal::Damaged));
+                self.sweep_slices(node_index);
+                return self.conclude_transfer(node_index, number, Err(SnapshotRefusal::Damaged));
             }
             Err(what) => {
-                let what = format!("n{seat} rejects an intact snapshot: {what}");
-                return Err(Violation::new("R15", &[seat], what));
+                let what = format!("n{node_index} rejects an intact snapshot: {what}");
+                return Err(Violation::new("R15", &[node_index], what));
             }
         };
-        self.checks.received(seat, &store, &parcel.tables.rows)?;
-        self.conclude_transfer(seat, number, Ok(header.last))?;
-        self.host_mut(seat).verified = Some((header, slices_of(&store)));
+        self.checks
+            .received(node_index, &store, &parcel.tables.rows)?;
+        self.conclude_transfer(node_index, number, Ok(header.last))?;
+        self.host_mut(node_index).verified = Some((header, slices_of(&store)));
         let mut draw = self.seed.draw(Purpose::Snapshot, number, 4);
         let comes_again = draw.percent(self.fates.dials.scale(Fault::N4, 60));
         let place = Place::Snapshot(number);
@@ -152,68 +159,80 @@ impl World {
             self.parcels.push(sent);
             let at = self.now + Duration::from_nanos(after);
             let parcel = self.parcels.len() - 1;
-            self.queue.push(at, Event::SnapshotAgain { seat, parcel });
+            self.queue.push(
+                at,
+                Event::SnapshotAgain {
+                    seat: node_index,
+                    parcel,
+                },
+            );
         }
-        let process = self.nodes[seat].process_mut().expect("it is up");
+        let process = self.nodes[node_index].process_mut().expect("it is up");
         process.received.push(parcel);
         let store = Box::new(store);
         // Check the watches now, before the snapshot replaces the history.
-        if let Some(process) = self.nodes[seat].process() {
+        if let Some(process) = self.nodes[node_index].process() {
             let reads = process.reads_history();
-            self.checks.watches_meet(seat, &process.replica, reads)?;
+            self.checks
+                .watches_meet(node_index, &process.replica, reads)?;
         }
-        self.input(seat, Input::SnapshotReceived { store })
+        self.input(node_index, Input::SnapshotReceived { store })
     }
 
     /// Discards a received snapshot.
-    pub(super) fn drop_snapshot(&mut self, seat: usize, last: LogId) -> Verdict {
-        self.take_received(seat, last)?;
-        self.host_mut(seat).receiver.on_discarded();
-        self.sweep_slices(seat);
+    pub(super) fn drop_snapshot(&mut self, node_index: usize, last: LogId) -> Verdict {
+        self.take_received(node_index, last)?;
+        self.host_mut(node_index).receiver.on_discarded();
+        self.sweep_slices(node_index);
         Ok(())
     }
 
     /// Installs a snapshot. It must replace the tables before the WAL restarts after it.
-    pub(super) fn install(&mut self, seat: usize, last: LogId, write: Write) -> Verdict {
-        let parcel = self.take_received(seat, last)?;
-        let incarnation = self.nodes[seat].incarnation;
-        let process = self.nodes[seat].process_mut().expect("it just spoke");
+    pub(super) fn install(&mut self, node_index: usize, last: LogId, write: Write) -> Verdict {
+        let parcel = self.take_received(node_index, last)?;
+        let incarnation = self.nodes[node_index].incarnation;
+        let process = self.nodes[node_index].process_mut().expect("it just spoke");
         assert!(
             process.checkpoint.is_none() && process.switching.is_none(),
             "the tables are being written"
         );
         process.switching = Some((parcel, write));
         process.hidden = process.taken;
-        let latency = self.disk_latency(seat, LatencyModel::sync_latency) * 2;
-        self.queue
-            .push(self.now + latency, Event::Switched { seat, incarnation });
-        self.burn_within(seat, latency, 20, 1 << 38);
+        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 2;
+        self.queue.push(
+            self.now + latency,
+            Event::Switched {
+                seat: node_index,
+                incarnation,
+            },
+        );
+        self.arm_crash_within(node_index, latency, 20, 1 << 38);
         self.look_at_forks(INSTALLS | (2 * self.installed))
     }
 
     /// The snapshot has durably replaced the tables, so submit the WAL write.
-    pub(super) fn switched(&mut self, seat: usize, incarnation: u64) -> Verdict {
-        if !self.is(seat, incarnation) {
+    pub(super) fn switched(&mut self, node_index: usize, incarnation: u64) -> Verdict {
+        if !self.is(node_index, incarnation) {
             return Ok(());
         }
-        let burns = self.fates.dials.scale(Fault::P2, 40);
-        let jobs = self.nodes[seat].jobs;
+        let crashes_now = self.fates.dials.scale(Fault::P2, 40);
+        let jobs = self.nodes[node_index].jobs;
         let mut draw = self
             .seed
-            .draw(Purpose::Fault, (1 << 35) | seat as u64, jobs);
+            .draw(Purpose::Fault, (1 << 35) | node_index as u64, jobs);
         let count = (1 << 35) | jobs;
-        let node = &mut self.nodes[seat];
+        let node = &mut self.nodes[node_index];
         let process = node.process_mut().expect("it is this incarnation");
         let Some((parcel, write)) = process.switching.take() else {
             return Ok(());
         };
         process.backlog.push_back(LogTask::Append(write));
         // A crash between the two steps is the hard case (P2).
-        let (burns, place) = (draw.percent(burns), Place::Node(seat));
-        if self.fates.befalls(Fault::P2, place, count, burns) {
+        let (crashes_now, place) = (draw.percent(crashes_now), Place::Node(node_index));
+        if self.fates.befalls(Fault::P2, place, count, crashes_now) {
             process.log_fuse = true;
         }
-        self.marking.installed(seat, process);
+        self.marking.installed(node_index, process);
         let is_changing =
             self.roster.is_changing() || process.replica.raft().configuration().is_joint();
         self.marking
@@ -221,39 +240,44 @@ impl World {
             .add_if(is_changing, Mark::InstalledInConfiguration);
         node.tables = parcel.tables.clone();
         self.installed += 1;
-        self.checks.switched(seat, parcel.tables.applied);
-        self.see_installed(seat, parcel.tables.applied);
-        self.sweep_slices(seat);
+        self.checks.switched(node_index, parcel.tables.applied);
+        self.see_installed(node_index, parcel.tables.applied);
+        self.sweep_slices(node_index);
         let count = INSTALLS | (2 * self.installed + 1);
-        let host = self.host_mut(seat);
+        let host = self.host_mut(node_index);
         host.receiver.on_installed();
         let (header, slices) = host.verified.take().expect("it was verified");
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
-        self.evicted[seat].extend(absent.map(|file| file.id));
-        self.adopt_tables(seat, slices)?;
-        self.kick_log(seat)?;
+        self.evicted[node_index].extend(absent.map(|file| file.id));
+        self.adopt_tables(node_index, slices)?;
+        self.kick_log(node_index)?;
         self.look_at_forks(count)?;
-        self.take_turn(seat)
+        self.take_turn(node_index)
     }
 
     /// Unlinks the slices that nothing lists.
-    pub(super) fn sweep_slices(&self, seat: usize) {
-        let node = &self.nodes[seat];
+    pub(super) fn sweep_slices(&self, node_index: usize) {
+        let node = &self.nodes[node_index];
         let removed = remove_slices(&mut SimFiles::new(node.disk.clone()), &node.kept_slices());
         removed.expect("unlinking does not fail here");
         let job = node.disk.borrow_mut().take_job();
         node.disk.borrow_mut().complete(job);
     }
 
-    fn take_received(&mut self, seat: usize, last: LogId) -> Result<Rc<SnapshotData>, Violation> {
-        let process = self.nodes[seat].process_mut().expect("it just spoke");
+    fn take_received(
+        &mut self,
+        node_index: usize,
+        last: LogId,
+    ) -> Result<Rc<SnapshotData>, Violation> {
+        let process = self.nodes[node_index].process_mut().expect("it just spoke");
         let place = process
             .received
             .iter()
             .position(|parcel| parcel.tables.applied == last);
         let place = place.ok_or_else(|| {
-            let what = format!("n{seat} refers to a snapshot of {last} that it never received");
-            Violation::new("R15", &[seat], what)
+            let what =
+                format!("n{node_index} refers to a snapshot of {last} that it never received");
+            Violation::new("R15", &[node_index], what)
         })?;
         Ok(process.received.remove(place))
     }
@@ -261,7 +285,7 @@ impl World {
 
 /// Loads the received rows, and has core verify them and the slices on `disk`.
 fn verify(
-    seat: usize,
+    node_index: usize,
     header: &SnapshotHeader,
     data: &SnapshotData,
     disk: &SimFiles,
@@ -277,6 +301,6 @@ fn verify(
     if let Err(what) = header.verify(&store, sum_of) {
         return Ok(Err(what));
     }
-    verification_is_strict(seat, header, &store, sum_of)?;
+    verification_is_strict(node_index, header, &store, sum_of)?;
     Ok(Ok(store))
 }

@@ -42,8 +42,8 @@ impl Space {
 }
 
 impl World {
-    pub(super) fn new_space(&self, seat: usize) -> Space {
-        let mut draw = self.seed.draw(Purpose::Options, STREAM, seat as u64);
+    pub(super) fn new_space(&self, node_index: usize) -> Space {
+        let mut draw = self.seed.draw(Purpose::Options, STREAM, node_index as u64);
         let reserve_bytes = *draw.pick(&[0, 1_000, 20_000]);
         let mut limits = SpaceLimits::new(&self.options.config, &self.limits, reserve_bytes);
         limits.headroom_bytes = limits.headroom_bytes.min(*draw.pick(&[2_000, u64::MAX]));
@@ -53,7 +53,7 @@ impl World {
         Space {
             full_disk: FullDisk::default(),
             is_checkpoint_waiting: false,
-            reclaimer: CheckedReclaimer::new(seat, limits),
+            reclaimer: CheckedReclaimer::new(node_index, limits),
             alarm: CheckedAlarm::default(),
             total_bytes: *draw.pick(&[20_000, 100_000, 1 << 30]),
             stored: Vec::new(),
@@ -64,54 +64,74 @@ impl World {
     }
 
     /// Whether `seat` runs with production's resource policy, which includes eviction.
-    fn reclaims(&self, seat: usize) -> bool {
-        let process = self.nodes[seat].process();
+    fn reclaims(&self, node_index: usize) -> bool {
+        let process = self.nodes[node_index].process();
         process.is_some_and(|it| it.replica.policy().removal_step.is_some())
     }
 
     /// The tables are new: after a start, or an installed snapshot. Adopts the marked evictions.
-    pub(super) fn adopt_tables(&mut self, seat: usize, slices: Vec<Arc<SliceInfo>>) -> Verdict {
-        let host = self.host_mut(seat);
+    pub(super) fn adopt_tables(
+        &mut self,
+        node_index: usize,
+        slices: Vec<Arc<SliceInfo>>,
+    ) -> Verdict {
+        let host = self.host_mut(node_index);
         host.space.stored = slices;
         host.space.set_checkpoint_waiting(false);
         (host.space.dead_bytes, host.space.is_compaction_paused) = (0, false);
-        if !self.reclaims(seat) {
+        if !self.reclaims(node_index) {
             return Ok(());
         }
-        let (stored, marked) = (&self.host(seat).space.stored, &self.evicted[seat]);
+        let (stored, marked) = (
+            &self.host(node_index).space.stored,
+            &self.evicted[node_index],
+        );
         let eviction = Eviction::marked(stored, |id| marked.contains(&id));
         let kept = stored.iter().position(|slice| !marked.contains(&slice.id));
         let expected = &stored[..kept.unwrap_or(stored.len())];
-        evicts(seat, eviction.as_ref(), expected)?;
-        self.evict(seat, eviction);
+        evicts(node_index, eviction.as_ref(), expected)?;
+        self.evict(node_index, eviction);
         Ok(())
     }
 
     /// A checkpoint is durable.
-    pub(super) fn on_checkpoint_written(&mut self, seat: usize, changes: &Changes) -> Verdict {
-        let space = &mut self.host_mut(seat).space;
+    pub(super) fn on_checkpoint_written(
+        &mut self,
+        node_index: usize,
+        changes: &Changes,
+    ) -> Verdict {
+        let space = &mut self.host_mut(node_index).space;
         space.stored.clone_from(&changes.slices);
         space.dead_bytes += payload_bytes(changes);
         space.reclaimer.on_checkpoint();
         space.set_checkpoint_waiting(false);
-        self.reclaim_space(seat, None)
+        self.reclaim_space(node_index, None)
     }
 
     /// The free space that a member sees when a snapshot of `bytes` arrives.
-    pub(super) fn space_for_snapshot(&self, seat: usize, bytes: u64, number: u64) -> Option<u64> {
+    pub(super) fn space_for_snapshot(
+        &self,
+        node_index: usize,
+        bytes: u64,
+        number: u64,
+    ) -> Option<u64> {
         let mut draw = self.seed.draw(Purpose::Options, STREAM | 1, number);
-        self.reclaims(seat).then(|| draw.below(4 * bytes + 1))
+        self.reclaims(node_index).then(|| draw.below(4 * bytes + 1))
     }
 
     /// Consults the reclaimer, as the checkpoint thread does before `checkpoint` and when idle.
-    pub(super) fn reclaim_space(&mut self, seat: usize, checkpoint: Option<&Changes>) -> Verdict {
-        if !self.reclaims(seat) {
+    pub(super) fn reclaim_space(
+        &mut self,
+        node_index: usize,
+        checkpoint: Option<&Changes>,
+    ) -> Verdict {
+        if !self.reclaims(node_index) {
             return Ok(());
         }
-        let process = self.nodes[seat].process().expect("it has a policy");
+        let process = self.nodes[node_index].process().expect("it has a policy");
         let live_bytes = process.replica.store().row_bytes();
-        let (mut usage, mut draw) = self.measure(seat, live_bytes, checkpoint);
-        let space = &mut self.host_mut(seat).space;
+        let (mut usage, mut draw) = self.measure(node_index, live_bytes, checkpoint);
+        let space = &mut self.host_mut(node_index).space;
         let was_short = space.reclaimer.is_under_pressure();
         let eviction = space
             .reclaimer
@@ -122,26 +142,31 @@ impl World {
             usage.available_bytes += slices.map(|slice| slice.bytes).sum::<u64>();
             compact(space, live_bytes, usage, &mut draw)?;
         }
-        self.evict(seat, eviction);
+        self.evict(node_index, eviction);
         if is_short != was_short {
-            self.absorb(seat, Input::DiskPressure(is_short));
+            self.absorb(node_index, Input::DiskPressure(is_short));
         }
         Ok(())
     }
 
     /// Measures the volume. During faults, another program often fills it to around a threshold.
-    fn measure(&mut self, seat: usize, live: u64, checkpoint: Option<&Changes>) -> (Usage, Draw) {
-        self.host_mut(seat).space.measurements += 1;
-        let (node, space) = (&self.nodes[seat], &self.host(seat).space);
+    fn measure(
+        &mut self,
+        node_index: usize,
+        live: u64,
+        checkpoint: Option<&Changes>,
+    ) -> (Usage, Draw) {
+        self.host_mut(node_index).space.measurements += 1;
+        let (node, space) = (&self.nodes[node_index], &self.host(node_index).space);
         let count = (node.incarnation << 32) | space.measurements;
-        let stream = STREAM | (2 + seat as u64);
+        let stream = STREAM | (2 + node_index as u64);
         let mut draw = self.seed.draw(Purpose::Options, stream, count);
         let mut usage = Usage::default();
         usage.total_bytes = space.total_bytes;
         usage.table_bytes = live + space.dead_bytes;
         usage.is_full = space.full_disk.is_full();
         let (needed, wanted) = space.reclaimer.thresholds(usage, checkpoint);
-        let history = kept_bytes(&space.stored, &self.evicted[seat]);
+        let history = kept_bytes(&space.stored, &self.evicted[node_index]);
         let is_crowded = space.total_bytes < 1 << 30 && self.chaos_ended.is_none();
         usage.available_bytes = if node.disk.borrow().is_full() {
             0
@@ -155,26 +180,29 @@ impl World {
         (usage, draw)
     }
 
-    fn evict(&mut self, seat: usize, eviction: Option<Eviction>) {
+    fn evict(&mut self, node_index: usize, eviction: Option<Eviction>) {
         let Some(eviction) = eviction else {
             return;
         };
         let through = eviction.through;
-        self.absorb(seat, Input::HistoryEvicted { through });
+        self.absorb(node_index, Input::HistoryEvicted { through });
         for slice in &eviction.slices {
-            self.evicted[seat].insert(slice.id);
-            self.host_mut(seat).space.reclaimer.on_evicted(slice);
+            self.evicted[node_index].insert(slice.id);
+            self.host_mut(node_index).space.reclaimer.on_evicted(slice);
         }
     }
 
     /// Updates the quota alarm after a turn, or after the quota has refused a write.
-    pub(super) fn update_alarm(&mut self, seat: usize, event: Option<AlarmEvent>) -> Verdict {
-        let Some(process) = self.nodes[seat].process() else {
+    pub(super) fn update_alarm(&mut self, node_index: usize, event: Option<AlarmEvent>) -> Verdict {
+        let Some(process) = self.nodes[node_index].process() else {
             return Ok(());
         };
         let replica = &process.replica;
         let size = (replica.store().live_bytes(), replica.policy().quota_bytes);
-        self.host_mut(seat).space.alarm.step(seat, size, event)
+        self.host_mut(node_index)
+            .space
+            .alarm
+            .step(node_index, size, event)
     }
 }
 

@@ -26,7 +26,7 @@ impl World {
         self.scene = Timeline::of(span);
         // Record the requests issued when the world was created.
         for client in 0..self.clients.len() {
-            self.see_asked(client, Duration::ZERO);
+            self.record_request(client, Duration::ZERO);
         }
     }
 
@@ -37,16 +37,16 @@ impl World {
         }
         let (lying, carried) = (self.lying(), self.carried());
         let ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
-        let seat_of = |id| ids.iter().position(|&node| node == id);
+        let node_index_of = |id| ids.iter().position(|&node| node == id);
         let Timeline::On(film) = &mut self.scene else {
             return;
         };
         let before = std::mem::replace(&mut film.counters, self.fates.counters.clone());
-        for (seat, node) in self.nodes.iter().enumerate() {
+        for (node_index, node) in self.nodes.iter().enumerate() {
             let why = || reason(&before, &self.fates.counters);
-            film.stands(seat, standing(node, seat_of), why);
-            see_log(film, seat, node);
-            see_disk(film, seat, node);
+            film.stands(node_index, standing(node, node_index_of), why);
+            see_log(film, node_index, node);
+            see_disk(film, node_index, node);
         }
         if self.heal.is_some() && !film.is_healing {
             film.is_healing = true;
@@ -90,7 +90,7 @@ impl World {
             return;
         };
         let (kind, packet) = (kind_of(&withheld.body), encode_message(&withheld).into());
-        if let (Some(to), Some(film)) = (self.seat_of(to), self.scene.film())
+        if let (Some(to), Some(film)) = (self.node_index_of(to), self.scene.film())
             && let Some(message) = message(from, to, kind, &packet, film.now)
         {
             let (step, fate) = (film.step, "about to be sent".to_owned());
@@ -105,7 +105,7 @@ impl World {
     /// The lasting faults that affect each node now.
     fn lying(&self) -> Vec<(BandName, Time, String)> {
         let mut lying = Vec::new();
-        for (seat, node) in self.nodes.iter().enumerate() {
+        for (node_index, node) in self.nodes.iter().enumerate() {
             let until = node.paused_until;
             if until > self.now {
                 let (fault, text) = if node.clock.is_suspended(self.now) {
@@ -113,24 +113,28 @@ impl World {
                 } else {
                     (Fault::P5, "the process is paused")
                 };
-                lying.push(((fault, seat, Time(0)), until, text.to_owned()));
+                lying.push(((fault, node_index, Time(0)), until, text.to_owned()));
             }
             if node.disk.borrow().is_full() {
                 let text = "the disk is full".to_owned();
-                lying.push(((Fault::D12, seat, Time(0)), Time(u64::MAX), text));
+                lying.push(((Fault::D12, node_index, Time(0)), Time(u64::MAX), text));
             }
             if node.is_impaired() {
                 // The fault may also be D7 or D8. The preceding crash shows which.
                 let text = "corrupt log: cannot vote until repaired";
-                lying.push(((Fault::D6, seat, Time(0)), Time(u64::MAX), text.to_owned()));
+                lying.push((
+                    (Fault::D6, node_index, Time(0)),
+                    Time(u64::MAX),
+                    text.to_owned(),
+                ));
             }
-            if let Some(until) = self.network.clogged(seat, self.now) {
+            if let Some(until) = self.network.clogged(node_index, self.now) {
                 let text = "its links are stalled".to_owned();
-                lying.push(((Fault::N9, seat, Time(0)), until, text));
+                lying.push(((Fault::N9, node_index, Time(0)), until, text));
             }
             for cut in self.network.cuts(self.now) {
-                if let Some(text) = seen_from(cut, seat, self.nodes.len()) {
-                    lying.push(((cut.fault, seat, cut.since), cut.until, text));
+                if let Some(text) = seen_from(cut, node_index, self.nodes.len()) {
+                    lying.push(((cut.fault, node_index, cut.since), cut.until, text));
                 }
             }
         }
@@ -222,8 +226,8 @@ impl World {
     }
 
     /// Records a submitted WAL write.
-    pub(super) fn see_write(&mut self, seat: usize, write: &Write) {
-        let vote = write.hard_state.vote.and_then(|id| self.seat_of(id));
+    pub(super) fn see_write(&mut self, node_index: usize, write: &Write) {
+        let vote = write.hard_state.vote.and_then(|id| self.node_index_of(id));
         let Some(film) = self.scene.film() else {
             return;
         };
@@ -243,38 +247,38 @@ impl World {
             let says = || labels::entry(entry);
             film.entries.entry(entry.id).or_insert_with(says);
         }
-        film.writes(seat, Job::Log, write.seq.0, text, indexes);
+        film.writes(node_index, Job::Log, write.seq.0, text, indexes);
     }
 
     /// Records that `writes` became durable.
-    pub(super) fn see_durable(&mut self, seat: usize, writes: &[Write]) {
+    pub(super) fn see_durable(&mut self, node_index: usize, writes: &[Write]) {
         if let (Some(film), Some(last)) = (self.scene.film(), writes.last()) {
-            film.written(seat, Job::Log, last.seq.0, true);
+            film.written(node_index, Job::Log, last.seq.0, true);
         }
     }
 
     /// Records a fault that has no duration.
-    pub(super) fn see_strike(&mut self, fault: Fault, seat: usize) {
+    pub(super) fn record_injection(&mut self, fault: Fault, node_index: usize) {
         let is_moment = fault.kind().shown == Shown::AtOnce;
         if let Some(film) = self.scene.film().filter(|_| is_moment) {
             let what = fault.kind().what;
-            film.mark(Sign::Strike, Some(seat), format!("{fault} {what}"));
+            film.mark(Sign::Strike, Some(node_index), format!("{fault} {what}"));
         }
     }
 
     /// Records an installed snapshot.
-    pub(super) fn see_installed(&mut self, seat: usize, last: LogId) {
+    pub(super) fn see_installed(&mut self, node_index: usize, last: LogId) {
         if let Some(film) = self.scene.film() {
             film.mark(
                 Sign::Installed,
-                Some(seat),
+                Some(node_index),
                 format!("snapshot of {last} installed"),
             );
         }
     }
 
     /// Records an attempt that `client` sends after the delay `after`.
-    pub(super) fn see_asked(&mut self, client: usize, after: Duration) {
+    pub(super) fn record_request(&mut self, client: usize, after: Duration) {
         let at = self.now + after;
         let (Some(film), Some(pending)) = (self.scene.film(), &self.clients[client].pending) else {
             return;
@@ -294,8 +298,8 @@ impl World {
     }
 
     /// Records a request's arrival at its node, which may be down.
-    pub(super) fn see_arrived(&mut self, seat: usize, operation: u64, attempt: u64) {
-        let (now, is_up) = (self.now, self.nodes[seat].process().is_some());
+    pub(super) fn see_arrived(&mut self, node_index: usize, operation: u64, attempt: u64) {
+        let (now, is_up) = (self.now, self.nodes[node_index].process().is_some());
         if let Some(film) = self.scene.film()
             && let Some(tried) = film.attempt(operation, attempt)
         {
@@ -345,12 +349,12 @@ impl World {
     }
 
     /// Records an attempt that timed out or lost its connection.
-    pub(super) fn see_loss(&mut self, operation: u64, attempt: u64, patience: bool) {
+    pub(super) fn see_loss(&mut self, operation: u64, attempt: u64, timeout: bool) {
         let now = self.now;
         let Some(film) = self.scene.film() else {
             return;
         };
-        let text = if patience {
+        let text = if timeout {
             "timed out"
         } else {
             "the connection broke"
@@ -375,31 +379,36 @@ impl World {
     }
 
     /// A watcher is told of an event.
-    pub(super) fn see_event(&mut self, seat: usize, watch: WatchId, event: &StoreEvent) {
+    pub(super) fn see_event(&mut self, node_index: usize, watch: WatchId, event: &StoreEvent) {
         let index = event.id.index().0;
-        self.see_notice(seat, watch, index, || labels::event(event));
+        self.see_notice(node_index, watch, index, || labels::event(event));
     }
 
     /// A watch begins or ends.
-    pub(super) fn see_watch(&mut self, seat: usize, watch: WatchId, text: impl FnOnce() -> String) {
-        self.see_notice(seat, watch, 0, text);
+    pub(super) fn see_watch(
+        &mut self,
+        node_index: usize,
+        watch: WatchId,
+        text: impl FnOnce() -> String,
+    ) {
+        self.see_notice(node_index, watch, 0, text);
     }
 
     fn see_notice(
         &mut self,
-        seat: usize,
+        node_index: usize,
         watch: WatchId,
         index: u64,
         text: impl FnOnce() -> String,
     ) {
-        let watcher = self.watcher(seat, watch);
+        let watcher = self.watcher(node_index, watch);
         if let (Some(film), Some((client, _))) = (self.scene.film(), watcher) {
-            film.notice(client, seat, text(), index);
+            film.notice(client, node_index, text(), index);
         }
     }
 }
 
-fn standing(node: &Node, seat_of: impl Fn(NodeId) -> Option<usize>) -> Standing {
+fn standing(node: &Node, node_index_of: impl Fn(NodeId) -> Option<usize>) -> Standing {
     match &node.life {
         ProcessState::Down => Standing::without(Part::Down),
         ProcessState::Starting { .. } => Standing::without(Part::Starting),
@@ -414,8 +423,8 @@ fn standing(node: &Node, seat_of: impl Fn(NodeId) -> Option<usize>) -> Standing 
                     Role::Leader => Part::Leader,
                 },
                 term: state.term.0,
-                vote: state.vote.and_then(&seat_of),
-                leader: raft.leader().and_then(&seat_of),
+                vote: state.vote.and_then(&node_index_of),
+                leader: raft.leader().and_then(&node_index_of),
             }
         }
     }
@@ -431,11 +440,11 @@ fn reason(before: &Counters, after: &Counters) -> String {
     words.join(" ")
 }
 
-fn see_log(film: &mut Recording, seat: usize, node: &Node) {
+fn see_log(film: &mut Recording, node_index: usize, node: &Node) {
     let Some(process) = node.process() else {
         return;
     };
-    let (raft, before) = (process.replica.raft(), film.came(seat));
+    let (raft, before) = (process.replica.raft(), film.came(node_index));
     let now = Progress {
         last: raft.last(),
         persisted: raft.persisted_index().0,
@@ -454,29 +463,32 @@ fn see_log(film: &mut Recording, seat: usize, node: &Node) {
     } else {
         format!("{was} was truncated; the log ends at {}", now.last)
     };
-    film.comes(seat, now, cut);
+    film.comes(node_index, now, cut);
 }
 
-fn see_disk(film: &mut Recording, seat: usize, node: &Node) {
+fn see_disk(film: &mut Recording, node_index: usize, node: &Node) {
     let Some(process) = node.process() else {
         return;
     };
     let in_tables = |index| node.tables.applied.index.0 == index;
     let checkpoint = process.checkpoint.as_ref().map(|c| c.changes.applied);
-    film.works(seat, Job::Checkpoint, checkpoint, in_tables);
+    film.works(node_index, Job::Checkpoint, checkpoint, in_tables);
     let storing = process.storing.first().map(|s| s.parcel.tables.applied);
-    film.works(seat, Job::Store, storing, |_| true);
+    film.works(node_index, Job::Store, storing, |_| true);
     let install = process.switching.as_ref().map(|s| s.0.tables.applied);
-    film.works(seat, Job::Install, install, in_tables);
+    film.works(node_index, Job::Install, install, in_tables);
 }
 
 /// Describes which peers `cut` keeps `seat` from sending to or receiving from.
-fn seen_from(cut: &Cut, seat: usize, seats: usize) -> Option<String> {
-    let others = || (0..seats).filter(|&other| other != seat);
-    let out = |other: &usize| cut.links[seat * seats + other];
-    let into = |other: &usize| cut.links[other * seats + seat];
+fn seen_from(cut: &Cut, node_index: usize, node_indexes: usize) -> Option<String> {
+    let others = || (0..node_indexes).filter(|&other| other != node_index);
+    let out = |other: &usize| cut.links[node_index * node_indexes + other];
+    let into = |other: &usize| cut.links[other * node_indexes + node_index];
     let names = |of: &dyn Fn(&usize) -> bool| {
-        let names: Vec<_> = others().filter(of).map(|seat| format!("n{seat}")).collect();
+        let names: Vec<_> = others()
+            .filter(of)
+            .map(|node_index| format!("n{node_index}"))
+            .collect();
         names.join(" ")
     };
     let both = names(&|other| out(other) && into(other));

@@ -53,7 +53,7 @@ pub(crate) struct Transfer {
 #[derive(Debug)]
 enum Stream {
     /// The header is on its way.
-    Opening,
+    RecoveredState,
     /// This frame is on its way.
     Sending(Framer, SnapshotFrame),
     /// The receiver has all frames, and is storing and verifying them.
@@ -106,14 +106,14 @@ impl World {
 
     /// A leader wants a member to have a snapshot.
     pub(super) fn send_snapshot(&mut self, from: usize, to: NodeId) -> Verdict {
-        let to = self.seat_of(to).expect("members send to members");
+        let to = self.node_index_of(to).expect("members send to members");
         self.snapshots += 1;
         let transfer = Transfer {
             from,
             incarnation: self.nodes[from].incarnation,
             to,
             sending: None,
-            stream: Stream::Opening,
+            stream: Stream::RecoveredState,
             receiver: 0,
             due: self.now,
             stalled_since: None,
@@ -136,15 +136,18 @@ impl World {
             self.transfers.remove(&number);
             return Ok(());
         }
-        if let Some(seat) = [from, to].into_iter().find(|&seat| !self.is_awake(seat)) {
-            self.hold_back(seat, Event::Piece { transfer: number });
+        if let Some(node_index) = [from, to]
+            .into_iter()
+            .find(|&node_index| !self.is_awake(node_index))
+        {
+            self.hold_back(node_index, Event::Piece { transfer: number });
             return Ok(());
         }
         if transfer.sending.is_none() {
             return self.begin_transfer(number);
         }
         let is_connected = match transfer.stream {
-            Stream::Opening => self.nodes[to].process().is_some(),
+            Stream::RecoveredState => self.nodes[to].process().is_some(),
             Stream::Sending(..) => self.is(to, transfer.receiver),
             // The reply has timed out.
             Stream::Complete => false,
@@ -164,9 +167,9 @@ impl World {
             return Ok(());
         }
         transfer.stalled_since = None;
-        match std::mem::replace(&mut transfer.stream, Stream::Opening) {
+        match std::mem::replace(&mut transfer.stream, Stream::RecoveredState) {
             Stream::Sending(framer, frame) => self.deliver_frame(number, framer, frame),
-            Stream::Opening | Stream::Complete => self.deliver_header(number),
+            Stream::RecoveredState | Stream::Complete => self.deliver_header(number),
         }
     }
 
@@ -201,16 +204,20 @@ impl World {
     }
 
     /// `data` with its header, which omits the slices that `seat` has evicted.
-    fn outgoing(&mut self, seat: usize, data: Rc<SnapshotData>) -> Result<Outgoing, Violation> {
+    fn outgoing(
+        &mut self,
+        node_index: usize,
+        data: Rc<SnapshotData>,
+    ) -> Result<Outgoing, Violation> {
         let last = data.tables.applied;
         let hash = match self.state_hashes.get(&last) {
             Some(&hash) => hash,
             None => Store::load(data.tables.rows.iter())
-                .map_err(|error| Violation::new("E2", &[seat], error.to_string()))?
+                .map_err(|error| Violation::new("E2", &[node_index], error.to_string()))?
                 .hash(),
         };
         self.state_hashes.insert(last, hash);
-        Ok(Outgoing::new(data, hash, &self.evicted[seat]))
+        Ok(Outgoing::new(data, hash, &self.evicted[node_index]))
     }
 
     /// Sends the header or the next frame after `delay`.
@@ -240,14 +247,14 @@ impl World {
     /// Gives a header to the receiver at `seat`.
     fn offer_snapshot(
         &mut self,
-        seat: usize,
+        node_index: usize,
         number: u64,
         header: &SnapshotHeader,
     ) -> Result<SnapshotReply, Violation> {
-        self.expire_snapshot(seat)?;
+        self.expire_snapshot(node_index)?;
         let (files, evicted) = (
-            SimFiles::new(self.nodes[seat].disk.clone()),
-            &self.evicted[seat],
+            SimFiles::new(self.nodes[node_index].disk.clone()),
+            &self.evicted[node_index],
         );
         let local = header.slices.iter().map(|file| {
             let length = files.len(&slice::file_name(file.id)).ok();
@@ -255,11 +262,11 @@ impl World {
         });
         let local: Vec<_> = local.collect();
         let bytes = header.slices.iter().filter_map(|file| file.bytes).sum();
-        let available = self.space_for_snapshot(seat, bytes, number);
-        let receiver = &mut self.host_mut(seat).receiver;
+        let available = self.space_for_snapshot(node_index, bytes, number);
+        let receiver = &mut self.host_mut(node_index).receiver;
         let offer = receiver.on_header(header, &local, available)?;
         if matches!(offer.reply, SnapshotReply::From { .. }) {
-            let process = self.nodes[seat].process_mut().expect("it runs");
+            let process = self.nodes[node_index].process_mut().expect("it runs");
             let incoming = offer.build.map(Incoming::building);
             let mut incoming = incoming.or(process.incoming.take()).expect("it resumes");
             incoming.transfer = Some(number);
@@ -270,11 +277,16 @@ impl World {
     }
 
     /// Discards an interrupted snapshot whose time is up.
-    pub(super) fn expire_snapshot(&mut self, seat: usize) -> Verdict {
-        let now = self.nodes[seat].clock.read(self.now);
-        if self.nodes[seat].process().is_some() && self.host_mut(seat).receiver.on_time(now)? {
-            self.nodes[seat].process_mut().expect("it runs").incoming = None;
-            self.sweep_slices(seat);
+    pub(super) fn expire_snapshot(&mut self, node_index: usize) -> Verdict {
+        let now = self.nodes[node_index].clock.read(self.now);
+        if self.nodes[node_index].process().is_some()
+            && self.host_mut(node_index).receiver.on_time(now)?
+        {
+            self.nodes[node_index]
+                .process_mut()
+                .expect("it runs")
+                .incoming = None;
+            self.sweep_slices(node_index);
         }
         Ok(())
     }
@@ -327,10 +339,10 @@ impl World {
     }
 
     /// Returns whether the frame was the last one.
-    fn store_frame(&mut self, seat: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
-        let part = self.host_mut(seat).receiver.on_frame(frame)?;
+    fn store_frame(&mut self, node_index: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
+        let part = self.host_mut(node_index).receiver.on_frame(frame)?;
         let is_end = part == Part::End;
-        let process = self.nodes[seat].process_mut().expect("it runs");
+        let process = self.nodes[node_index].process_mut().expect("it runs");
         process.incoming.as_mut().expect("it is built").store(part);
         Ok(is_end)
     }
@@ -338,20 +350,24 @@ impl World {
     /// Reports the result of a verification to the receiver, and to the sender if it still waits.
     pub(super) fn conclude_transfer(
         &mut self,
-        seat: usize,
+        node_index: usize,
         number: u64,
         result: Result<LogId, SnapshotRefusal>,
     ) -> Verdict {
-        let reply = self.host_mut(seat).receiver.on_verified(result)?;
+        let reply = self.host_mut(node_index).receiver.on_verified(result)?;
         let Some(transfer) = self.transfers.get(&number).filter(|it| it.is_complete()) else {
             return Ok(());
         };
         let from = transfer.from;
-        if self.network.cut(self.now, seat, from, SNAPSHOT).is_some() {
+        if self
+            .network
+            .cut(self.now, node_index, from, SNAPSHOT)
+            .is_some()
+        {
             return Ok(());
         }
         let mut draw = self.seed.draw(Purpose::Snapshot, number, 3);
-        let at = self.network.stream(self.now, seat, from, &mut draw);
+        let at = self.network.stream(self.now, node_index, from, &mut draw);
         self.deliver_reply(number, &reply, at.since(self.now))
     }
 
@@ -360,7 +376,7 @@ impl World {
         let transfer = self.transfer_mut(number);
         let (to, receiver) = (transfer.to, transfer.receiver);
         transfer.stalled_since = None;
-        let stream = std::mem::replace(&mut transfer.stream, Stream::Opening);
+        let stream = std::mem::replace(&mut transfer.stream, Stream::RecoveredState);
         if matches!(stream, Stream::Sending(..)) && self.is(to, receiver) {
             let now = self.nodes[to].clock.read(self.now);
             self.host_mut(to).receiver.on_interrupted(now);
@@ -375,9 +391,9 @@ impl World {
 
     fn finish_transfer(&mut self, number: u64, delivered: bool, after: Duration) {
         let transfer = self.transfers.remove(&number).expect("it is in progress");
-        let (seat, peer, _, last) = transfer.seen();
+        let (node_index, peer, _, last) = transfer.seen();
         let event = Event::SnapshotTold {
-            seat,
+            seat: node_index,
             incarnation: transfer.incarnation,
             peer,
             last: last.unwrap_or(LogId::ZERO),
@@ -386,15 +402,15 @@ impl World {
         self.queue.push(self.now + after, event);
     }
 
-    pub(super) fn snapshot_told(
+    pub(super) fn snapshot_reported(
         &mut self,
-        seat: usize,
+        node_index: usize,
         incarnation: u64,
         peer: usize,
         last: LogId,
         delivered: bool,
     ) -> Verdict {
-        if !self.is(seat, incarnation) {
+        if !self.is(node_index, incarnation) {
             return Ok(());
         }
         let input = Input::SnapshotSent {
@@ -402,7 +418,7 @@ impl World {
             last,
             delivered,
         };
-        self.input(seat, input)
+        self.input(node_index, input)
     }
 
     /// N11: breaks the streams between two nodes.
@@ -419,26 +435,26 @@ impl World {
     }
 
     /// Whether a member is in the middle of sending a snapshot.
-    pub(super) fn is_sending(&self, seat: usize) -> bool {
+    pub(super) fn is_sending(&self, node_index: usize) -> bool {
         let mut transfers = self.transfers.values();
-        transfers.any(|it| it.from == seat && it.sending.is_some() && !it.is_complete())
+        transfers.any(|it| it.from == node_index && it.sending.is_some() && !it.is_complete())
     }
 
     /// N4: an old snapshot arrives once more, all at once.
-    pub(super) fn snapshot_again(&mut self, seat: usize, parcel: usize) -> Verdict {
-        if self.nodes[seat].process().is_none() {
+    pub(super) fn snapshot_again(&mut self, node_index: usize, parcel: usize) -> Verdict {
+        if self.nodes[node_index].process().is_none() {
             return Ok(());
         }
         self.fates.count(Fault::N4);
         self.snapshots += 1;
         let number = self.snapshots;
-        let snapshot = self.outgoing(seat, self.parcels[parcel].clone())?;
-        let reply = self.offer_snapshot(seat, number, &snapshot.header)?;
+        let snapshot = self.outgoing(node_index, self.parcels[parcel].clone())?;
+        let reply = self.offer_snapshot(node_index, number, &snapshot.header)?;
         let SnapshotReply::From { cursor, have } = reply else {
             return Ok(());
         };
         let mut framer = Framer::new(cursor, have, SnapshotFrame::BYTES);
-        while !self.store_frame(seat, snapshot.next_frame(seat, &mut framer)?)? {}
-        self.store_snapshot(seat, number, &snapshot, false)
+        while !self.store_frame(node_index, snapshot.next_frame(node_index, &mut framer)?)? {}
+        self.store_snapshot(node_index, number, &snapshot, false)
     }
 }

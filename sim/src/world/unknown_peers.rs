@@ -11,8 +11,8 @@ use crate::check::Verdict;
 use crate::rng::Draw;
 
 impl World {
-    pub(super) fn expects_strangers(&mut self, seat: usize) -> bool {
-        let process = self.nodes[seat].process_mut().expect("it just spoke");
+    pub(super) fn expects_unknown_peers(&mut self, node_index: usize) -> bool {
+        let process = self.nodes[node_index].process_mut().expect("it just spoke");
         let expected = process.strangers > 0;
         process.strangers = process.strangers.saturating_sub(1);
         expected
@@ -20,19 +20,19 @@ impl World {
 
     /// P7: a message of another cluster, or from or to a disk that was replaced. It must change
     /// nothing.
-    pub(super) fn stranger(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
+    pub(super) fn stranger(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let from = draw.place(self.nodes.len());
         let from_id = self.nodes[from].id;
-        self.allow_activation(seat);
-        let local = self.nodes[seat].clock.read(self.now);
-        let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(seat));
-        let mut birth = self.birth.hash();
+        self.allow_activation(node_index);
+        let local = self.nodes[node_index].clock.read(self.now);
+        let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(node_index));
+        let mut bootstrap = self.bootstrap.hash();
         match draw.below(3) {
-            0 => birth ^= 1,
+            0 => bootstrap ^= 1,
             1 => from_disk.0 ^= 1 << 64,
             _ => to_disk.0 ^= 1 << 64,
         }
-        let Some(process) = self.nodes[seat].process_mut() else {
+        let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
         let raft = process.replica.raft();
@@ -86,7 +86,7 @@ impl World {
             MessageBody::ReadIndexReply { nonce, index },
         ];
         let message = Message {
-            birth,
+            birth: bootstrap,
             from_disk,
             to_disk,
             term: Term(raft.hard_state().term.0 + draw.below(3)),
@@ -100,7 +100,7 @@ impl World {
             message: message.into(),
         };
         process.replica.handle_input(local, input);
-        self.checks.spoke(seat, before, &process.replica)?;
-        self.take_turn(seat)
+        self.checks.spoke(node_index, before, &process.replica)?;
+        self.take_turn(node_index)
     }
 }

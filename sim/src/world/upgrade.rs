@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Opening;
+use quorate_core::RecoveredState;
 use quorate_core::membership::{
     ClusterFormat, ClusterOptions, ClusterSecret, Membership, MembershipMessage,
 };
@@ -30,8 +30,8 @@ pub(super) struct Version {
 }
 
 impl Version {
-    pub(super) fn initial(options: &Options, seat: usize) -> Self {
-        let format = match options.dials.on(Fault::P9) && seat < options.members {
+    pub(super) fn initial(options: &Options, node_index: usize) -> Self {
+        let format = match options.dials.on(Fault::P9) && node_index < options.members {
             true => old_format(options),
             false => ClusterFormat::LATEST,
         };
@@ -50,42 +50,45 @@ impl Version {
 
 impl World {
     /// P9: upgrades the next old node or, now and then, rolls `seat` back.
-    pub(super) fn change_version(&mut self, seat: usize, draw: &mut Draw) -> Verdict {
+    pub(super) fn change_version(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let old = self
             .in_service()
             .into_iter()
             .find(|&it| self.versions[it].installed < ClusterFormat::LATEST);
         let previous = old_format(&self.options);
-        let (seat, format) = match old {
+        let (node_index, format) = match old {
             Some(old) if draw.percent(85) => (old, ClusterFormat::LATEST),
-            _ if self.roster.committed.format() <= previous => (seat, previous),
+            _ if self.roster.committed.format() <= previous => (node_index, previous),
             _ => return Ok(()),
         };
-        self.versions[seat].installed = format;
-        self.shut_down(seat)
+        self.versions[node_index].installed = format;
+        self.shut_down(node_index)
     }
 
     /// Completes an upgrade that has begun, when the fault phase ends.
     pub(super) fn finish_upgrade(&mut self) {
         let has_begun = |it: &Version| it.installed.max(it.highest) == ClusterFormat::LATEST;
         if self.versions.iter().any(has_begun) {
-            (0..self.nodes.len()).for_each(|seat| self.force_upgrade(seat));
+            (0..self.nodes.len()).for_each(|node_index| self.force_upgrade(node_index));
         }
     }
 
-    fn force_upgrade(&mut self, seat: usize) {
-        self.versions[seat].installed = ClusterFormat::LATEST;
-        if self.versions[seat].running < ClusterFormat::LATEST
-            && self.nodes[seat].process().is_some()
+    fn force_upgrade(&mut self, node_index: usize) {
+        self.versions[node_index].installed = ClusterFormat::LATEST;
+        if self.versions[node_index].running < ClusterFormat::LATEST
+            && self.nodes[node_index].process().is_some()
         {
-            self.crash(seat, Some(Duration::from_millis(1)));
+            self.crash(node_index, Some(Duration::from_millis(1)));
         }
     }
 
     /// P9: a healthy cluster uses the highest format that all its members support.
     pub(super) fn check_format(&self) -> Verdict {
         let voters = self.voters();
-        let supported = voters.iter().map(|&seat| self.versions[seat].running).min();
+        let supported = voters
+            .iter()
+            .map(|&node_index| self.versions[node_index].running)
+            .min();
         let active = self.roster.committed.format();
         ensure(Some(active) == supported, "P9", &voters, || {
             format!("the cluster uses format {active}, but its members support {supported:?}")
@@ -93,15 +96,15 @@ impl World {
     }
 
     /// Selects the version and options of a starting process.
-    pub(super) fn launch(&mut self, seat: usize, opening: &Opening) -> ClusterOptions {
+    pub(super) fn launch(&mut self, node_index: usize, opening: &RecoveredState) -> ClusterOptions {
         let stored = Membership::recovered(&opening.birth, &opening.store, &opening.entries);
-        let version = &mut self.versions[seat];
+        let version = &mut self.versions[node_index];
         // The old version cannot open a directory in the new format.
         version.running = version.installed.max(stored.format());
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([opening.seed.to_le_bytes()[0]; 32]));
         options.format_max = version.running;
-        options.ticket = self.roster.machines[seat].ticket.clone();
+        options.ticket = self.roster.machines[node_index].ticket.clone();
         options
     }
 
@@ -134,10 +137,10 @@ impl World {
 
     /// A leader may activate a format on any input. This gives it an empty one, so that the
     /// checkers do not attribute the new entry to the input that follows.
-    pub(super) fn allow_activation(&mut self, seat: usize) {
-        let local = self.nodes[seat].clock.read(self.now);
-        if let Some(process) = self.nodes[seat].process_mut()
-            && process.replica.required_format() < self.versions[seat].running
+    pub(super) fn allow_activation(&mut self, node_index: usize) {
+        let local = self.nodes[node_index].clock.read(self.now);
+        if let Some(process) = self.nodes[node_index].process_mut()
+            && process.replica.required_format() < self.versions[node_index].running
         {
             process.replica.handle_input(local, Input::Deadline);
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_core::replica::Input;
 use quorate_core::store::v3::{Call, Notification, Outcome, WatchUpdate};
 use quorate_core::store::{Command, Header};
-use quorate_core::{EndReason, RequestId, Revision, WatchId};
+use quorate_core::{EndReason, RequestId, V2Index, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::World;
@@ -28,26 +28,28 @@ const EVENT_BYTES: u32 = 250;
 impl World {
     pub(super) fn submit_v3(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         command: &Command,
         call: &Call,
     ) -> Verdict {
-        self.allow_activation(seat);
-        let local = self.nodes[seat].clock.read(self.now);
-        let replica = &mut self.nodes[seat]
+        self.allow_activation(node_index);
+        let local = self.nodes[node_index].clock.read(self.now);
+        let replica = &mut self.nodes[node_index]
             .process_mut()
             .expect("it took the request")
             .replica;
-        self.log.line(self.now, self.trace.steps(), &[seat], || {
-            format!("n{seat} < {request} {call:?}")
-        });
+        self.log
+            .line(self.now, self.trace.steps(), &[node_index], || {
+                format!("n{node_index} < {request} {call:?}")
+            });
         if Access::of_v3(&call.request) == Access::Write {
             let input = Input::Propose {
                 request,
                 command: command.clone(),
             };
-            self.checks.before_input(self.now, seat, &input, replica);
+            self.checks
+                .before_input(self.now, node_index, &input, replica);
         }
         let (call, admitted) = (call.clone(), command.admitted);
         replica.handle_input(
@@ -58,27 +60,27 @@ impl World {
                 admitted,
             },
         );
-        self.take_turn(seat)
+        self.take_turn(node_index)
     }
 
     /// Evaluates and checks the outcome behind a successful reply.
     pub(super) fn complete_v3(
         &mut self,
-        seat: usize,
+        node_index: usize,
         client: usize,
         request: RequestId,
         call: &Call,
         header: Header,
         outcome: Option<Outcome>,
     ) -> Result<V3Response, Violation> {
-        let node = &mut self.nodes[seat];
+        let node = &mut self.nodes[node_index];
         let (local, files) = (node.clock.read(self.now), SimFiles::new(node.disk.clone()));
         let replica = &mut node.process_mut().expect("it just replied").replica;
         let Some(outcome) = outcome else {
             return Err(Violation::new(
                 "A1",
-                &[seat],
-                format!("n{seat} has no outcome for {call:?}"),
+                &[node_index],
+                format!("n{node_index} has no outcome for {call:?}"),
             ));
         };
         let revision = outcome.revision();
@@ -91,20 +93,25 @@ impl World {
         }
         let response = (revision, reply);
         let encoded = postcard::to_allocvec(&response).expect("a response encodes");
-        self.trace
-            .event(self.now, trace::ANSWERS, seat as u64, xxh3_64(&encoded));
-        self.log.line(self.now, self.trace.steps(), &[seat], || {
-            labels::cut(format!("n{seat} > {request} {response:?}"))
-        });
+        self.trace.event(
+            self.now,
+            trace::ANSWERS,
+            node_index as u64,
+            xxh3_64(&encoded),
+        );
+        self.log
+            .line(self.now, self.trace.steps(), &[node_index], || {
+                labels::cut(format!("n{node_index} > {request} {response:?}"))
+            });
         self.checks
-            .check_v3_response(seat, call, header, &response)?;
+            .check_v3_response(node_index, call, header, &response)?;
         self.clients[client].v3.learn(&call.request, &response);
         Ok(response)
     }
 
     pub(super) fn open_v3_watch(
         &mut self,
-        seat: usize,
+        node_index: usize,
         client: usize,
         stream: u64,
         watch: WatchId,
@@ -114,23 +121,23 @@ impl World {
             .get_mut(&stream)
             .expect("it is being opened");
         // For a v3 watch, `credit` counts the bytes that the client has yet to give back.
-        (state.open, state.credit) = (Some((watch, seat)), 0);
+        (state.open, state.credit) = (Some((watch, node_index)), 0);
         let filter = v3::watch(
             &state.filter,
             state.next,
             &mut self.seed.draw(Purpose::Watcher, stream, 0),
         );
         let credit = state.pace.0.saturating_mul(EVENT_BYTES);
-        self.see_watch(seat, watch, || labels::cut(format!("v3 {filter:?}")));
-        let replica = &mut self.nodes[seat]
+        self.see_watch(node_index, watch, || labels::cut(format!("v3 {filter:?}")));
+        let replica = &mut self.nodes[node_index]
             .process_mut()
             .expect("it took the watch")
             .replica;
         self.checks
-            .v3_watch_opens(seat, client as u64, watch, &filter, credit, replica);
+            .v3_watch_opens(node_index, client as u64, watch, &filter, credit, replica);
         let stream = client as u64;
         self.absorb(
-            seat,
+            node_index,
             Input::WatchV3 {
                 stream,
                 watch,
@@ -138,36 +145,40 @@ impl World {
                 credit,
             },
         );
-        self.plan_mark(seat, watch);
-        self.take_turn(seat)
+        self.plan_mark(node_index, watch);
+        self.take_turn(node_index)
     }
 
     /// Requests progress for one watch or for its whole stream. Neither need be answered soon.
     pub(super) fn request_v3_progress(
         &mut self,
-        seat: usize,
+        node_index: usize,
         client: usize,
         watch: WatchId,
     ) -> Verdict {
-        self.plan_mark(seat, watch);
+        self.plan_mark(node_index, watch);
         if self
             .seed
             .draw(Purpose::Watcher, watch.0, self.now.0)
             .percent(50)
         {
-            return self.input(seat, Input::Progress { watch });
+            return self.input(node_index, Input::Progress { watch });
         }
-        let replica = &mut self.nodes[seat]
+        let replica = &mut self.nodes[node_index]
             .process_mut()
             .expect("the watch is open")
             .replica;
         self.checks
-            .v3_progress_requested(seat, client as u64, replica.store().v3_revision());
+            .v3_progress_requested(node_index, client as u64, replica.store().v3_revision());
         let stream = client as u64;
-        self.input(seat, Input::StreamProgress { stream })
+        self.input(node_index, Input::StreamProgress { stream })
     }
 
-    pub(super) fn on_v3_update(&mut self, seat: usize, notification: &Notification) -> Verdict {
+    pub(super) fn on_v3_update(
+        &mut self,
+        node_index: usize,
+        notification: &Notification,
+    ) -> Verdict {
         let Notification {
             stream,
             watch,
@@ -175,29 +186,31 @@ impl World {
             ..
         } = *notification;
         if task_of(stream).is_some() {
-            return self.notify_task(seat, notification);
+            return self.notify_task(node_index, notification);
         }
-        let process = self.nodes[seat].process().expect("it sent the update");
+        let process = self.nodes[node_index]
+            .process()
+            .expect("it sent the update");
         let watches = process.watches.iter().filter(|&(&id, &(client, _))| {
             client as u64 == stream && watch.is_none_or(|watch| watch == id)
         });
         let watches: Vec<_> = watches.map(|(&id, _)| id).collect();
-        self.checks.check_v3_update(seat, notification)?;
+        self.checks.check_v3_update(node_index, notification)?;
         for watch in watches {
-            self.see_watch(seat, watch, || labels::v3_update(update));
-            self.receive_v3_update(seat, watch, update);
+            self.see_watch(node_index, watch, || labels::v3_update(update));
+            self.receive_v3_update(node_index, watch, update);
         }
         Ok(())
     }
 
     /// Tracks where the client would resume, as clientv3 does.
-    fn receive_v3_update(&mut self, seat: usize, watch: WatchId, update: &WatchUpdate) {
-        let (client, stream) = self.watcher(seat, watch).expect("the watch is open");
+    fn receive_v3_update(&mut self, node_index: usize, watch: WatchId, update: &WatchUpdate) {
+        let (client, stream) = self.watcher(node_index, watch).expect("the watch is open");
         let streams = &mut self.clients[client].streams;
         let state = streams
             .get_mut(&stream)
             .expect("an open watch has a stream");
-        let after = |revision: i64| Some(Revision(revision.cast_unsigned() + 1));
+        let after = |revision: i64| Some(V2Index(revision.cast_unsigned() + 1));
         match *update {
             WatchUpdate::Created { revision } => state.next = state.next.or(after(revision)),
             WatchUpdate::Progress { revision } => state.next = after(revision),
@@ -228,11 +241,13 @@ impl World {
         self.trace.event(
             self.now,
             trace::NOTIFIES,
-            seat as u64,
+            node_index as u64,
             state.next.unwrap_or_default().0,
         );
         if state.open.is_none() {
-            let process = self.nodes[seat].process_mut().expect("it sent the update");
+            let process = self.nodes[node_index]
+                .process_mut()
+                .expect("it sent the update");
             process.watches.remove(&watch);
             if matches!(update, WatchUpdate::Ended(EndReason::Busy)) {
                 streams.remove(&stream);

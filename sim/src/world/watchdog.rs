@@ -16,7 +16,7 @@ use crate::world::event::Event;
 /// The observed leaders and their contact with peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Watchdog {
-    seats: Vec<Seat>,
+    node_indexes: Vec<NodeRecord>,
     /// The number of faults that can delay an election, at the last check.
     disturbances: u64,
     /// The last check that found a fault other than a single bad disk.
@@ -24,7 +24,7 @@ pub(crate) struct Watchdog {
 }
 
 #[derive(Clone, Debug)]
-struct Seat {
+struct NodeRecord {
     /// In which term it leads, and since when it was seen to.
     leads: Option<(Term, Time)>,
     /// When it last heard from each of the others.
@@ -42,10 +42,10 @@ struct Seat {
 }
 
 impl Watchdog {
-    pub(super) fn new(seats: usize) -> Self {
-        let seat = Seat {
+    pub(super) fn new(node_indexes: usize) -> Self {
+        let node_index = NodeRecord {
             leads: None,
-            heard: vec![Time(0); seats],
+            heard: vec![Time(0); node_indexes],
             still: Time(0),
             writing: None,
             full: None,
@@ -53,30 +53,30 @@ impl Watchdog {
             told: None,
         };
         Self {
-            seats: vec![seat; seats],
+            node_indexes: vec![node_index; node_indexes],
             disturbances: 0,
             disturbed: Time(0),
         }
     }
 
     /// A message of `from` reaches `seat`.
-    pub(super) fn hears(&mut self, now: Time, seat: usize, from: usize) {
-        self.seats[seat].heard[from] = now;
+    pub(super) fn hears(&mut self, now: Time, node_index: usize, from: usize) {
+        self.node_indexes[node_index].heard[from] = now;
     }
 
     /// C7: a timer of `seat` fires late.
-    pub(super) fn oversleeps(&mut self, seat: usize, until: Time) {
-        let still = &mut self.seats[seat].still;
+    pub(super) fn oversleeps(&mut self, node_index: usize, until: Time) {
+        let still = &mut self.node_indexes[node_index].still;
         *still = (*still).max(until);
     }
 
     /// A process starts.
-    pub(super) fn starts(&mut self, seat: usize) {
-        self.seats[seat].leads = None;
-        self.seats[seat].writing = None;
-        self.seats[seat].full = None;
-        self.seats[seat].told = None;
-        self.seats[seat].still = Time(0);
+    pub(super) fn starts(&mut self, node_index: usize) {
+        self.node_indexes[node_index].leads = None;
+        self.node_indexes[node_index].writing = None;
+        self.node_indexes[node_index].full = None;
+        self.node_indexes[node_index].told = None;
+        self.node_indexes[node_index].still = Time(0);
     }
 }
 
@@ -90,23 +90,24 @@ impl World {
             return Ok(());
         }
         self.look_at_disturbances();
-        for seat in 0..self.nodes.len() {
-            self.look_at(seat);
-            if let Some(process) = self.nodes[seat].process() {
+        for node_index in 0..self.nodes.len() {
+            self.look_at(node_index);
+            if let Some(process) = self.nodes[node_index].process() {
                 let reads = process.reads_history();
-                self.checks.watches_meet(seat, &process.replica, reads)?;
+                self.checks
+                    .watches_meet(node_index, &process.replica, reads)?;
             }
-            self.look_at_age(seat)?;
-            let state = &self.watchdog.seats[seat];
+            self.look_at_age(node_index)?;
+            let state = &self.watchdog.node_indexes[node_index];
             let Some((term, since)) = state.leads else {
                 continue;
             };
             let lead = Lead {
-                seat,
+                seat: node_index,
                 term,
                 since: since.max(state.still).max(self.roster.changed_at),
             };
-            deposed(self.now, lead, &[self.quorum_contact(seat)], unit)?;
+            deposed(self.now, lead, &[self.quorum_contact(node_index)], unit)?;
             let hangs = state.writing.map(|(_, since)| since);
             let hangs = hangs.into_iter().chain(state.full).min();
             let disturbed = self.watchdog.disturbed.max(state.ahead);
@@ -123,9 +124,12 @@ impl World {
             .expect("a leader runs")
             .replica
             .raft();
-        let mut heard = self.watchdog.seats[leader].heard.clone();
+        let mut heard = self.watchdog.node_indexes[leader].heard.clone();
         heard[leader] = self.now;
-        let heard_since = |id, since| self.seat_of(id).is_some_and(|seat| heard[seat] >= since);
+        let heard_since = |id, since| {
+            self.node_index_of(id)
+                .is_some_and(|node_index| heard[node_index] >= since)
+        };
         let has_quorum =
             |&since: &Time| is_quorum(raft.configuration(), |id| heard_since(id, since));
         heard
@@ -136,49 +140,54 @@ impl World {
             .unwrap_or_default()
     }
 
-    fn look_at_age(&mut self, seat: usize) -> Verdict {
+    fn look_at_age(&mut self, node_index: usize) -> Verdict {
         // A leader's staleness depends on its quorum, so it may jump when the voters change.
         // `has_led` is set only at the next poll, which may come after this check.
-        let process = self.nodes[seat].process();
+        let process = self.nodes[node_index].process();
         let leads = process.is_some_and(|process| process.replica.raft().is_leader());
-        if self.roster.machines[seat].has_led || leads && self.options.has_churn() {
+        if self.roster.machines[node_index].has_led || leads && self.options.has_churn() {
             return Ok(());
         }
-        let local = self.nodes[seat].clock.read(self.now);
-        if self.nodes[seat].process().is_some() {
-            let told = self.age(seat).map(|age| Instant(local.0 - nanos(age)));
-            let before = std::mem::replace(&mut self.watchdog.seats[seat].told, told);
-            remembers(seat, before, told)?;
+        let local = self.nodes[node_index].clock.read(self.now);
+        if self.nodes[node_index].process().is_some() {
+            let told = self
+                .age(node_index)
+                .map(|age| Instant(local.0 - nanos(age)));
+            let before = std::mem::replace(&mut self.watchdog.node_indexes[node_index].told, told);
+            remembers(node_index, before, told)?;
         }
-        let heard = self.watchdog.seats[seat].heard.iter().max();
-        let (Some(&heard), Some(age)) = (heard, self.age(seat)) else {
+        let heard = self.watchdog.node_indexes[node_index].heard.iter().max();
+        let (Some(&heard), Some(age)) = (heard, self.age(node_index)) else {
             return Ok(());
         };
         let dials = &self.options.dials;
         if self.nodes.len() == 1 || dials.on(Fault::C4) || dials.on(Fault::C5) {
             return Ok(());
         }
-        aged(seat, age, self.now.since(heard))
+        aged(node_index, age, self.now.since(heard))
     }
 
     /// The staleness that a member reports.
-    pub(crate) fn age(&self, seat: usize) -> Option<Duration> {
-        let node = &self.nodes[seat];
+    pub(crate) fn age(&self, node_index: usize) -> Option<Duration> {
+        let node = &self.nodes[node_index];
         let raft = node.process()?.replica.raft();
         raft.age(node.clock.read(self.now))
     }
 
-    fn look_at(&mut self, seat: usize) {
+    fn look_at(&mut self, node_index: usize) {
         let lasts = self.nodes.iter().map(|node| {
             let raft = node.process()?.replica.raft();
             // A member that needs repair cannot take over.
             raft.repairing().is_none().then_some(raft.last().index)
         });
         let lasts: Vec<_> = lasts.collect();
-        let mut others = lasts.iter().enumerate().filter(|(other, _)| *other != seat);
-        let is_ahead = others.all(|(_, last)| *last < lasts[seat]);
-        let node = &self.nodes[seat];
-        let state = &mut self.watchdog.seats[seat];
+        let mut others = lasts
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != node_index);
+        let is_ahead = others.all(|(_, last)| *last < lasts[node_index]);
+        let node = &self.nodes[node_index];
+        let state = &mut self.watchdog.node_indexes[node_index];
         state.still = state.still.max(node.paused_until);
         if is_ahead {
             state.ahead = self.now;
@@ -205,22 +214,22 @@ impl World {
     /// Records whether there is any fault other than one stalled or full disk.
     fn look_at_disturbances(&mut self) {
         let disturbances = disturbances(&self.fates.counters);
-        let hangs = |seat: &usize| {
-            let Seat { writing, full, .. } = &self.watchdog.seats[*seat];
+        let hangs = |node_index: &usize| {
+            let NodeRecord { writing, full, .. } = &self.watchdog.node_indexes[*node_index];
             let is_slow = |since| self.now.since(since) > self.options.unit() / 4;
             full.is_some() || writing.is_some_and(|(_, since)| is_slow(since))
         };
-        let well = |seat: usize| {
-            let node = &self.nodes[seat];
+        let well = |node_index: usize| {
+            let node = &self.nodes[node_index];
             node.paused_until <= self.now && node.process().is_some_and(|process| !process.stopping)
         };
-        let seats = 0..self.nodes.len();
+        let node_indexes = 0..self.nodes.len();
         let wrong = disturbances != self.watchdog.disturbances
             || self.network.is_disturbed(self.now)
-            || seats.clone().filter(hangs).count() > 1
-            || !seats.clone().all(well)
+            || node_indexes.clone().filter(hangs).count() > 1
+            || !node_indexes.clone().all(well)
             // A single member cannot transfer leadership.
-            || seats.len() < 2;
+            || node_indexes.len() < 2;
         self.watchdog.disturbances = disturbances;
         if wrong {
             self.watchdog.disturbed = self.now;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::replica::Input;
-use quorate_core::{EndReason, Revision, WatchId};
+use quorate_core::{EndReason, V2Index, WatchId};
 
 use super::World;
 use crate::check::Verdict;
@@ -26,7 +26,7 @@ impl World {
         &mut self,
         client: usize,
         stream: u64,
-        seat: Option<usize>,
+        node_index: Option<usize>,
     ) -> Verdict {
         let Some(state) = self.clients[client].streams.get_mut(&stream) else {
             return Ok(());
@@ -38,13 +38,13 @@ impl World {
         self.watches += 1;
         let watch = WatchId(self.watches);
         let mut draw = self.seed.draw(Purpose::Watcher, stream, state.opened);
-        let seat = seat.unwrap_or_else(|| draw.place(self.nodes.len()));
+        let node_index = node_index.unwrap_or_else(|| draw.place(self.nodes.len()));
         let (filter, since, credit) = (state.filter.clone(), state.next, state.pace.0);
         let once = state.once;
         let is_v3 = self.options.speaks_v3(client);
-        self.mark_watch(seat, since.filter(|_| !is_v3));
+        self.mark_watch(node_index, since.filter(|_| !is_v3));
         // The server opens no v3 watch before activation.
-        let Some(process) = self.nodes[seat]
+        let Some(process) = self.nodes[node_index]
             .process_mut()
             .filter(|it| !is_v3 || it.replica.store().v3_revision() > 0)
         else {
@@ -54,18 +54,18 @@ impl World {
         };
         process.watches.insert(watch, (client, stream));
         if is_v3 {
-            return self.open_v3_watch(seat, client, stream, watch);
+            return self.open_v3_watch(node_index, client, stream, watch);
         }
-        self.see_watch(seat, watch, || labels::watch(&filter, since));
+        self.see_watch(node_index, watch, || labels::watch(&filter, since));
         self.checks
             .streams
-            .opens(stream, watch, seat, &filter, since, once);
+            .opens(stream, watch, node_index, &filter, since, once);
         if let Some(state) = self.clients[client].streams.get_mut(&stream) {
-            state.open = Some((watch, seat));
+            state.open = Some((watch, node_index));
             state.credit = credit;
         }
         self.input(
-            seat,
+            node_index,
             Input::Watch {
                 watch,
                 filter,
@@ -75,21 +75,25 @@ impl World {
         )
     }
 
-    pub(super) fn watcher(&self, seat: usize, watch: WatchId) -> Option<(usize, u64)> {
-        self.nodes[seat].process()?.watches.get(&watch).copied()
+    pub(super) fn watcher(&self, node_index: usize, watch: WatchId) -> Option<(usize, u64)> {
+        self.nodes[node_index]
+            .process()?
+            .watches
+            .get(&watch)
+            .copied()
     }
 
     pub(super) fn notify(
         &mut self,
-        seat: usize,
+        node_index: usize,
         watch: WatchId,
         event: &Arc<quorate_core::store::Event>,
     ) -> Verdict {
-        self.see_event(seat, watch, event);
+        self.see_event(node_index, watch, event);
         self.checks.notified(watch, event)?;
-        self.refund_credit(seat, watch, event);
+        self.refund_credit(node_index, watch, event);
         self.notify_v2_task(watch, event)?;
-        let Some((client, stream)) = self.watcher(seat, watch) else {
+        let Some((client, stream)) = self.watcher(node_index, watch) else {
             return Ok(());
         };
         match self.clients[client].notified(stream, event) {
@@ -97,10 +101,10 @@ impl World {
             Read::Enough => {
                 self.clients[client].streams.remove(&stream);
                 self.checks.streams.forgets(stream);
-                if let Some(process) = self.nodes[seat].process_mut() {
+                if let Some(process) = self.nodes[node_index].process_mut() {
                     process.watches.remove(&watch);
                 }
-                self.absorb(seat, Input::Unwatch { watch });
+                self.absorb(node_index, Input::Unwatch { watch });
             }
             Read::Pause(pause) => {
                 // No watcher is slow after the fault phase.
@@ -124,8 +128,8 @@ impl World {
     }
 
     /// Schedules the next progress request of `watch`.
-    pub(super) fn plan_mark(&mut self, seat: usize, watch: WatchId) {
-        if let Some((client, stream)) = self.watcher(seat, watch) {
+    pub(super) fn plan_mark(&mut self, node_index: usize, watch: WatchId) {
+        if let Some((client, stream)) = self.watcher(node_index, watch) {
             let mark = Event::Mark {
                 client,
                 stream,
@@ -138,23 +142,25 @@ impl World {
     pub(super) fn ask_mark(&mut self, client: usize, stream: u64, watch: WatchId) -> Verdict {
         let state = self.clients[client].streams.get(&stream);
         match state.and_then(|state| state.open) {
-            Some((open, seat)) if open == watch && self.options.speaks_v3(client) => {
-                self.request_v3_progress(seat, client, watch)
+            Some((open, node_index)) if open == watch && self.options.speaks_v3(client) => {
+                self.request_v3_progress(node_index, client, watch)
             }
-            Some((open, seat)) if open == watch => self.input(seat, Input::Progress { watch }),
+            Some((open, node_index)) if open == watch => {
+                self.input(node_index, Input::Progress { watch })
+            }
             _ => Ok(()),
         }
     }
 
     /// Handles a progress notification, which advances the stream's resume index.
-    pub(super) fn mark(&mut self, seat: usize, watch: WatchId, next: Revision) -> Verdict {
+    pub(super) fn mark(&mut self, node_index: usize, watch: WatchId, next: V2Index) -> Verdict {
         self.checks.marked(watch, next)?;
-        if let Some((client, stream)) = self.watcher(seat, watch)
+        if let Some((client, stream)) = self.watcher(node_index, watch)
             && let Some(state) = self.clients[client].streams.get_mut(&stream)
         {
             state.next = Some(next);
         }
-        self.plan_mark(seat, watch);
+        self.plan_mark(node_index, watch);
         Ok(())
     }
 
@@ -162,7 +168,7 @@ impl World {
         let Some(state) = self.clients[client].streams.get_mut(&stream) else {
             return Ok(());
         };
-        let Some((open, seat)) = state.open else {
+        let Some((open, node_index)) = state.open else {
             return Ok(());
         };
         if open != watch {
@@ -174,20 +180,20 @@ impl World {
             state.credit += state.pace.0;
             state.pace.0
         };
-        self.input(seat, Input::Credit { watch, events })
+        self.input(node_index, Input::Credit { watch, events })
     }
 
     pub(super) fn watch_ends(
         &mut self,
-        seat: usize,
+        node_index: usize,
         watch: WatchId,
         reason: EndReason,
-        resume: Revision,
+        resume: V2Index,
     ) -> Verdict {
-        self.see_watch(seat, watch, || format!("watch ends: {reason:?}"));
+        self.see_watch(node_index, watch, || format!("watch ends: {reason:?}"));
         self.checks.watch_ends(watch, reason, resume)?;
         self.end_v2_task(watch);
-        let process = self.nodes[seat].process_mut().expect("it just spoke");
+        let process = self.nodes[node_index].process_mut().expect("it just spoke");
         let Some((client, stream)) = process.watches.remove(&watch) else {
             return Ok(());
         };
@@ -201,7 +207,7 @@ impl World {
     }
 
     /// Injects a client death (K4), a watch resumed elsewhere (K6) or a mass reconnect (K7).
-    pub(super) fn strike_clients(&mut self, fault: Fault, draw: &mut Draw) -> Verdict {
+    pub(super) fn inject_client_fault(&mut self, fault: Fault, draw: &mut Draw) -> Verdict {
         let client = draw.place(self.options.clients);
         let (clients, slowest) = if fault == Fault::K7 {
             (0..self.options.clients, 20)
@@ -228,26 +234,26 @@ impl World {
     /// A client's connection is gone, and the node that served its stream notices.
     fn cut_stream(&mut self, client: usize, stream: u64) -> Verdict {
         let state = self.clients[client].streams.get_mut(&stream);
-        let Some((watch, seat)) = state.and_then(|state| state.open.take()) else {
+        let Some((watch, node_index)) = state.and_then(|state| state.open.take()) else {
             return Ok(());
         };
         self.checks.streams.drops(watch);
-        let process = self.nodes[seat].process_mut();
+        let process = self.nodes[node_index].process_mut();
         if process.is_some_and(|process| process.watches.remove(&watch).is_some()) {
-            return self.input(seat, Input::Unwatch { watch });
+            return self.input(node_index, Input::Unwatch { watch });
         }
         Ok(())
     }
 
     /// Opens watches that need more history slices than `seat` reads at once. One of two that wait
     /// for the last slice leaves, and the other must still get it.
-    pub(crate) fn crowd(&mut self, seat: usize) -> Verdict {
+    pub(crate) fn open_competing_watches(&mut self, node_index: usize) -> Verdict {
         let at_a_time = self.options.config.cold_slices_max;
-        let Some(process) = self.nodes[seat].process() else {
+        let Some(process) = self.nodes[node_index].process() else {
             return Ok(());
         };
         let oldest = process.replica.store().oldest();
-        let slices = self.nodes[seat].kept_slices().into_iter();
+        let slices = self.nodes[node_index].kept_slices().into_iter();
         let mut wanted: Vec<_> = slices
             .filter(|slice| slice.sub == 0 && slice.revision >= oldest)
             .map(|slice| slice.revision)
@@ -261,8 +267,8 @@ impl World {
         let mut last = 0;
         for since in wanted {
             last = self.clients[client].looks_back(since);
-            self.open_stream(client, last, Some(seat))?;
-            self.scan_history(seat)?;
+            self.open_stream(client, last, Some(node_index))?;
+            self.scan_history(node_index)?;
         }
         self.cut_stream(client, last)?;
         self.clients[client].streams.remove(&last);

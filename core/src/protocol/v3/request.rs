@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::response::KeyValue;
+use crate::ids::V3Revision;
 use crate::protocol::Value;
 
 /// The longest key, in bytes.
@@ -71,7 +72,7 @@ pub enum Request {
     /// continues above both that cluster's revision and its own, and is compacted up to there.
     Import {
         /// The revision at which the keys were read.
-        revision: i64,
+        revision: V3Revision,
         /// The keys. Their leases must exist.
         kvs: Vec<KeyValue>,
     },
@@ -154,7 +155,7 @@ pub struct Range {
     /// The most keys to return.
     pub limit: i64,
     /// The revision to read at; 0 or less is the current one.
-    pub revision: i64,
+    pub revision: V3Revision,
     /// The field to sort by. Ties stay in key order.
     pub sort_by: SortBy,
     /// Sorts in descending order.
@@ -166,13 +167,13 @@ pub struct Range {
     /// Returns only the count.
     pub count_only: bool,
     /// Omits keys last written before this revision.
-    pub min_mod_revision: i64,
+    pub min_mod_revision: V3Revision,
     /// Omits keys last written after this revision.
-    pub max_mod_revision: i64,
+    pub max_mod_revision: V3Revision,
     /// Omits keys created before this revision.
-    pub min_create_revision: i64,
+    pub min_create_revision: V3Revision,
     /// Omits keys created after this revision.
-    pub max_create_revision: i64,
+    pub max_create_revision: V3Revision,
 }
 
 impl From<KeyRange> for Range {
@@ -290,7 +291,7 @@ pub struct Watch {
     /// The keys to watch.
     pub keys: KeyRange,
     /// The first revision to deliver; 0 is the one after the current revision.
-    pub start_revision: i64,
+    pub start_revision: V3Revision,
     /// Omits puts.
     pub no_put: bool,
     /// Omits deletes.

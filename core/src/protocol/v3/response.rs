@@ -5,6 +5,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ids::V3Revision;
 use crate::protocol::Value;
 
 /// A key at one revision.
@@ -16,9 +17,9 @@ pub struct KeyValue {
     /// Its value.
     pub value: Value,
     /// The revision that created it.
-    pub create_revision: i64,
+    pub create_revision: V3Revision,
     /// The revision that last wrote it.
-    pub mod_revision: i64,
+    pub mod_revision: V3Revision,
     /// The number of writes since its creation, from 1.
     pub version: i64,
     /// Its lease, or 0.
@@ -58,7 +59,7 @@ pub enum Reply {
         /// Equal on all members for one revision.
         hash: u32,
         /// The revision of the last compaction, or -1.
-        compact_revision: i64,
+        compact_revision: V3Revision,
     },
 }
 
@@ -68,7 +69,7 @@ pub enum OpResult {
     /// The keys that were read.
     Range {
         /// The store's revision at this step.
-        revision: i64,
+        revision: V3Revision,
         /// The keys after filtering, sorting and limiting.
         kvs: Vec<KeyValue>,
         /// Whether the limit cut off any key.
@@ -79,14 +80,14 @@ pub enum OpResult {
     /// A key was written.
     Put {
         /// The store's revision after this step.
-        revision: i64,
+        revision: V3Revision,
         /// The previous state, if requested.
         prev_kv: Option<KeyValue>,
     },
     /// Keys were deleted.
     Delete {
         /// The store's revision after this step.
-        revision: i64,
+        revision: V3Revision,
         /// Their number.
         deleted: i64,
         /// Their last states, if requested.

@@ -4,6 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::{Call, DEPTH_MAX, Error, KEY_BYTES_MAX, KeyRange, Op, Request, TTL_MAX, Target, Txn};
+use crate::ids::V3Revision;
 use crate::protocol::Value;
 use crate::time::Duration;
 
@@ -80,7 +81,7 @@ impl Request {
     }
 
     /// The lowest revision from `floor` on that it reads explicitly, in any branch.
-    pub(crate) fn oldest_read(&self, floor: i64) -> Option<i64> {
+    pub(crate) fn oldest_read(&self, floor: V3Revision) -> Option<i64> {
         let mut oldest = None;
         let mut note = |revision| {
             if revision >= floor.max(1) && oldest.is_none_or(|oldest| revision < oldest) {

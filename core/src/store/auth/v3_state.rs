@@ -6,8 +6,8 @@ use alloc::sync::Arc;
 
 use super::{Auth, AuthEdit, Grant, record};
 use crate::encoding;
-use crate::store::ledger::Ledger;
 use crate::store::reserved::row;
+use crate::store::tracker::ChangeTracker;
 use crate::store::{KeyRow, Row, RowKey, Value};
 
 const GRANTS_PREFIX: &[u8] = b"\0auth/grants/";
@@ -20,7 +20,7 @@ pub(super) struct V3State(BTreeMap<Value, Arc<AuthEdit>>);
 
 impl V3State {
     /// Applies the part of `edit` that concerns this state.
-    pub(super) fn apply(&mut self, ledger: &mut Ledger, edit: &AuthEdit) {
+    pub(super) fn apply(&mut self, tracker: &mut ChangeTracker, edit: &AuthEdit) {
         let Some((name, has_row)) = target(edit) else {
             return;
         };
@@ -30,7 +30,7 @@ impl V3State {
             self.0.remove(&name)
         };
         let (old, new) = (old.as_deref().map(row), has_row.then(|| row(edit)));
-        record(ledger, RowKey::Key(name), old, new);
+        record(tracker, RowKey::Key(name), old, new);
     }
 
     /// Loads a saved row. `None` if it is malformed or repeated.

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::{Node, Record};
 use crate::store::SystemTable;
 use crate::store::key::{Key, Origin};
-use crate::store::keyspace::Found;
+use crate::store::keyspace::NodeRef;
 use crate::store::v3::KeyRange;
 use crate::store::{Path, Role, Row, RowKey, Snapshot, User, Value};
 
@@ -47,7 +47,7 @@ impl Snapshot {
     }
 
     fn key_record(&self, name: &Value, key: &Key) -> Record {
-        let node = || self.backup_node(name, Found::Key(key));
+        let node = || self.backup_node(name, NodeRef::Key(key));
         match self.v3_revision() {
             0 => Record::Key {
                 node: node(),
@@ -67,7 +67,7 @@ impl Snapshot {
             .directories()
             .iter_from(start)
             .map(|(path, row)| {
-                let node = self.backup_node(path, Found::Directory(row));
+                let node = self.backup_node(path, NodeRef::Directory(row));
                 match row.is_transient() {
                     true => Record::TransientDirectory(node),
                     false => Record::Directory {
@@ -108,7 +108,7 @@ impl Snapshot {
         records
     }
 
-    fn backup_node(&self, path: &Value, found: Found<'_>) -> Node {
+    fn backup_node(&self, path: &Value, found: NodeRef<'_>) -> Node {
         let (path, state) = self.node(path, found);
         Node {
             path,

@@ -9,7 +9,7 @@ use super::Record;
 use crate::encoding;
 use crate::ids::Index;
 use crate::protocol::{Entry, Payload};
-use crate::store::ledger::Ledger;
+use crate::store::tracker::ChangeTracker;
 use crate::store::{Auth, AuthEdit, Operation, Store};
 use crate::time::Duration;
 
@@ -66,7 +66,7 @@ impl Auth {
                 && let Operation::Authorize(edits) = &command.operation
                 && command.admitted.is_none_or(|at| at == auth.changed())
             {
-                auth.change(&mut Ledger::default(), edits, entry.id.index);
+                auth.change(&mut ChangeTracker::default(), edits, entry.id.index);
             }
         }
         auth
@@ -76,7 +76,7 @@ impl Auth {
     #[must_use]
     pub fn edited(self: &Arc<Self>, edits: &[AuthEdit]) -> Arc<Self> {
         let mut auth = Arc::clone(self);
-        auth.change(&mut Ledger::default(), edits, Index(u64::MAX));
+        auth.change(&mut ChangeTracker::default(), edits, Index(u64::MAX));
         auth
     }
 }

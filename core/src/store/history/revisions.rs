@@ -5,7 +5,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Closed, History, Place, SliceEvents, SliceInfo};
+use super::{Closed, EventLocation, History, SliceEvents, SliceInfo};
+use crate::ids::V3Revision;
 use crate::store::SystemTable;
 use crate::store::{Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
@@ -46,7 +47,7 @@ impl History {
     pub(in crate::store) fn restore_revisions(
         &mut self,
         mut saved: BTreeMap<u64, i64>,
-        current: i64,
+        current: V3Revision,
     ) -> bool {
         for slice in &mut self.closed {
             slice.revision = saved.remove(&slice.info.id.revision.0).unwrap_or(0);
@@ -68,7 +69,7 @@ impl History {
     }
 
     /// The rows from `revision` to the end of their slice.
-    pub(in crate::store) fn place_v3(&self, revision: i64) -> Place<'_> {
+    pub(in crate::store) fn place_v3(&self, revision: V3Revision) -> EventLocation<'_> {
         let rows = match self
             .closed
             .get(self.closed.partition_point(|it| it.revision < revision))
@@ -77,14 +78,18 @@ impl History {
                 events: Some(events),
                 ..
             }) => &events[..],
-            Some(Closed { info, .. }) => return Place::Cold(info),
+            Some(Closed { info, .. }) => return EventLocation::Cold(info),
             None => &self.open.events,
         };
-        Place::Hot(&rows[rows.partition_point(|row| row.v3_revision() < revision)..])
+        EventLocation::Hot(&rows[rows.partition_point(|row| row.v3_revision() < revision)..])
     }
 
     /// Segments that include the revisions in `(after, through]`, each with its last revision.
-    pub(in crate::store) fn segments(&self, after: i64, through: i64) -> Vec<(i64, Segment)> {
+    pub(in crate::store) fn segments(
+        &self,
+        after: V3Revision,
+        through: V3Revision,
+    ) -> Vec<(i64, Segment)> {
         let mut segments = Vec::new();
         let mut reached = after;
         for slice in self
@@ -121,7 +126,12 @@ impl History {
 
     /// Whether the first slice must stay because it holds the newest revision, from which clients
     /// watch an idle cluster. v2 refreshes add rows without revisions, so this has limits too.
-    pub(super) fn is_pinned(&self, first: &Closed, settings: &Settings, revision: i64) -> bool {
+    pub(super) fn is_pinned(
+        &self,
+        first: &Closed,
+        settings: &Settings,
+        revision: V3Revision,
+    ) -> bool {
         first.revision == revision
             && self.v3_floor.max(1) <= revision
             && self.bytes() - first.info.bytes <= settings.history_bytes

@@ -4,7 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::mem;
 
-use super::{DirectoryRow, Found, Keyspace, parent, sorted};
+use super::{DirectoryRow, Keyspace, NodeRef, parent, sorted};
+use crate::ids::V3Revision;
 use crate::store::btree::BTree;
 use crate::store::key::{Key, Keys};
 use crate::store::v3::SharedLeases;
@@ -37,7 +38,10 @@ impl Keyspace {
     }
 
     /// Reports the first broken invariant. `revision` is the store's v3 revision.
-    pub(in crate::store) fn check(&self, revision: i64) -> Result<(), (Value, &'static str)> {
+    pub(in crate::store) fn check(
+        &self,
+        revision: V3Revision,
+    ) -> Result<(), (Value, &'static str)> {
         self.check_v3(revision)?;
         let mut counts: BTreeMap<&[u8], u64> = BTreeMap::new();
         // Adjacent nodes usually share a parent, so count them in runs.
@@ -48,8 +52,8 @@ impl Keyspace {
                 return broken("not a clean path");
             }
             match (parent(key), found) {
-                (None, Found::Directory(_)) => {}
-                (None, Found::Key(_)) => return broken("the root is a key"),
+                (None, NodeRef::Directory(_)) => {}
+                (None, NodeRef::Key(_)) => return broken("the root is a key"),
                 (Some(parent), _) if parent == family.0 => family.1 += 1,
                 (Some(parent), _) if !self.directories.contains_key(parent) => {
                     return broken("its parent is not a directory");
@@ -59,7 +63,7 @@ impl Keyspace {
                     *counts.entry(before).or_default() += count;
                 }
             }
-            if matches!(found, Found::Directory(_))
+            if matches!(found, NodeRef::Directory(_))
                 && revision == 0
                 && self.keys.paths.contains_key(key)
             {
@@ -78,7 +82,7 @@ impl Keyspace {
         Ok(())
     }
 
-    fn check_v3(&self, revision: i64) -> Result<(), (Value, &'static str)> {
+    fn check_v3(&self, revision: V3Revision) -> Result<(), (Value, &'static str)> {
         let mut others = self.keys.others.iter();
         if let Some((name, _)) = others.find(|(_, key)| revision == 0 || key.ttl().is_some()) {
             return Err((name.clone(), "not a clean path"));

@@ -13,13 +13,13 @@ use super::outcome::{Outcome, Part};
 use super::plan::{Planner, Step};
 use super::source::Source;
 use super::{Call, Delete, Error, Op, OpResult, Reply, Request};
-use crate::ids::{LogId, Revision};
+use crate::ids::{LogId, V2Index, V3Revision};
 use crate::protocol::v3::ensure;
 use crate::protocol::{Entry, Payload};
 use crate::store::backlog::BYTES_PER_UNIT;
-use crate::store::request::Known;
+use crate::store::request::CacheLookup;
 use crate::store::{
-    Action, Answer, Applied, Command, Operation, Refusal, RequestKey, Store, StoreError,
+    Action, Applied, CachedResponse, Command, Operation, Refusal, RequestKey, Store, StoreError,
 };
 use crate::time::ClusterTime;
 
@@ -40,8 +40,8 @@ pub(super) struct Progress {
 struct Position {
     applied: LogId,
     clock: ClusterTime,
-    index: Revision,
-    revision: i64,
+    index: V2Index,
+    revision: V3Revision,
 }
 
 /// An unfinished write.
@@ -180,7 +180,7 @@ impl Store {
                 self.keyspace.leases.reattach(&name, id, 0);
             }
         }
-        self.keyspace.leases.write(&mut self.ledger, id, None);
+        self.keyspace.leases.write(&mut self.tracker, id, None);
         self.lease_stats.revoked += 1;
         self.lease_stats.expired += u64::from(action == Action::Expire);
         self.v3.progress.revoking = None;
@@ -205,14 +205,14 @@ impl Store {
             }
         };
         if let Some(request) = &command.client {
-            let answer = Answer {
+            let answer = CachedResponse {
                 at: self.applied.index,
                 stamp: self.clock,
                 revision: self.revision,
                 outcome: Ok(Some(outcome.to_stored())),
             };
             self.requests
-                .keep(&mut self.ledger, RequestKey::of(request), answer);
+                .keep(&mut self.tracker, RequestKey::of(request), answer);
         }
         self.v3.outcome = Some(outcome);
         self.v3.progress.result = Some(Ok(self.done(None)));
@@ -223,9 +223,9 @@ impl Store {
     fn early_result(&mut self, command: &Command) -> Option<Result<Applied, StoreError>> {
         let (entry, age) = ((self.applied.index, self.clock), self.settings.request_age);
         let request = command.client.as_ref();
-        match request.map(|it| self.requests.admit(&mut self.ledger, it, entry, age)) {
-            Some(Known::Expired) => Some(Err(self.refusal(Refusal::Expired))),
-            Some(Known::Answered(answer)) => {
+        match request.map(|it| self.requests.admit(&mut self.tracker, it, entry, age)) {
+            Some(CacheLookup::Expired) => Some(Err(self.refusal(Refusal::Expired))),
+            Some(CacheLookup::Answered(answer)) => {
                 self.v3.outcome = Some(Outcome::from_stored(&answer));
                 Some(Ok(Applied {
                     event: None,
@@ -233,7 +233,7 @@ impl Store {
                     replay: true,
                 }))
             }
-            Some(Known::New) | None => {
+            Some(CacheLookup::New) | None => {
                 let outdated = command.admitted.filter(|&at| at != self.auth.changed());
                 outdated.map(|_| Err(self.refusal(Refusal::AuthChanged)))
             }

@@ -3,7 +3,7 @@
 use alloc::sync::Arc;
 
 use super::{KeyValue, Watch};
-use crate::ids::WatchId;
+use crate::ids::{V3Revision, WatchId};
 use crate::protocol::EndReason;
 use crate::store::tag::Effect;
 use crate::store::{Event, SliceEvents};
@@ -26,19 +26,19 @@ pub enum WatchUpdate {
     /// The watch is open.
     Created {
         /// The store's revision at that moment.
-        revision: i64,
+        revision: V3Revision,
     },
     /// The next events.
     Events(Batch),
     /// The watch has caught up.
     Progress {
         /// All events through this revision have been delivered.
-        revision: i64,
+        revision: V3Revision,
     },
     /// The watch has ended because its next revision is no longer available.
     Compacted {
         /// The oldest available revision.
-        compact_revision: i64,
+        compact_revision: V3Revision,
     },
     /// The watch has ended for another reason, or could not be opened.
     Ended(EndReason),
@@ -91,7 +91,7 @@ impl Batch {
 
     /// The last revision in it.
     #[must_use]
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> V3Revision {
         self.rows.last().map_or(0, |row| row.v3_revision())
     }
 

@@ -3,6 +3,7 @@
 use alloc::collections::VecDeque;
 
 use super::KeyRange;
+use crate::ids::V3Revision;
 use crate::store::Store;
 use crate::store::key::Keys;
 use crate::time::Instant;
@@ -12,7 +13,7 @@ use crate::time::Instant;
 pub struct View {
     keys: Keys,
     range: KeyRange,
-    revision: i64,
+    revision: V3Revision,
     /// The store's count of displaced bytes when the underlying snapshot was taken.
     taken_at: u64,
     /// Bounds what undoing events has added to that snapshot.
@@ -21,7 +22,7 @@ pub struct View {
 
 impl View {
     /// A view that was derived from `base`.
-    pub(super) fn new(keys: Keys, range: KeyRange, revision: i64, base: &Keys) -> Self {
+    pub(super) fn new(keys: Keys, range: KeyRange, revision: V3Revision, base: &Keys) -> Self {
         let total = |keys: &Keys| keys.bytes() + keys.displaced_bytes();
         let own_bytes = total(&keys).saturating_sub(total(base)).min(keys.bytes());
         Self {
@@ -69,7 +70,7 @@ impl ViewCache {
         &mut self,
         now: Instant,
         range: &KeyRange,
-        revision: i64,
+        revision: V3Revision,
     ) -> Option<(&Keys, i64)> {
         let usable = self.views.iter().enumerate().filter(|(_, (_, view))| {
             let is_newer_snapshot =

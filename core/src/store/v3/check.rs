@@ -5,6 +5,7 @@ use alloc::collections::BTreeSet;
 use super::plan::Step;
 use super::source::check_revision;
 use super::{Call, Error, KeyValue, Op, Put, Request, SharedLease};
+use crate::ids::V3Revision;
 use crate::protocol::v3::{check_key, ensure};
 use crate::store::backup::INDEX_MAX;
 use crate::store::key::Origin;
@@ -75,7 +76,7 @@ impl Store {
         ensure(is_allowed, Error::PermissionDenied)
     }
 
-    pub(super) fn check_import(&self, revision: i64, kvs: &[KeyValue]) -> Result<(), Error> {
+    pub(super) fn check_import(&self, revision: V3Revision, kvs: &[KeyValue]) -> Result<(), Error> {
         ensure(
             revision.cast_unsigned() <= INDEX_MAX / 2,
             Error::InvalidImport,

@@ -10,7 +10,7 @@ use crate::protocol::v3::ensure;
 use crate::store::SystemTable;
 use crate::store::btree::{BTree, ByteSize};
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
-use crate::store::ledger::Ledger;
+use crate::store::tracker::ChangeTracker;
 use crate::store::{Command, Lease, LeaseStats, Operation, Row, RowKey, Store, Value, reserved};
 use crate::time::{ClusterTime, Duration};
 
@@ -109,9 +109,9 @@ impl SharedLeases {
         old
     }
 
-    pub(super) fn write(&mut self, ledger: &mut Ledger, id: i64, new: Option<SharedLease>) {
+    pub(super) fn write(&mut self, tracker: &mut ChangeTracker, id: i64, new: Option<SharedLease>) {
         let [old, new] = [self.replace(id, new), new].map(|it| it.as_ref().map(reserved::row));
-        ledger.change(SharedLease::row_key(id), old, new);
+        tracker.change(SharedLease::row_key(id), old, new);
     }
 
     /// Moves a key between leases; 0 is no lease.
@@ -127,7 +127,7 @@ impl SharedLeases {
     /// Restarts the leases that were granted or renewed at `since` or later.
     pub(in crate::store) fn restart_since(
         &mut self,
-        ledger: &mut Ledger,
+        tracker: &mut ChangeTracker,
         since: ClusterTime,
         now: ClusterTime,
     ) {
@@ -135,7 +135,7 @@ impl SharedLeases {
             .iter()
             .filter(|(_, it)| it.deadline >= since + it.granted());
         for (id, lease) in recent.collect::<Vec<_>>() {
-            self.write(ledger, id, Some(SharedLease::starting(lease.ttl, now)));
+            self.write(tracker, id, Some(SharedLease::starting(lease.ttl, now)));
         }
     }
 
@@ -241,7 +241,7 @@ impl Store {
         let lease = SharedLease::starting(ttl, self.clock);
         self.keyspace
             .leases
-            .write(&mut self.ledger, id, Some(lease));
+            .write(&mut self.tracker, id, Some(lease));
         ttl
     }
 }

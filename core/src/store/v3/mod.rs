@@ -35,19 +35,19 @@ pub use crate::protocol::v3::{
 };
 
 use super::{Row, RowKey, Store, reserved};
-use crate::ids::Revision;
+use crate::ids::{V2Index, V3Revision};
 use crate::store::SystemTable;
 
 /// The v2 indexes that a new cluster uses up without writing a key.
-const RESERVED_INDEXES: Revision = Revision(2);
+const RESERVED_INDEXES: V2Index = V2Index(2);
 
 /// The store's v3 counters, and the entry that is being applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
-    pub(super) revision: i64,
+    pub(super) revision: V3Revision,
     /// The revision before the last entry.
-    pub(super) before: i64,
-    compacted: Option<i64>,
+    pub(super) before: V3Revision,
+    compacted: Option<V3Revision>,
     progress: apply::Progress,
     pub(super) outcome: Option<Outcome>,
 }
@@ -55,11 +55,11 @@ pub(super) struct State {
 /// The row of the counters. Like the head row, it is built on demand.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Revisions {
-    pub(super) current: i64,
+    pub(super) current: V3Revision,
     /// The revision of the last explicit compaction.
-    pub(super) compacted: Option<i64>,
+    pub(super) compacted: Option<V3Revision>,
     /// The oldest revision that the history limits retain.
-    pub(super) retained: i64,
+    pub(super) retained: V3Revision,
 }
 
 impl Revisions {
@@ -80,7 +80,7 @@ impl Revisions {
 impl Store {
     /// The current v3 revision, or 0 before cluster format 3.
     #[must_use]
-    pub const fn v3_revision(&self) -> i64 {
+    pub const fn v3_revision(&self) -> V3Revision {
         self.v3.revision
     }
 
@@ -92,7 +92,7 @@ impl Store {
 
     /// The revision of the last explicit compaction, or -1.
     #[must_use]
-    pub fn v3_compacted(&self) -> i64 {
+    pub fn v3_compacted(&self) -> V3Revision {
         self.v3.compacted.unwrap_or(-1)
     }
 
@@ -115,7 +115,7 @@ impl Store {
     }
 
     /// Continues at `revision` without any older history.
-    pub(super) const fn skip_to_revision(&mut self, revision: i64) {
+    pub(super) const fn skip_to_revision(&mut self, revision: V3Revision) {
         self.v3.revision = revision;
         self.history.v3_floor = revision;
     }

@@ -6,8 +6,9 @@
 use alloc::sync::Arc;
 
 use super::{KeyValue, Put, SharedLease};
+use crate::ids::V3Revision;
 use crate::store::key::{Key, Origin};
-use crate::store::keyspace::Found;
+use crate::store::keyspace::NodeRef;
 use crate::store::tag::{Effect, Meta, RevisionTag, Visibility};
 use crate::store::{Action, Audience, Event, NodeState, Path, Store, Value};
 
@@ -17,7 +18,7 @@ impl Store {
     pub(super) fn put_v3(
         &mut self,
         put: &Put,
-        revision: i64,
+        revision: V3Revision,
         imported: Option<Meta>,
     ) -> Option<Key> {
         let path = Path::unchecked(put.key.clone());
@@ -26,7 +27,7 @@ impl Store {
         if is_path && old.is_none() {
             self.shadow_ancestor(&path);
         }
-        let previous = old.as_ref().map(|old| self.state(Found::Key(old)));
+        let previous = old.as_ref().map(|old| self.state(NodeRef::Key(old)));
         let lease = match &old {
             Some(old) if put.ignore_lease => old.lease(),
             _ => put.lease,
@@ -78,13 +79,13 @@ impl Store {
     pub(in crate::store) fn delete_v3(
         &mut self,
         name: Value,
-        revision: i64,
+        revision: V3Revision,
         action: Action,
     ) -> usize {
         let path = Path::unchecked(name);
         let is_path = Path::can_name_key(&path);
-        let key = self.keyspace.take_key(&mut self.ledger, &path, is_path);
-        let node = self.state(Found::Key(&key));
+        let key = self.keyspace.take_key(&mut self.tracker, &path, is_path);
+        let node = self.state(NodeRef::Key(&key));
         self.release(&node);
         let is_visible = is_path && !self.keyspace.is_directory(&path);
         let tag = RevisionTag::removal(Visibility::of(is_visible), revision, Some(key.meta()));
@@ -102,7 +103,7 @@ impl Store {
             if !row.is_some_and(|row| row.is_transient() && row.children == 0) {
                 return;
             }
-            self.keyspace.take(&mut self.ledger, &parent);
+            self.keyspace.take(&mut self.tracker, &parent);
             self.reveal(&parent);
         }
     }
@@ -114,7 +115,7 @@ impl Store {
         };
         let node = NodeState {
             modified: self.next_change(),
-            ..self.state(Found::Key(key))
+            ..self.state(NodeRef::Key(key))
         };
         let mut tag = RevisionTag::new(
             Visibility::Everyone,
@@ -135,7 +136,7 @@ impl Store {
             && let Some(key) = self.keyspace.keys().get(&*highest)
         {
             let tag = RevisionTag::removal(Visibility::Everyone, self.v3.revision, None);
-            self.record_removal(highest, self.state(Found::Key(key)), Action::Delete, tag);
+            self.record_removal(highest, self.state(NodeRef::Key(key)), Action::Delete, tag);
         }
     }
 
@@ -156,7 +157,8 @@ impl Store {
             node,
             previous,
         });
-        self.keyspace.put_versioned(&mut self.ledger, &row, is_path);
+        self.keyspace
+            .put_versioned(&mut self.tracker, &row, is_path);
         self.record_versioned(row);
     }
 

@@ -9,10 +9,11 @@ use super::plan::{Planner, Step};
 use super::source::{Loader, Source};
 use super::{Error, KeyRange, Op, OpResult, Range, Reply, View};
 use crate::encoding;
-use crate::ids::ChangeId;
+use crate::ids::{ChangeId, V3Revision};
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::{
-    Action, Answer, Audience, Auth, Event, HistoryLost, NodeState, Path, SliceEvents, SliceId,
+    Action, Audience, Auth, CachedResponse, Event, HistoryLost, NodeState, Path, SliceEvents,
+    SliceId,
 };
 use crate::time::ClusterTime;
 
@@ -26,7 +27,7 @@ const OVERLAP_BYTES_MAX: u64 = 256 << 20;
 /// A decided request. Later changes to the store do not affect it.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    revision: i64,
+    revision: V3Revision,
     body: Body,
 }
 
@@ -45,8 +46,8 @@ pub(super) enum Read {
     Txn(Op, Source),
     Hash {
         source: Source,
-        revision: i64,
-        compact_revision: i64,
+        revision: V3Revision,
+        compact_revision: V3Revision,
     },
     Leases {
         keyspace: Keyspace,
@@ -72,14 +73,14 @@ pub(super) enum Part {
         len: usize,
     },
     Deferred {
-        revision: i64,
+        revision: V3Revision,
         range: Box<Range>,
         source: Arc<Source>,
     },
 }
 
 impl Part {
-    pub(super) fn deferred(revision: i64, range: Range, source: Arc<Source>) -> Self {
+    pub(super) fn deferred(revision: V3Revision, range: Range, source: Arc<Source>) -> Self {
         Self::Deferred {
             revision,
             range: Box::new(range),
@@ -89,21 +90,21 @@ impl Part {
 }
 
 impl Outcome {
-    pub(crate) const fn ready(revision: i64, reply: Result<Reply, Error>) -> Self {
+    pub(crate) const fn ready(revision: V3Revision, reply: Result<Reply, Error>) -> Self {
         Self {
             revision,
             body: Body::Ready(reply),
         }
     }
 
-    pub(super) fn of_read(revision: i64, read: Read) -> Self {
+    pub(super) fn of_read(revision: V3Revision, read: Read) -> Self {
         Self {
             revision,
             body: Body::Read(Box::new(read)),
         }
     }
 
-    pub(super) fn of_write(revision: i64, parts: Vec<Part>, store_bytes: u64) -> Self {
+    pub(super) fn of_write(revision: V3Revision, parts: Vec<Part>, store_bytes: u64) -> Self {
         if parts
             .iter()
             .any(|part| matches!(part, Part::Deferred { .. }))
@@ -119,7 +120,7 @@ impl Outcome {
 
     /// The revision for the response header.
     #[must_use]
-    pub const fn revision(&self) -> i64 {
+    pub const fn revision(&self) -> V3Revision {
         self.revision
     }
 
@@ -194,8 +195,8 @@ impl Outcome {
         Self::ready(self.revision, ttl.map(|ttl| Reply::Lease { id, ttl }))
     }
 
-    /// The form that is kept for retries. An [`Answer`] can hold only an event, so the reply is
-    /// encoded as the value of one. Replies that contain keys are not kept.
+    /// The form that is kept for retries. A [`CachedResponse`] can hold only an event, so the reply
+    /// is encoded as the value of one. Replies that contain keys are not kept.
     pub(super) fn to_stored(&self) -> Arc<Event> {
         let reply = match &self.body {
             Body::Ready(Ok(Reply::Kv(result))) if has_keys(result) => &Err(Error::ResultLost),
@@ -221,7 +222,7 @@ impl Outcome {
         })
     }
 
-    pub(super) fn from_stored(answer: &Answer) -> Self {
+    pub(super) fn from_stored(answer: &CachedResponse) -> Self {
         // No v2 write has an event at the root, so a client's value is never decoded here.
         let event = answer
             .outcome
@@ -237,7 +238,7 @@ impl Outcome {
 impl Read {
     fn evaluate(
         self,
-        current: i64,
+        current: V3Revision,
         load: &mut Loader<'_>,
         view: &mut Option<View>,
     ) -> Result<Reply, Error> {

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use super::outcome::{Outcome, Part, Read};
 use super::source::{Source, check_revision, is_unchanged};
 use super::{Call, Error, Op, Range, Reply, Request, View, ViewCache};
+use crate::ids::V3Revision;
 use crate::store::Store;
 use crate::store::key::Keys;
 use crate::time::{ClusterTime, Instant};
@@ -143,7 +144,7 @@ impl Store {
         )
     }
 
-    fn source(&self, keys: &Keys, revision: i64, oldest: i64) -> Source {
+    fn source(&self, keys: &Keys, revision: V3Revision, oldest: V3Revision) -> Source {
         Source {
             keys: keys.clone(),
             revision,

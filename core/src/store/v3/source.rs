@@ -4,6 +4,7 @@ use alloc::vec::Vec;
 use core::cmp::Ordering;
 
 use super::{Error, KeyRange, OpResult, Range, SortBy};
+use crate::ids::V3Revision;
 use crate::protocol::v3::ensure;
 use crate::store::history::Segment;
 use crate::store::key::{Key, Keys};
@@ -17,8 +18,8 @@ pub(super) type Loader<'a> = dyn FnMut(SliceId) -> Result<SliceEvents, HistoryLo
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     pub(super) keys: Keys,
-    pub(super) revision: i64,
-    pub(super) floor: i64,
+    pub(super) revision: V3Revision,
+    pub(super) floor: V3Revision,
     /// The most keys that a cheap evaluation visits.
     pub(super) cheap_keys: usize,
     /// Oldest first, each with the revision at its end.
@@ -30,7 +31,7 @@ impl Source {
     pub(super) fn rewind(
         &self,
         range: &KeyRange,
-        revision: i64,
+        revision: V3Revision,
         load: &mut Loader<'_>,
     ) -> Result<Keys, Error> {
         check_revision(revision, self.floor, self.revision)?;
@@ -69,14 +70,18 @@ impl Source {
 }
 
 /// Whether `range` is a single key that has not been written since `revision`.
-pub(super) fn is_unchanged(keys: &Keys, range: &KeyRange, revision: i64) -> bool {
+pub(super) fn is_unchanged(keys: &Keys, range: &KeyRange, revision: V3Revision) -> bool {
     range.end.is_empty()
         && keys
             .get(&range.key)
             .is_some_and(|key| key.meta().mod_revision <= revision)
 }
 
-pub(super) fn check_revision(revision: i64, floor: i64, current: i64) -> Result<(), Error> {
+pub(super) fn check_revision(
+    revision: V3Revision,
+    floor: V3Revision,
+    current: V3Revision,
+) -> Result<(), Error> {
     ensure(revision <= current, Error::FutureRevision)?;
     ensure(
         revision <= 0 || revision >= floor.min(current),
@@ -86,7 +91,7 @@ pub(super) fn check_revision(revision: i64, floor: i64, current: i64) -> Result<
 
 impl Range {
     /// Reads the range from `keys`. In key order and without filters, it costs O(log n + limit).
-    pub(super) fn evaluate(&self, keys: &Keys, revision: i64) -> OpResult {
+    pub(super) fn evaluate(&self, keys: &Keys, revision: V3Revision) -> OpResult {
         if self.keys.end.is_empty() {
             let key = keys.get(&self.keys.key);
             let found = key.filter(|key| !self.count_only && self.admits(key));
@@ -135,7 +140,7 @@ impl Range {
             && keys.count(&self.keys) > self.max_keys()
     }
 
-    fn result(&self, revision: i64, count: usize, found: &[(&Value, &Key)]) -> OpResult {
+    fn result(&self, revision: V3Revision, count: usize, found: &[(&Value, &Key)]) -> OpResult {
         let blank = self.keys_only.then(Value::default);
         let kvs = found.iter().take(self.max_keys()).map(|&(name, key)| {
             key.meta()

@@ -8,9 +8,9 @@ use alloc::vec::Vec;
 
 use super::intervals::Intervals;
 use super::{Cursor, State, Target, Watches};
-use crate::ids::{Revision, WatchId};
+use crate::ids::{V2Index, V3Revision, WatchId};
 use crate::protocol::EndReason;
-use crate::store::history::Place;
+use crate::store::history::EventLocation;
 use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
 use crate::store::{Event, SliceEvents, Store};
 
@@ -39,8 +39,8 @@ impl Ranges {
 }
 
 /// A v3 revision as a cursor position.
-pub(super) const fn position(revision: i64) -> Revision {
-    Revision(revision.cast_unsigned())
+pub(super) const fn position(revision: V3Revision) -> V2Index {
+    V2Index(revision.cast_unsigned())
 }
 
 impl Watches {
@@ -164,7 +164,8 @@ impl Watches {
         while self.ranges.seen < recorded && !self.ranges.live.is_empty() {
             let next = self.ranges.seen + 1;
             // Compaction does not concern a live watch, as long as history has the rows.
-            let (Place::Hot(rows), true) = (store.place_v3(next), next >= store.history.v3_floor)
+            let (EventLocation::Hot(rows), true) =
+                (store.place_v3(next), next >= store.history.v3_floor)
             else {
                 return self.rescan(store);
             };

@@ -56,7 +56,7 @@ fn watch(id: u64, key: &str, since: Option<u64>, credit: u32) -> Input {
     Input::Watch {
         watch: WatchId(id),
         filter,
-        since: since.map(Revision),
+        since: since.map(V2Index),
         credit,
     }
 }
@@ -108,7 +108,7 @@ fn writes_are_answered_while_a_large_removal_is_being_recorded() {
         assert_eq!(solo.replica.store().key_count(), 0);
         solo.one_round(watch(2, "/big", None, 9));
         solo.one_round(propose(2, None, set("/big/999", 1)));
-        assert_eq!(solo.changed_at(2), Revision(1003));
+        assert_eq!(solo.changed_at(2), V2Index(1003));
         assert!(solo.replica.store().has_backlog());
 
         solo.turns = 0;
@@ -187,7 +187,7 @@ fn above_the_quota_only_growth_is_refused() {
     solo.write(set("/a", 9000)).expect("the same size");
     solo.write(set("/a", 5000)).expect("smaller");
     solo.step(propose(2, id(), set("/a", 9000)));
-    assert_eq!(solo.changed_at(2), Revision(1), "a retry gets its response");
+    assert_eq!(solo.changed_at(2), V2Index(1), "a retry gets its response");
     solo.write(delete("/a")).unwrap();
 
     // The root, the implied parent and the key fill the quota to the byte.
@@ -240,9 +240,9 @@ fn evicted_history_is_reported_as_cleared() {
     solo.pass(Config::default().checkpoint_interval);
     assert_eq!(solo.checkpoints.len(), 1);
     let hash = solo.replica.store().hash();
-    solo.replica.history_evicted(Revision(3));
+    solo.replica.history_evicted(V2Index(3));
     solo.step(watch(1, "/", Some(3), 9));
-    let oldest = Revision(4);
+    let oldest = V2Index(4);
     assert_eq!(solo.ended, [(WatchId(1), EndReason::Cleared { oldest })]);
     assert_eq!(solo.replica.store().hash(), hash);
 }
@@ -290,7 +290,7 @@ fn only_a_new_cluster_reserves_the_first_indexes() {
         }
         solo.enable(|policy| policy.reserve_first_indexes = true);
         solo.put(1, "/a", None);
-        assert_eq!(solo.changed_at(1), Revision(first));
+        assert_eq!(solo.changed_at(1), V2Index(first));
         assert_eq!(solo.replica.store().snapshot().nodes().count(), 2);
     }
 }

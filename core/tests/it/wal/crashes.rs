@@ -217,7 +217,7 @@ fn after_a_start_a_power_cut_takes_nothing() {
 /// Fault D11: after a failed sync, the next process reads the last write from the page cache, which
 /// may then drop it and expose the old contents of the disk.
 #[test]
-fn what_memory_forgets_once_it_was_read_is_written_again() {
+fn an_unsynced_record_is_rewritten_after_recovery() {
     for seed in 200..260 {
         let (mut wal, states) = written(seed, 6, false);
         let model = states.last().unwrap().clone();
@@ -230,8 +230,8 @@ fn what_memory_forgets_once_it_was_read_is_written_again() {
         let is_changed = |name: &String| old.bytes(name) != wal.files().bytes(name);
         let forgotten = names.rfind(|name| name.starts_with("wal.0") && is_changed(name));
         let forgotten = forgotten.unwrap();
-        let platters = old.bytes(&forgotten);
-        wal.files_mut().write_at(&forgotten, 0, platters).unwrap();
+        let media = old.bytes(&forgotten);
+        wal.files_mut().write_at(&forgotten, 0, media).unwrap();
         wal.resume().unwrap();
         let (_, again) = Wal::recover(wal.into_files(), TINY).unwrap();
         assert_eq!(again, found, "seed {seed}");
@@ -240,7 +240,7 @@ fn what_memory_forgets_once_it_was_read_is_written_again() {
 
 /// The evidence of corruption stays until it is durably recorded, so a crash cannot hide it.
 #[test]
-fn a_crash_while_damage_is_given_up_hides_nothing() {
+fn a_crash_while_abandoning_corrupt_data_hides_nothing() {
     let mut resumed = 0;
     for seed in 70..78 {
         // Without a seal, the only evidence is in the segments that will be abandoned.

@@ -1,7 +1,7 @@
 //! Compares the WAL with a model, under disk faults (D1–D14).
 
+mod corruption;
 mod crashes;
-mod damage;
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -315,7 +315,7 @@ fn go_on(mut wal: Wal<MemoryFiles>, mut model: Model, context: &str) {
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn written_data_is_read_back() {
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
         let mut wal = create();
@@ -423,7 +423,7 @@ fn a_batch_larger_than_a_segment_gets_one_of_its_own() {
 
 /// These bytes are stored on disk. Any change needs a new format version.
 #[test]
-fn the_format_stays_what_it_is() {
+fn the_format_is_stable() {
     let mut wal = create();
     let hard_state = HardState {
         term: Term(1),

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use quorate_core::store::Store;
 use quorate_core::wal::{Wal, WalLimits};
-use quorate_core::{BirthState, LogId};
+use quorate_core::{BootstrapState, LogId};
 
-use super::{BIRTH, Contents, DataDir, LOCK, Layout, look, wal_error};
+use super::{BOOTSTRAP, Contents, DataDir, LOCK, Layout, look, wal_error};
 use crate::error::StartError;
 use crate::storage::files::{DiskSpace, make_directory};
 use crate::storage::local_state::{LocalState, last_write};
@@ -51,7 +51,7 @@ pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn E
     };
     let tail = log.beside(store.applied(), false);
     let tail = tail.map_err(|mismatch| format!("{}: {mismatch}", path.display()))?;
-    let record = data_dir.load::<BirthState>(BIRTH)?.record;
+    let record = data_dir.load::<BootstrapState>(BOOTSTRAP)?.record;
     let cluster_id = record.map_or(0, |record| record.cluster_id());
     let mut state = LocalState::new(store, &tail.entries, cluster_id, age.unwrap_or_default())
         .ok_or_else(|| format!("{} holds no data; use another member", path.display()))?;

@@ -17,7 +17,7 @@ use std::path::Path;
 
 use quorate_core::store::backup::{EncodedRow, INDEX_MAX, RESTORED_AT, Record, RowBuilder};
 use quorate_core::wal::WalLimits;
-use quorate_core::{BirthRecord, DiskId};
+use quorate_core::{BootstrapRecord, DiskId};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
@@ -135,12 +135,12 @@ impl DataDir {
     }
 
     /// Moves a restored store to the agreed index. Safe to repeat after a crash.
-    pub(crate) fn finish_restore(&self, birth: &BirthRecord) -> Result<(), StartError> {
+    pub(crate) fn finish_restore(&self, bootstrap: &BootstrapRecord) -> Result<(), StartError> {
         if !self.is_restored() {
             return Ok(());
         }
         let Restored { options, .. } = self.load(RESTORED)?;
-        let proposals = birth
+        let proposals = bootstrap
             .founders
             .iter()
             .map(|member| (member.disk.0 >> 64) as u64);

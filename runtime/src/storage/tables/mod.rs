@@ -172,7 +172,7 @@ impl Tables {
     }
 
     /// Whether level 0 has grown so large that compaction must have stopped.
-    pub(crate) fn is_choked(&self) -> bool {
+    pub(crate) fn is_compaction_stalled(&self) -> bool {
         self.level0() > LEVEL0_MAX
     }
 
@@ -204,7 +204,7 @@ pub(crate) type ViewRows = Box<dyn Iterator<Item = Result<(Slice, Slice), Tables
 
 impl View {
     /// Whether the store is waiting for this view to be dropped, so that it can reopen.
-    pub(crate) fn is_unwelcome(&self) -> bool {
+    pub(crate) fn blocks_reopening(&self) -> bool {
         self.closing.load(Ordering::Relaxed)
     }
 
@@ -236,14 +236,14 @@ impl std::fmt::Debug for Tables {
 impl From<fjall::Error> for TablesError {
     fn from(error: fjall::Error) -> Self {
         Self {
-            full: says_full(&error),
+            full: is_disk_full_error(&error),
             what: error.to_string(),
         }
     }
 }
 
 /// Whether any error in the source chain reports a full disk.
-fn says_full(error: &(dyn std::error::Error + 'static)) -> bool {
+fn is_disk_full_error(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<std::io::Error>()

@@ -41,7 +41,7 @@ fn load(directory: &Path) -> Result<Rows, TablesError> {
 }
 
 #[test]
-fn what_was_ingested_is_there_again() {
+fn ingested_rows_survive_reopening() {
     let scratch = Scratch::new();
     let rows = fill(scratch.path());
     for _ in 0..3 {
@@ -51,7 +51,7 @@ fn what_was_ingested_is_there_again() {
 }
 
 #[test]
-fn reopened_it_goes_on() {
+fn reopened_tables_accept_writes() {
     let scratch = Scratch::new();
     fill(scratch.path());
     let tables = Tables::open(scratch.path())
@@ -80,7 +80,7 @@ fn a_key_that_would_be_cut_is_refused() {
 
 /// Corrupts each file in turn: bit flips, truncation, emptying and deletion.
 #[test]
-fn damage_is_named_or_mended() {
+fn corruption_is_reported_or_repaired() {
     let scratch = Scratch::new();
     let rows = fill(scratch.path());
     let mut refused = 0;

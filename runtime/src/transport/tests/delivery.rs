@@ -31,7 +31,7 @@ async fn messages_arrive_in_order_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_message_arrives_whole() {
+async fn a_large_message_arrives_intact() {
     let ([a, mut b], record) = pair();
     let to_b = id(&record, &b);
     a.connected("b").await;
@@ -51,7 +51,7 @@ async fn control_messages_overtake_stalled_appends() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     b.limits().waiting_bytes = 1;
     let record = record(&[&a, &b]);
-    start_born(&mut [&mut a, &mut b], &record);
+    start_initialized(&mut [&mut a, &mut b], &record);
     let to_b = id(&record, &b);
     a.connected("b").await;
     for number in 1..=3 {
@@ -97,10 +97,10 @@ fn many_entries() -> MessageBody {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_peer_is_told_of_and_found_again() {
-    let ([mut a, mut b], record) = born(["a", "b"]);
+async fn a_stopped_peer_is_reported_and_reconnected() {
+    let ([mut a, mut b], record) = initialized(["a", "b"]);
     let to_b = id(&record, &b);
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
     for _ in 0..3 {
         b.stop().await;
         assert_eq!(a.next_unreachable().await, to_b);
@@ -109,33 +109,33 @@ async fn a_stopped_peer_is_told_of_and_found_again() {
         assert!(a.dropped("send", "unconnected") > 0);
         b.start();
         b.initialize(&record);
-        still_talk(&mut a, &mut b, &record).await;
+        check_connected(&mut a, &mut b, &record).await;
     }
 }
 
 /// A machine that loses power does not close its connections, so the idle timeout must detect it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_vanishes_is_told_of() {
+async fn a_vanished_peer_is_reported() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     a.limits().keep_alive = Duration::from_millis(50);
     a.limits().idle_max = Duration::from_millis(500);
     let record = record(&[&a, &b]);
     let to_b = id(&record, &b);
-    start_born(&mut [&mut a], &record);
+    start_initialized(&mut [&mut a], &record);
     let power = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .expect("a runtime");
     {
         let _on = power.enter();
-        start_born(&mut [&mut b], &record);
+        start_initialized(&mut [&mut b], &record);
     }
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
     power.shutdown_background();
     assert_eq!(a.next_unreachable().await, to_b);
     b.transport = None;
-    start_born(&mut [&mut b], &record);
-    still_talk(&mut a, &mut b, &record).await;
+    start_initialized(&mut [&mut b], &record);
+    check_connected(&mut a, &mut b, &record).await;
 }
 
 /// A killed process does not close its connection. Its successor must not have to wait for a
@@ -145,13 +145,13 @@ async fn a_restarted_process_replaces_its_old_connection() {
     for (disk_a, disk_b) in [(1, 2), (2, 1)] {
         let (mut a, mut b) = pair_dialed_by_b(disk_a, disk_b);
         let record = record(&[&a, &b]);
-        start_born(&mut [&mut a, &mut b], &record);
-        still_talk(&mut a, &mut b, &record).await;
+        start_initialized(&mut [&mut a, &mut b], &record);
+        check_connected(&mut a, &mut b, &record).await;
         let old = b.transport.take().expect("started");
         b.start();
         b.initialize(&record);
         until(|| old.network.all_peers()[0].member().is_none()).await;
-        still_talk(&mut a, &mut b, &record).await;
+        check_connected(&mut a, &mut b, &record).await;
     }
 }
 
@@ -165,14 +165,14 @@ fn pair_dialed_by_b(disk_a: u128, disk_b: u128) -> (Member, Member) {
 }
 
 /// Two members with a single connection. Replacing a duplicate connection could lose messages.
-fn pair() -> ([Member; 2], BirthRecord) {
+fn pair() -> ([Member; 2], BootstrapRecord) {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let record = record(&[&a, &b]);
-    start_born(&mut [&mut a, &mut b], &record);
+    start_initialized(&mut [&mut a, &mut b], &record);
     ([a, b], record)
 }
 
-fn start_born(members: &mut [&mut Member], record: &BirthRecord) {
+fn start_initialized(members: &mut [&mut Member], record: &BootstrapRecord) {
     for member in members {
         member.start();
         member.initialize(record);
@@ -184,8 +184,8 @@ async fn of_two_connections_the_one_dialed_from_the_lower_disk_stays() {
     for (disk_a, disk_b) in [(1, 2), (2, 1)] {
         let (mut a, mut b) = pair_dialed_by_b(disk_a, disk_b);
         let record = record(&[&a, &b]);
-        start_born(&mut [&mut a, &mut b], &record);
-        still_talk(&mut a, &mut b, &record).await;
+        start_initialized(&mut [&mut a, &mut b], &record);
+        check_connected(&mut a, &mut b, &record).await;
         let network = &a.transport().network;
         let peer = &network.all_peers()[0];
         let second = dial(network, peer, "127.0.0.1", b.address()).await;
@@ -196,14 +196,14 @@ async fn of_two_connections_the_one_dialed_from_the_lower_disk_stays() {
             let run = tokio::spawn(second.run());
             let of_b = &b.transport().network.all_peers()[0];
             until(|| of_b.member().is_some_and(|link| !link.dialed)).await;
-            still_talk(&mut a, &mut b, &record).await;
+            check_connected(&mut a, &mut b, &record).await;
             run.abort();
         } else {
             let refused = second.map(|_| ()).expect_err("the other one is better");
             assert_eq!(refused, Failure::Duplicate);
             let held = peer.member().expect("connected");
             assert!(!held.dialed && held.connection.close_reason().is_none());
-            still_talk(&mut a, &mut b, &record).await;
+            check_connected(&mut a, &mut b, &record).await;
         }
     }
 }
@@ -211,7 +211,7 @@ async fn of_two_connections_the_one_dialed_from_the_lower_disk_stays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_dial_at_once_end_with_one_connection() {
     for _ in 0..10 {
-        let ([mut a, mut b], record) = born(["a", "b"]);
+        let ([mut a, mut b], record) = initialized(["a", "b"]);
         let [of_a, of_b] = [&a, &b].map(|m| Arc::clone(&m.transport().network.all_peers()[0]));
         // They share one connection only if one side dialed it and the other accepted it.
         until(|| match (of_a.member(), of_b.member()) {
@@ -219,12 +219,12 @@ async fn members_that_dial_at_once_end_with_one_connection() {
             (None | Some(_), None | Some(_)) => false,
         })
         .await;
-        still_talk(&mut a, &mut b, &record).await;
+        check_connected(&mut a, &mut b, &record).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_does_not_read_delays_nobody() {
+async fn a_peer_that_does_not_read_delays_no_other() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let mut c = Member::new("c");
     a.expects(&c.me());
@@ -234,14 +234,14 @@ async fn a_peer_that_does_not_read_delays_nobody() {
         member.limits().queue_messages = 200;
     }
     let record = record(&[&a, &b, &c]);
-    start_born(&mut [&mut a, &mut b, &mut c], &record);
+    start_initialized(&mut [&mut a, &mut b, &mut c], &record);
     let [to_a, to_b, to_c] = [&a, &b, &c].map(|member| id(&record, member));
     a.connected("b").await;
     a.connected("c").await;
     c.connected("a").await;
     // B never consumes its messages, so its reader, the streams and A's queue eventually fill up.
     let mut number = 0;
-    let full = timeout(PATIENCE, async {
+    let full = timeout(TIMEOUT, async {
         while a.dropped("raft", "full") == 0 {
             for _ in 0..1000 {
                 number += 1;
@@ -303,11 +303,11 @@ async fn forwarded_messages_travel_beside_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forwarded_messages_that_nobody_takes_hold_up_nothing() {
+async fn unread_forwarded_messages_block_no_other_traffic() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     b.limits().waiting_bytes = 1 << 10;
     let record = record(&[&a, &b]);
-    start_born(&mut [&mut a, &mut b], &record);
+    start_initialized(&mut [&mut a, &mut b], &record);
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
     a.connected("b").await;
     b.connected("a").await;
@@ -319,11 +319,11 @@ async fn forwarded_messages_that_nobody_takes_hold_up_nothing() {
     until(|| b.dropped("received", "full") > 0).await;
     a.send(to_b, 4711);
     let found = async { while b.next_message().await != (to_a, 4711) {} };
-    timeout(PATIENCE, found).await.expect("it arrives");
+    timeout(TIMEOUT, found).await.expect("it arrives");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_meet_confirm_and_are_born_on_one_connection() {
+async fn members_bootstrap_over_one_connection() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let record = record(&[&a, &b]);
     a.start();
@@ -352,7 +352,7 @@ async fn members_meet_confirm_and_are_born_on_one_connection() {
     assert_eq!(b.next_message().await, (to_a, 4));
 }
 
-fn confirmation(record: &BirthRecord) -> Confirmation {
+fn confirmation(record: &BootstrapRecord) -> Confirmation {
     Confirmation {
         hash: record.hash(),
         record: Some(record.clone()),
@@ -379,10 +379,10 @@ async fn next_confirmation(member: &mut Member) -> (String, DiskId, Confirmation
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_member_may_ask_and_is_answered_but_sends_no_messages() {
-    let ([mut a, mut b, mut c], record) = born(["a", "b", "c"]);
+async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
+    let ([mut a, mut b, mut c], record) = initialized(["a", "b", "c"]);
     let to_a = id(&record, &a);
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
     b.stop().await;
     let mut wiped = Member::new("b");
     wiped.knows(&[&a.me()]);
@@ -409,16 +409,16 @@ async fn a_wiped_member_may_ask_and_is_answered_but_sends_no_messages() {
     until(|| a.dropped("received", "not_a_member") == 1).await;
     assert!(!a.is_connected("b"));
     // It does not disturb the other members, or the real b when that returns.
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
     b.start();
     b.initialize(&record);
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
     wiped.transport().confirm("a".to_owned(), question.clone());
     assert_eq!(next_confirmation(&mut a).await.2, question);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_turns_out_at_birth_to_be_none_of_the_record_gives_way() {
+async fn a_disk_outside_the_bootstrap_record_is_disconnected() {
     let mut a = Member::new("a");
     let mut other = Member::new("b");
     let mut b = Member::new("b");
@@ -433,26 +433,26 @@ async fn a_disk_that_turns_out_at_birth_to_be_none_of_the_record_gives_way() {
     assert!(!a.is_connected("b"));
     b.start();
     b.initialize(&record);
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
 }
 
 /// A connection from an unknown peer with a member's name must not stop that member being dialed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_is_dialed_while_a_stranger_calls_itself_by_its_name() {
+async fn an_initial_member_is_dialed_while_an_unknown_peer_claims_its_name() {
     let mut a = Member::new("a");
-    let mut stranger = Member::new("b");
+    let mut unknown_peer = Member::new("b");
     let mut b = Member::new("b");
     a.knows(&[&b.me()]);
-    stranger.knows(&[&a.me()]);
+    unknown_peer.knows(&[&a.me()]);
     b.expects(&a.me());
     let record = record(&[&a, &b]);
     a.start();
     a.initialize(&record);
-    stranger.start();
-    stranger.connected("a").await;
+    unknown_peer.start();
+    unknown_peer.connected("a").await;
     b.start();
     b.initialize(&record);
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -512,8 +512,8 @@ async fn challenges_rise_with_each_connection() {
     a.start();
     for _ in 0..3 {
         b.start();
-        let (challenge, founder) = a.next_handshake().await;
-        assert_eq!(founder, b.me());
+        let (challenge, initial_member) = a.next_handshake().await;
+        assert_eq!(initial_member, b.me());
         assert!(challenge > last, "{challenge} after {last}");
         last = challenge;
         b.stop().await;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{Message, MessageBody};
-use quorate_core::{BirthRecord, DiskId, Founder, Index, LogId, NodeId, Term};
+use quorate_core::{BootstrapRecord, DiskId, Index, LogId, MemberIdentity, NodeId, Term};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
@@ -29,7 +29,7 @@ use crate::metrics::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
 const TOKEN: &str = "test";
 
 /// The timeout for every wait, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A test member, whose transport may not be started yet.
 struct Member {
@@ -56,7 +56,7 @@ impl Member {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
         let identity = Arc::new(Identity::generate());
         let url = format!("http://{}", socket.local_addr().expect("bound"));
-        let me = founder(name, &identity, url);
+        let me = initial_member(name, &identity, url);
         let (arrive, arrived) = unbounded_channel();
         let mut options = TransportOptions::new(
             Vec::new(),
@@ -90,11 +90,11 @@ impl Member {
         self.socket.local_addr().expect("bound")
     }
 
-    fn me(&self) -> Founder {
+    fn me(&self) -> MemberIdentity {
         self.options.me.clone()
     }
 
-    fn knows(&mut self, peers: &[&Founder]) {
+    fn knows(&mut self, peers: &[&MemberIdentity]) {
         for peer in peers {
             let (name, urls) = (peer.name.clone(), peer.peer_urls.clone());
             self.options.peers.insert(name, urls);
@@ -102,7 +102,7 @@ impl Member {
     }
 
     /// Adds a peer without an address, so that it is accepted but never dialed.
-    fn expects(&mut self, peer: &Founder) {
+    fn expects(&mut self, peer: &MemberIdentity) {
         let name = peer.name.clone();
         self.options.peers.insert(name, Vec::new());
     }
@@ -130,7 +130,7 @@ impl Member {
     }
 
     /// Finishes bootstrap. A member that is not in `record` pretends to be its namesake there.
-    fn initialize(&self, record: &BirthRecord) {
+    fn initialize(&self, record: &BootstrapRecord) {
         let members = record.nodes().map(|(node, member)| (node, member.clone()));
         let (own, peers): (BTreeMap<_, _>, _) =
             members.partition(|(_, member)| member.name == self.options.me.name);
@@ -157,7 +157,7 @@ impl Member {
                 }
             }
         };
-        let next = timeout(PATIENCE, next).await;
+        let next = timeout(TIMEOUT, next).await;
         next.unwrap_or_else(|_| panic!("nothing came to {name}"))
     }
 
@@ -177,9 +177,12 @@ impl Member {
         .await
     }
 
-    async fn next_handshake(&mut self) -> (u64, Founder) {
+    async fn next_handshake(&mut self) -> (u64, MemberIdentity) {
         self.next(|arrival| match arrival {
-            Arrival::Handshake { challenge, founder } => Some((challenge, founder)),
+            Arrival::Handshake {
+                challenge,
+                initial_member,
+            } => Some((challenge, initial_member)),
             _ => None,
         })
         .await
@@ -209,7 +212,7 @@ impl Member {
     }
 
     async fn has_refused(&self, reason: &'static str) {
-        let refused = timeout(PATIENCE, async {
+        let refused = timeout(TIMEOUT, async {
             while self.refused(reason, "this") == 0 {
                 sleep(TICK).await;
             }
@@ -237,7 +240,7 @@ const TICK: Duration = Duration::from_millis(2);
 
 /// Polls until the condition holds.
 async fn until(mut is_so: impl FnMut() -> bool) {
-    let so = timeout(PATIENCE, async {
+    let so = timeout(TIMEOUT, async {
         while !is_so() {
             sleep(TICK).await;
         }
@@ -245,8 +248,8 @@ async fn until(mut is_so: impl FnMut() -> bool) {
     so.await.expect("it comes to be so");
 }
 
-fn founder(name: &str, identity: &Identity, url: String) -> Founder {
-    Founder {
+fn initial_member(name: &str, identity: &Identity, url: String) -> MemberIdentity {
+    MemberIdentity {
         name: name.to_owned(),
         peer_urls: vec![url],
         disk: identity.disk,
@@ -269,17 +272,17 @@ fn message(number: u64) -> Message {
     }
 }
 
-fn record(members: &[&Member]) -> BirthRecord {
-    let founders = members.iter().map(|member| member.me()).collect();
-    BirthRecord::new(TOKEN.to_owned(), founders)
+fn record(members: &[&Member]) -> BootstrapRecord {
+    let initial_members = members.iter().map(|member| member.me()).collect();
+    BootstrapRecord::new(TOKEN.to_owned(), initial_members)
 }
 
-fn id(record: &BirthRecord, member: &Member) -> NodeId {
+fn id(record: &BootstrapRecord, member: &Member) -> NodeId {
     record.node_of(member.options.me.disk).expect("a founder")
 }
 
 /// Creates, starts and initializes members with these names, which know each other's addresses.
-fn born<const N: usize>(names: [&str; N]) -> ([Member; N], BirthRecord) {
+fn initialized<const N: usize>(names: [&str; N]) -> ([Member; N], BootstrapRecord) {
     let mut members = names.map(Member::new);
     introduce(&mut members);
     let record = record(&members.each_ref());
@@ -291,21 +294,24 @@ fn born<const N: usize>(names: [&str; N]) -> ([Member; N], BirthRecord) {
 }
 
 fn introduce(members: &mut [Member]) {
-    let founders: Vec<_> = members.iter().map(Member::me).collect();
+    let initial_members: Vec<_> = members.iter().map(Member::me).collect();
     for member in members {
         let name = member.me().name;
-        let others: Vec<_> = founders.iter().filter(|other| other.name != name).collect();
+        let others: Vec<_> = initial_members
+            .iter()
+            .filter(|other| other.name != name)
+            .collect();
         member.knows(&others);
     }
 }
 
 /// Checks that messages pass in both directions. Retries, because simultaneous dials can lose one.
-async fn still_talk(a: &mut Member, b: &mut Member, record: &BirthRecord) {
+async fn check_connected(a: &mut Member, b: &mut Member, record: &BootstrapRecord) {
     says(a, b, record).await;
     says(b, a, record).await;
 }
 
-async fn says(from: &Member, to: &mut Member, record: &BirthRecord) {
+async fn says(from: &Member, to: &mut Member, record: &BootstrapRecord) {
     let (sender, receiver) = (id(record, from), id(record, to));
     let heard = async {
         let mut number = 1_000_000;
@@ -321,5 +327,5 @@ async fn says(from: &Member, to: &mut Member, record: &BirthRecord) {
             }
         }
     };
-    timeout(PATIENCE, heard).await.expect("it is heard");
+    timeout(TIMEOUT, heard).await.expect("it is heard");
 }

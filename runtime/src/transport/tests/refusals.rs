@@ -15,14 +15,14 @@ use crate::transport::refusal::Failure;
 use crate::transport::tls::Credentials;
 
 /// A raw QUIC client that sends whatever the test specifies.
-struct Rogue {
+struct RawClient {
     endpoint: Endpoint,
     client: Arc<QuicClientConfig>,
     identity: Identity,
     hello: Hello,
 }
 
-impl Rogue {
+impl RawClient {
     /// Creates a client that would be accepted as `b` if it followed the protocol.
     fn new(victim: &Member) -> Self {
         let endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
@@ -31,7 +31,7 @@ impl Rogue {
         let mut hello = victim.transport().network.hello(None);
         hello.to = Some("a".to_owned());
         hello.extension = None;
-        hello.founder = founder("b", &identity, "http://127.0.0.1:1".to_owned());
+        hello.founder = initial_member("b", &identity, "http://127.0.0.1:1".to_owned());
         hello.run += 1;
         hello.cluster = None;
         Self {
@@ -46,7 +46,7 @@ impl Rogue {
         let mut config = ClientConfig::new(self.client.clone());
         config.transport_config(transport_config(&Limits::default()));
         let connecting = self.endpoint.connect_with(config, to.address(), "quorate");
-        timeout(PATIENCE, connecting.expect("it may be tried"))
+        timeout(TIMEOUT, connecting.expect("it may be tried"))
             .await
             .expect("it ends")
     }
@@ -54,7 +54,7 @@ impl Rogue {
     async fn greet(&self, to: &Member) -> (Connection, Result<Hello, Failure>) {
         let connection = self.connect(to).await.expect("TLS asks for nothing");
         let hello = exchange(&connection, Role::Dialer, &self.hello, &self.identity);
-        let hello = timeout(PATIENCE, hello).await.expect("it ends");
+        let hello = timeout(TIMEOUT, hello).await.expect("it ends");
         (connection, hello)
     }
 }
@@ -69,7 +69,7 @@ async fn say(connection: &Connection, bytes: &[u8]) {
 }
 
 /// Two connected members, which must keep working whatever a third party sends to `a`.
-async fn victim() -> ([Member; 2], BirthRecord) {
+async fn victim() -> ([Member; 2], BootstrapRecord) {
     let mut members = ["a", "c"].map(Member::new);
     introduce(&mut members);
     let [a, c] = &mut members;
@@ -81,37 +81,41 @@ async fn victim() -> ([Member; 2], BirthRecord) {
         member.initialize(&record);
     }
     let [a, c] = &mut members;
-    still_talk(a, c, &record).await;
+    check_connected(a, c, &record).await;
     (members, record)
 }
 
 /// Waits for the connection to close, and returns the reason as text.
 async fn words(connection: &Connection) -> String {
-    let closed = timeout(PATIENCE, connection.closed());
+    let closed = timeout(TIMEOUT, connection.closed());
     closed.await.expect("it is closed").to_string()
 }
 
 /// Checks that the hello, after `change`, is refused for `reason` with `part` in the message.
-async fn check_hello(reason: &'static str, part: &str, change: impl FnOnce(&mut Rogue, &Member)) {
+async fn check_hello(
+    reason: &'static str,
+    part: &str,
+    change: impl FnOnce(&mut RawClient, &Member),
+) {
     let ([mut a, mut c], record) = victim().await;
-    let mut rogue = Rogue::new(&a);
+    let mut rogue = RawClient::new(&a);
     change(&mut rogue, &a);
     let (connection, _) = rogue.greet(&a).await;
     a.has_refused(reason).await;
     let words = words(&connection).await;
     assert!(words.contains(part), "{words}");
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hello_in_order_is_let_in() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = Rogue::new(&a);
+    let rogue = RawClient::new(&a);
     let (connection, hello) = rogue.greet(&a).await;
     let hello = hello.expect("nothing is wrong with it");
     assert_eq!(hello.founder, a.me());
     assert_eq!(hello.cluster, Some(record.hash()));
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
     assert_eq!(connection.close_reason(), None);
 }
 
@@ -148,7 +152,7 @@ async fn a_copied_directory_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_without_its_key_is_refused() {
+async fn an_initial_member_without_its_key_is_refused() {
     check_hello("identity", "not its identity", |rogue, a| {
         let peers = a.transport().network.all_peers();
         let c = peers.iter().find_map(|peer| peer.member());
@@ -178,7 +182,7 @@ async fn a_namesake_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hello_of_another_connection_or_role_is_refused() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = Rogue::new(&a);
+    let rogue = RawClient::new(&a);
     let first = rogue.connect(&a).await.expect("let in");
     let second = rogue.connect(&a).await.expect("let in");
     let replayed = seal(&first, Role::Dialer, &rogue.hello, &rogue.identity).expect("sealed");
@@ -188,13 +192,13 @@ async fn a_hello_of_another_connection_or_role_is_refused() {
     let reflected = seal(&third, Role::Acceptor, &rogue.hello, &rogue.identity);
     say(&third, &reflected.expect("sealed")).await;
     until(|| a.refused("signature", "this") == 2).await;
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_for_a_hello_is_refused() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = Rogue::new(&a);
+    let rogue = RawClient::new(&a);
     let too_long = [Kind::Hello.byte(), 0xff, 0xff, 0xff, 0xff, 1, 2, 3];
     let means_nothing = [&[Kind::Hello.byte(), 4, 0, 0, 0, 1, 1, 1, 1][..], &[0; 64]].concat();
     let cases: [&[u8]; 5] = [b"", b"GET / HTTP/1.1\r\n", b"h", &too_long, &means_nothing];
@@ -207,13 +211,13 @@ async fn garbage_for_a_hello_is_refused() {
     let connection = rogue.connect(&a).await.expect("let in");
     say(&connection, &later).await;
     a.has_refused("version").await;
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hello_that_never_comes_is_refused() {
+async fn a_missing_hello_times_out() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = Rogue::new(&a);
+    let rogue = RawClient::new(&a);
     let connection = rogue.connect(&a).await.expect("let in");
     a.has_refused("hello_timeout").await;
     assert!(words(&connection).await.contains("no hello"));
@@ -221,13 +225,13 @@ async fn a_hello_that_never_comes_is_refused() {
     let (mut send, _receive) = connection.open_bi().await.expect("there is room");
     send.write_all(b"h").await.expect("it is taken");
     until(|| a.refused("hello_timeout", "this") == 2).await;
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_on_a_stream_ends_the_connection() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = Rogue::new(&a);
+    let rogue = RawClient::new(&a);
     let mut flipped = quorate_core::codec::encode_message(&message(1));
     *flipped.last_mut().expect("bytes") ^= 1;
     let no_kind = quorate_core::codec::encode_frame(b'x', &7_u8);
@@ -266,13 +270,13 @@ async fn garbage_on_a_stream_ends_the_connection() {
         std::mem::forget(stream);
     }
     until(|| a.refused("malformed", "this") == 10).await;
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_alpn_is_refused() {
     let ([mut a, mut c], record) = victim().await;
-    let mut rogue = Rogue::new(&a);
+    let mut rogue = RawClient::new(&a);
     for alpn in [Some(b"h3".to_vec()), None] {
         let made = rcgen::generate_simple_self_signed(vec!["x".to_owned()]).expect("made");
         let mut roots = rustls::RootCertStore::empty();
@@ -289,7 +293,7 @@ async fn another_alpn_is_refused() {
         error.expect_err("it is refused");
     }
     until(|| a.refused("alpn", "this") == 2).await;
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -342,7 +346,7 @@ async fn a_url_that_leads_to_another_member_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn datagrams_of_garbage_harm_nobody() {
+async fn garbage_datagrams_are_ignored() {
     let ([mut a, mut c], record) = victim().await;
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let mut state = 7_u64;
@@ -360,12 +364,12 @@ async fn datagrams_of_garbage_harm_nobody() {
         // Losing some to a full socket buffer is fine.
         let _ = socket.send_to(&datagram, a.address());
         if number % 1000 == 0 {
-            still_talk(&mut a, &mut c, &record).await;
+            check_connected(&mut a, &mut c, &record).await;
         }
     }
-    still_talk(&mut a, &mut c, &record).await;
+    check_connected(&mut a, &mut c, &record).await;
     // New connections are still accepted.
-    let rogue = Rogue::new(&a);
+    let rogue = RawClient::new(&a);
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
     rogue.greet(&a).await.1.expect("let in");
 }
@@ -376,7 +380,7 @@ async fn a_crowd_of_the_unproved_is_bounded() {
     a.expects(&Member::new("b").me());
     a.limits().handshakes = 4;
     a.start();
-    let rogue = Rogue::new(&a);
+    let rogue = RawClient::new(&a);
     let mut held = Vec::new();
     for _ in 0..4 {
         held.push(rogue.connect(&a).await.expect("let in"));
@@ -411,7 +415,7 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
     })
     .await;
 
-    let mut rogue = Rogue::new(&a);
+    let mut rogue = RawClient::new(&a);
     rogue.hello.cluster = Some(record.hash());
     let node = NodeId(9);
     let own = PeerId::new(node, &rogue.hello.founder);
@@ -460,7 +464,7 @@ async fn a_format_1_peer_is_refused_after_activation() {
 async fn a_peer_without_the_extension_gets_control_messages_on_the_raft_stream() {
     let ([a, mut c], record) = victim().await;
     c.stop().await;
-    let mut old = Rogue::new(&a);
+    let mut old = RawClient::new(&a);
     old.identity = (*c.identity).clone();
     old.hello.founder = c.me();
     let (connection, _) = old.greet(&a).await;
@@ -468,6 +472,6 @@ async fn a_peer_without_the_extension_gets_control_messages_on_the_raft_stream()
     a.send(id(&record, &c), 7);
     let expected = [vec![b'r'], quorate_core::codec::encode_message(&message(7))].concat();
     let mut received = vec![0; expected.len()];
-    let read = timeout(PATIENCE, stream.read_exact(&mut received)).await;
+    let read = timeout(TIMEOUT, stream.read_exact(&mut received)).await;
     assert_eq!((read, received), (Ok(Ok(())), expected));
 }

@@ -97,7 +97,7 @@ fn pair(of_a: PeerTls, of_b: PeerTls) -> [Member; 2] {
 }
 
 async fn refused_by(member: &Member, reason: &'static str, by: &'static str) {
-    let refused = timeout(PATIENCE, async {
+    let refused = timeout(TIMEOUT, async {
         while member.refused(reason, by) == 0 {
             sleep(TICK).await;
         }
@@ -135,7 +135,7 @@ async fn members_of_one_ca_meet() {
     let record = record(&[&a, &b]);
     a.initialize(&record);
     b.initialize(&record);
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,14 +185,14 @@ async fn another_common_name_is_refused() {
     let ca = Ca::new("ca");
     let mut files = Files::new(&ca, &ca.sign(|_| {}));
     files.allowed_cn = Some("member".to_owned());
-    let stranger = ca.sign(|params| {
+    let unknown_peer = ca.sign(|params| {
         let name = &mut params.distinguished_name;
         name.push(DnType::CommonName, "stranger");
     });
     let nameless = ca.sign(|params| {
         params.distinguished_name = rcgen::DistinguishedName::new();
     });
-    for pair in [stranger, nameless] {
+    for pair in [unknown_peer, nameless] {
         let wrong = Files::new(&ca, &pair);
         check_client(&files, wrong.tls(), "tls_cn").await;
         check_server(wrong.tls(), &files, "tls_cn").await;
@@ -200,7 +200,7 @@ async fn another_common_name_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_say_what_was_seen_and_what_was_wanted() {
+async fn refusals_state_the_actual_and_expected_values() {
     let ca = Ca::new("ca");
     let good = || Files::new(&ca, &ca.sign(|_| {}));
     let named = |name: &str| {
@@ -219,22 +219,22 @@ async fn refusals_say_what_was_seen_and_what_was_wanted() {
 
     // Check the message that the dialer gets, whichever side refuses.
     let cn = ["common name", "\"member\"", "\"king\""];
-    check_words(&named("king").tls(), &good().tls(), false, &cn).await;
-    check_words(&good().tls(), &named("king").tls(), true, &cn).await;
+    check_message(&named("king").tls(), &good().tls(), false, &cn).await;
+    check_message(&good().tls(), &named("king").tls(), true, &cn).await;
     let host = ["not for the host", "127.0.0.1", "elsewhere.example"];
-    check_words(&elsewhere.tls(), &good().tls(), true, &host).await;
+    check_message(&elsewhere.tls(), &good().tls(), true, &host).await;
     let time = ["expired or not yet valid", "978307200"];
-    check_words(&good().tls(), &expired.tls(), false, &time).await;
-    check_words(&expired.tls(), &good().tls(), true, &time).await;
+    check_message(&good().tls(), &expired.tls(), false, &time).await;
+    check_message(&expired.tls(), &good().tls(), true, &time).await;
     let none = ["this member's certificate is missing"];
-    check_words(&good().tls(), &PeerTls::SelfMade, false, &none).await;
+    check_message(&good().tls(), &PeerTls::SelfMade, false, &none).await;
     let authority = ["the peer's certificate", "--peer-trusted-ca-file"];
-    check_words(&strange.tls(), &good().tls(), true, &authority).await;
+    check_message(&strange.tls(), &good().tls(), true, &authority).await;
 }
 
 /// Checks that B's dial to A is refused, by B if `by_dialer` and otherwise by A, with a message
 /// that contains all `parts`.
-async fn check_words(of_a: &PeerTls, of_b: &PeerTls, by_dialer: bool, parts: &[&str]) {
+async fn check_message(of_a: &PeerTls, of_b: &PeerTls, by_dialer: bool, parts: &[&str]) {
     let [a, b] = pair(of_a.clone(), of_b.clone());
     let network = &b.transport().network;
     let peer = &network.all_peers()[0];
@@ -303,10 +303,10 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
             }
         }
     };
-    let words = timeout(PATIENCE, refused).await.expect("it is refused");
+    let words = timeout(TIMEOUT, refused).await.expect("it is refused");
     assert!(words.contains("--peer-trusted-ca-file"), "{words}");
     link.connection.close(0_u32.into(), b"");
-    still_talk(&mut a, &mut b, &record).await;
+    check_connected(&mut a, &mut b, &record).await;
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn files_that_are_wrong_are_named() {
 }
 
 #[test]
-fn a_broken_replacement_keeps_what_was_there() {
+fn an_invalid_replacement_keeps_the_old_certificate() {
     let ca = Ca::new("ca");
     let files = Files::new(&ca, &ca.sign(|_| {}));
     let credentials =

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn clients_speak_tls_where_their_urls_say_so() {
+fn clients_use_tls_for_https_urls() {
     let https = "--listen-client-urls=https://127.0.0.1:1";
     let both = "--listen-client-urls=https://127.0.0.1:1,http://0.0.0.0:1";
     let (cert, key) = ("--cert-file=c.pem", "--key-file=k.pem");
@@ -70,7 +70,7 @@ fn contradictions_about_tls_towards_clients_are_refused() {
 }
 
 #[test]
-fn cipher_suites_are_those_named_and_what_tls_1_3_has() {
+fn cipher_suites_are_the_named_ones_and_those_of_tls_1_3() {
     let suites = |list: &str| {
         let flag = format!("--cipher-suites={list}");
         let https = "--listen-client-urls=https://127.0.0.1:1";

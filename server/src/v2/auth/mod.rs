@@ -125,7 +125,7 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     app.admit_root(head).await?;
-    let mut wanted: users::Wanted = read(app, head, body).await?;
+    let mut wanted: users::RequestBody = read(app, head, body).await?;
     wanted.check(name)?;
     if !wanted.password.is_empty() {
         let hash = app.passwords.hash(std::mem::take(&mut wanted.password));
@@ -142,7 +142,7 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     app.admit_root(head).await?;
-    let wanted: roles::Wanted = read(app, head, body).await?;
+    let wanted: roles::RequestBody = read(app, head, body).await?;
     wanted.check(name)?;
     change(app, head, |auth| roles::put(auth, &wanted)).await
 }
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn documents_are_read_as_go_reads_them() {
-        let name = |text: &str| parse::<users::Wanted>(text.as_bytes()).map(|it| it.user);
+        let name = |text: &str| parse::<users::RequestBody>(text.as_bytes()).map(|it| it.user);
         for (text, expected) in [
             (r#"{"USER":"a","x":1} rest"#, Some("a")),
             (r#"{"user":"a","roles":null}"#, Some("a")),

@@ -10,7 +10,7 @@ use crate::http::reply::Failure;
 /// The body of a `PUT` for a role. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Wanted {
+pub(super) struct RequestBody {
     role: String,
     permissions: Permissions,
     grant: Permissions,
@@ -38,7 +38,7 @@ impl Permissions {
     }
 }
 
-impl Wanted {
+impl RequestBody {
     /// The validation that needs no stored state.
     pub(super) fn check(&self, name: &str) -> Result<(), Failure> {
         if self.role != name {
@@ -92,7 +92,7 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
 }
 
 /// Creates or updates a role.
-pub(super) fn put(auth: &Auth, wanted: &Wanted) -> Result<Change, Failure> {
+pub(super) fn put(auth: &Auth, wanted: &RequestBody) -> Result<Change, Failure> {
     let name = &wanted.role;
     if name == Auth::ROOT {
         return Err(fixed());
@@ -264,7 +264,7 @@ mod tests {
                 "auth: Cannot modify role root: is root role.",
             ),
         ] {
-            let wanted: Wanted = parse(document.as_bytes()).expect(document);
+            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
             let change = put(table.auth(), &wanted);
             let (found, text) = table.make(change);
             assert_eq!((found, text.trim_end()), (status, expected), "{document}");
@@ -272,9 +272,9 @@ mod tests {
     }
 
     #[test]
-    fn who_names_permissions_and_changes_them_is_asked_to_choose() {
+    fn permissions_cannot_be_set_and_changed_at_once() {
         let check = |document: &str| {
-            let wanted: Wanted = parse(document.as_bytes()).expect(document);
+            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
             wanted.check("g").is_ok()
         };
         let change = r#""grant":{"kv":{"read":["/x"]}}"#;

@@ -10,7 +10,7 @@ use crate::http::reply::Failure;
 /// The body of a `PUT` for a user. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Wanted {
+pub(super) struct RequestBody {
     pub(super) user: String,
     /// Replaced by its hash after parsing.
     pub(super) password: String,
@@ -19,7 +19,7 @@ pub(super) struct Wanted {
     revoke: Vec<String>,
 }
 
-impl Wanted {
+impl RequestBody {
     /// The validation that needs no stored state.
     pub(super) fn check(&self, name: &str) -> Result<(), Failure> {
         if self.user != name {
@@ -80,7 +80,7 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
 }
 
 /// Creates or updates a user, depending on the request's fields and on whether the user exists.
-pub(super) fn put(auth: &Auth, wanted: &Wanted) -> Result<Change, Failure> {
+pub(super) fn put(auth: &Auth, wanted: &RequestBody) -> Result<Change, Failure> {
     let name = &wanted.user;
     match auth.users().get(name) {
         Some(user) if !wanted.names_roles() => change(name, user, wanted),
@@ -122,7 +122,7 @@ pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     Ok(Change::silent(vec![AuthEdit::User(name.to_owned(), None)]))
 }
 
-fn change(name: &str, user: &User, wanted: &Wanted) -> Result<Change, Failure> {
+fn change(name: &str, user: &User, wanted: &RequestBody) -> Result<Change, Failure> {
     let before = roles_of(name, user);
     let mut roles = before.clone().unwrap_or_default();
     roles.sort();
@@ -294,7 +294,7 @@ mod tests {
                 r#"{"user":"root","roles":["root"]}"#,
             ),
         ] {
-            let wanted: Wanted = parse(document.as_bytes()).expect(document);
+            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
             let change = put(table.auth(), &wanted);
             let (found, text) = table.make(change);
             assert_eq!((found, text.trim_end()), (status, expected), "{document}");
@@ -302,9 +302,9 @@ mod tests {
     }
 
     #[test]
-    fn what_no_user_could_be_is_refused_first() {
+    fn an_invalid_user_is_refused_first() {
         let check = |document: &str, name: &str| {
-            let wanted: Wanted = parse(document.as_bytes()).expect(document);
+            let wanted: RequestBody = parse(document.as_bytes()).expect(document);
             wanted.check(name).is_ok()
         };
         assert!(check(r#"{"user":"a"}"#, "a"));

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_checked_in_etcds_words() {
+    fn invalid_urls_get_etcds_messages() {
         for good in [
             "http://127.0.0.1:9",
             "https://[::1]:2380",
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_url_at_all_is_told_in_gos_words() {
+    fn unparsable_urls_get_gos_messages() {
         assert_eq!(
             check_url("127.0.0.1:2380"),
             Err(

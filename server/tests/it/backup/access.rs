@@ -6,7 +6,7 @@ use std::process::Stdio;
 use serde_json::json;
 
 use super::{Ctl, keys, on, put, status_as, testdata};
-use crate::process::Process;
+use crate::support::process::Process;
 use crate::v3::{self, b64, connect, post};
 
 const ROOT: &str = "--username=root:secret";

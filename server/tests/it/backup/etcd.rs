@@ -160,7 +160,7 @@ fn the_wal_must_be_present_and_unlocked() {
 fn the_commands_in_the_servers_refusal_work() {
     let ctl = Ctl::new();
     let directory = copy_fixture("stopped", ctl.path("it's $old/"));
-    let refusal = crate::process::command(&directory, &[])
+    let refusal = crate::support::process::command(&directory, &[])
         .output()
         .expect("it runs");
     let refusal = String::from_utf8(refusal.stderr).expect("UTF-8");

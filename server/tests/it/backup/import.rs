@@ -10,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use super::{Ctl, keys, on, put};
-use crate::blocking::ask;
-use crate::process::Process;
+use crate::support::blocking::ask;
+use crate::support::process::Process;
 
 fn value(server: &Process, key: &str) -> String {
     keys(server.address, "GET", key).field("value")

@@ -6,7 +6,7 @@ use serde_json::json;
 use tonic::Code;
 
 use super::{Ctl, keys, on};
-use crate::process::Process;
+use crate::support::process::Process;
 use crate::v3::{connect, get, post, put, put_request, range_request};
 
 fn import(source: &Process, target: &Process, flags: &str) -> String {

@@ -18,10 +18,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
 
-use crate::blocking::{self, Answer};
-use crate::client::Client;
-use crate::harness::Scratch;
-use crate::process::Process;
+use crate::support::blocking::{self, Response};
+use crate::support::client::Client;
+use crate::support::harness::Scratch;
+use crate::support::process::Process;
 
 /// Runs `quoratectl` in a scratch directory.
 struct Ctl(Scratch);
@@ -79,7 +79,7 @@ fn on(server: &Process, line: &str) -> String {
     format!("--endpoints={} {line}", server.address)
 }
 
-fn keys(address: SocketAddr, method: &str, target: &str) -> Answer {
+fn keys(address: SocketAddr, method: &str, target: &str) -> Response {
     blocking::ask(address, method, &format!("/v2/keys{target}"), "").expect("a response")
 }
 

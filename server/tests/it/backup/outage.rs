@@ -10,8 +10,8 @@ use tonic::{Code, Status};
 
 use super::format::{decode, encode, sample};
 use super::{Ctl, files, keys, on, put};
-use crate::cluster::{Cluster, PATIENCE};
-use crate::process::Process;
+use crate::support::cluster::{Cluster, TIMEOUT};
+use crate::support::process::Process;
 use crate::v3::{self, Watches, connect, watch_request};
 
 /// What `etcdctl snapshot save` does.
@@ -25,7 +25,7 @@ async fn snapshot(mut client: GrpcClient, user: Option<&str>) -> Result<Vec<u8>,
         let blobs = (messages.await?).map_ok(|it: pb::SnapshotResponse| it.blob.to_vec());
         blobs.try_concat().await
     };
-    timeout(PATIENCE, save).await.expect("a timely response")
+    timeout(TIMEOUT, save).await.expect("a timely response")
 }
 
 fn values(backup: &[u8]) -> Vec<String> {

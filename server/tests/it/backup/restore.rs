@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::format::{decode, encode, sample};
 use super::{Ctl, files, keys, on, put, status_as};
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 /// Restores `file` for one member, leaving the list of members to the server's flags.
 fn restore_member(ctl: &Ctl, cluster: &Cluster, member: usize, file: &str) {
@@ -33,7 +33,7 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
     for writer in 0..WRITERS {
         let target = format!("/v2/keys/k/{writer}/_large");
         assert!(
-            crate::blocking::ask(source.address, "PUT", &target, &large)
+            crate::support::blocking::ask(source.address, "PUT", &target, &large)
                 .expect("sent")
                 .is_done()
         );
@@ -147,7 +147,8 @@ async fn ttls_users_and_roles_survive_and_only_root_can_save() {
         &on(&source, "-u alice:wonder snapshot save backup"),
         "root role",
     );
-    let raise = crate::blocking::ask(source.address, "PUT", "/admin/index", r#"{"index":99}"#);
+    let raise =
+        crate::support::blocking::ask(source.address, "PUT", "/admin/index", r#"{"index":99}"#);
     assert_eq!(raise.expect("a response").status, 401);
     ctl.run(&on(&source, "-u root:secret snapshot save backup"));
     assert_eq!(

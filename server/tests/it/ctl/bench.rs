@@ -7,11 +7,11 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::{Ctl, TIMEOUT};
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 async fn check_workloads(api: &str) {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let ctl = Ctl::new(&[server.address]);
     let mut index = ctl.set("/app/mine").await;
     let flags = format!("--api={api} --prefix=/app --requests=60 --keys=10 --clients=4");
@@ -69,7 +69,7 @@ async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
 
 #[tokio::test]
 async fn invalid_settings_and_refused_requests_are_reported() {
-    let server = Served::start(&["--max-request-bytes=4096"]).await;
+    let server = TestServer::start(&["--max-request-bytes=4096"]).await;
     let ctl = Ctl::new(&[server.address]);
     for (flag, code, message) in [
         ("--prefix=/a/..", 1, "the prefix must be"),

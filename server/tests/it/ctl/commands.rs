@@ -7,8 +7,8 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running};
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
 async fn options_can_come_from_scripts() {
@@ -59,8 +59,8 @@ async fn tls_mistakes_are_explained() {
         file("ca"),
         pair("leaf")
     );
-    let secure = Served::start(&flags.split(' ').collect::<Vec<_>>()).await;
-    let plain = Served::start(&[]).await;
+    let secure = TestServer::start(&flags.split(' ').collect::<Vec<_>>()).await;
+    let plain = TestServer::start(&[]).await;
     let trusting = |name| format!("--ca-file={} ls", file(name));
     let showing = |name| format!("{} {}", pair(name), trusting("ca"));
     for (scheme, server, arguments, advice) in [

@@ -8,9 +8,9 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running, TIMEOUT};
-use crate::authority::Authority;
-use crate::cluster::Cluster;
-use crate::harness::Scratch;
+use crate::support::authority::Authority;
+use crate::support::cluster::Cluster;
+use crate::support::harness::Scratch;
 
 /// Independent of the free space on the test machine.
 const DOCTOR: &str = "doctor --min-free-disk=0";

@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::Ctl;
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 #[tokio::test]
 async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {

@@ -4,7 +4,7 @@
 use rustix::process::Signal;
 
 use super::Ctl;
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 const HOLD: &str = "sleep 100 & echo $QUORATE_LOCK_KEY; wait";
 

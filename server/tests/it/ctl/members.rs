@@ -1,7 +1,7 @@
 //! `member` and `move-leader`.
 
 use super::Ctl;
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 /// Waits until `count` members are started voters.
 async fn voters(cluster: &Cluster, ctl: &Ctl, count: usize) {

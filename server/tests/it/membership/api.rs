@@ -4,8 +4,8 @@ use serde_json::Value::Null;
 use serde_json::json;
 
 use super::operator::{JSON, assert_refused};
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
 async fn a_permanent_learner_votes_only_after_promotion() {
@@ -164,7 +164,7 @@ async fn the_cluster_format_flag_postpones_activation() {
 
 #[tokio::test]
 async fn a_long_poll_reports_changes_of_its_own_cluster_only() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let list = server.ask("GET", "/v2/members", "").await;
     let version = list.header("X-Quorate-Members-Version").unwrap();
     let foreign = server.ask("GET", "/v2/members/changes?after=1-1", "").await;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::blocking;
-use crate::cluster::{Cluster, PATIENCE};
+use crate::support::blocking;
+use crate::support::cluster::{Cluster, TIMEOUT};
 
 pub(super) const QUEUE: &str = "/v2/keys/queue";
 
@@ -105,7 +105,7 @@ pub(super) fn key_and_value(node: &Value) -> (String, String) {
 /// Appends `number` to the queue and returns its key.
 fn append(target: &Target, number: usize) -> String {
     let form = format!("value={number}");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut attempt = number;
     loop {
         let response = match target {

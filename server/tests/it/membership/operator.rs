@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::client::Answer;
-use crate::cluster::Cluster;
+use crate::support::client::Response;
+use crate::support::cluster::Cluster;
 
 pub(super) const JSON: (&str, &str) = ("Content-Type", "application/json");
 
 #[track_caller]
-pub(super) fn assert_refused(response: &Answer, reason: &str) {
+pub(super) fn assert_refused(response: &Response, reason: &str) {
     assert_eq!(response.status, 500, "{response:?}");
     let given = response.header("X-Quorate-Reason").unwrap_or_default();
     assert!(given.contains(reason), "{given:?} lacks {reason:?}");
 }
 
 /// Whether a change failed only because a busy machine delayed a member or caused an election.
-fn is_transient(response: &Answer) -> bool {
+fn is_transient(response: &Response) -> bool {
     let reason = response.header("X-Quorate-Reason").unwrap_or_default();
     ["quorum", "caught up"]
         .iter()
@@ -32,7 +32,7 @@ impl Cluster {
         method: &str,
         path: &str,
         body: &Value,
-    ) -> Answer {
+    ) -> Response {
         let body = if body.is_null() {
             String::new()
         } else {
@@ -51,7 +51,7 @@ impl Cluster {
         method: &str,
         path: &str,
         body: &Value,
-    ) -> Answer {
+    ) -> Response {
         let attempt = || async {
             let response = self.members_api(via, method, path, body).await;
             (!is_transient(&response)).then_some(response)

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::load::{Load, Target};
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 #[tokio::test]
 async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {

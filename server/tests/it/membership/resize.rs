@@ -4,10 +4,10 @@ use serde_json::Value;
 
 use super::SHORT_LOG;
 use super::load::{Load, QUEUE, Target, key_and_value};
-use crate::client::Client;
-use crate::cluster::Cluster;
 use crate::gateway;
-use crate::process::Process;
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
+use crate::support::process::Process;
 
 #[tokio::test]
 async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {

@@ -12,7 +12,7 @@ use quorate_core::membership::ClusterFormat;
 
 use super::SHORT_LOG;
 use super::load::{Load, Target};
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Version {

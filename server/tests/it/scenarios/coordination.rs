@@ -3,7 +3,7 @@
 use super::store::{Store, Table};
 
 /// A monitor and a worker share a directory, without any direct connection.
-pub(super) async fn heartbeats_couple_nobody(store: Store) {
+pub(super) async fn heartbeats_decouple_services(store: Store) {
     let first = store.put("/heartbeats/worker", "value=0&ttl=60").await;
     let worker = async {
         // The last TTL is short, to keep the test fast.

@@ -10,10 +10,10 @@ use super::store::{Store, Table};
 pub(super) async fn configuration_is_pushed(store: Store) {
     const CHANGES: [&str; 4] = ["10", "20", "30", "40"];
     let first = store.put("/config/app/pool", "value=5").await;
-    let mut programmes = JoinSet::new();
+    let mut programs = JoinSet::new();
     for _ in 0..5 {
         let store = store.clone();
-        programmes.spawn(async move {
+        programs.spawn(async move {
             let mut seen = first.node.modified_index;
             for expected in CHANGES {
                 let change = store.after(seen, "/config/app").await;
@@ -27,7 +27,7 @@ pub(super) async fn configuration_is_pushed(store: Store) {
             .put("/config/app/pool", &format!("value={pool}"))
             .await;
     }
-    while let Some(ended) = programmes.join_next().await {
+    while let Some(ended) = programs.join_next().await {
         ended.expect("all changes");
     }
 }
@@ -93,9 +93,9 @@ pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
 }
 
 /// A program publishes its state and takes commands through keys, without an API of its own.
-pub(super) async fn a_running_programme_is_asked_and_changed(store: Store) {
+pub(super) async fn a_running_program_is_queried_and_reconfigured(store: Store) {
     let started = store.put("/runtime/app/level", "value=info").await;
-    let programme = async {
+    let program = async {
         let asked = store.after(started.index, "/runtime/app/level").await;
         let form = format!("value=runs at {}", asked.node.value);
         store.put("/runtime/app/state", &form).await;
@@ -108,5 +108,5 @@ pub(super) async fn a_running_programme_is_asked_and_changed(store: Store) {
         let state = store.after(changed.index, "/runtime/app/state").await;
         assert_eq!(state.node.value, "runs at debug");
     };
-    tokio::join!(programme, administrator);
+    tokio::join!(program, administrator);
 }

@@ -16,14 +16,14 @@ use std::net::SocketAddr;
 
 use tokio::task::JoinSet;
 
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 use crate::{gateway, proxy};
 use store::Store;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_one_member() {
-    let member = Served::start(&[]).await;
+    let member = TestServer::start(&[]).await;
     play(vec![member.address]).await;
     member.stop().await;
 }
@@ -51,7 +51,7 @@ async fn through_the_gateway() {
 
 /// Runs all scenarios concurrently on one store, using `addresses` round-robin.
 async fn play(addresses: Vec<SocketAddr>) {
-    let mut playing = Playing {
+    let mut playing = Scenario {
         store: Store::new(addresses),
         scenarios: JoinSet::new(),
     };
@@ -62,10 +62,10 @@ async fn play(addresses: Vec<SocketAddr>) {
     playing.add(messaging::configuration_is_pushed);
     playing.add(messaging::an_index_has_one_description);
     playing.add(messaging::the_work_of_a_lost_collector_goes_to_others);
-    playing.add(messaging::a_running_programme_is_asked_and_changed);
+    playing.add(messaging::a_running_program_is_queried_and_reconfigured);
     playing.add(balancing::a_table_is_read_anywhere);
     playing.add(balancing::requests_go_to_healthy_nodes);
-    playing.add(coordination::heartbeats_couple_nobody);
+    playing.add(coordination::heartbeats_decouple_services);
     playing.add(coordination::a_console_schedules_work);
     playing.add(coordination::tasks_report_progress);
     playing.add(locks::one_holds_a_lock);
@@ -74,21 +74,21 @@ async fn play(addresses: Vec<SocketAddr>) {
     playing.add(queues::first_in_first_out);
     playing.add(queues::a_batch_starts_when_it_is_complete);
     playing.add(queues::a_batch_starts_when_another_task_is_done);
-    playing.add(queues::a_batch_starts_when_it_is_told_to);
-    playing.add(monitoring::who_disappears_is_missed);
+    playing.add(queues::a_batch_starts_on_a_signal);
+    playing.add(monitoring::a_vanished_service_is_noticed);
     playing.add(monitoring::one_is_elected);
-    playing.add(primitives::a_timer_wakes_who_waits_for_it);
-    playing.add(primitives::a_comparison_that_fails_says_why);
+    playing.add(primitives::a_timer_wakes_its_waiters);
+    playing.add(primitives::a_failed_comparison_gives_the_reason);
     playing.add(primitives::an_event_can_be_had_again);
     playing.end().await;
 }
 
-struct Playing {
+struct Scenario {
     store: Store,
     scenarios: JoinSet<()>,
 }
 
-impl Playing {
+impl Scenario {
     fn add<F>(&mut self, scenario: impl FnOnce(Store) -> F)
     where
         F: Future<Output = ()> + Send + 'static,

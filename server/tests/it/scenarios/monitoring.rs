@@ -5,7 +5,7 @@ use tokio::task::JoinSet;
 use super::store::{Store, Table};
 
 /// A node that leaves is noticed at once, and one that dies when its TTL expires.
-pub(super) async fn who_disappears_is_missed(store: Store) {
+pub(super) async fn a_vanished_service_is_noticed(store: Store) {
     store.put("/nodes/leaves", "value=up").await;
     let mut nodes = Table::read(&store, "/nodes").await;
     store.put("/nodes/dies", "value=up&ttl=1").await;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::store::Store;
 
 /// One client sets a ten-second TTL as a timer, and another waits for it to expire.
-pub(super) async fn a_timer_wakes_who_waits_for_it(store: Store) {
+pub(super) async fn a_timer_wakes_its_waiters(store: Store) {
     let set_at = Instant::now();
     let timer = store.put("/timer", "value=10seconds&ttl=10").await;
     let rung = store.after(timer.node.modified_index, "/timer").await;
@@ -14,7 +14,7 @@ pub(super) async fn a_timer_wakes_who_waits_for_it(store: Store) {
     assert!(set_at.elapsed() >= Duration::from_secs(10), "not before");
 }
 
-pub(super) async fn a_comparison_that_fails_says_why(store: Store) {
+pub(super) async fn a_failed_comparison_gives_the_reason(store: Store) {
     store.put("/cas", "value=one").await;
     let swapped = store
         .try_ask("PUT", "/cas?prevValue=two", "value=three")

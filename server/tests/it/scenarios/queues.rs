@@ -83,7 +83,7 @@ pub(super) async fn a_batch_starts_when_another_task_is_done(store: Store) {
 }
 
 /// The condition is set by a controller that knows nothing of the tasks.
-pub(super) async fn a_batch_starts_when_it_is_told_to(store: Store) {
+pub(super) async fn a_batch_starts_on_a_signal(store: Store) {
     store.put("/reports/condition", "value=hold").await;
     add(&store, "/reports/tasks", &["monday", "tuesday"]).await;
     let controller = store.put("/reports/condition", "value=go");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::Deserialize;
 
-use crate::client::Client;
+use crate::support::client::Client;
 
 /// Sends each request to the next address, on a new connection.
 #[derive(Clone, Debug)]

@@ -9,13 +9,13 @@ use serde_json::json;
 
 use super::session::{Session, expand};
 use super::{b64, connect, put};
-use crate::cluster::Cluster;
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::cluster::Cluster;
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 #[tokio::test]
 async fn responses_match_those_recorded_from_etcd() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut session = Session::anonymous(server.address);
     let mut tokens = BTreeMap::from([("forged".to_owned(), "x.1".to_owned())]);
     let transcript = include_str!("../../../testdata/v3/admin.txt");
@@ -138,7 +138,7 @@ async fn login_and_status_work_without_a_quorum() {
 
 #[tokio::test]
 async fn the_quota_raises_nospace_until_it_is_disarmed_or_keys_are_deleted() {
-    let server = Served::start(&["--quota-backend-bytes=1MiB"]).await;
+    let server = TestServer::start(&["--quota-backend-bytes=1MiB"]).await;
     let admin = Session::anonymous(server.address);
     let large = |key| json!({"key": key, "value": b64(&"x".repeat(600_000))});
     let alarm = async || admin.ok("maintenance/alarm", "{}").await["alarms"][0].clone();
@@ -166,7 +166,7 @@ async fn the_quota_raises_nospace_until_it_is_disarmed_or_keys_are_deleted() {
 
 #[tokio::test]
 async fn a_snapshot_restores_keys_leases_and_grants() {
-    let (server, scratch) = (Served::start(&[]).await, Scratch::new());
+    let (server, scratch) = (TestServer::start(&[]).await, Scratch::new());
     let mut client = connect(server.address);
     for key in ["/a", "/a", "/a/b", "\0auth/no-guests"] {
         put(&client, key, &"x".repeat(100_000)).await;

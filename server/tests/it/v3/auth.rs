@@ -10,10 +10,10 @@ use tonic::Code;
 
 use super::session::{Session, expand};
 use super::{b64, range_request};
-use crate::authority::Authority;
-use crate::client::Client;
-use crate::cluster::Cluster;
-use crate::harness::{Scratch, Served};
+use crate::support::authority::Authority;
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
+use crate::support::harness::{Scratch, TestServer};
 
 const KEY: &str = r#"{"key":"</a>"}"#;
 
@@ -64,7 +64,7 @@ async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled
 
 #[tokio::test]
 async fn streams_outlive_their_token_but_not_their_permission() {
-    let server = Served::start(&["--auth-token-ttl=3"]).await;
+    let server = TestServer::start(&["--auth-token-ttl=3"]).await;
     let guest = Session::anonymous(server.address);
     guest.add_user("user", &[["READ", "/a/", "/a0"]]).await;
     let root = guest.enable_auth().await;
@@ -152,7 +152,7 @@ async fn guests_exist_only_in_v2_and_only_if_v2_enabled_authentication() {
 
 #[tokio::test]
 async fn editing_one_kind_of_permission_preserves_the_other() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let admin = Session::anonymous(server.address);
     let listed = async || admin.ok("auth/role/get", r#"{"role":"r"}"#).await["perm"].take();
     admin
@@ -191,7 +191,7 @@ async fn a_user_without_a_password_logs_in_only_by_certificate() {
         save("cert", cert),
         save("key", key),
     );
-    let server = Served::start(&[
+    let server = TestServer::start(&[
         "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
         "--client-cert-auth",
         &format!("--trusted-ca-file={}", ca.display()),

@@ -13,7 +13,7 @@ use prost::Message;
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::harness::Served;
+use crate::support::harness::TestServer;
 
 fn frame(flag: u8, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a small message");
@@ -27,7 +27,12 @@ fn gzip(message: &impl Message) -> Vec<u8> {
 }
 
 /// Returns the headers together with the trailers, and the body.
-async fn call(server: &Served, path: &str, encoding: &str, body: Vec<u8>) -> (HeaderMap, Bytes) {
+async fn call(
+    server: &TestServer,
+    path: &str,
+    encoding: &str,
+    body: Vec<u8>,
+) -> (HeaderMap, Bytes) {
     let socket = TokioIo::new(TcpStream::connect(server.address).await.expect("a server"));
     let handshake = http2::handshake(TokioExecutor::new(), socket).await;
     let (mut sender, connection) = handshake.expect("HTTP/2");
@@ -46,7 +51,7 @@ async fn call(server: &Served, path: &str, encoding: &str, body: Vec<u8>) -> (He
 
 #[tokio::test]
 async fn requests_and_responses_are_compressed() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     for length in [5000, 1 << 20] {
         let value = "v".repeat(length);
         let (headers, _) = call(&server, "KV/Put", "gzip", gzip(&put_request("a", &value))).await;
@@ -80,7 +85,7 @@ async fn requests_and_responses_are_compressed() {
 
 #[tokio::test]
 async fn oversized_corrupt_and_unknown_compression_is_refused() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let put = |length| gzip(&put_request("a", &"v".repeat(length)));
     let truncated = frame(1, &put(100)[5..20]);
     for (path, encoding, body, code) in [

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::*;
-use crate::authority::Authority;
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::authority::Authority;
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 #[tokio::test]
 async fn kubeadms_flags_serve_grpc_over_mutual_tls() {
@@ -47,7 +47,7 @@ async fn kubeadms_flags_serve_grpc_over_mutual_tls() {
 
 #[tokio::test]
 async fn v2_can_be_disabled() {
-    let server = Served::start(&["--enable-v2=false"]).await;
+    let server = TestServer::start(&["--enable-v2=false"]).await;
     put(&connect(server.address), "/a", "").await;
     for path in ["/v2/keys/a", "/%762/keys/a", "/v2/members", "/new"] {
         assert_eq!(server.ask("GET", path, "").await.status, 404, "{path}");
@@ -78,7 +78,7 @@ async fn v3_and_its_version_wait_for_cluster_format_3() {
 
 #[tokio::test]
 async fn automatic_compaction_removes_old_revisions() {
-    let server = Served::start(&["--auto-compaction-retention=1s"]).await;
+    let server = TestServer::start(&["--auto-compaction-retention=1s"]).await;
     let client = connect(server.address);
     let revision = put(&client, "a", "1").await;
     put(&client, "a", "2").await;
@@ -93,7 +93,7 @@ async fn automatic_compaction_removes_old_revisions() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(PATIENCE, compaction).await.unwrap();
+    timeout(TIMEOUT, compaction).await.unwrap();
     assert_fails(
         read().await,
         11,
@@ -103,7 +103,7 @@ async fn automatic_compaction_removes_old_revisions() {
 
 #[tokio::test]
 async fn a_short_history_is_reported() {
-    let cluster = crate::cluster::Cluster::start(1, &["--history-bytes=256KiB"]).await;
+    let cluster = crate::support::cluster::Cluster::start(1, &["--history-bytes=256KiB"]).await;
     let client = connect(cluster.addresses()[0]);
     for _ in 0..200 {
         put(&client, "a", &"x".repeat(4000)).await;
@@ -120,14 +120,14 @@ async fn the_stream_limit_is_announced_and_an_unanswered_ping_closes_the_connect
         "--grpc-keepalive-interval=200ms",
         "--grpc-keepalive-timeout=200ms",
     ];
-    let server = Served::start(&flags).await;
+    let server = TestServer::start(&flags).await;
     let mut socket = tokio::net::TcpStream::connect(server.address)
         .await
         .unwrap();
     let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     socket.write_all(preface_and_settings).await.unwrap();
     let mut received = Vec::new();
-    timeout(PATIENCE, socket.read_to_end(&mut received))
+    timeout(TIMEOUT, socket.read_to_end(&mut received))
         .await
         .unwrap()
         .unwrap();

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::*;
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 
 async fn next_line(client: &mut Client) -> Value {
     let chunk = client.piece().await.expect("a message");
@@ -14,7 +14,7 @@ async fn next_line(client: &mut Client) -> Value {
 
 #[tokio::test]
 async fn input_is_lenient_and_output_is_etcds() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let request = json!({
         "compare": [{"key": b64("a"), "target": 2, "modRevision": "5", "value": null}],
         "success": null,
@@ -37,7 +37,7 @@ async fn input_is_lenient_and_output_is_etcds() {
 
 #[tokio::test]
 async fn line_breaks_in_base64_are_skipped() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let put = json!({"key": "YQ==\n", "value": "aGVs\r\nbG8=\r\n"});
     let request = json!({"success": [{"request_put": put}]});
     assert_eq!(post(server.address, "kv/txn", &[], request).await.0, 200);
@@ -47,7 +47,7 @@ async fn line_breaks_in_base64_are_skipped() {
 
 #[tokio::test]
 async fn routes_and_errors() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let misspelled = r#"{"compare":[{"key":"YQ==","result":"GRATER"}]}"#;
     for (method, path, body, status, text) in [
         ("POST", "/v3beta/kv/lease/leases", "", 200, "cluster_id"),
@@ -91,7 +91,7 @@ async fn routes_and_errors() {
 
 #[tokio::test]
 async fn a_watch_reads_requests_while_it_responds_and_outlives_them() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     client
         .send_request("POST", "/v3/watch", &[("Transfer-Encoding", "chunked")], "")
@@ -125,7 +125,7 @@ async fn foreign_pages_and_hosts_cannot_write() {
         ("--host-whitelist=localhost", "http://test", 421),
         ("--enable-grpc-gateway=false", "http://test", 404),
     ] {
-        let server = Served::start(&[flag]).await;
+        let server = TestServer::start(&[flag]).await;
         let response = post(
             server.address,
             "kv/put",

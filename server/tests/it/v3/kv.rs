@@ -3,11 +3,11 @@
 use futures_util::{TryStreamExt as _, stream};
 
 use super::*;
-use crate::harness::Served;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
 async fn pages_stay_at_their_revision_until_it_is_compacted() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let client = connect(server.address);
     for (key, revision) in [("a", 2), ("b", 3), ("c", 4), ("b", 5), ("d", 6)] {
         assert_eq!(put(&client, key, &revision.to_string()).await, revision);
@@ -47,7 +47,7 @@ async fn pages_stay_at_their_revision_until_it_is_compacted() {
 
 #[tokio::test]
 async fn invalid_requests_get_etcds_errors_and_change_nothing() {
-    let server = Served::start(&["--max-txn-ops=2", "--max-request-bytes=4096"]).await;
+    let server = TestServer::start(&["--max-txn-ops=2", "--max-request-bytes=4096"]).await;
     let client = connect(server.address);
     let puts = |keys: &[&str]| client.txn(txn_request(keys.iter().map(|key| put_op(key, ""))));
     assert_fails(puts(&[""]).await, 3, "key is not provided");
@@ -83,7 +83,7 @@ async fn invalid_requests_get_etcds_errors_and_change_nothing() {
 
 #[tokio::test]
 async fn responses_have_no_size_limit_but_the_store_has_a_quota() {
-    let server = Served::start(&["--quota-backend-bytes=6MiB"]).await;
+    let server = TestServer::start(&["--quota-backend-bytes=6MiB"]).await;
     let client = connect(server.address);
     let value = "x".repeat(1 << 20);
     for key in ["a", "b", "c", "d", "e"] {
@@ -100,7 +100,7 @@ async fn responses_have_no_size_limit_but_the_store_has_a_quota() {
 
 #[tokio::test]
 async fn a_lease_is_renewed_in_request_order_and_revoked_with_its_keys() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let client = connect(server.address);
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
     client.lease_grant(grant).await.unwrap();

@@ -4,8 +4,8 @@ use serde_json::json;
 
 use super::b64;
 use super::session::Session;
-use crate::client::Client;
-use crate::cluster::Cluster;
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
 
 /// One member, and contenders for the name `q` with the leases 1, 2 and so on.
 struct Queue {

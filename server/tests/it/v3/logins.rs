@@ -10,9 +10,9 @@ use tonic::Code;
 
 use super::session::Session;
 use super::*;
-use crate::authority::Authority;
-use crate::cluster::Cluster;
-use crate::harness::{Scratch, Served};
+use crate::support::authority::Authority;
+use crate::support::cluster::Cluster;
+use crate::support::harness::{Scratch, TestServer};
 
 const TTL: Duration = Duration::from_secs(4);
 
@@ -29,7 +29,7 @@ async fn keepalives(
     (sender, responses.await.expect("a stream"))
 }
 
-async fn login(server: &Served) -> GrpcClient {
+async fn login(server: &TestServer) -> GrpcClient {
     let mut client = connect(server.address);
     let login = client.authenticate("root", "secret").await;
     login.expect("a token");
@@ -38,8 +38,8 @@ async fn login(server: &Served) -> GrpcClient {
 
 #[tokio::test]
 async fn use_extends_a_simple_token_and_an_expired_one_starts_nothing_on_open_streams() {
-    let simple = Served::start(&["--auth-token-ttl=4"]).await;
-    let jwt = Served::start(&["--auth-token=jwt,ttl=4s"]).await;
+    let simple = TestServer::start(&["--auth-token-ttl=4"]).await;
+    let jwt = TestServer::start(&["--auth-token=jwt,ttl=4s"]).await;
     for server in [&simple, &jwt] {
         Session::anonymous(server.address).enable_auth().await;
     }
@@ -90,7 +90,7 @@ async fn a_trusted_certificate_without_a_user_lists_only_alarms_and_members() {
         params.distinguished_name.push(organization, "probes");
     });
     let unnamed = (save("cert2", cert), save("key2", key));
-    let server = Served::start(&[
+    let server = TestServer::start(&[
         "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
         "--client-cert-auth",
         &format!("--trusted-ca-file={}", ca.display()),
@@ -137,7 +137,7 @@ async fn a_trusted_certificate_without_a_user_lists_only_alarms_and_members() {
 
 #[tokio::test]
 async fn without_v2_the_member_list_needs_a_login() {
-    let server = Served::start(&["--enable-v2=false"]).await;
+    let server = TestServer::start(&["--enable-v2=false"]).await;
     assert_eq!(server.ask("GET", "/admin/members", "").await.status, 200);
     let root = Session::anonymous(server.address).enable_auth().await;
     root.add_user("user", &[]).await;

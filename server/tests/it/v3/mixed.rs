@@ -3,7 +3,7 @@
 use quorate::proto::compare::{CompareTarget, TargetUnion};
 
 use super::*;
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
 
 #[tokio::test]
 async fn watchers_of_both_apis_see_the_writes_of_both() {

@@ -33,8 +33,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use crate::client::Client;
-use crate::cluster::PATIENCE;
+use crate::support::client::Client;
+use crate::support::cluster::TIMEOUT;
 
 pub(crate) fn connect(address: SocketAddr) -> GrpcClient {
     GrpcClient::new(&format!("http://{address}"), &Trust::default()).expect("a valid URL")
@@ -154,7 +154,7 @@ impl Watches {
     }
 
     pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
-        let response = timeout(PATIENCE, self.1.message())
+        let response = timeout(TIMEOUT, self.1.message())
             .await
             .expect("a timely response")?;
         Ok(response.expect("a watch stream ends only with an error"))

@@ -8,21 +8,21 @@ use serde_json::json;
 
 use super::session::Session;
 use super::*;
-use crate::cluster::Cluster;
-use crate::exposition::Exposition;
-use crate::harness::Served;
+use crate::support::cluster::Cluster;
+use crate::support::exposition::Exposition;
+use crate::support::harness::TestServer;
 
-async fn metrics(server: &Served) -> Exposition {
+async fn metrics(server: &TestServer) -> Exposition {
     Exposition::parse(&server.ask("GET", "/metrics", "").await.body)
 }
 
-async fn wait_for_metric(server: &Served, name: &str, is_expected: impl Fn(f64) -> bool) {
+async fn wait_for_metric(server: &TestServer, name: &str, is_expected: impl Fn(f64) -> bool) {
     let wait = async {
         while !is_expected(metrics(server).await.values(name, &[])[0]) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(PATIENCE, wait).await.expect(name);
+    timeout(TIMEOUT, wait).await.expect(name);
 }
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn liveness_probes_pass_without_a_majority_and_after_a_restart() {
 
 #[tokio::test]
 async fn the_quota_alert_and_the_health_check_follow_the_quota() {
-    let server = Served::start(&["--quota-backend-bytes=1000000"]).await;
+    let server = TestServer::start(&["--quota-backend-bytes=1000000"]).await;
     let (client, value) = (connect(server.address), "v".repeat(20_000));
     let mut keys = 0;
     while client
@@ -98,7 +98,7 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
 
 #[tokio::test]
 async fn leases_clients_and_versions_are_counted_under_etcds_names() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let session = Session::anonymous(server.address);
     for (id, ttl) in [(1, 600), (2, 600), (3, 1)] {
         session
@@ -155,7 +155,7 @@ async fn leases_clients_and_versions_are_counted_under_etcds_names() {
 
 #[tokio::test]
 async fn a_client_that_stops_reading_counts_as_a_slow_watcher() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let stalled = Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
     let (client, value) = (connect(server.address), "v".repeat(1 << 20));
     for _ in 0..12 {
@@ -171,7 +171,7 @@ async fn a_client_that_stops_reading_counts_as_a_slow_watcher() {
 
 #[tokio::test]
 async fn an_empty_store_has_a_hash_and_leases_are_listed_by_expiry() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let session = Session::anonymous(server.address);
     for path in ["maintenance/hash", "maintenance/hashkv"] {
         assert!(session.ok(path, "{}").await["hash"].as_u64() > Some(0));

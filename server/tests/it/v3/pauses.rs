@@ -5,8 +5,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -68,7 +68,7 @@ impl Connection {
     }
 
     async fn send(&mut self, bytes: &[u8]) {
-        let sent = timeout(PATIENCE, self.0.write_all(bytes)).await;
+        let sent = timeout(TIMEOUT, self.0.write_all(bytes)).await;
         sent.expect("a timely write").expect("an open connection");
     }
 
@@ -85,7 +85,7 @@ impl Connection {
                 }
             }
         };
-        let found = timeout(PATIENCE, read).await;
+        let found = timeout(TIMEOUT, read).await;
         found.expect("a timely frame").expect("an open connection");
     }
 
@@ -99,7 +99,7 @@ impl Connection {
 /// The server shares this thread, so it finds the whole burst in its socket.
 #[tokio::test]
 async fn thousands_of_canceled_calls_keep_the_watches_of_their_connection() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut connection = Connection::open(server.address).await;
     let mut burst = Vec::new();
     for stream in (3_u32..).step_by(2).take(3000) {

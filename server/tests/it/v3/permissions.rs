@@ -5,14 +5,14 @@ use std::process::Command;
 use serde_json::json;
 
 use super::session::Session;
-use crate::harness::{Scratch, Served};
-use crate::process::Process;
+use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::Process;
 
 const TABLE: &str = include_str!("../../../testdata/v3/permissions.txt");
 
 #[tokio::test]
 async fn on_a_new_cluster() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     check_table(&Session::anonymous(server.address).enable_auth().await).await;
 }
 
@@ -43,7 +43,7 @@ async fn on_an_upgraded_directory_with_authentication_on() {
 
 #[tokio::test]
 async fn listing_leases_needs_read_permission_on_all_their_keys() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let root = Session::anonymous(server.address).enable_auth().await;
     root.add_user("a", &[["READ", "/r/", "/r0"], ["WRITE", "/w/", "/w0"]])
         .await;

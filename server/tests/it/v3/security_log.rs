@@ -4,8 +4,8 @@ use serde_json::json;
 
 use super::session::Session;
 use super::*;
-use crate::harness::Scratch;
-use crate::process::{Process, check_refused};
+use crate::support::harness::Scratch;
+use crate::support::process::{Process, check_refused};
 
 const VALUE: &str = "confidential";
 
@@ -171,10 +171,10 @@ async fn the_audit_log_records_writes_without_values() {
     let waiter = root.send("lock/lock", r#"{"name":"</e>","lease":8}"#).await;
     let queue = r#"{"key":"</e/>","range_end":"</e0>"}"#;
     let is_queued = async { while root.ok("kv/range", queue).await["count"] != "2" {} };
-    timeout(PATIENCE, is_queued).await.unwrap();
+    timeout(TIMEOUT, is_queued).await.unwrap();
     drop(waiter);
     let has_left = async { while root.ok("kv/range", queue).await["count"] != "1" {} };
-    timeout(PATIENCE, has_left).await.unwrap();
+    timeout(TIMEOUT, has_left).await.unwrap();
 
     server.end("-TERM");
     let text = std::fs::read_to_string(path).unwrap();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 
 use super::b64;
-use crate::client::{Answer, Client};
+use crate::support::client::{Client, Response};
 
 /// The password of every user.
 const PASSWORD: &str = "secret";
@@ -123,7 +123,7 @@ impl Session {
         );
     }
 
-    pub(super) async fn v2(&self, method: &str, path: &str, body: &str) -> Answer {
+    pub(super) async fn v2(&self, method: &str, path: &str, body: &str) -> Response {
         let mut client = Client::connect(self.address).await;
         client
             .ask_with(

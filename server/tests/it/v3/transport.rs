@@ -12,12 +12,12 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
-use crate::cluster::Cluster;
-use crate::harness::Served;
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
 async fn health_unknown_methods_and_metrics() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let client = connect(server.address);
     let call = |path| client.unary::<(), pb::HealthCheckResponse>(path, ());
     assert_eq!(
@@ -102,7 +102,7 @@ async fn raw_call(
 
 #[tokio::test]
 async fn a_burst_of_small_frames_keeps_the_connection() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let burst = vec![pb::LeaseKeepAliveRequest { id: 1 }.encode_to_vec(); 10_000];
     let body = raw_call(server.address, "Lease/LeaseKeepAlive", burst).await;
     assert_eq!(
@@ -113,7 +113,7 @@ async fn a_burst_of_small_frames_keeps_the_connection() {
 
 #[tokio::test]
 async fn stalled_readers_are_disconnected_when_their_responses_fill_the_buffers() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let client = connect(server.address);
     put(&client, "a", &"x".repeat(1 << 20)).await;
     let read = pb::RequestOp {

@@ -3,11 +3,11 @@
 use RequestUnion::{CancelRequest, CreateRequest, ProgressRequest};
 
 use super::*;
-use crate::harness::Served;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
 async fn pipelined_requests_are_answered_in_order() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut watches = Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
     let numbered = |watch_id| {
         CreateRequest(pb::WatchCreateRequest {
@@ -44,7 +44,7 @@ async fn pipelined_requests_are_answered_in_order() {
 
 #[tokio::test]
 async fn a_stalled_reader_misses_nothing_and_progress_follows_its_events() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut watches = Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
     let client = connect(server.address);
     for _ in 0..40 {
@@ -76,7 +76,7 @@ async fn a_stalled_reader_misses_nothing_and_progress_follows_its_events() {
 
 #[tokio::test]
 async fn only_watches_that_ask_get_periodic_progress() {
-    let server = Served::start(&["--watch-progress-notify-interval=100ms"]).await;
+    let server = TestServer::start(&["--watch-progress-notify-interval=100ms"]).await;
     let mut watches = Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
     let request = pb::WatchCreateRequest {
         progress_notify: true,
@@ -91,7 +91,7 @@ async fn only_watches_that_ask_get_periodic_progress() {
 
 #[tokio::test]
 async fn a_revision_is_split_only_on_request() {
-    let server = Served::start(&["--max-request-bytes=100000"]).await;
+    let server = TestServer::start(&["--max-request-bytes=100000"]).await;
     let client = connect(server.address);
     let keys = ["a", "b", "c", "d", "e"];
     for key in keys {
@@ -120,7 +120,7 @@ async fn a_revision_is_split_only_on_request() {
 
 #[tokio::test]
 async fn a_compacted_watch_is_created_and_then_canceled() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let client = connect(server.address);
     put(&client, "a", "1").await;
     let revision = put(&client, "a", "2").await;
@@ -141,7 +141,7 @@ async fn a_compacted_watch_is_created_and_then_canceled() {
 
 #[tokio::test]
 async fn a_watch_ends_before_the_first_event_that_it_may_not_see() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut watches = Watches::open(&connect(server.address), watch_request("/a", "", 0)).await;
     let (json, root) = (
         [("Content-Type", "application/json")],

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 use super::session::{Session, expand};
 use super::*;
-use crate::harness::Served;
+use crate::support::harness::TestServer;
 
 const TEXT: u8 = 0x81;
 const CLOSE: u8 = 0x88;
@@ -54,7 +54,7 @@ impl WebSocket {
             self.stream.read_exact(&mut payload).await?;
             std::io::Result::Ok((kind, payload))
         };
-        let frame = timeout(PATIENCE, read).await;
+        let frame = timeout(TIMEOUT, read).await;
         frame.expect("a timely frame").expect("a frame")
     }
 
@@ -72,7 +72,7 @@ impl WebSocket {
 
 #[tokio::test]
 async fn streams_and_unary_calls_have_one_frame_per_message() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let open = |path| WebSocket::open(server.address, path, "Accept: */*");
     let mut watch = open("watch").await;
     assert!(watch.head.starts_with("HTTP/1.1 101"), "{}", watch.head);
@@ -117,7 +117,7 @@ async fn streams_and_unary_calls_have_one_frame_per_message() {
 
 #[tokio::test]
 async fn closing_the_socket_ends_its_watches() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     let mut watch = WebSocket::open(server.address, "watch", "Accept: */*").await;
     watch.call(r#"{"create_request":{"key":"<a>"}}"#).await;
     watch.send(CLOSE, "").await;
@@ -128,7 +128,7 @@ async fn closing_the_socket_ends_its_watches() {
 
 #[tokio::test]
 async fn logins_and_origins_count_as_in_a_post() {
-    let server = Served::start(&["--cors=http://a.example"]).await;
+    let server = TestServer::start(&["--cors=http://a.example"]).await;
     let token = Session::anonymous(server.address).enable_auth().await.token;
     for (header, is_admitted) in [
         (format!("Authorization: {token}"), true),

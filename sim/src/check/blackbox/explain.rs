@@ -4,11 +4,11 @@ use std::fmt::Write;
 
 use quorate_core::store::{Body, Operation, Path, Scope, Tree};
 
-use super::super::linearizability::Asked;
+use super::super::linearizability::Invocation;
 use super::history::{History, Record};
 use super::intern::PathId;
 use super::prepare::{Clocks, Depth, Op, Prepared};
-use super::search::{Outcome, Search, Stuck};
+use super::search::{DeadEnd, Outcome, Search};
 use super::spec::{Answer, Shown};
 use crate::env::clock::Time;
 
@@ -35,33 +35,43 @@ pub(super) fn told(
     let cut = ends
         .get(legal)
         .map_or_else(|| history.clone(), |&end| history.until(end));
-    let (book, stuck) = stuck(&cut, clocks, whole, top).unwrap_or_else(|| {
-        let book = Prepared::new(history, clocks, whole, Depth::Sighted);
-        (book, Stuck::default())
+    let (prepared, stuck) = stuck(&cut, clocks, whole, top).unwrap_or_else(|| {
+        let prepared = Prepared::new(history, clocks, whole, Depth::Sighted);
+        (prepared, DeadEnd::default())
     });
-    text(&cut, &book, top, &stuck)
+    text(&cut, &prepared, top, &stuck)
 }
 
 /// Where the search in the partition of `top` gets stuck, if it does.
-fn stuck(history: &History, clocks: &Clocks, whole: bool, top: &Path) -> Option<(Prepared, Stuck)> {
-    let book = Prepared::new(history, clocks, whole, Depth::Sighted);
-    let found = book.partitions.iter();
-    let mut found = found.filter(|(partition, _)| book.names.place(**partition).path == *top);
+fn stuck(
+    history: &History,
+    clocks: &Clocks,
+    whole: bool,
+    top: &Path,
+) -> Option<(Prepared, DeadEnd)> {
+    let prepared = Prepared::new(history, clocks, whole, Depth::Sighted);
+    let found = prepared.partitions.iter();
+    let mut found = found.filter(|(partition, _)| prepared.names.place(**partition).path == *top);
     let (_, ops) = found.next()?;
-    match Search::new(&book, ops).run(&[]) {
+    match Search::new(&prepared, ops).run(&[]) {
         Outcome::Illegal(stuck) => {
             // Convert indexes in the partition to indexes in the whole history.
             let blocked = stuck.blocked.iter().map(|&op| ops[op]).collect();
-            let stuck = Stuck { blocked, ..stuck };
-            Some((book, stuck))
+            let stuck = DeadEnd { blocked, ..stuck };
+            Some((prepared, stuck))
         }
         Outcome::Legal | Outcome::Undecided => None,
     }
 }
 
-fn text(history: &History, book: &Prepared, top: &Path, stuck: &Stuck) -> (&'static str, String) {
+fn text(
+    history: &History,
+    prepared: &Prepared,
+    top: &Path,
+    stuck: &DeadEnd,
+) -> (&'static str, String) {
     let records = history.records();
-    let blocked: Vec<&Op> = stuck.blocked.iter().map(|&op| &book.ops[op]).collect();
+    let blocked: Vec<&Op> = stuck.blocked.iter().map(|&op| &prepared.ops[op]).collect();
     let is_of_a_directory = blocked.iter().any(|op| is_wide(&records[op.record]));
     let id = if is_of_a_directory { "L2" } else { "L1" };
     let mut what = format!(
@@ -70,7 +80,7 @@ fn text(history: &History, book: &Prepared, top: &Path, stuck: &Stuck) -> (&'sta
     );
     for op in &blocked {
         match &op.answer {
-            Answer::Gap(index, paths) => gap(&mut what, book, *index, paths),
+            Answer::Gap(index, paths) => gap(&mut what, prepared, *index, paths),
             Answer::Found(_) | Answer::Changed(_) | Answer::Refused(_) | Answer::Unseen(_) => {
                 line(&mut what, &records[op.record]);
             }
@@ -78,15 +88,15 @@ fn text(history: &History, book: &Prepared, top: &Path, stuck: &Stuck) -> (&'sta
     }
     let concerned = blocked
         .iter()
-        .fold(0, |all, op| all | book.names.place(op.ask.path()).own);
+        .fold(0, |all, op| all | prepared.names.place(op.ask.path()).own);
     let is_before = |op: &&Op| {
-        let place = book.names.place(op.ask.path());
+        let place = prepared.names.place(op.ask.path());
         let is_near = concerned & (place.way | place.tree) != 0;
         let is_gap = matches!(op.answer, Answer::Gap(..));
-        let is_here = top.is_root() || book.names.place(place.top).path == *top;
+        let is_here = top.is_root() || prepared.names.place(place.top).path == *top;
         is_here && is_near && !is_gap && !blocked.iter().any(|other| other.record == op.record)
     };
-    let mut before: Vec<&Op> = book.ops.iter().filter(is_before).collect();
+    let mut before: Vec<&Op> = prepared.ops.iter().filter(is_before).collect();
     before.sort_by_key(|op| (op.returned.min(u64::MAX - 1), op.record));
     before.dedup_by_key(|op| op.record);
     let from = before.len().saturating_sub(BEFORE_MAX);
@@ -112,19 +122,19 @@ fn line(what: &mut String, record: &Record) {
     );
 }
 
-fn gap(what: &mut String, book: &Prepared, index: u64, paths: &[(PathId, Option<Shown>)]) {
+fn gap(what: &mut String, prepared: &Prepared, index: u64, paths: &[(PathId, Option<Shown>)]) {
     let _ = write!(
         what,
         "\n    the unknown write at index {index}, observed as"
     );
     for &(path, _) in paths {
-        let _ = write!(what, " {}", book.names.place(path).path);
+        let _ = write!(what, " {}", prepared.names.place(path).path);
     }
 }
 
 fn asked(record: &Record) -> String {
     match &record.asked {
-        Asked::Read(query) => {
+        Invocation::Read(query) => {
             let how = if query.recursive {
                 "recursive read of"
             } else {
@@ -132,7 +142,7 @@ fn asked(record: &Record) -> String {
             };
             format!("{how} {}", query.path)
         }
-        Asked::Write(command) => match &command.client {
+        Invocation::Write(command) => match &command.client {
             Some(id) => format!("{:?}, as {id:?}", command.operation),
             None => format!("{:?}", command.operation),
         },
@@ -166,11 +176,11 @@ fn listing(text: &mut String, tree: &Tree) {
 /// Whether the operation concerns a directory.
 fn is_wide(record: &Record) -> bool {
     match &record.asked {
-        Asked::Read(_) => matches!(
+        Invocation::Read(_) => matches!(
             &record.answer,
             Some((_, Ok(Body::Found(tree)))) if tree.node.is_directory()
         ),
-        Asked::Write(command) => match &command.operation {
+        Invocation::Write(command) => match &command.operation {
             Operation::Put(put) => put.content == quorate_core::store::Content::Directory,
             Operation::Append(_) => true,
             Operation::Delete(delete) => {

@@ -8,14 +8,14 @@ use quorate_core::store::{
     Body, ClientRequest, Command, Operation, Refusal, Response, Settings, StoreError,
 };
 
-use super::super::linearizability::Asked;
+use super::super::linearizability::Invocation;
 use crate::env::clock::Time;
 
 /// The maximum size of a cached response, excluding its command's data and the previous value.
 const ANSWER_BYTES_MAX: usize = 256;
 
 /// A response without internal details such as the term and applied index.
-pub type Said = Result<Body, StoreError>;
+pub type ClientResponse = Result<Body, StoreError>;
 
 /// One operation of one client.
 #[derive(Clone, Debug)]
@@ -23,11 +23,11 @@ pub struct Record {
     /// The client that issued it.
     pub client: u64,
     /// The request.
-    pub asked: Asked,
+    pub asked: Invocation,
     /// The invocation time: of a read's answered attempt, or of a write's first attempt.
     pub invoked: Time,
     /// The return time and response, or `None` if the outcome is unknown.
-    pub answer: Option<(Time, Said)>,
+    pub answer: Option<(Time, ClientResponse)>,
     /// How often members received it, counting retries and duplicates (K3).
     pub handed_in: usize,
     /// How often a member definitively refused it.
@@ -78,18 +78,18 @@ impl History {
     }
 
     /// Records an invocation or a retry. A retried read counts as a new read.
-    pub fn asks(&mut self, now: Time, operation: u64, asked: &Asked) {
+    pub fn asks(&mut self, now: Time, operation: u64, asked: &Invocation) {
         if !self.on {
             return;
         }
         let place = *self.places.entry(operation).or_insert(self.records.len());
         if let Some(record) = self.records.get_mut(place) {
-            if let Asked::Read(_) = asked {
+            if let Invocation::Read(_) = asked {
                 record.invoked = now;
             }
             return;
         }
-        if let Asked::Write(command) = asked {
+        if let Invocation::Write(command) = asked {
             self.longest = self.longest.max(command.weight());
             if let Operation::Configure(settings) = &command.operation {
                 self.limit(settings);

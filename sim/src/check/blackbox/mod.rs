@@ -33,8 +33,11 @@ mod spec;
 mod tests;
 pub mod v3;
 
-pub use history::{History, Record, Said};
+pub use history::{ClientResponse, History, Record};
 pub use prepare::Clocks;
+
+#[doc(hidden)]
+pub use ClientResponse as Said;
 
 use self::prepare::{Depth, Prepared};
 use self::search::{Guide, Outcome, Search};
@@ -97,15 +100,15 @@ pub fn judge(
     whole: bool,
     tally: &mut Tally,
 ) -> Verdict {
-    let book = Prepared::new(history, clocks, whole, Depth::Sighted);
-    let guide = Guide::new(&book, changes, whole);
-    for (&top, ops) in &book.partitions {
+    let prepared = Prepared::new(history, clocks, whole, Depth::Sighted);
+    let guide = Guide::new(&prepared, changes, whole);
+    for (&top, ops) in &prepared.partitions {
         tally.partitions += 1;
-        match Search::new(&book, ops).run(guide.of(top)) {
+        match Search::new(&prepared, ops).run(guide.of(top)) {
             Outcome::Legal => {}
             Outcome::Undecided => tally.undecided += 1,
             Outcome::Illegal(_) => {
-                let path = book.names.place(top).path.clone();
+                let path = prepared.names.place(top).path.clone();
                 let (id, what) = explain::told(history, clocks, whole, &path);
                 return Err(Violation::new(id, &[], what));
             }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::store::{
     self, Body, Command, Consistency, NodeState, Operation, Path, Refusal, Tree, Value,
 };
 
-use super::super::linearizability::Asked;
-use super::history::{History, Record, Said};
+use super::super::linearizability::Invocation;
+use super::history::{ClientResponse, History, Record};
 use super::intern::{Interner, NUMBERED, PathId, Paths, ROOT, ValueId};
 use super::spec::{
     Answer, Ask, Changed, Compare, Content, Index, Lease, Reason, Scope, Shown, When,
@@ -100,7 +100,7 @@ pub(super) enum Depth {
 
 /// An observed value or key name that no acknowledged write explains.
 #[derive(Clone, Copy, Debug)]
-struct Sighting {
+struct UnattributedValue {
     path: PathId,
     /// The node's modification index, if the response showed it.
     modified: Option<u64>,
@@ -118,14 +118,14 @@ struct Binder<'a> {
     /// The indexes of all answered changes.
     indexes: BTreeSet<u64>,
     /// The records of writes that may have taken effect without a response, and how often.
-    hazy: Vec<(usize, usize)>,
-    /// By value: the record in `hazy` that wrote it.
+    unanswered: Vec<(usize, usize)>,
+    /// By value: the record in `unanswered` that wrote it.
     writers: BTreeMap<ValueId, usize>,
     /// The observations of each record's effects.
-    sightings: BTreeMap<usize, Vec<Sighting>>,
+    unattributed_values: BTreeMap<usize, Vec<UnattributedValue>>,
     /// Valueless in-order keys that unacknowledged writes may have created, by directory and TTL.
     /// Only the TTL distinguishes such writes.
-    nurseries: BTreeMap<(PathId, Option<u64>), Nursery>,
+    in_order_groups: BTreeMap<(PathId, Option<u64>), InOrderKeys>,
     /// Keys whose last change may be an unacknowledged refresh.
     refreshed: BTreeSet<PathId>,
     /// By partition and observed index: the paths shown with it, and when the first such response
@@ -140,10 +140,10 @@ struct Binder<'a> {
 
 /// Indistinguishable in-order keys of one directory.
 #[derive(Clone, Debug)]
-struct Nursery {
+struct InOrderKeys {
     /// The earliest invocation of a write that may have created one.
     since: Time,
-    seen: Vec<Sighting>,
+    seen: Vec<UnattributedValue>,
     /// How many of them have been accounted for.
     taken: usize,
 }
@@ -158,10 +158,10 @@ impl Prepared {
             names: Interner::new(whole),
             known: Vec::new(),
             indexes: BTreeSet::new(),
-            hazy: Vec::new(),
+            unanswered: Vec::new(),
             writers: BTreeMap::new(),
-            sightings: BTreeMap::new(),
-            nurseries: BTreeMap::new(),
+            unattributed_values: BTreeMap::new(),
+            in_order_groups: BTreeMap::new(),
             refreshed: BTreeSet::new(),
             shown: BTreeMap::new(),
             looks: BTreeMap::new(),
@@ -172,7 +172,7 @@ impl Prepared {
             binder.read(place);
         }
         binder.look();
-        for place in 0..binder.hazy.len() {
+        for place in 0..binder.unanswered.len() {
             binder.unseen(place);
         }
         if depth == Depth::Sighted {
@@ -192,7 +192,7 @@ impl Binder<'_> {
         let history = self.history;
         let record = &history.records()[place];
         match &record.asked {
-            Asked::Read(query) => {
+            Invocation::Read(query) => {
                 if let Some((_, said)) = &record.answer
                     && query.consistency == Consistency::Linearizable
                 {
@@ -203,7 +203,7 @@ impl Binder<'_> {
                         .push((place, Ask::Get { path, recursive }, answer));
                 }
             }
-            Asked::Write(command) => self.read_command(place, record, command),
+            Invocation::Write(command) => self.read_command(place, record, command),
         }
     }
 
@@ -221,11 +221,11 @@ impl Binder<'_> {
             self.known.push((place, ask, answer));
         }
         if times > 0 {
-            self.hazes(place, command, times);
+            self.add_unanswered(place, command, times);
         }
     }
 
-    fn hazes(&mut self, place: usize, command: &Command, times: usize) {
+    fn add_unanswered(&mut self, place: usize, command: &Command, times: usize) {
         let value = match &command.operation {
             Operation::Put(put) => match &put.content {
                 store::Content::Value(value) => Some(value),
@@ -241,8 +241,8 @@ impl Binder<'_> {
                     let directory = self.names.path(&append.directory);
                     let granted = append.ttl.map(nanos);
                     let since = self.history.records()[place].invoked;
-                    let nursery = self.nurseries.entry((directory, granted));
-                    nursery.or_insert(Nursery {
+                    let in_order_keys = self.in_order_groups.entry((directory, granted));
+                    in_order_keys.or_insert(InOrderKeys {
                         since,
                         seen: Vec::new(),
                         taken: 0,
@@ -261,7 +261,7 @@ impl Binder<'_> {
             let value = self.names.value(value);
             self.writers.insert(value, place);
         }
-        self.hazy.push((place, times));
+        self.unanswered.push((place, times));
     }
 
     /// Converts a command to interned form, or returns `None` if it does not concern keys. `child`
@@ -327,7 +327,7 @@ impl Binder<'_> {
         }
     }
 
-    fn answer(&mut self, ask: Option<&Ask>, said: &Said) -> Answer {
+    fn answer(&mut self, ask: Option<&Ask>, said: &ClientResponse) -> Answer {
         match said {
             Ok(Body::Found(tree)) => {
                 let mut found = Vec::new();
@@ -391,7 +391,7 @@ impl Binder<'_> {
         &mut self,
         ask: Option<&Ask>,
         value: &Option<(Value, Value)>,
-        modified: &Option<(Revision, Revision)>,
+        modified: &Option<(V2Index, V2Index)>,
     ) -> Reason {
         let Some(compare) = ask.and_then(Ask::compare) else {
             return Reason::Strange;
@@ -499,7 +499,7 @@ impl Binder<'_> {
                 continue;
             }
             self.ops.push(Op {
-                record: self.hazy.first().map_or(0, |&(record, _)| record),
+                record: self.unanswered.first().map_or(0, |&(record, _)| record),
                 ask: Ask::Get {
                     path,
                     recursive: false,
@@ -529,12 +529,12 @@ impl Binder<'_> {
         }
         let above = self.names.place(path).above.last().copied();
         let key = (above.unwrap_or(ROOT), node.granted);
-        if self.nurseries.contains_key(&key)
+        if self.in_order_groups.contains_key(&key)
             && let Some(index) = self.numbered(path)
             && !self.indexes.contains(&index)
-            && let Some(nursery) = self.nurseries.get_mut(&key)
+            && let Some(in_order_keys) = self.in_order_groups.get_mut(&key)
         {
-            nursery.seen.push(Sighting {
+            in_order_keys.seen.push(UnattributedValue {
                 path,
                 modified: Some(index),
                 at,
@@ -544,8 +544,11 @@ impl Binder<'_> {
 
     fn sees_value(&mut self, path: PathId, value: ValueId, modified: Option<u64>, at: u64) {
         if let Some(&writer) = self.writers.get(&value) {
-            let sighting = Sighting { path, modified, at };
-            self.sightings.entry(writer).or_default().push(sighting);
+            let unattributed = UnattributedValue { path, modified, at };
+            self.unattributed_values
+                .entry(writer)
+                .or_default()
+                .push(unattributed);
         }
     }
 
@@ -563,15 +566,15 @@ impl Binder<'_> {
         answer.as_ref().map_or(u64::MAX, |(at, _)| at.0)
     }
 
-    /// Adds the operations that one record in `hazy` may have performed without a response.
+    /// Adds the operations that one record in `unanswered` may have performed without a response.
     fn unseen(&mut self, place: usize) {
-        let (record, times) = self.hazy[place];
+        let (record, times) = self.unanswered[place];
         let history = self.history;
         let of = &history.records()[record];
-        let Asked::Write(command) = &of.asked else {
+        let Invocation::Write(command) = &of.asked else {
             unreachable!("reads do not change state");
         };
-        let seen = self.sightings.remove(&record).unwrap_or_default();
+        let seen = self.unattributed_values.remove(&record).unwrap_or_default();
         let mut invoked = of.invoked;
         let exact = match &command.operation {
             Operation::Append(append) if append.value.is_some() => self.children(append, &seen),
@@ -585,7 +588,7 @@ impl Binder<'_> {
             | Operation::V3(_)
             | Operation::Guarded { .. } => Vec::new(),
         };
-        let seen_first = seen.iter().map(|sighting| sighting.at).min();
+        let seen_first = seen.iter().map(|unattributed| unattributed.at).min();
         // An observation cannot be attributed if several copies or an acknowledged one could
         // explain it.
         let is_one = times == 1 || exact.is_empty();
@@ -593,10 +596,11 @@ impl Binder<'_> {
         let seen_first = seen_first.filter(|_| of.answer.is_none() && self.depth == Depth::Sighted);
         let mut twin = None;
         for copy in 0..times {
-            let sighting = exact.get(copy);
-            let child = sighting.map(|sighting| self.names.place(sighting.path).path.clone());
-            let index = sighting.and_then(|sighting| sighting.modified);
-            let seen_at = [sighting.map(|sighting| sighting.at), seen_first];
+            let unattributed = exact.get(copy);
+            let child =
+                unattributed.map(|unattributed| self.names.place(unattributed.path).path.clone());
+            let index = unattributed.and_then(|unattributed| unattributed.modified);
+            let seen_at = [unattributed.map(|unattributed| unattributed.at), seen_first];
             let seen_at = seen_at[..2 - usize::from(copy > 0)].iter().flatten().min();
             let of = Record {
                 invoked,
@@ -624,13 +628,13 @@ impl Binder<'_> {
 
     /// Each index at which a put's unique value was observed is a separate effect of that put,
     /// unless the key may have been refreshed.
-    fn indexes_of(&self, put: &store::Put, seen: &[Sighting]) -> Vec<Sighting> {
-        let is_here = |sighting: &&Sighting| {
-            let place = self.names.place(sighting.path);
-            place.path == put.path && !self.refreshed.contains(&sighting.path)
+    fn indexes_of(&self, put: &store::Put, seen: &[UnattributedValue]) -> Vec<UnattributedValue> {
+        let is_here = |unattributed: &&UnattributedValue| {
+            let place = self.names.place(unattributed.path);
+            place.path == put.path && !self.refreshed.contains(&unattributed.path)
         };
-        let strange = |sighting: &&Sighting| {
-            sighting
+        let strange = |unattributed: &&UnattributedValue| {
+            unattributed
                 .modified
                 .is_some_and(|modified| !self.indexes.contains(&modified))
         };
@@ -638,17 +642,21 @@ impl Binder<'_> {
     }
 
     /// The observed in-order keys of `append`. Their names give the indexes that created them.
-    fn children(&self, append: &store::Append, seen: &[Sighting]) -> Vec<Sighting> {
-        let is_child = |sighting: &Sighting| {
-            let place = self.names.place(sighting.path);
+    fn children(
+        &self,
+        append: &store::Append,
+        seen: &[UnattributedValue],
+    ) -> Vec<UnattributedValue> {
+        let is_child = |unattributed: &UnattributedValue| {
+            let place = self.names.place(unattributed.path);
             if place.path.parent().as_ref() != Some(&append.directory) {
                 return None;
             }
-            let index = self.numbered(sighting.path)?;
+            let index = self.numbered(unattributed.path)?;
             let modified = Some(index).filter(|index| !self.indexes.contains(index))?;
-            Some(Sighting {
+            Some(UnattributedValue {
                 modified: Some(modified),
-                ..*sighting
+                ..*unattributed
             })
         };
         let found: Vec<_> = seen.iter().filter_map(is_child).collect();
@@ -658,16 +666,24 @@ impl Binder<'_> {
     /// Attributes the next `times` observed valueless keys of the directory to `append`. The
     /// attribution is arbitrary, so `invoked` moves back to the earliest candidate write: the one
     /// that really created a key may have been invoked long before.
-    fn adopt(&mut self, append: &store::Append, times: usize, invoked: &mut Time) -> Vec<Sighting> {
+    fn adopt(
+        &mut self,
+        append: &store::Append,
+        times: usize,
+        invoked: &mut Time,
+    ) -> Vec<UnattributedValue> {
         let directory = self.names.path(&append.directory);
-        let Some(nursery) = self.nurseries.get_mut(&(directory, append.ttl.map(nanos))) else {
+        let Some(in_order_keys) = self
+            .in_order_groups
+            .get_mut(&(directory, append.ttl.map(nanos)))
+        else {
             return Vec::new();
         };
-        let seen = first_of_each(nursery.seen.iter());
-        let taken = nursery.taken;
-        nursery.taken += times;
+        let seen = first_of_each(in_order_keys.seen.iter());
+        let taken = in_order_keys.taken;
+        in_order_keys.taken += times;
         if !seen.is_empty() {
-            *invoked = nursery.since;
+            *invoked = in_order_keys.since;
         }
         seen.into_iter().skip(taken).take(times).collect()
     }
@@ -776,17 +792,17 @@ impl Binder<'_> {
 }
 
 /// The earliest observation of each change.
-fn first_of_each<'a>(seen: impl Iterator<Item = &'a Sighting>) -> Vec<Sighting> {
-    let mut firsts: BTreeMap<Option<u64>, Sighting> = BTreeMap::new();
-    for sighting in seen {
-        let first = firsts.entry(sighting.modified).or_insert(*sighting);
-        first.at = first.at.min(sighting.at);
+fn first_of_each<'a>(seen: impl Iterator<Item = &'a UnattributedValue>) -> Vec<UnattributedValue> {
+    let mut firsts: BTreeMap<Option<u64>, UnattributedValue> = BTreeMap::new();
+    for unattributed in seen {
+        let first = firsts.entry(unattributed.modified).or_insert(*unattributed);
+        first.at = first.at.min(unattributed.at);
     }
     firsts.into_values().collect()
 }
 
 /// The key that an acknowledged append created.
-fn child_of(operation: &Operation, said: &Said) -> Option<Path> {
+fn child_of(operation: &Operation, said: &ClientResponse) -> Option<Path> {
     let (Operation::Append(append), Ok(Body::Changed(event))) = (operation, said) else {
         return None;
     };

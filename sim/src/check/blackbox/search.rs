@@ -29,12 +29,12 @@ pub(super) enum Outcome {
     /// The step limit was reached.
     Undecided,
     /// No linearization exists.
-    Illegal(Stuck),
+    Illegal(DeadEnd),
 }
 
 /// The furthest point that a failed search reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Stuck {
+pub(super) struct DeadEnd {
     /// The number of operations placed.
     pub(super) placed: usize,
     /// The candidates for the next operation, none of which fits.
@@ -84,7 +84,7 @@ enum Choice {
 }
 
 /// An operation known to have happened, or a gap together with a write that may fill it.
-type Must = (usize, Option<usize>);
+type OrderConstraint = (usize, Option<usize>);
 
 /// How much an unobserved change helps the operations that did not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,15 +107,15 @@ struct Marks {
 
 /// A node of the search tree, with the choices tried from it and why they failed.
 #[derive(Debug)]
-struct Moment {
+struct SearchNode {
     before: Marks,
     here: Marks,
     key: u128,
     /// The required operations that may come next.
-    musts: Vec<Must>,
+    constraints: Vec<OrderConstraint>,
     next: usize,
     /// Those that do not fit here, each with the paths that conflict.
-    misfits: Vec<(Must, Paths)>,
+    mismatches: Vec<(OrderConstraint, Paths)>,
     /// The earliest return time of a required operation. The next one must be invoked by then.
     end: u64,
     tried: Vec<Choice>,
@@ -126,7 +126,7 @@ struct Moment {
     determined: Paths,
 }
 
-impl Moment {
+impl SearchNode {
     /// Records that the current choice failed because of the paths in `conflict`.
     fn fails(&mut self, conflict: Paths) {
         self.conflict |= conflict & !self.determined;
@@ -137,11 +137,11 @@ impl Moment {
 enum Entered {
     Done,
     Failed(Paths),
-    Open(Moment),
+    Open(SearchNode),
 }
 
 pub(super) struct Search<'a> {
-    book: &'a Prepared,
+    prepared: &'a Prepared,
     /// The operations of the partition, in order of invocation.
     ops: Vec<&'a Op>,
     /// The operations with a known position among the writes, in order, and how many are placed.
@@ -165,20 +165,20 @@ pub(super) struct Search<'a> {
     pass: Pass,
     /// Whether `run_max` pruned any choice.
     is_cut: bool,
-    stuck: Stuck,
+    stuck: DeadEnd,
 }
 
 impl<'a> Search<'a> {
-    /// Creates a search over `ops`, which are indexes into `book`.
-    pub(super) fn new(book: &'a Prepared, ops: &[usize]) -> Self {
+    /// Creates a search over `ops`, which are indexes into `prepared`.
+    pub(super) fn new(prepared: &'a Prepared, ops: &[usize]) -> Self {
         let twins = ops.iter().enumerate();
         let twins = twins.map(|(place, &op)| (op, place)).collect();
-        let ops: Vec<&Op> = ops.iter().map(|&op| &book.ops[op]).collect();
+        let ops: Vec<&Op> = ops.iter().map(|&op| &prepared.ops[op]).collect();
         let mut chain: Vec<usize> = (0..ops.len()).filter(|&op| ops[op].pin.is_some()).collect();
         chain.sort_by_key(|&op| ops[op].pin);
         let count = ops.len();
         let mut search = Self {
-            book,
+            prepared,
             chain,
             placed_chain: 0,
             next: vec![count; count + 1],
@@ -189,13 +189,13 @@ impl<'a> Search<'a> {
             placed: vec![false; count],
             trail: Vec::new(),
             left: 0,
-            state: State::new(&book.names),
+            state: State::new(&prepared.names),
             set: 0,
             failed: BTreeMap::new(),
             steps: 0,
             pass: PASSES[0],
             is_cut: false,
-            stuck: Stuck::default(),
+            stuck: DeadEnd::default(),
             ops,
         };
         for op in (0..count).filter(|&op| search.ops[op].must) {
@@ -233,7 +233,7 @@ impl<'a> Search<'a> {
 
     /// Returns whether a linearization exists, or `None` if the step limit is reached.
     fn explore(&mut self) -> Option<bool> {
-        let mut moments: Vec<Moment> = Vec::new();
+        let mut moments: Vec<SearchNode> = Vec::new();
         let mut entered = self.enter(self.marks(), 0);
         loop {
             match entered {
@@ -279,26 +279,26 @@ impl<'a> Search<'a> {
             self.rewind(before);
             return Entered::Failed(conflict);
         }
-        let mut musts: Vec<Must> = Vec::new();
+        let mut constraints: Vec<OrderConstraint> = Vec::new();
         for op in window.into_iter().filter(|&op| self.may_be_next(op)) {
             match &self.ops[op].answer {
                 Answer::Gap(_, paths) => {
                     let fillers = self.fillers(paths, end);
-                    musts.extend(fillers.map(|filler| (op, Some(filler))));
+                    constraints.extend(fillers.map(|filler| (op, Some(filler))));
                 }
                 Answer::Found(_) | Answer::Changed(_) | Answer::Refused(_) | Answer::Unseen(_) => {
-                    musts.push((op, None))
+                    constraints.push((op, None))
                 }
             }
         }
-        musts.sort_by_key(|&(op, _)| self.ops[op].rank());
-        Entered::Open(Moment {
+        constraints.sort_by_key(|&(op, _)| self.ops[op].rank());
+        Entered::Open(SearchNode {
             before,
             here: self.marks(),
             key,
-            musts,
+            constraints,
             next: 0,
-            misfits: Vec::new(),
+            mismatches: Vec::new(),
             end,
             tried: Vec::new(),
             conflict: 0,
@@ -309,8 +309,8 @@ impl<'a> Search<'a> {
 
     /// Takes the next untried choice, and returns the resulting number of consecutive unobserved
     /// changes.
-    fn advance(&mut self, moment: &mut Moment) -> Option<u32> {
-        while let Some(&must) = moment.musts.get(moment.next) {
+    fn advance(&mut self, moment: &mut SearchNode) -> Option<u32> {
+        while let Some(&must) = moment.constraints.get(moment.next) {
             moment.next += 1;
             if self.must_fits(must) {
                 moment.determined = self.determines(Choice::Op(must.1.unwrap_or(must.0)));
@@ -320,7 +320,7 @@ impl<'a> Search<'a> {
                 }
                 return Some(0);
             }
-            moment.misfits.push((must, self.state.blame()));
+            moment.mismatches.push((must, self.state.blame()));
             moment.conflict |= self.state.blame();
         }
         self.note(moment);
@@ -335,7 +335,7 @@ impl<'a> Search<'a> {
     }
 
     /// Selects the unobserved change to try next.
-    fn unseen(&mut self, moment: &mut Moment) -> Option<Choice> {
+    fn unseen(&mut self, moment: &mut SearchNode) -> Option<Choice> {
         let choices = self.choices(moment);
         if moment.run >= self.pass.run_max {
             self.is_cut |= !choices.is_empty();
@@ -352,7 +352,7 @@ impl<'a> Search<'a> {
                 if self.apply(choice) {
                     let wrote = self.state.changed(moment.here.log) | self.would_end(choice);
                     let helps = wrote & moment.conflict != 0;
-                    let help = helps.then(|| self.help(&moment.misfits));
+                    let help = helps.then(|| self.help(&moment.mismatches));
                     self.state.undo(moment.here.log);
                     if help == Some(Help::AtOnce) {
                         return Some(choice);
@@ -374,7 +374,7 @@ impl<'a> Search<'a> {
     }
 
     /// All unobserved changes that may come next.
-    fn choices(&self, moment: &Moment) -> Vec<Choice> {
+    fn choices(&self, moment: &SearchNode) -> Vec<Choice> {
         // Latest first, since most writes take effect soon after their invocation or never.
         let end = self
             .optional
@@ -397,7 +397,7 @@ impl<'a> Search<'a> {
     /// The writes invoked by `end` that may fill a gap observed in `paths`, latest first.
     fn fillers(&self, paths: &[(PathId, Option<Shown>)], end: u64) -> impl Iterator<Item = usize> {
         let open = self.open_hidden(end).rev();
-        open.filter(move |&op| State::leaves(&self.ops[op].ask, &self.book.names, paths))
+        open.filter(move |&op| State::leaves(&self.ops[op].ask, &self.prepared.names, paths))
     }
 
     /// The unplaced writes with an unknown index that were invoked by `end`.
@@ -503,7 +503,7 @@ impl<'a> Search<'a> {
     }
 
     /// Applies a required operation, or fills a gap, if it fits.
-    fn must_fits(&mut self, (op, filler): Must) -> bool {
+    fn must_fits(&mut self, (op, filler): OrderConstraint) -> bool {
         let (Some(filler), Answer::Gap(index, paths)) = (filler, &self.ops[op].answer) else {
             return self.fits(op);
         };
@@ -521,10 +521,10 @@ impl<'a> Search<'a> {
         fits
     }
 
-    /// How much closer the `misfits` are to fitting in the current state.
-    fn help(&mut self, misfits: &[(Must, Paths)]) -> Help {
+    /// How much closer the `mismatches` are to fitting in the current state.
+    fn help(&mut self, mismatches: &[(OrderConstraint, Paths)]) -> Help {
         let mut help = Help::Little;
-        for &(must, blame) in misfits {
+        for &(must, blame) in mismatches {
             let is_used = must.1.is_some_and(|filler| self.placed[filler]);
             let mark = self.state.mark();
             if !is_used && self.must_fits(must) {
@@ -551,7 +551,7 @@ impl<'a> Search<'a> {
     }
 
     fn determines(&self, choice: Choice) -> Paths {
-        let names = &self.book.names;
+        let names = &self.prepared.names;
         match choice {
             Choice::Op(op) => self.ops[op].ask.determines(&self.ops[op].answer, names),
             Choice::Expiry(path) => names.place(path).tree & !REST,
@@ -563,7 +563,7 @@ impl<'a> Search<'a> {
         match choice {
             Choice::Op(op) => self.ops[op].reads,
             Choice::Expiry(path) => {
-                let place = self.book.names.place(path);
+                let place = self.prepared.names.place(path);
                 place.way | place.tree
             }
         }
@@ -573,7 +573,7 @@ impl<'a> Search<'a> {
     fn would_end(&self, choice: Choice) -> Paths {
         match choice {
             Choice::Op(op) if self.ops[op].ask.grants() => {
-                self.book.names.place(self.ops[op].ask.path()).tree
+                self.prepared.names.place(self.ops[op].ask.path()).tree
             }
             Choice::Op(_) | Choice::Expiry(_) => 0,
         }
@@ -583,15 +583,15 @@ impl<'a> Search<'a> {
     fn would_write(&self, choice: Choice) -> Paths {
         let op = match choice {
             Choice::Op(op) => op,
-            Choice::Expiry(path) => return self.book.names.place(path).tree,
+            Choice::Expiry(path) => return self.prepared.names.place(path).tree,
         };
         let ask = &self.ops[op].ask;
-        let place = self.book.names.place(ask.path());
+        let place = self.prepared.names.place(ask.path());
         let missing = place
             .above
             .iter()
             .filter(|&&above| self.state.node(above).is_none());
-        let missing = missing.fold(0, |all, &above| all | self.book.names.place(above).own);
+        let missing = missing.fold(0, |all, &above| all | self.prepared.names.place(above).own);
         match ask {
             Ask::Delete {
                 scope: Scope::EmptyDirectory | Scope::Tree,
@@ -658,15 +658,20 @@ impl<'a> Search<'a> {
     }
 
     /// Records the furthest point reached.
-    fn note(&mut self, moment: &Moment) {
+    fn note(&mut self, moment: &SearchNode) {
         let placed = self.trail.len();
         if placed >= self.stuck.placed && moment.tried.is_empty() {
-            let is_misfit = |op| moment.misfits.iter().any(|&((misfit, _), _)| misfit == op);
-            let is_next = |op| moment.musts.iter().any(|&(next, _)| next == op);
-            let fits = |op: &usize| is_next(*op) && !is_misfit(*op);
+            let is_mismatch = |op| {
+                moment
+                    .mismatches
+                    .iter()
+                    .any(|&((mismatch, _), _)| mismatch == op)
+            };
+            let is_next = |op| moment.constraints.iter().any(|&(next, _)| next == op);
+            let fits = |op: &usize| is_next(*op) && !is_mismatch(*op);
             let mut blocked = self.window().0;
             blocked.retain(|op| !fits(op));
-            self.stuck = Stuck { placed, blocked };
+            self.stuck = DeadEnd { placed, blocked };
         }
     }
 }

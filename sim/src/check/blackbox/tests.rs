@@ -7,10 +7,10 @@ use quorate_core::store::{
     Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete, Header, Operation,
     Path, Put, Query, Refusal, Response, Scope, Settings, Store, StoreError, Value, When,
 };
-use quorate_core::{ClusterTime, Index, LogId, NodeId, RequestError, Revision, Term};
+use quorate_core::{ClusterTime, Index, LogId, NodeId, RequestError, Term, V2Index};
 
 use super::super::id_of;
-use super::super::linearizability::Asked;
+use super::super::linearizability::Invocation;
 use super::intern::ROOT;
 use super::prepare::{Depth, Op, Prepared, pin};
 use super::spec::{Answer, Index as Stamped, Reason, Shown, State};
@@ -20,7 +20,7 @@ use crate::env::clock::Time;
 use crate::rng::{Draw, Purpose, Seed};
 
 /// A store, and a client history that may or may not match it.
-struct Tale {
+struct TestHistory {
     store: Store,
     /// Guides the search. It diverges if a test rolls the store back.
     model: Model,
@@ -31,7 +31,7 @@ struct Tale {
     clocks: Clocks,
 }
 
-impl Tale {
+impl TestHistory {
     fn new() -> Self {
         Self {
             store: Store::new(),
@@ -53,7 +53,7 @@ impl Tale {
     }
 
     /// Applies `operation` to the store and returns its response.
-    fn done(&mut self, operation: &Operation) -> Said {
+    fn done(&mut self, operation: &Operation) -> ClientResponse {
         let id = self.next();
         let command = Command {
             client: None,
@@ -75,12 +75,12 @@ impl Tale {
         self.store.expire(id, self.clock, limit, until);
     }
 
-    fn found(&self, path: &str, recursive: bool) -> Said {
+    fn found(&self, path: &str, recursive: bool) -> ClientResponse {
         self.store.get(&at(path), recursive).map(Body::Found)
     }
 
     /// Records an operation and its response.
-    fn tells(&mut self, from: u64, to: u64, asked: Asked, said: Option<Said>) {
+    fn tells(&mut self, from: u64, to: u64, asked: Invocation, said: Option<ClientResponse>) {
         self.told += 1;
         let operation = self.told;
         self.history.asks(Time(from), operation, &asked);
@@ -95,7 +95,7 @@ impl Tale {
                 term: Term(1),
                 index: Index(0),
             },
-            revision: Revision::ZERO,
+            revision: V2Index::ZERO,
             now: ClusterTime::ZERO,
         };
         let result = said
@@ -138,9 +138,9 @@ impl Tale {
 
     /// Whether the order of `changes` explains all responses without a search.
     fn follows(&self, changes: &[Change]) -> bool {
-        let book = Prepared::new(&self.history, &self.clocks, true, Depth::Sighted);
-        let guide = Guide::new(&book, changes, true);
-        Search::new(&book, &book.partitions[&ROOT]).follow(guide.of(ROOT))
+        let prepared = Prepared::new(&self.history, &self.clocks, true, Depth::Sighted);
+        let guide = Guide::new(&prepared, changes, true);
+        Search::new(&prepared, &prepared.partitions[&ROOT]).follow(guide.of(ROOT))
     }
 
     fn id(&self) -> &'static str {
@@ -155,17 +155,17 @@ fn at(path: &str) -> Path {
     Path::new(path.as_bytes()).expect("a clean path")
 }
 
-fn write(operation: Operation) -> Asked {
+fn write(operation: Operation) -> Invocation {
     let command = Command {
         client: None,
         admitted: None,
         operation,
     };
-    Asked::Write(command.into())
+    Invocation::Write(command.into())
 }
 
-fn read(path: &str) -> Asked {
-    Asked::Read(Query {
+fn read(path: &str) -> Invocation {
+    Invocation::Read(Query {
         path: at(path),
         recursive: true,
         consistency: Consistency::Linearizable,
@@ -210,62 +210,62 @@ fn append(path: &str, value: &str) -> Operation {
 
 #[test]
 fn l1_stale_read_after_write() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    let old = tale.found("/a", true);
-    tale.write(30, 40, set("/a", "2"));
-    tale.read(41, 50, "/a");
-    tale.tells(40, 50, read("/a"), Some(old.clone()));
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    let old = fixture.found("/a", true);
+    fixture.write(30, 40, set("/a", "2"));
+    fixture.read(41, 50, "/a");
+    fixture.tells(40, 50, read("/a"), Some(old.clone()));
     assert_eq!(
-        tale.id(),
+        fixture.id(),
         "holds",
         "a closed interval may touch the write's"
     );
-    tale.tells(41, 50, read("/a"), Some(old));
-    assert_eq!(tale.id(), "L1");
+    fixture.tells(41, 50, read("/a"), Some(old));
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
 fn l1_two_reads_against_each_other() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    let old = tale.found("/a", true);
-    tale.write(30, 90, set("/a", "2"));
-    tale.tells(40, 50, read("/a"), Some(old.clone()));
-    tale.read(60, 70, "/a");
-    assert_eq!(tale.id(), "holds");
-    tale.tells(71, 80, read("/a"), Some(old));
-    assert_eq!(tale.id(), "L1");
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    let old = fixture.found("/a", true);
+    fixture.write(30, 90, set("/a", "2"));
+    fixture.tells(40, 50, read("/a"), Some(old.clone()));
+    fixture.read(60, 70, "/a");
+    assert_eq!(fixture.id(), "holds");
+    fixture.tells(71, 80, read("/a"), Some(old));
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
 fn l1_swapped_twice() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    let mut fork = tale.store.clone();
-    tale.write(30, 40, swap("/a", "1", "2"));
-    assert_eq!(tale.id(), "holds");
-    std::mem::swap(&mut tale.store, &mut fork);
-    tale.applied = 1;
-    tale.write(30, 40, swap("/a", "1", "3"));
-    assert_eq!(tale.id(), "L1");
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    let mut fork = fixture.store.clone();
+    fixture.write(30, 40, swap("/a", "1", "2"));
+    assert_eq!(fixture.id(), "holds");
+    std::mem::swap(&mut fixture.store, &mut fork);
+    fixture.applied = 1;
+    fixture.write(30, 40, swap("/a", "1", "3"));
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
 fn l1_lost_update() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    let fork = tale.store.clone();
-    tale.write(30, 40, set("/b", "x"));
-    tale.write(50, 60, put("/a", "2", When::Exists, None));
-    tale.store = fork;
-    tale.applied = 1;
-    tale.loses(61, set("/c", "x"));
-    tale.done(&set("/c", "x")).expect("done");
-    tale.done(&set("/c", "y")).expect("done");
-    tale.write(70, 80, set("/a", "3"));
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    let fork = fixture.store.clone();
+    fixture.write(30, 40, set("/b", "x"));
+    fixture.write(50, 60, put("/a", "2", When::Exists, None));
+    fixture.store = fork;
+    fixture.applied = 1;
+    fixture.loses(61, set("/c", "x"));
+    fixture.done(&set("/c", "x")).expect("done");
+    fixture.done(&set("/c", "y")).expect("done");
+    fixture.write(70, 80, set("/a", "3"));
     assert_eq!(
-        tale.id(),
+        fixture.id(),
         "L1",
         "it shows as the node before what was there before the update"
     );
@@ -273,67 +273,67 @@ fn l1_lost_update() {
 
 #[test]
 fn l2_children_out_of_order() {
-    let mut tale = Tale::new();
-    let first = tale.done(&append("/d", "1"));
-    let second = tale.done(&append("/d", "2"));
-    tale.tells(10, 20, write(append("/d", "2")), Some(second));
-    let mut late = Tale {
-        history: tale.history.clone(),
-        ..Tale::new()
+    let mut fixture = TestHistory::new();
+    let first = fixture.done(&append("/d", "1"));
+    let second = fixture.done(&append("/d", "2"));
+    fixture.tells(10, 20, write(append("/d", "2")), Some(second));
+    let mut late = TestHistory {
+        history: fixture.history.clone(),
+        ..TestHistory::new()
     };
     late.told = 1;
-    tale.tells(20, 30, write(append("/d", "1")), Some(first.clone()));
-    assert_eq!(tale.id(), "holds");
+    fixture.tells(20, 30, write(append("/d", "1")), Some(first.clone()));
+    assert_eq!(fixture.id(), "holds");
     late.tells(21, 30, write(append("/d", "1")), Some(first));
     assert_eq!(late.id(), "L2");
 }
 
 #[test]
 fn l1_deleted_and_there_again() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    let there = tale.found("/a", true);
-    tale.write(30, 40, delete("/a", Scope::Key));
-    tale.read(41, 50, "/a");
-    assert_eq!(tale.id(), "holds");
-    tale.tells(51, 60, read("/a"), Some(there));
-    assert_eq!(tale.id(), "L1");
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    let there = fixture.found("/a", true);
+    fixture.write(30, 40, delete("/a", Scope::Key));
+    fixture.read(41, 50, "/a");
+    assert_eq!(fixture.id(), "holds");
+    fixture.tells(51, 60, read("/a"), Some(there));
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
 fn l1_unknown_write_seen_late_and_again_after_it_was_undone() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    tale.loses(11, set("/a", "lost"));
-    tale.read(30, 40, "/a");
-    tale.done(&set("/a", "lost")).expect("done");
-    let lost = tale.found("/a", true);
-    tale.read(50, 60, "/a");
-    assert_eq!(tale.id(), "holds");
-    tale.write(70, 80, set("/a", "2"));
-    tale.read(81, 90, "/a");
-    assert_eq!(tale.id(), "holds");
-    tale.tells(91, 99, read("/a"), Some(lost));
-    assert_eq!(tale.id(), "L1");
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    fixture.loses(11, set("/a", "lost"));
+    fixture.read(30, 40, "/a");
+    fixture.done(&set("/a", "lost")).expect("done");
+    let lost = fixture.found("/a", true);
+    fixture.read(50, 60, "/a");
+    assert_eq!(fixture.id(), "holds");
+    fixture.write(70, 80, set("/a", "2"));
+    fixture.read(81, 90, "/a");
+    assert_eq!(fixture.id(), "holds");
+    fixture.tells(91, 99, read("/a"), Some(lost));
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
-fn l1_unknown_write_that_nobody_asked_for_yet() {
-    let mut tale = Tale::new();
-    tale.done(&set("/a", "1")).expect("done");
-    tale.read(10, 20, "/a");
-    tale.loses(21, set("/a", "1"));
-    assert_eq!(tale.id(), "L1");
-    tale.loses(20, set("/a", "2"));
-    assert_eq!(tale.id(), "L1");
-    tale.loses(20, set("/a", "1"));
-    assert_eq!(tale.id(), "holds");
+fn l1_an_unknown_write_is_seen_before_its_request() {
+    let mut fixture = TestHistory::new();
+    fixture.done(&set("/a", "1")).expect("done");
+    fixture.read(10, 20, "/a");
+    fixture.loses(21, set("/a", "1"));
+    assert_eq!(fixture.id(), "L1");
+    fixture.loses(20, set("/a", "2"));
+    assert_eq!(fixture.id(), "L1");
+    fixture.loses(20, set("/a", "1"));
+    assert_eq!(fixture.id(), "holds");
 }
 
 /// Hundreds of unacknowledged writes, many of which took effect: too many for an unguided search.
 #[test]
-fn the_ledger_tells_which_unanswered_writes_took_place() {
-    let mut tale = Tale::new();
+fn the_ledger_shows_which_unanswered_writes_committed() {
+    let mut fixture = TestHistory::new();
     for number in 0..400 {
         let operation = match number % 4 {
             0 => set("/a/b", &number.to_string()),
@@ -342,169 +342,176 @@ fn the_ledger_tells_which_unanswered_writes_took_place() {
             _ => put("/a/c", &number.to_string(), When::Always, Some(5)),
         };
         let at = 10 * number;
-        tale.loses(at, operation.clone());
+        fixture.loses(at, operation.clone());
         if number % 3 > 0 {
-            let _ = tale.done(&operation);
+            let _ = fixture.done(&operation);
         }
         if number % 7 == 0 {
-            tale.expire();
+            fixture.expire();
         }
         if number % 5 == 0 {
-            tale.read(at + 7, at + 8, "/a/b");
-            tale.read(at + 8, at + 9, "/a/c");
+            fixture.read(at + 7, at + 8, "/a/b");
+            fixture.read(at + 8, at + 9, "/a/c");
         }
     }
-    let changes = tale.model.changes();
-    assert!(tale.follows(changes));
-    assert!(!tale.follows(&changes[..changes.len() / 2]));
+    let changes = fixture.model.changes();
+    assert!(fixture.follows(changes));
+    assert!(!fixture.follows(&changes[..changes.len() / 2]));
     let mut others = changes.to_vec();
     others.retain(|change| change.path != at("/a/c"));
-    assert!(!tale.follows(&others), "what was seen did not take place");
+    assert!(
+        !fixture.follows(&others),
+        "what was seen did not take place"
+    );
 }
 
 #[test]
 fn l1_refused_and_seen() {
-    let mut tale = Tale::new();
-    tale.loses(10, set("/a", "1"));
-    tale.done(&set("/a", "1")).expect("done");
-    tale.read(20, 30, "/a");
-    assert_eq!(tale.id(), "holds");
-    tale.history.refuses(1);
-    assert_eq!(tale.id(), "L1");
+    let mut fixture = TestHistory::new();
+    fixture.loses(10, set("/a", "1"));
+    fixture.done(&set("/a", "1")).expect("done");
+    fixture.read(20, 30, "/a");
+    assert_eq!(fixture.id(), "holds");
+    fixture.history.refuses(1);
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
 fn l1_gone_too_early() {
     for (end, grain, expected) in [(59, 0, "L1"), (60, 0, "holds"), (58, 2, "holds")] {
-        let mut tale = Tale::new();
-        tale.clocks.grain = Duration::from_nanos(grain);
-        tale.write(10, 20, put("/a", "1", When::Always, Some(50)));
-        tale.read(25, 40, "/a");
-        tale.expire();
-        tale.read(50, end, "/a");
-        assert_eq!(tale.id(), expected);
+        let mut fixture = TestHistory::new();
+        fixture.clocks.grain = Duration::from_nanos(grain);
+        fixture.write(10, 20, put("/a", "1", When::Always, Some(50)));
+        fixture.read(25, 40, "/a");
+        fixture.expire();
+        fixture.read(50, end, "/a");
+        assert_eq!(fixture.id(), expected);
     }
 }
 
 #[test]
 fn l1_gone_in_spite_of_a_refresh() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, put("/a", "1", When::Always, Some(50)));
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, put("/a", "1", When::Always, Some(50)));
     let refresh = Operation::Put(Put {
         path: at("/a"),
         content: Content::Kept,
         when: When::Exists,
         ttl: Some(Duration::from_nanos(50)),
     });
-    tale.write(40, 50, refresh);
-    tale.expire();
-    tale.read(60, 89, "/a");
-    assert_eq!(tale.id(), "L1");
-    let mut tale = Tale::new();
-    tale.write(10, 20, put("/a", "1", When::Always, Some(50)));
-    tale.expire();
-    tale.read(60, 89, "/a");
-    assert_eq!(tale.id(), "holds");
+    fixture.write(40, 50, refresh);
+    fixture.expire();
+    fixture.read(60, 89, "/a");
+    assert_eq!(fixture.id(), "L1");
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, put("/a", "1", When::Always, Some(50)));
+    fixture.expire();
+    fixture.read(60, 89, "/a");
+    assert_eq!(fixture.id(), "holds");
 }
 
 #[test]
-fn l2_a_directory_takes_along_what_is_in_it_and_comes_back_without() {
+fn l2_a_recreated_directory_is_empty() {
     let directory = Operation::Put(Put {
         path: at("/d"),
         content: Content::Directory,
         when: When::Missing,
         ttl: Some(Duration::from_nanos(50)),
     });
-    let mut tale = Tale::new();
-    tale.write(10, 20, directory);
-    tale.write(21, 30, set("/d/a", "1"));
-    let before = tale.found("/d", true);
-    tale.expire();
-    tale.write(70, 80, set("/d/b", "2"));
-    tale.read(81, 90, "/d");
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, directory);
+    fixture.write(21, 30, set("/d/a", "1"));
+    let before = fixture.found("/d", true);
+    fixture.expire();
+    fixture.write(70, 80, set("/d/b", "2"));
+    fixture.read(81, 90, "/d");
     assert_eq!(
-        tale.id(),
+        fixture.id(),
         "holds",
         "it went, unseen, before the second write"
     );
-    tale.tells(81, 90, read("/d"), Some(before));
-    assert_eq!(tale.id(), "L2");
+    fixture.tells(81, 90, read("/d"), Some(before));
+    assert_eq!(fixture.id(), "L2");
 }
 
 #[test]
 fn l2_a_listing_that_never_was() {
-    let mut tale = Tale::new();
-    let mut only_b = Tale::new();
-    tale.write(10, 20, set("/d/a", "1"));
-    tale.write(30, 40, set("/d/b", "2"));
-    tale.read(10, 50, "/d");
-    assert_eq!(tale.id(), "holds");
+    let mut fixture = TestHistory::new();
+    let mut only_b = TestHistory::new();
+    fixture.write(10, 20, set("/d/a", "1"));
+    fixture.write(30, 40, set("/d/b", "2"));
+    fixture.read(10, 50, "/d");
+    assert_eq!(fixture.id(), "holds");
     only_b.done(&set("/d/x", "0")).expect("done");
     only_b.done(&set("/d/b", "2")).expect("done");
     only_b.done(&delete("/d/x", Scope::Key)).expect("done");
-    tale.tells(10, 50, read("/d"), Some(only_b.found("/d", true)));
-    assert_eq!(tale.id(), "L2");
+    fixture.tells(10, 50, read("/d"), Some(only_b.found("/d", true)));
+    assert_eq!(fixture.id(), "L2");
 }
 
 #[test]
 fn l2_a_listing_of_the_root() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a/x", "1"));
-    let old = tale.found("/", true);
-    tale.write(30, 40, set("/b", "2"));
-    tale.read(41, 50, "/");
-    assert_eq!(tale.id(), "holds");
-    tale.tells(41, 50, read("/"), Some(old));
-    let verdict = tale.verdict();
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a/x", "1"));
+    let old = fixture.found("/", true);
+    fixture.write(30, 40, set("/b", "2"));
+    fixture.read(41, 50, "/");
+    assert_eq!(fixture.id(), "holds");
+    fixture.tells(41, 50, read("/"), Some(old));
+    let verdict = fixture.verdict();
     assert!(verdict.is_err(), "/b is missing in its own partition");
 }
 
 #[test]
 fn l1_errors_are_reads() {
     let refused = |reason, revision| {
-        let revision = Revision(revision);
+        let revision = V2Index(revision);
         Some(Err(StoreError { reason, revision }))
     };
     let create = || write(put("/a", "9", When::Missing, None));
-    let mut tale = Tale::new();
-    tale.tells(10, 20, create(), refused(Refusal::Exists(at("/a")), 0));
-    assert_eq!(tale.id(), "L1", "a phantom is in the way");
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    tale.tells(21, 30, create(), refused(Refusal::Exists(at("/a")), 1));
-    tale.write(40, 50, delete("/a", Scope::Key));
-    assert_eq!(tale.id(), "holds");
-    tale.tells(30, 60, create(), refused(Refusal::Exists(at("/a")), 2));
-    assert_eq!(tale.id(), "L1", "the index says that it was gone already");
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
+    let mut fixture = TestHistory::new();
+    fixture.tells(10, 20, create(), refused(Refusal::Exists(at("/a")), 0));
+    assert_eq!(fixture.id(), "L1", "a phantom is in the way");
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    fixture.tells(21, 30, create(), refused(Refusal::Exists(at("/a")), 1));
+    fixture.write(40, 50, delete("/a", Scope::Key));
+    assert_eq!(fixture.id(), "holds");
+    fixture.tells(30, 60, create(), refused(Refusal::Exists(at("/a")), 2));
+    assert_eq!(
+        fixture.id(),
+        "L1",
+        "the index says that it was gone already"
+    );
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
     let failed = Refusal::CompareFailed {
         value: Some(("x".into(), "2".into())),
         modified: None,
     };
-    tale.tells(30, 40, write(swap("/a", "x", "y")), refused(failed, 1));
-    assert_eq!(tale.id(), "L1", "that value was never there");
+    fixture.tells(30, 40, write(swap("/a", "x", "y")), refused(failed, 1));
+    assert_eq!(fixture.id(), "L1", "that value was never there");
 }
 
 #[test]
 fn l1_an_unseen_write_is_needed() {
-    let mut tale = Tale::new();
-    tale.loses(10, set("/d/a", "1"));
-    tale.done(&set("/d/a", "1")).expect("done");
-    tale.write(20, 30, put("/d/a", "2", When::Missing, None));
-    tale.write(31, 40, delete("/d", Scope::EmptyDirectory));
-    tale.write(41, 50, delete("/d", Scope::Tree));
-    assert_eq!(tale.id(), "holds");
-    tale.history.refuses(1);
-    assert_eq!(tale.id(), "L1");
+    let mut fixture = TestHistory::new();
+    fixture.loses(10, set("/d/a", "1"));
+    fixture.done(&set("/d/a", "1")).expect("done");
+    fixture.write(20, 30, put("/d/a", "2", When::Missing, None));
+    fixture.write(31, 40, delete("/d", Scope::EmptyDirectory));
+    fixture.write(41, 50, delete("/d", Scope::Tree));
+    assert_eq!(fixture.id(), "holds");
+    fixture.history.refuses(1);
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
-fn l1_what_carries_an_id_is_done_once() {
+fn l1_a_write_with_an_id_applies_once() {
     for (named, expected) in [(false, "holds"), (true, "L2")] {
-        let mut tale = Tale::new();
-        let said = tale.done(&append("/d", "1"));
-        tale.done(&append("/d", "1")).expect("done");
+        let mut fixture = TestHistory::new();
+        let said = fixture.done(&append("/d", "1"));
+        fixture.done(&append("/d", "1")).expect("done");
         let command = Command {
             client: named.then_some(ClientRequest::Numbered {
                 client: 1,
@@ -514,37 +521,37 @@ fn l1_what_carries_an_id_is_done_once() {
             admitted: None,
             operation: append("/d", "1"),
         };
-        tale.tells(10, 20, Asked::Write(command.into()), Some(said));
-        tale.history.hands_in(1);
-        tale.read(30, 40, "/d");
-        assert_eq!(tale.id(), expected);
+        fixture.tells(10, 20, Invocation::Write(command.into()), Some(said));
+        fixture.history.hands_in(1);
+        fixture.read(30, 40, "/d");
+        assert_eq!(fixture.id(), expected);
     }
 }
 
 #[test]
 fn l1_an_index_that_does_not_rise() {
-    let mut tale = Tale::new();
+    let mut fixture = TestHistory::new();
     let second = {
-        tale.done(&set("/a/x", "0")).expect("done");
-        tale.done(&set("/a/1", "1"))
+        fixture.done(&set("/a/x", "0")).expect("done");
+        fixture.done(&set("/a/1", "1"))
     };
-    tale.tells(10, 20, write(set("/a/1", "1")), Some(second));
-    let mut other = Tale::new();
+    fixture.tells(10, 20, write(set("/a/1", "1")), Some(second));
+    let mut other = TestHistory::new();
     let first = other.done(&set("/a/2", "2"));
-    tale.tells(21, 30, write(set("/a/2", "2")), Some(first));
-    assert_eq!(tale.id(), "L1");
+    fixture.tells(21, 30, write(set("/a/2", "2")), Some(first));
+    assert_eq!(fixture.id(), "L1");
 }
 
 #[test]
 fn a_failure_names_the_shortest_beginning() {
-    let mut tale = Tale::new();
-    tale.write(10, 20, set("/a", "1"));
-    let old = tale.found("/a", true);
-    tale.write(30, 40, set("/a", "2"));
-    tale.tells(41, 50, read("/a"), Some(old));
-    tale.write(51, 60, set("/a", "late"));
-    tale.write(51, 60, set("/b", "apart"));
-    let what = tale.verdict().expect_err("a stale read").what;
+    let mut fixture = TestHistory::new();
+    fixture.write(10, 20, set("/a", "1"));
+    let old = fixture.found("/a", true);
+    fixture.write(30, 40, set("/a", "2"));
+    fixture.tells(41, 50, read("/a"), Some(old));
+    fixture.write(51, 60, set("/a", "late"));
+    fixture.write(51, 60, set("/b", "apart"));
+    let what = fixture.verdict().expect_err("a stale read").what;
     assert!(what.contains("history of /a"), "{what}");
     assert!(
         what.contains("from 0.000000s to 0.000000s: recursive read of /a"),
@@ -571,7 +578,7 @@ fn undecided_is_counted_and_no_pass() {
 }
 
 /// A brute-force search over all orders, without pruning or inferred indexes.
-struct Brute<'a> {
+struct BruteForce<'a> {
     ops: Vec<&'a Op>,
     /// All observed indexes. An unacknowledged write has one of these or a hidden one.
     indexes: Vec<u64>,
@@ -579,9 +586,9 @@ struct Brute<'a> {
     state: State<'a>,
 }
 
-impl<'a> Brute<'a> {
-    fn new(book: &'a Prepared, places: &[usize]) -> Self {
-        let ops: Vec<&Op> = places.iter().map(|&op| &book.ops[op]).collect();
+impl<'a> BruteForce<'a> {
+    fn new(prepared: &'a Prepared, places: &[usize]) -> Self {
+        let ops: Vec<&Op> = places.iter().map(|&op| &prepared.ops[op]).collect();
         let pins: Vec<u64> = ops.iter().filter_map(|op| op.pin).collect();
         let mut indexes: Vec<u64> = ops.iter().flat_map(|op| shown(&op.answer)).collect();
         indexes.sort_unstable();
@@ -590,7 +597,7 @@ impl<'a> Brute<'a> {
         Self {
             indexes,
             placed: vec![false; ops.len()],
-            state: State::new(&book.names),
+            state: State::new(&prepared.names),
             ops,
         }
     }
@@ -601,8 +608,8 @@ impl<'a> Brute<'a> {
         if open.iter().all(|&op| !self.ops[op].must) {
             return true;
         }
-        let musts = open.iter().filter(|&&op| self.ops[op].must);
-        let end = musts
+        let constraints = open.iter().filter(|&&op| self.ops[op].must);
+        let end = constraints
             .map(|&op| self.ops[op].returned)
             .min()
             .expect("one is left");
@@ -648,7 +655,7 @@ impl<'a> Brute<'a> {
     }
 }
 
-impl Brute<'_> {
+impl BruteForce<'_> {
     /// Whether a linearization continues with `op`.
     fn goes(&mut self, op: usize, answer: &Answer, next: u64) -> bool {
         let mark = self.state.mark();
@@ -680,17 +687,17 @@ fn shown(answer: &Answer) -> Vec<u64> {
 }
 
 /// A short history of a real store, with some responses lost, swapped or delayed.
-fn gossip(draw: &mut Draw) -> Tale {
+fn gossip(draw: &mut Draw) -> TestHistory {
     const PATHS: [&str; 6] = ["/d", "/d/a", "/d/b", "/d/a/x", "/d/_h", "/d/a/y"];
-    let mut tale = Tale::new();
+    let mut fixture = TestHistory::new();
     let mut time = 10;
-    let mut answers: Vec<Said> = Vec::new();
+    let mut answers: Vec<ClientResponse> = Vec::new();
     let lost = *draw.pick(&[10, 40, 70]);
     for number in 0..draw.between(3, 7) {
         let end = draw.place(PATHS.len());
         let path = PATHS[draw.place(1 + end)];
         let is_read = draw.percent(30);
-        let operation = some_write(draw, &tale, path, number);
+        let operation = some_write(draw, &fixture, path, number);
         let asked = if is_read {
             read(path)
         } else {
@@ -698,14 +705,14 @@ fn gossip(draw: &mut Draw) -> Tale {
         };
         let is_done = !draw.percent(10);
         let mut said = if is_read {
-            Some(tale.found(path, true))
+            Some(fixture.found(path, true))
         } else if is_done {
-            Some(tale.done(&operation))
+            Some(fixture.done(&operation))
         } else {
             None
         };
         if !is_read && is_done && draw.percent(8) {
-            tale.done(&operation).ok();
+            fixture.done(&operation).ok();
         }
         answers.extend(said.clone());
         if draw.percent(20) && !answers.is_empty() {
@@ -713,24 +720,24 @@ fn gossip(draw: &mut Draw) -> Tale {
         }
         said = said.filter(|_| !draw.percent(if is_read { 0 } else { lost }));
         let from = time - draw.below(9);
-        tale.tells(from, time + draw.below(15), asked, said);
+        fixture.tells(from, time + draw.below(15), asked, said);
         if draw.percent(8) {
-            tale.history.hands_in(tale.told);
+            fixture.history.hands_in(fixture.told);
         }
         time += draw.below(12);
         if draw.percent(15) {
-            tale.expire();
+            fixture.expire();
         }
     }
-    tale
+    fixture
 }
 
-fn some_write(draw: &mut Draw, tale: &Tale, path: &str, number: u64) -> Operation {
+fn some_write(draw: &mut Draw, fixture: &TestHistory, path: &str, number: u64) -> Operation {
     let value = format!("v{number}");
     let ttl = draw.percent(30).then(|| draw.below(20));
-    let there = tale.store.get(&at(path), false).ok();
+    let there = fixture.store.get(&at(path), false).ok();
     let known = there.as_ref().and_then(|tree| tree.node.value.clone());
-    let modified = there.map_or(Revision(1), |tree| tree.node.modified.index());
+    let modified = there.map_or(V2Index(1), |tree| tree.node.modified.index());
     let by_value = draw.percent(50);
     let compare = Compare {
         value: by_value.then(|| known.unwrap_or_else(|| Value::from("none"))),
@@ -759,22 +766,22 @@ fn some_write(draw: &mut Draw, tale: &Tale, path: &str, number: u64) -> Operatio
 }
 
 #[test]
-fn every_order_tried_says_the_same() {
+fn the_search_agrees_with_brute_force() {
     let (mut legal, mut illegal) = (0, 0);
     for seed in 0..GOSSIPS {
         let mut draw = Seed::new(seed).draw(Purpose::Workload, 0, 0);
-        let tale = gossip(&mut draw);
-        let plain = Prepared::new(&tale.history, &tale.clocks, false, Depth::Plain);
+        let fixture = gossip(&mut draw);
+        let plain = Prepared::new(&fixture.history, &fixture.clocks, false, Depth::Plain);
         let has_order = plain
             .partitions
             .values()
-            .all(|ops| Brute::new(&plain, ops).has_order(0));
-        let verdict = tale.verdict();
+            .all(|ops| BruteForce::new(&plain, ops).has_order(0));
+        let verdict = fixture.verdict();
         assert_eq!(
             verdict.is_ok(),
             has_order,
             "{seed}: {verdict:?} {:#?}",
-            tale.history
+            fixture.history
         );
         *(if has_order { &mut legal } else { &mut illegal }) += 1;
     }
@@ -787,7 +794,7 @@ fn every_order_tried_says_the_same() {
 const GOSSIPS: u64 = 20_000;
 
 #[test]
-fn what_is_forgotten_may_be_done_again() {
+fn a_write_with_an_expired_id_may_apply_again() {
     let unseen = |initial: Settings, asked: Settings| {
         let mut history = History::new(true, &initial);
         let command = |client, operation| {
@@ -796,7 +803,7 @@ fn what_is_forgotten_may_be_done_again() {
                 admitted: None,
                 operation,
             };
-            Asked::Write(command.into())
+            Invocation::Write(command.into())
         };
         history.asks(Time(0), 1, &command(None, Operation::Configure(asked)));
         history.hands_in(1);
@@ -805,7 +812,7 @@ fn what_is_forgotten_may_be_done_again() {
         history.hands_in(2);
         history.hands_in(2);
         let record = &history.records()[1];
-        let Asked::Write(command) = &record.asked else {
+        let Invocation::Write(command) = &record.asked else {
             unreachable!("it is a write");
         };
         history.unseen(record, command)

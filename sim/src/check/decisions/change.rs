@@ -216,11 +216,11 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::node::birth;
+    use crate::world::node::bootstrap_record;
 
     #[test]
     fn a_voter_leaves_in_two_steps_and_the_last_one_stays() {
-        let two = Members::of(&Membership::initial(&birth(2)));
+        let two = Members::of(&Membership::initial(&bootstrap_record(2)));
         let ids = Vec::from_iter(two.configuration.voters.iter().copied());
         let remove = |position: usize| MembershipChange::Remove { id: ids[position] };
         let joint = two.after(&remove(0)).expect("another voter stays");

@@ -53,8 +53,11 @@ impl Changes {
 
 impl Checks {
     pub(super) fn check_new_membership(&mut self, step: &Step<'_>) -> Verdict {
-        let (seat, replica, raft) = (step.seat, step.replica, step.replica.raft());
-        let (new, changes) = (raft.membership(), &mut self.seats[seat].decisions.changes);
+        let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
+        let (new, changes) = (
+            raft.membership(),
+            &mut self.node_indexes[node_index].decisions.changes,
+        );
         if changes
             .latest
             .as_ref()
@@ -65,7 +68,7 @@ impl Checks {
         {
             self.check_transition(step, &Members::of(&old), &Members::of(new))?;
         }
-        let member = &mut self.seats[seat].decisions;
+        let member = &mut self.node_indexes[node_index].decisions;
         let (now, changes) = (member.now(), &mut member.changes);
         changes.clock = now;
         if new.format() < ClusterFormat::LATEST {
@@ -90,12 +93,12 @@ impl Checks {
 
     /// G1: a membership ends a joint one, raises the format, or carries out one valid request.
     fn check_transition(&mut self, step: &Step<'_>, old: &Members, new: &Members) -> Verdict {
-        let seat = step.seat;
+        let node_index = step.node_index;
         let unexplained = || {
             Violation::new(
                 "G1",
-                &[seat],
-                format!("nothing allows n{seat} to go from {old:?} to {new:?}"),
+                &[node_index],
+                format!("nothing allows n{node_index} to go from {old:?} to {new:?}"),
             )
         };
         if !old.configuration.outgoing.is_empty() {
@@ -108,7 +111,7 @@ impl Checks {
         if new.format > old.format && activated == *new {
             return self.check_activation(step, new.format);
         }
-        let changes = &self.seats[seat].decisions.changes;
+        let changes = &self.node_indexes[node_index].decisions.changes;
         let requested = changes
             .local
             .iter()
@@ -123,8 +126,8 @@ impl Checks {
             .iter()
             .min_by_key(|it| it.1)
             .ok_or_else(unexplained)?;
-        self.check_health("G2", seat, &old.configuration, *since)?;
-        self.check_health("G2", seat, &new.configuration, *since)?;
+        self.check_health("G2", node_index, &old.configuration, *since)?;
+        self.check_health("G2", node_index, &new.configuration, *since)?;
         if let MembershipChange::Promote { id } = *change {
             self.check_promotion(step, id)?;
         }
@@ -139,24 +142,30 @@ impl Checks {
     fn check_health(
         &self,
         id: &'static str,
-        seat: usize,
+        node_index: usize,
         configuration: &Configuration,
         since: Time,
     ) -> Verdict {
-        let peers = &self.seats[seat].decisions.peers;
+        let peers = &self.node_indexes[node_index].decisions.peers;
         let is_healthy = |id| {
             let peer = peers.get(id);
-            id == self.ids[seat]
+            id == self.ids[node_index]
                 || !peer.is_repairing && peer.responded.is_some_and(|it| it.1 >= since)
         };
-        ensure(is_quorum(configuration, is_healthy), id, &[seat], || {
-            format!("n{seat} has no quorum of {configuration:?} since {since}: {peers:?}")
-        })
+        ensure(
+            is_quorum(configuration, is_healthy),
+            id,
+            &[node_index],
+            || format!("n{node_index} has no quorum of {configuration:?} since {since}: {peers:?}"),
+        )
     }
 
     /// G3: a promoted learner responds, can store entries, and has all but the most recent ones.
     fn check_promotion(&self, step: &Step<'_>, id: NodeId) -> Verdict {
-        let (seat, member) = (step.seat, &self.seats[step.seat].decisions);
+        let (node_index, member) = (
+            step.node_index,
+            &self.node_indexes[step.node_index].decisions,
+        );
         let (now, timeout, peer) = (
             member.now(),
             self.config.election_timeout,
@@ -179,25 +188,27 @@ impl Checks {
             && !peer.is_full
             && !peer.is_repairing
             && matched.max(peer.acknowledged).next() >= needed;
-        ensure(is_ready, "G3", &[seat], || {
-            format!("at {now:?}, n{seat} promotes {id}, which has {matched} of {needed}: {peer:?}")
+        ensure(is_ready, "G3", &[node_index], || {
+            format!(
+                "at {now:?}, n{node_index} promotes {id}, which has {matched} of {needed}: {peer:?}"
+            )
         })
     }
 
     /// G4: every started member has announced the format, and is up, so it was not rolled back.
     fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
-        let (seat, member, raft) = (
-            step.seat,
-            &self.seats[step.seat].decisions,
+        let (node_index, member, raft) = (
+            step.node_index,
+            &self.node_indexes[step.node_index].decisions,
             step.replica.raft(),
         );
-        let appended = self.seats[seat]
+        let appended = self.node_indexes[node_index]
             .new_entries(raft)
             .find(|it| it.payload.configuration().is_some());
         let is_new = appended.is_some_and(|entry| entry.id.index <= BOOTSTRAP_INDEX);
         for (other, &id) in self.ids.iter().enumerate() {
             let info = raft.membership().members().get(&id);
-            if other == seat || info.is_none_or(|info| info.identity.is_none()) {
+            if other == node_index || info.is_none_or(|info| info.identity.is_none()) {
                 continue;
             }
             let before = member.changes.formats.get(other).copied().flatten();
@@ -208,10 +219,11 @@ impl Checks {
             ensure(
                 announced >= Some(format) && (is_up || is_new),
                 "G4",
-                &[seat, other],
+                &[node_index, other],
                 || {
                     format!(
-                        "n{seat} activates format {format}; n{other} has {announced:?}, up={is_up}"
+                        "n{node_index} activates format {format}; n{other} has \
+                         {announced:?}, up={is_up}"
                     )
                 },
             )?;
@@ -223,16 +235,16 @@ impl Checks {
     pub(super) fn check_sent_refusal(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         body: &MessageBody,
         replica: &Replica,
     ) -> Verdict {
-        let changes = &mut self.seats[seat].decisions.changes;
+        let changes = &mut self.node_indexes[node_index].decisions.changes;
         if let MessageBody::Membership(MembershipMessage::Refused { token, error }) = body
             && let Some((change, since)) = changes.forwarded.get(token).cloned()
         {
             if changes.refused.insert(*token) {
-                self.check_refusal(seat, &change, since, error, replica)?;
+                self.check_refusal(node_index, &change, since, error, replica)?;
             }
             self.decisions
                 .verdicts
@@ -245,7 +257,7 @@ impl Checks {
     /// member itself has the grounds.
     pub(super) fn check_verdict(
         &mut self,
-        seat: usize,
+        node_index: usize,
         change: &MembershipChange,
         since: Time,
         error: Option<&MembershipError>,
@@ -276,22 +288,24 @@ impl Checks {
                     .and_then(|id| replica.peer_format(id));
                 known.format().min(leader.unwrap_or_default()) < ClusterFormat::V2
             }
-            (Some(error), _) => return self.check_refusal(seat, change, since, error, replica),
+            (Some(error), _) => {
+                return self.check_refusal(node_index, change, since, error, replica);
+            }
         };
-        ensure(is_justified, "J6", &[seat], || {
-            format!("n{seat} ends {change:?} with {error:?}, which no leader has decided")
+        ensure(is_justified, "J6", &[node_index], || {
+            format!("n{node_index} ends {change:?} with {error:?}, which no leader has decided")
         })
     }
 
     fn check_refusal(
         &mut self,
-        seat: usize,
+        node_index: usize,
         change: &MembershipChange,
         since: Time,
         error: &MembershipError,
         replica: &Replica,
     ) -> Verdict {
-        let (raft, member) = (replica.raft(), &self.seats[seat].decisions);
+        let (raft, member) = (replica.raft(), &self.node_indexes[node_index].decisions);
         let old = Members::of(raft.membership());
         let is_justified = match (error, old.after(change)) {
             _ if !raft.is_leader() => false,
@@ -301,7 +315,7 @@ impl Checks {
                     |it: &Members| !is_quorum(&it.configuration, |id| !unavailable.contains(&id));
                 unavailable
                     .iter()
-                    .all(|&id| self.may_be_unavailable(seat, id, replica))
+                    .all(|&id| self.may_be_unavailable(node_index, id, replica))
                     && (is_lost(&old) || next.as_ref().is_ok_and(is_lost))
             }
             (&MembershipError::LearnerNotReady(id), Ok(_)) => {
@@ -315,25 +329,27 @@ impl Checks {
             (_, Ok(_)) => false,
             (_, Err(errors)) => {
                 // A deposed leader's membership may be outdated.
-                self.check_health("J6", seat, &old.configuration, since)?;
+                self.check_health("J6", node_index, &old.configuration, since)?;
                 errors.contains(error)
             }
         };
-        ensure(is_justified, "J6", &[seat], || {
+        ensure(is_justified, "J6", &[node_index], || {
             let (now, peers) = (member.now(), &member.peers);
-            format!("at {now:?}, n{seat} refuses {change:?} with {error:?} in {old:?}: {peers:?}")
+            format!(
+                "at {now:?}, n{node_index} refuses {change:?} with {error:?} in {old:?}: {peers:?}"
+            )
         })
     }
 
     /// Whether `id` is silent, repairs its log, or has a full disk and a backlog that may not fit.
-    fn may_be_unavailable(&self, seat: usize, id: NodeId, replica: &Replica) -> bool {
-        let (member, raft) = (&self.seats[seat].decisions, replica.raft());
+    fn may_be_unavailable(&self, node_index: usize, id: NodeId, replica: &Replica) -> bool {
+        let (member, raft) = (&self.node_indexes[node_index].decisions, replica.raft());
         let (peer, silence) = (member.peers.get(id), member.peers.silence(member.now(), id));
         let (limits, usual) = (replica.policy().thresholds, Thresholds::default());
         let may_not_fit = limits.leftover_bytes_max < usual.leftover_bytes_max
             || limits.drain_bytes_max < usual.drain_bytes_max
             || raft.matched().get(&id) < Some(&raft.log_start().index);
-        id != self.ids[seat]
+        id != self.ids[node_index]
             && (silence >= self.config.election_timeout / 2
                 || peer.is_repairing
                 || peer.is_full && may_not_fit)

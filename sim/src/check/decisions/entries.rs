@@ -17,7 +17,7 @@ pub(super) struct History {
     /// With automatic compaction: each v3 revision of the member, and since when it had it.
     revisions: VecDeque<(Instant, i64)>,
     /// At the previous step.
-    was_handing_over: bool,
+    was_transferring_leadership: bool,
     was_quorum_full: bool,
 }
 
@@ -39,15 +39,15 @@ impl History {
 
 impl Checks {
     pub(super) fn check_new_entries(&mut self, step: &Step<'_>) -> Verdict {
-        let (seat, replica) = (step.seat, step.replica);
+        let (node_index, replica) = (step.node_index, step.replica);
         if step.still_leads() {
-            for entry in self.seats[seat].new_entries(replica.raft()) {
-                self.check_entry(seat, entry, replica)?;
+            for entry in self.node_indexes[node_index].new_entries(replica.raft()) {
+                self.check_entry(node_index, entry, replica)?;
             }
         }
-        let member = &mut self.seats[seat].decisions;
+        let member = &mut self.node_indexes[node_index].decisions;
         let (now, history) = (member.now(), &mut member.entries);
-        history.was_handing_over = replica.raft().is_handing_over();
+        history.was_transferring_leadership = replica.raft().is_handing_over();
         history.was_quorum_full = replica.is_quorum_full();
         let revision = replica.store().v3_revision();
         if replica.policy().auto_compaction.is_some()
@@ -58,19 +58,20 @@ impl Checks {
         Ok(())
     }
 
-    fn check_entry(&mut self, seat: usize, entry: &Entry, replica: &Replica) -> Verdict {
-        let (member, at) = (&self.seats[seat].decisions, entry.id);
+    fn check_entry(&mut self, node_index: usize, entry: &Entry, replica: &Replica) -> Verdict {
+        let (member, at) = (&self.node_indexes[node_index].decisions, entry.id);
         let history = &member.entries;
-        let is_handing_over = history.was_handing_over && replica.raft().is_handing_over();
-        ensure(!is_handing_over, "G5", &[seat], || {
-            format!("n{seat} appends {at} while it transfers leadership")
+        let is_handing_over =
+            history.was_transferring_leadership && replica.raft().is_handing_over();
+        ensure(!is_handing_over, "G5", &[node_index], || {
+            format!("n{node_index} appends {at} while it transfers leadership")
         })?;
         if let Payload::Expire { limit, until } = entry.payload {
             let is_ready = replica.store().applied().term == at.term;
             let is_bounded = until <= entry.stamp && limit <= self.config.expiry_batch_max;
-            return ensure(is_ready && is_bounded, "G7", &[seat], || {
+            return ensure(is_ready && is_bounded, "G7", &[node_index], || {
                 format!(
-                    "n{seat} appends {entry:?} having applied {}",
+                    "n{node_index} appends {entry:?} having applied {}",
                     replica.store().applied()
                 )
             });
@@ -79,20 +80,26 @@ impl Checks {
             return Ok(());
         };
         ensure(
-            replica.raft().configuration().is_voter(self.ids[seat]),
+            replica
+                .raft()
+                .configuration()
+                .is_voter(self.ids[node_index]),
             "G1",
-            &[seat],
-            || format!("n{seat} accepts the write {at} after appending its own removal"),
+            &[node_index],
+            || format!("n{node_index} accepts the write {at} after appending its own removal"),
         )?;
         if is_new_data(command) {
-            ensure(!member.throttle.is_in_force(replica), "G8", &[seat], || {
-                format!("n{seat} accepts {at} although its checkpoint is too far behind")
-            })?;
+            ensure(
+                !member.throttle.is_in_force(replica),
+                "G8",
+                &[node_index],
+                || format!("n{node_index} accepts {at} although its checkpoint is too far behind"),
+            )?;
             ensure(
                 !(history.was_quorum_full && replica.is_quorum_full()),
                 "G9",
-                &[seat],
-                || format!("n{seat} accepts {at} although no quorum has disk space"),
+                &[node_index],
+                || format!("n{node_index} accepts {at} although no quorum has disk space"),
             )?;
         }
         if let Some(&Call {
@@ -104,8 +111,8 @@ impl Checks {
         {
             let highest = history.compactable(member.now(), replica);
             self.model.marks.add(CoverageMark::AutoCompacted);
-            return ensure(Some(revision) <= highest, "G6", &[seat], || {
-                format!("n{seat} compacts to {revision}; its policy allows {highest:?}")
+            return ensure(Some(revision) <= highest, "G6", &[node_index], || {
+                format!("n{node_index} compacts to {revision}; its policy allows {highest:?}")
             });
         }
         Ok(())

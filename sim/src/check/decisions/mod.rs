@@ -25,7 +25,7 @@ use crate::env::clock::Time;
 
 pub(super) const RULES: Rules = Rules {
     step: &[check_step],
-    rest: &[|checks, rest| checks.check_rest(rest.seat, rest.replica)],
+    rest: &[|checks, rest| checks.check_rest(rest.node_index, rest.replica)],
     ..Rules::NONE
 };
 
@@ -74,8 +74,8 @@ impl Member {
 
 impl Checks {
     /// The clock of `seat` reads `local` during the calls that follow.
-    pub(crate) fn set_clock(&mut self, seat: usize, local: Instant) {
-        self.seats[seat].decisions.clock = self.on.then_some(local);
+    pub(crate) fn set_clock(&mut self, node_index: usize, local: Instant) {
+        self.node_indexes[node_index].decisions.clock = self.on.then_some(local);
     }
 
     /// Checks an output before the driver carries it out.
@@ -83,7 +83,7 @@ impl Checks {
     pub(crate) fn check_output(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         output: &Output,
         replica: &Replica,
     ) -> Verdict {
@@ -92,52 +92,59 @@ impl Checks {
         }
         match output {
             Output::Reply { request, result } => {
-                self.seats[seat].quota.release(*request);
-                if let Some(allowed) = self.seats[seat].decisions.transfers.remove(request) {
-                    return allowed.check(seat, result);
+                self.node_indexes[node_index].quota.release(*request);
+                if let Some(allowed) = self.node_indexes[node_index]
+                    .decisions
+                    .transfers
+                    .remove(request)
+                {
+                    return allowed.check(node_index, result);
                 }
-                self.check_reply(seat, *request, result, replica)
+                self.check_reply(node_index, *request, result, replica)
             }
             Output::Send {
                 to,
                 message: PeerMessage::Raft(message),
             } => {
-                self.check_disk_report(seat, &message.body, replica)?;
-                transfer::check_handover(seat, *to, &message.body, replica)?;
-                self.check_sent_refusal(now, seat, &message.body, replica)
+                self.check_disk_report(node_index, &message.body, replica)?;
+                transfer::check_handover(node_index, *to, &message.body, replica)?;
+                self.check_sent_refusal(now, node_index, &message.body, replica)
             }
-            Output::Persist(write) => self.check_throttled_write(seat, write, replica),
+            Output::Persist(write) => self.check_throttled_write(node_index, write, replica),
             Output::Checkpoint(_) => {
-                self.seats[seat].decisions.throttle.is_checkpointing = true;
+                self.node_indexes[node_index]
+                    .decisions
+                    .throttle
+                    .is_checkpointing = true;
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
-    fn check_rest(&mut self, seat: usize, replica: &Replica) -> Verdict {
-        let state = &mut self.seats[seat];
+    fn check_rest(&mut self, node_index: usize, replica: &Replica) -> Verdict {
+        let state = &mut self.node_indexes[node_index];
         if state.decisions.clock.is_none() {
             return Ok(());
         }
         state.quota.is_exact = true;
         state.decisions.throttle.at_rest = state.decisions.throttle.is_due(replica);
-        self.check_impairment(seat, replica)?;
-        self.check_disk_alarm(seat, replica)?;
-        self.check_open_requests(seat, replica)
+        self.check_impairment(node_index, replica)?;
+        self.check_disk_alarm(node_index, replica)?;
+        self.check_open_requests(node_index, replica)
     }
 }
 
 fn check_step(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let member = &mut checks.seats[step.seat].decisions;
+    let member = &mut checks.node_indexes[step.node_index].decisions;
     let Some(local) = member.clock else {
         return Ok(());
     };
     if step.elected().is_some() {
         member.peers.elected(local);
-        checks.decisions.leaders.insert(checks.ids[step.seat]);
+        checks.decisions.leaders.insert(checks.ids[step.node_index]);
     }
-    checks.note_excuses(step.seat, step.replica);
+    checks.note_justifications(step.node_index, step.replica);
     checks.check_new_membership(step)?;
     checks.check_new_entries(step)
 }

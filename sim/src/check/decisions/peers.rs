@@ -65,12 +65,12 @@ impl Checks {
     pub(crate) fn before_message(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         from: NodeId,
         message: &Message,
         replica: &Replica,
     ) {
-        let (state, raft) = (&mut self.seats[seat], replica.raft());
+        let (state, raft) = (&mut self.node_indexes[node_index], replica.raft());
         state.quota.is_exact = false;
         let (member, term) = (&mut state.decisions, raft.hard_state().term);
         let Some(local) = member.clock.filter(|_| message.term >= term) else {
@@ -114,27 +114,27 @@ impl Checks {
     /// G9: heartbeats and their replies carry the sender's actual state.
     pub(super) fn check_disk_report(
         &self,
-        seat: usize,
+        node_index: usize,
         body: &MessageBody,
         replica: &Replica,
     ) -> Verdict {
         let is_true = if let MessageBody::HeartbeatReply { disk_full, .. } = *body {
-            disk_full == self.seats[seat].full
+            disk_full == self.node_indexes[node_index].full
         } else if let MessageBody::Heartbeat { quorum_full, .. } = *body {
             quorum_full == replica.is_quorum_full()
         } else {
             true
         };
-        ensure(is_true, "G9", &[seat], || {
-            format!("n{seat} misreports disk space in {body:?}")
+        ensure(is_true, "G9", &[node_index], || {
+            format!("n{node_index} misreports disk space in {body:?}")
         })
     }
 
     /// G9: a member holds that no quorum has disk space exactly when it was told so.
-    pub(super) fn check_disk_alarm(&self, seat: usize, replica: &Replica) -> Verdict {
-        let (state, raft) = (&self.seats[seat], replica.raft());
+    pub(super) fn check_disk_alarm(&self, node_index: usize, replica: &Replica) -> Verdict {
+        let (state, raft) = (&self.node_indexes[node_index], replica.raft());
         let (peers, now) = (&state.decisions.peers, state.decisions.now());
-        let (own, timeout) = (self.ids[seat], self.config.election_timeout);
+        let (own, timeout) = (self.ids[node_index], self.config.election_timeout);
         let (may, must) = if raft.is_leader() {
             let configuration = raft.configuration();
             let is_full = |id| {
@@ -176,9 +176,10 @@ impl Checks {
             )
         };
         let holds = replica.is_quorum_full();
-        ensure(if holds { may } else { !must }, "G9", &[seat], || {
+        ensure(if holds { may } else { !must }, "G9", &[node_index], || {
             format!(
-                "at {now:?}, n{seat} has quorum_full={holds}, own disk full={}, and {peers:?}",
+                "at {now:?}, n{node_index} has quorum_full={holds}, own disk full={}, and \
+                 {peers:?}",
                 state.full
             )
         })

@@ -10,7 +10,7 @@ use quorate_core::replica::{Impairment, Reply};
 use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
 use quorate_core::{Index, Replica, RequestError, RequestId};
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::session::lease_checked;
 use crate::check::v3::request::{Access, adds_data, call_in};
 use crate::check::{Checks, Verdict, ensure, queues};
@@ -34,7 +34,7 @@ enum Kind {
 
 /// The conditions that have held at some moment since a request arrived.
 #[derive(Clone, Copy, Debug, Default)]
-struct Excuses {
+struct Justifications {
     /// This member or the quorum lacks disk space.
     no_space: bool,
     /// This member is a follower with a full disk, and lacks committed entries.
@@ -55,7 +55,7 @@ struct Open {
     is_cancelled: bool,
     /// The property by which it must be refused at once, if any.
     must_refuse: Option<&'static str>,
-    excuses: Excuses,
+    justifications: Justifications,
 }
 
 /// The unanswered requests of one process.
@@ -98,42 +98,51 @@ impl Checks {
     pub(crate) fn before_request(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
-        asked: &Asked,
+        asked: &Invocation,
         replica: &Replica,
     ) {
         let kind = match (Access::of(asked), asked) {
             _ if lease_checked(asked).is_some() => {
-                self.seats[seat].quota.admit_later(request);
+                self.node_indexes[node_index].quota.admit_later(request);
                 Kind::CheckedWrite
             }
-            (Access::Write, Asked::Write(command)) if is_new_data(command) => Kind::NewData,
+            (Access::Write, Invocation::Write(command)) if is_new_data(command) => Kind::NewData,
             (Access::Write, _) => Kind::OtherWrite,
             (Access::KeepAlive, _) => Kind::KeepAlive,
             (Access::LinearizableRead | Access::LocalRead, _) => Kind::Read,
         };
-        self.open_request(now, seat, request, kind, replica);
+        self.open_request(now, node_index, request, kind, replica);
     }
 
     /// Records an operator's request before the replica handles it.
     pub(crate) fn before_change(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         change: &MembershipChange,
         replica: &Replica,
     ) {
-        self.seats[seat].decisions.changes.on_request(now, change);
+        self.node_indexes[node_index]
+            .decisions
+            .changes
+            .on_request(now, change);
         self.membership.on_request(change);
-        self.open_request(now, seat, request, Kind::Change(change.clone()), replica);
+        self.open_request(
+            now,
+            node_index,
+            request,
+            Kind::Change(change.clone()),
+            replica,
+        );
     }
 
     fn open_request(
         &mut self,
         now: Time,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         kind: Kind,
         replica: &Replica,
@@ -141,7 +150,7 @@ impl Checks {
         if !self.on {
             return;
         }
-        let state = &mut self.seats[seat];
+        let state = &mut self.node_indexes[node_index];
         let requests = &mut state.decisions.requests;
         let is_change = |kind: &Kind| matches!(kind, Kind::Change(_));
         let overloaded = match kind {
@@ -158,9 +167,9 @@ impl Checks {
         } else {
             (kind == Kind::NewData && has_no_space).then_some("J3")
         };
-        let excuses = Excuses {
+        let justifications = Justifications {
             overloaded,
-            ..Excuses::default()
+            ..Justifications::default()
         };
         let open = Open {
             kind,
@@ -168,47 +177,58 @@ impl Checks {
             committed: self.ledger.last(),
             is_cancelled: false,
             must_refuse,
-            excuses,
+            justifications,
         };
         requests.0.insert(request, open);
-        self.note_excuses(seat, replica);
+        self.note_justifications(node_index, replica);
     }
 
-    pub(super) fn note_excuses(&mut self, seat: usize, replica: &Replica) {
-        let (state, raft) = (&mut self.seats[seat], replica.raft());
+    pub(super) fn note_justifications(&mut self, node_index: usize, replica: &Replica) {
+        let (state, raft) = (&mut self.node_indexes[node_index], replica.raft());
         let (no_space, member) = (state.full || replica.is_quorum_full(), &mut state.decisions);
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
         for open in member.requests.0.values_mut() {
-            open.excuses.no_space |= no_space;
-            open.excuses.isolated |= replica.impairment() == Some(Impairment::Isolated);
-            open.excuses.lagging |= replica.impairment() == Some(Impairment::Lagging);
+            open.justifications.no_space |= no_space;
+            open.justifications.isolated |= replica.impairment() == Some(Impairment::Isolated);
+            open.justifications.lagging |= replica.impairment() == Some(Impairment::Lagging);
             let is_stalled = replica.impairment() == Some(Impairment::StalledByFullDisk);
-            open.excuses.stalled |= is_stalled;
-            open.excuses.stalled |= state.full && !raft.is_leader() && is_behind;
-            open.excuses.overloaded |= open.kind == Kind::KeepAlive
+            open.justifications.stalled |= is_stalled;
+            open.justifications.stalled |= state.full && !raft.is_leader() && is_behind;
+            open.justifications.overloaded |= open.kind == Kind::KeepAlive
                 && queues::may_refuse(&replica.queues(), KEEPALIVES_BYTES, &self.config);
         }
     }
 
     pub(super) fn check_reply(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         result: &Result<Reply, RequestError>,
         replica: &Replica,
     ) -> Verdict {
-        let Some(open) = self.seats[seat].decisions.requests.0.remove(&request) else {
+        let Some(open) = self.node_indexes[node_index]
+            .decisions
+            .requests
+            .0
+            .remove(&request)
+        else {
             return Ok(());
         };
-        let (state, excuses) = (&self.seats[seat], open.excuses);
+        let (state, justifications) = (&self.node_indexes[node_index], open.justifications);
         let is_stopping = state.stops_in.is_some();
         let (id, is_justified) = match (result, &open.kind) {
             (Ok(_), Kind::Change(change)) => {
-                return self.check_verdict(seat, change, open.arrived, None, replica);
+                return self.check_verdict(node_index, change, open.arrived, None, replica);
             }
             (Err(RequestError::Store { error, .. }), Kind::Change(change)) => {
                 if let Refusal::Membership(error) = &error.reason {
-                    return self.check_verdict(seat, change, open.arrived, Some(error), replica);
+                    return self.check_verdict(
+                        node_index,
+                        change,
+                        open.arrived,
+                        Some(error),
+                        replica,
+                    );
                 }
                 ("J6", false)
             }
@@ -216,8 +236,10 @@ impl Checks {
             (Err(RequestError::Stopping), _) => {
                 ("J1", is_stopping || open.must_refuse == Some("J1"))
             }
-            (Err(RequestError::NotLeader { leader: None }), _) if excuses.isolated => return Ok(()),
-            (Err(RequestError::Busy), Kind::KeepAlive) if excuses.lagging => return Ok(()),
+            (Err(RequestError::NotLeader { leader: None }), _) if justifications.isolated => {
+                return Ok(());
+            }
+            (Err(RequestError::Busy), Kind::KeepAlive) if justifications.lagging => return Ok(()),
             (Err(RequestError::NotLeader { leader }), kind) => {
                 // During shutdown, a batch of keepalives ends with its first request.
                 let has_given_up = open.is_cancelled || is_stopping && *kind == Kind::KeepAlive;
@@ -225,11 +247,11 @@ impl Checks {
                 ("J2", has_given_up && leader.is_none_or(was_leader))
             }
             (Err(RequestError::DiskFull), Kind::NewData | Kind::CheckedWrite) => {
-                ("J3", excuses.no_space || excuses.stalled)
+                ("J3", justifications.no_space || justifications.stalled)
             }
-            (Err(RequestError::DiskFull), _) => ("J3", excuses.stalled),
+            (Err(RequestError::DiskFull), _) => ("J3", justifications.stalled),
             (Err(RequestError::Busy), Kind::KeepAlive | Kind::Change(_)) => {
-                ("J4", excuses.overloaded)
+                ("J4", justifications.overloaded)
             }
             (Err(RequestError::Busy), Kind::NewData) => {
                 self.model.marks.add_if(
@@ -254,14 +276,14 @@ impl Checks {
                 ("J5", open.is_cancelled || is_stopping)
             }
         };
-        ensure(is_justified, id, &[seat], || {
-            format!("n{seat} has no reason for {result:?}: {open:?}")
+        ensure(is_justified, id, &[node_index], || {
+            format!("n{node_index} has no reason for {result:?}: {open:?}")
         })
     }
 
     /// J8: a member that has a leader steps aside only for a reason that holds now.
-    pub(super) fn check_impairment(&self, seat: usize, replica: &Replica) -> Verdict {
-        let (state, raft) = (&self.seats[seat], replica.raft());
+    pub(super) fn check_impairment(&self, node_index: usize, replica: &Replica) -> Verdict {
+        let (state, raft) = (&self.node_indexes[node_index], replica.raft());
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
         let is_true = match replica.impairment() {
             // During an election or a shutdown, the last assessment stands.
@@ -275,10 +297,10 @@ impl Checks {
         ensure(
             is_true || !replica.policy().steps_aside,
             "J8",
-            &[seat],
+            &[node_index],
             || {
                 format!(
-                    "n{seat} steps aside as {:?} without cause",
+                    "n{node_index} steps aside as {:?} without cause",
                     replica.impairment()
                 )
             },
@@ -286,12 +308,15 @@ impl Checks {
     }
 
     /// J1, J3: what must be refused has been. J4: the queues hold no more than the open requests.
-    pub(super) fn check_open_requests(&self, seat: usize, replica: &Replica) -> Verdict {
-        let (requests, queues) = (&self.seats[seat].decisions.requests, replica.queues());
+    pub(super) fn check_open_requests(&self, node_index: usize, replica: &Replica) -> Verdict {
+        let (requests, queues) = (
+            &self.node_indexes[node_index].decisions.requests,
+            replica.queues(),
+        );
         for open in requests.0.values() {
             if let Some(id) = open.must_refuse {
-                ensure(false, id, &[seat], || {
-                    format!("n{seat} does not refuse {open:?} at once")
+                ensure(false, id, &[node_index], || {
+                    format!("n{node_index} does not refuse {open:?} at once")
                 })?;
             }
         }
@@ -311,8 +336,10 @@ impl Checks {
             && (queues.writes > 0 || queues.forwarded_bytes == 0)
             && (!raft.is_leader()
                 || queues.uncommitted_bytes == uncommitted.map(Entry::weight).sum::<usize>());
-        ensure(is_exact, "J4", &[seat], || {
-            format!("n{seat} has {writes} writes and {reads} reads open, but counts {queues:?}")
+        ensure(is_exact, "J4", &[node_index], || {
+            format!(
+                "n{node_index} has {writes} writes and {reads} reads open, but counts {queues:?}"
+            )
         })
     }
 }

@@ -38,11 +38,11 @@ impl Checks {
     /// A throttled follower writes no entries, so it acknowledges none.
     pub(super) fn check_throttled_write(
         &mut self,
-        seat: usize,
+        node_index: usize,
         write: &Write,
         replica: &Replica,
     ) -> Verdict {
-        let state = &self.seats[seat];
+        let state = &self.node_indexes[node_index];
         if replica.raft().is_leader() || state.full {
             return Ok(());
         }
@@ -54,8 +54,8 @@ impl Checks {
         ensure(
             is_empty || !throttle.is_in_force(replica),
             "G8",
-            &[seat],
-            || format!("n{seat} writes {write} although its checkpoint is too far behind"),
+            &[node_index],
+            || format!("n{node_index} writes {write} although its checkpoint is too far behind"),
         )
     }
 }

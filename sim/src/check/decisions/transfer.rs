@@ -14,22 +14,22 @@ pub(super) struct Allowed {
     to: NodeId,
     may_start: bool,
     errors: Vec<RequestError>,
-    objections: Vec<MembershipError>,
+    causes: Vec<MembershipError>,
 }
 
 impl Allowed {
-    pub(super) fn check(&self, seat: usize, result: &Result<Reply, RequestError>) -> Verdict {
+    pub(super) fn check(&self, node_index: usize, result: &Result<Reply, RequestError>) -> Verdict {
         let (id, is_allowed) = match result {
             Ok(_) => ("G5", self.may_start),
             Err(RequestError::Store { error, .. }) => (
                 "J7",
-                matches!(&error.reason, Refusal::Membership(it) if self.objections.contains(it)),
+                matches!(&error.reason, Refusal::Membership(it) if self.causes.contains(it)),
             ),
             Err(error) => ("J7", self.errors.contains(error)),
         };
-        ensure(is_allowed, id, &[seat], || {
+        ensure(is_allowed, id, &[node_index], || {
             format!(
-                "n{seat} responds to a transfer to {} with {result:?}; expected {self:?}",
+                "n{node_index} responds to a transfer to {} with {result:?}; expected {self:?}",
                 self.to
             )
         })
@@ -40,14 +40,14 @@ impl Checks {
     /// Records a request for a leadership transfer before the replica handles it.
     pub(crate) fn before_transfer(
         &mut self,
-        seat: usize,
+        node_index: usize,
         request: RequestId,
         to: NodeId,
         replica: &Replica,
     ) {
-        let (member, raft) = (&mut self.seats[seat].decisions, replica.raft());
+        let (member, raft) = (&mut self.node_indexes[node_index].decisions, replica.raft());
         let Some(now) = member.clock else { return };
-        let (mut errors, mut objections) = (Vec::new(), Vec::new());
+        let (mut errors, mut causes) = (Vec::new(), Vec::new());
         if !raft.is_leader() {
             errors.push(RequestError::NotLeader {
                 leader: raft.leader(),
@@ -57,12 +57,12 @@ impl Checks {
         }
         let configuration = raft.configuration();
         if raft.is_leader() && !configuration.voters.contains(&to) {
-            objections.push(match raft.membership().members().contains_key(&to) {
+            causes.push(match raft.membership().members().contains_key(&to) {
                 true => MembershipError::NotAVoter(to),
                 false => MembershipError::NotFound(to),
             });
         }
-        let mut may_start = errors.is_empty() && objections.is_empty();
+        let mut may_start = errors.is_empty() && causes.is_empty();
         if may_start && to != raft.id() {
             let (peer, silence) = (member.peers.get(to), member.peers.silence(now, to));
             let (is_unfit, timeout) = (
@@ -71,7 +71,7 @@ impl Checks {
             );
             may_start = !is_unfit && silence < 2 * timeout;
             if is_unfit || silence >= timeout / 2 {
-                objections.push(MembershipError::Unavailable(to));
+                causes.push(MembershipError::Unavailable(to));
             }
         }
         member.transfers.insert(
@@ -80,7 +80,7 @@ impl Checks {
                 to,
                 may_start,
                 errors,
-                objections,
+                causes,
             },
         );
     }
@@ -88,7 +88,7 @@ impl Checks {
 
 /// G5: a leader tells only a voter to campaign. M8 checks that the voter has the whole log.
 pub(super) fn check_handover(
-    seat: usize,
+    node_index: usize,
     to: NodeId,
     body: &MessageBody,
     replica: &Replica,
@@ -98,7 +98,7 @@ pub(super) fn check_handover(
     ensure(
         !is_handover || raft.configuration().is_voter(to),
         "G5",
-        &[seat],
-        || format!("n{seat} transfers leadership to {to}, which does not vote"),
+        &[node_index],
+        || format!("n{node_index} transfers leadership to {to}, which does not vote"),
     )
 }

@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_directory_tells_those_who_watched_what_was_in_it() {
+    fn a_removed_directory_notifies_watches_of_its_keys() {
         let mut model = Model::new();
         put(&mut model, 0, "/a/b/_c", None);
         let operation = Operation::Delete(Delete {
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_goes_in_order_of_deadlines() {
+    fn keys_expire_in_deadline_order() {
         let mut model = Model::new();
         put(&mut model, 0, "/late", Some(9));
         put(&mut model, 0, "/second", Some(2));
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_granted_last_is_granted_anew() {
+    fn the_latest_ttls_are_restarted() {
         let mut model = Model::new();
         put(&mut model, 0, "/old", Some(9));
         put(&mut model, 1_000_000_000, "/new", Some(9));

@@ -139,7 +139,7 @@ mod tests {
     use quorate_core::store::{
         Append, Command, Compare, Content, Delete, Operation, Path, Put, Scope, Store, When,
     };
-    use quorate_core::{LogId, Revision, Term};
+    use quorate_core::{LogId, Term, V2Index};
 
     use super::*;
     use crate::check::model::Model;
@@ -181,7 +181,7 @@ mod tests {
             put("/a/b", &long, When::Always, Some(9_500)),
             put("/a/b", "w", When::Exists, Some(200)),
             put("/a/b", "z", swap(Some("w"), None), None),
-            put("/a/b", "z", swap(Some("no"), Some(Revision(300))), None),
+            put("/a/b", "z", swap(Some("no"), Some(V2Index(300))), None),
             put("/a/b", "z", When::Missing, None),
             put("/a/b/c", "z", When::Always, None),
             put("/a", "z", When::Always, None),
@@ -192,7 +192,7 @@ mod tests {
                 ttl: Some(Duration::from_secs(1)),
             }),
             delete("/a", Scope::EmptyDirectory),
-            delete("/", Scope::Matches(matching(None, Some(Revision(1))))),
+            delete("/", Scope::Matches(matching(None, Some(V2Index(1))))),
             delete("/a/b", Scope::Matches(matching(Some("z"), None))),
             delete("/nothing/there", Scope::Key),
             delete("/q", Scope::Tree),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_weighs_what_its_row_is_long() {
+    fn a_cached_response_weighs_as_much_as_its_row() {
         let (mut store, mut model) = (Store::new(), Model::new());
         let mut rows = BTreeMap::new();
         for (place, operation) in (1..).zip(operations()) {

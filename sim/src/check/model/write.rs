@@ -398,7 +398,7 @@ fn check_compare(compare: &Compare, old: &Node) -> Result<(), Refusal> {
     let modified = compare
         .modified
         .filter(|given| given.0 != old.modified)
-        .map(|given| (given, quorate_core::Revision(old.modified)));
+        .map(|given| (given, quorate_core::V2Index(old.modified)));
     if value.is_none() && modified.is_none() {
         return Ok(());
     }

@@ -6,7 +6,7 @@ use quorate_core::store::{
     AuthEdit, ClientRequest, Content, Filter, Operation, Path, Query, Scope, Value, When,
 };
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::model::{Rights, prefix_of, single};
 
 /// A client's credentials. A password stands for a token too, since both end when it changes.
@@ -123,7 +123,7 @@ impl Intent {
 }
 
 /// The call, if a member checks its leases by a read before it proposes it.
-pub(crate) fn lease_checked(asked: &Asked) -> Option<&Call> {
+pub(crate) fn lease_checked(asked: &Invocation) -> Option<&Call> {
     let has_leases = |op: &Op| matches!(op, Op::Txn(_)) && !leases_of(op).is_empty();
     let call = asked.v3().filter(|call| call.user.is_some());
     call.filter(|call| matches!(&call.request, Request::Kv(op) if has_leases(op)))

@@ -20,22 +20,22 @@ use super::{Verdict, ensure};
 
 /// The true state, and how much of it one member has applied.
 #[derive(Clone, Copy)]
-pub(crate) struct Truth<'a> {
+pub(crate) struct TrueState<'a> {
     pub model: &'a Model,
     pub ledger: &'a Ledger,
-    pub seat: usize,
+    pub node_index: usize,
     pub applied: Index,
     /// The last write that any client has seen acknowledged.
     pub acknowledged: Index,
 }
 
-impl Truth<'_> {
+impl TrueState<'_> {
     /// The member's v3 revision.
     fn revision(self) -> i64 {
         self.model.v3.revision_at(self.applied)
     }
 
     fn ensure(self, holds: bool, id: &'static str, what: impl FnOnce() -> String) -> Verdict {
-        ensure(holds, id, &[self.seat], what)
+        ensure(holds, id, &[self.node_index], what)
     }
 }

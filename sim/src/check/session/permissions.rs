@@ -7,7 +7,7 @@ use quorate_core::store::{Body, Consistency, Event, Filter, Query, Refusal, Resp
 use quorate_core::{Index, RequestError};
 
 use super::intent::leases_of;
-use super::{Intent, Login, Truth};
+use super::{Intent, Login, TrueState};
 use crate::check::Verdict;
 use crate::check::model::{Rights, V3Response, below};
 use crate::check::v3::request::Access;
@@ -61,7 +61,7 @@ pub(crate) struct RequestCheck {
 }
 
 impl RequestCheck {
-    pub(crate) fn arrives(&mut self, truth: Truth<'_>) {
+    pub(crate) fn arrives(&mut self, truth: TrueState<'_>) {
         (self.applied, self.acknowledged) = (truth.applied, truth.acknowledged);
     }
 
@@ -72,7 +72,7 @@ impl RequestCheck {
     /// U4: a request is submitted again only because users or roles have changed.
     pub(crate) fn submits(
         &mut self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         intent: &Intent,
         admitted: Option<Index>,
     ) -> Verdict {
@@ -97,7 +97,7 @@ impl RequestCheck {
     /// U1: a write takes effect only if the permissions at its position in the log allow it.
     pub(crate) fn completes(
         &mut self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         login: &Login,
         intent: &Intent,
         answer: &Answer,
@@ -141,7 +141,7 @@ impl RequestCheck {
     /// has been since. That includes the permissions that depend on stored keys.
     pub(crate) fn responds(
         &self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         login: &Login,
         intent: &Intent,
         answer: Option<&Answer>,
@@ -180,7 +180,7 @@ impl RequestCheck {
     /// U3: some version of the users and roles that was in force during the request denies it.
     pub(crate) fn denies(
         &self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         login: &Login,
         intent: &Intent,
         denial: Denial,
@@ -206,7 +206,7 @@ impl RequestCheck {
     }
 
     /// U3: a transaction is denied at `at` because of a lease in any branch, or by its log entry.
-    pub(crate) fn denies_transaction(truth: Truth<'_>, call: &Call, at: Index) -> Verdict {
+    pub(crate) fn denies_transaction(truth: TrueState<'_>, call: &Call, at: Index) -> Verdict {
         let Request::Kv(op) = &call.request else {
             unreachable!("only a transaction has branches");
         };
@@ -226,7 +226,13 @@ impl RequestCheck {
     }
 
     /// Whether the entry `at` carried out this submission, rather than refusing or repeating it.
-    fn is_executed(&self, truth: Truth<'_>, intent: &Intent, answer: &Answer, at: Index) -> bool {
+    fn is_executed(
+        &self,
+        truth: TrueState<'_>,
+        intent: &Intent,
+        answer: &Answer,
+        at: Index,
+    ) -> bool {
         let is_write = match intent {
             Intent::Call(request) => {
                 !Access::of_v3(request).is_read() && matches!(answer.v3, Some((_, Ok(_))))
@@ -244,7 +250,7 @@ impl RequestCheck {
     /// the branches that did not run.
     fn check_stored_keys(
         &self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         login: &Login,
         request: &Request,
         at: Index,
@@ -293,7 +299,7 @@ pub(crate) struct V2WatchCheck {
 
 impl V2WatchCheck {
     /// U2: the client may read an event when it happens, or at some time since.
-    pub(crate) fn sends(&self, truth: Truth<'_>, login: &Login, event: &Event) -> Verdict {
+    pub(crate) fn sends(&self, truth: TrueState<'_>, login: &Login, event: &Event) -> Verdict {
         let change = truth.model.change_at(event.id.index().0);
         let mut versions = truth
             .model
@@ -305,7 +311,12 @@ impl V2WatchCheck {
     }
 
     /// U3: the watch ends because its client has lost a permission, or may not see `event`.
-    pub(crate) fn denies(&self, truth: Truth<'_>, login: &Login, event: Option<&Event>) -> Verdict {
+    pub(crate) fn denies(
+        &self,
+        truth: TrueState<'_>,
+        login: &Login,
+        event: Option<&Event>,
+    ) -> Verdict {
         let (had_key, had_directory) = self.kinds(login, truth.model.rights(self.allowed_at));
         let is_justified = truth.model.rights_since(self.allowed_at).any(|rights| {
             let (key, directory) = self.kinds(login, rights);
@@ -319,7 +330,7 @@ impl V2WatchCheck {
     }
 
     /// U2, S4: on an idle member, an open watch is allowed and has caught up.
-    pub(crate) fn rests(&self, truth: Truth<'_>, login: &Login, is_live: bool) -> Verdict {
+    pub(crate) fn rests(&self, truth: TrueState<'_>, login: &Login, is_live: bool) -> Verdict {
         let kinds = self.kinds(login, truth.model.rights(truth.applied));
         truth.ensure(kinds != (false, false), "U2", || {
             format!("{self:?} of {login:?} stays open after a revocation")

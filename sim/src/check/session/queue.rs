@@ -6,12 +6,12 @@ use quorate_core::session::{QueueError, QueueReply, Ticket};
 use quorate_core::store::Value;
 use quorate_core::store::v3::{KeyValue, Reply, Request, Watch};
 
-use super::{Answer, Login, Truth};
+use super::{Answer, Login, TrueState};
 use crate::check::Verdict;
 use crate::check::model::{KeyEvent, prefix_of, single};
 use crate::check::v3::request::Access;
 
-impl<'a> Truth<'a> {
+impl<'a> TrueState<'a> {
     /// The oldest key of the queue `name` at `revision`.
     fn holder(self, name: &str, revision: i64) -> Option<KeyValue> {
         let keys = self.model.v3.scan(revision, &prefix_of(name.as_bytes()));
@@ -64,7 +64,7 @@ impl ContenderCheck {
         }
     }
 
-    pub(crate) fn calls(&mut self, truth: Truth<'_>, request: &Request) {
+    pub(crate) fn calls(&mut self, truth: TrueState<'_>, request: &Request) {
         self.floor = truth.model.v3.revision_at(truth.acknowledged);
         self.is_writing = !Access::of_v3(request).is_read();
     }
@@ -76,7 +76,7 @@ impl ContenderCheck {
     /// Q1: a call changes only its own key, and does not release a lock that an earlier call holds.
     pub(crate) fn replies(
         &mut self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         at: Index,
         revision: i64,
         reply: &Reply,
@@ -112,7 +112,7 @@ impl ContenderCheck {
 
     /// Q1, Q2: at a current revision, the key exists and no older one does. So there is one holder
     /// at a time, holders follow the order of their keys, and their ticket revisions rise.
-    pub(crate) fn acquires(&self, truth: Truth<'_>, ticket: &Ticket) -> Verdict {
+    pub(crate) fn acquires(&self, truth: TrueState<'_>, ticket: &Ticket) -> Verdict {
         let (key, holder) = (self.key(), truth.holder(self.name, self.revision));
         let own = truth.key_at(&key, self.revision);
         let has_value = |value: &Value| {
@@ -139,7 +139,7 @@ impl ContenderCheck {
     }
 
     /// Q4: a call fails only for its stated reason, and then tries to leave the queue.
-    pub(crate) fn fails(&self, truth: Truth<'_>, error: &QueueError) -> Verdict {
+    pub(crate) fn fails(&self, truth: TrueState<'_>, error: &QueueError) -> Verdict {
         let key = self.key();
         let is_justified = match error {
             QueueError::Call => self.has_failed,
@@ -160,7 +160,7 @@ impl ContenderCheck {
     }
 
     /// Q4: on an idle member, a call waits only while its key is behind another one.
-    pub(crate) fn rests(&self, truth: Truth<'_>) -> Verdict {
+    pub(crate) fn rests(&self, truth: TrueState<'_>) -> Verdict {
         let created = |revision| Some(truth.key_at(&self.key(), revision)?.create_revision);
         let (own, holder) = (
             created(truth.revision()),
@@ -191,7 +191,7 @@ pub(crate) enum TicketUse {
 
 impl TicketUse {
     /// Q3: a ticket has an effect exactly while the key that it was issued for exists.
-    pub(crate) fn check(&self, truth: Truth<'_>, answer: &Answer) -> Verdict {
+    pub(crate) fn check(&self, truth: TrueState<'_>, answer: &Answer) -> Verdict {
         let (Some(at), Some((revision, Ok(reply)))) = (answer.index(), answer.v3.clone()) else {
             return Ok(());
         };
@@ -255,7 +255,7 @@ impl ObserverCheck {
     /// Q5, U2: each report is true, and has the next proclamation unless the leader has changed.
     pub(crate) fn sends(
         &mut self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         login: &Login,
         revision: i64,
         kv: KeyValue,
@@ -282,7 +282,7 @@ impl ObserverCheck {
     }
 
     /// U3, Q5: the call ends only for its stated reason.
-    pub(crate) fn fails(&self, truth: Truth<'_>, login: &Login, error: &QueueError) -> Verdict {
+    pub(crate) fn fails(&self, truth: TrueState<'_>, login: &Login, error: &QueueError) -> Verdict {
         let keys = prefix_of(self.name.as_bytes());
         let QueueError::Denied(denial) = *error else {
             return truth.ensure(self.lost_watch, "Q5", || {
@@ -296,7 +296,7 @@ impl ObserverCheck {
     }
 
     /// Q5: on an idle member, the current leader has been reported.
-    pub(crate) fn rests(&self, truth: Truth<'_>) -> Verdict {
+    pub(crate) fn rests(&self, truth: TrueState<'_>) -> Verdict {
         let holder = truth.holder(self.name, truth.revision());
         let last = self.last.as_ref().map(|it| &it.1);
         truth.ensure(holder.is_none() || holder.as_ref() == last, "Q5", || {

@@ -7,7 +7,7 @@ use quorate_core::session::{CancelReason, Denial, WatchOptions, WatchResponse};
 use quorate_core::store::v3::{Watch, WatchUpdate};
 use quorate_core::{EndReason, Index, WatchId};
 
-use super::{Login, Truth};
+use super::{Login, TrueState};
 use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
 
@@ -69,7 +69,7 @@ struct Open {
 impl StreamCheck {
     pub(crate) fn creates(
         &mut self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         (filter, options): (Watch, WatchOptions),
         authorized: Result<(), Denial>,
         may_be_busy: bool,
@@ -94,7 +94,7 @@ impl StreamCheck {
         self.canceling = Some(id);
     }
 
-    pub(crate) fn requests_progress(&mut self, truth: Truth<'_>, login: &Login) {
+    pub(crate) fn requests_progress(&mut self, truth: TrueState<'_>, login: &Login) {
         if login.user(truth.model.rights(truth.applied)).is_ok() {
             self.progress_requests += 1;
             self.awaited = Some(truth.revision());
@@ -102,7 +102,7 @@ impl StreamCheck {
     }
 
     /// `is_quiet` says that neither the member nor the stream has anything left to do.
-    pub(crate) fn timer_fires(&mut self, truth: Truth<'_>, is_quiet: bool) {
+    pub(crate) fn timer_fires(&mut self, truth: TrueState<'_>, is_quiet: bool) {
         for watch in self.open.values_mut() {
             let is_idle = !std::mem::take(&mut watch.has_had_events);
             let has_started = watch.next <= truth.revision() + 1;
@@ -128,7 +128,7 @@ impl StreamCheck {
 
     pub(crate) fn responds(
         &mut self,
-        truth: Truth<'_>,
+        truth: TrueState<'_>,
         login: &Login,
         response: &WatchResponse,
     ) -> Verdict {
@@ -176,7 +176,7 @@ impl StreamCheck {
     }
 
     /// S1: once the earlier create requests are answered, so is a cancel request.
-    pub(crate) fn has_no_response(&mut self, truth: Truth<'_>) -> Verdict {
+    pub(crate) fn has_no_response(&mut self, truth: TrueState<'_>) -> Verdict {
         let canceled = self.canceling.take_if(|_| self.creating.is_empty());
         let is_ignored = canceled.is_some_and(|id| self.open.contains_key(&id));
         truth.ensure(!is_ignored, "S1", || {
@@ -186,7 +186,7 @@ impl StreamCheck {
 
     /// S4, U2: on an idle member, a client that has read everything is owed nothing, and has only
     /// watches that it is allowed to have.
-    pub(crate) fn rests(&mut self, truth: Truth<'_>, login: &Login) -> Verdict {
+    pub(crate) fn rests(&mut self, truth: TrueState<'_>, login: &Login) -> Verdict {
         let (model, revision) = (truth.model, truth.revision());
         for watch in self.open.values_mut() {
             let filter = &watch.request.filter;
@@ -208,7 +208,7 @@ impl StreamCheck {
         })
     }
 
-    fn created(&mut self, truth: Truth<'_>, login: &Login, id: i64, revision: i64) -> bool {
+    fn created(&mut self, truth: TrueState<'_>, login: &Login, id: i64, revision: i64) -> bool {
         let Some(request) = self.creating.pop_front() else {
             return false;
         };
@@ -235,7 +235,7 @@ impl StreamCheck {
         self.open.insert(id, watch).is_none() && has_right_id && is_valid
     }
 
-    fn rejected(&mut self, truth: Truth<'_>, login: &Login, reason: CancelReason) -> bool {
+    fn rejected(&mut self, truth: TrueState<'_>, login: &Login, reason: CancelReason) -> bool {
         let Some(request) = self.creating.pop_front() else {
             return false;
         };
@@ -249,7 +249,13 @@ impl StreamCheck {
         }
     }
 
-    fn canceled(&mut self, truth: Truth<'_>, login: &Login, id: i64, reason: CancelReason) -> bool {
+    fn canceled(
+        &mut self,
+        truth: TrueState<'_>,
+        login: &Login,
+        id: i64,
+        reason: CancelReason,
+    ) -> bool {
         let Some(watch) = self.open.remove(&id) else {
             return false;
         };
@@ -262,7 +268,7 @@ impl StreamCheck {
         }
     }
 
-    fn progress(&mut self, truth: Truth<'_>, id: i64, revision: i64) -> bool {
+    fn progress(&mut self, truth: TrueState<'_>, id: i64, revision: i64) -> bool {
         let promise = |watch: &mut Open| {
             let mut events = truth
                 .model
@@ -292,7 +298,7 @@ impl StreamCheck {
 }
 
 impl Create {
-    fn is_denied(&self, truth: Truth<'_>, login: &Login, denial: Denial) -> bool {
+    fn is_denied(&self, truth: TrueState<'_>, login: &Login, denial: Denial) -> bool {
         let mut versions = truth.model.rights_since(self.applied);
         versions.any(|rights| login.may_read(rights, &self.filter.keys) == Err(denial))
     }
@@ -315,14 +321,14 @@ impl DeliveryCheck {
     /// A watch's unread events stay within its credit, apart from the last batch.
     pub(crate) fn charges(
         &mut self,
-        seat: usize,
+        node_index: usize,
         watch: WatchId,
         cost: u32,
         credit: u32,
     ) -> Verdict {
         let unread = self.unread.entry(watch).or_default();
         let before = std::mem::replace(unread, *unread + u64::from(cost));
-        ensure(before < credit.into(), "S5", &[seat], || {
+        ensure(before < credit.into(), "S5", &[node_index], || {
             format!("{watch} has {before} unread, and gets more despite its credit of {credit}")
         })
     }
@@ -336,17 +342,17 @@ impl DeliveryCheck {
     }
 
     /// Items leave the outbox once and in order.
-    pub(crate) fn delivers(&mut self, seat: usize, digest: u64) -> Verdict {
+    pub(crate) fn delivers(&mut self, node_index: usize, digest: u64) -> Verdict {
         let next = self.queued.pop_front().map(|it| it.1);
-        ensure(next == Some(digest), "S5", &[seat], || {
+        ensure(next == Some(digest), "S5", &[node_index], || {
             format!("item {digest} is delivered instead of {next:?}")
         })
     }
 
     /// No item waits longer than pacing allows.
-    pub(crate) fn is_timely(&self, seat: usize, now: Time) -> Verdict {
+    pub(crate) fn is_timely(&self, node_index: usize, now: Time) -> Verdict {
         let waited = self.queued.front().map(|&(at, _)| now.since(at));
-        ensure(waited <= Some(DELAY_MAX), "S5", &[seat], || {
+        ensure(waited <= Some(DELAY_MAX), "S5", &[node_index], || {
             format!("an item has waited in an outbox for {waited:?}")
         })
     }
@@ -364,10 +370,10 @@ mod tests {
     #[test]
     fn s1_a_rejection_must_not_overtake_an_earlier_creation() {
         let (model, ledger) = (Model::new(), Ledger::default());
-        let truth = Truth {
+        let truth = TrueState {
             model: &model,
             ledger: &ledger,
-            seat: 0,
+            node_index: 0,
             applied: Index::ZERO,
             acknowledged: Index::ZERO,
         };

@@ -21,7 +21,7 @@ use crate::marks::CoverageMark;
 pub(super) const RULES: Rules = Rules {
     step: &[track_member],
     apply: &[revision_matches, floor_is_justified],
-    audit: &[|checks, apply| checks.check_v3_state(apply.seat, apply.replica.store())],
+    audit: &[|checks, apply| checks.check_v3_state(apply.node_index, apply.replica.store())],
     rest: &[watches_catch_up],
     ..Rules::NONE
 };
@@ -43,7 +43,7 @@ pub(super) struct Member {
 
 impl Checks {
     /// A2: the store has the model's keys and leases.
-    pub(super) fn check_v3_state(&self, seat: usize, store: &Store) -> Verdict {
+    pub(super) fn check_v3_state(&self, node_index: usize, store: &Store) -> Verdict {
         let at = store.applied().index;
         let leases = self
             .model
@@ -59,8 +59,8 @@ impl Checks {
             let (found, _) = store
                 .read_v3(&request.into())
                 .evaluate(|_| Err(HistoryLost));
-            ensure(found == expected, "A2", &[seat], || {
-                format!("at index {at}, n{seat} has {found:?}; expected {expected:?}")
+            ensure(found == expected, "A2", &[node_index], || {
+                format!("at index {at}, n{node_index} has {found:?}; expected {expected:?}")
             })?;
         }
         Ok(())
@@ -68,7 +68,10 @@ impl Checks {
 }
 
 fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (member, store) = (&mut checks.seats[step.seat].v3, step.replica.store());
+    let (member, store) = (
+        &mut checks.node_indexes[step.node_index].v3,
+        step.replica.store(),
+    );
     member.floor = member.floor.max(store.v3_floor());
     if step.installs {
         member.watches.snapshot_installed();
@@ -81,20 +84,20 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 }
 
 fn revision_matches(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (seat, at) = (apply.seat, apply.index);
+    let (node_index, at) = (apply.node_index, apply.index);
     let (found, expected) = (
         apply.replica.store().v3_revision(),
         checks.model.v3.revision_at(at),
     );
-    ensure(found == expected, "A2", &[seat], || {
-        format!("at index {at}, n{seat} has revision {found}; expected {expected}")
+    ensure(found == expected, "A2", &[node_index], || {
+        format!("at index {at}, n{node_index} has revision {found}; expected {expected}")
     })
 }
 
 /// A3: a revision becomes unavailable only by compaction, or along with its v2 events, whose
 /// retention W6 checks. The newest one stays, unless later rows or a lack of space displace it.
 fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (seat, store, model) = (apply.seat, apply.replica.store(), &checks.model);
+    let (node_index, store, model) = (apply.node_index, apply.replica.store(), &checks.model);
     let last_dropped = store.oldest_available().0.saturating_sub(1);
     let lowest = model.v3.floor(apply.index).max(1);
     let mut highest = lowest.max(model.v3.revision_at_v2_index(last_dropped) + 1);
@@ -108,12 +111,18 @@ fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
         highest = highest.min(store.v3_revision());
     }
     let floor = store.v3_floor().max(1);
-    ensure((lowest..=highest).contains(&floor), "A3", &[seat], || {
-        format!(
-            "at index {}, n{seat} serves revisions from {floor}; expected {lowest} to {highest}",
-            apply.index
-        )
-    })
+    ensure(
+        (lowest..=highest).contains(&floor),
+        "A3",
+        &[node_index],
+        || {
+            format!(
+                "at index {}, n{node_index} serves revisions from {floor}; expected \
+                 {lowest} to {highest}",
+                apply.index
+            )
+        },
+    )
 }
 
 fn watches_catch_up(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
@@ -121,8 +130,9 @@ fn watches_catch_up(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if rest.reading > 0 || rest.replica.watches().has_work() || store.has_backlog() {
         return Ok(());
     }
-    checks.seats[rest.seat]
-        .v3
-        .watches
-        .check_idle(rest.seat, store.v3_revision(), &checks.model.v3)
+    checks.node_indexes[rest.node_index].v3.watches.check_idle(
+        rest.node_index,
+        store.v3_revision(),
+        &checks.model.v3,
+    )
 }

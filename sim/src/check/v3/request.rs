@@ -3,7 +3,7 @@
 use quorate_core::store::v3::{Call, Op, Request};
 use quorate_core::store::{Command, Consistency, Operation};
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 
 /// How a member serves a request of either API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,15 +17,15 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    pub(crate) fn of(asked: &Asked) -> Self {
+    pub(crate) fn of(asked: &Invocation) -> Self {
         match asked {
-            Asked::Write(command) => {
+            Invocation::Write(command) => {
                 call_in(command).map_or(Self::Write, |it| Self::of_v3(&it.request))
             }
-            Asked::Read(query) if query.consistency == Consistency::Linearizable => {
+            Invocation::Read(query) if query.consistency == Consistency::Linearizable => {
                 Self::LinearizableRead
             }
-            Asked::Read(_) => Self::LocalRead,
+            Invocation::Read(_) => Self::LocalRead,
         }
     }
 
@@ -53,7 +53,7 @@ impl Access {
     }
 }
 
-impl Asked {
+impl Invocation {
     pub(crate) fn v3(&self) -> Option<&Call> {
         match self {
             Self::Write(command) => call_in(command),

@@ -13,7 +13,7 @@ use crate::marks::CoverageMark;
 impl Checks {
     pub(crate) fn check_v3_response(
         &mut self,
-        seat: usize,
+        node_index: usize,
         call: &Call,
         header: Header,
         response: &V3Response,
@@ -38,7 +38,7 @@ impl Checks {
             false => Some((revision, self.expected_read(at, header.now, request))),
         };
 
-        let member = &self.seats[seat];
+        let member = &self.node_indexes[node_index];
         let is_retry = is_write && !self.model.is_done(at);
         // The model has no history limits, so A3 checks the member's floor instead.
         let is_dropped = reads_below(request, member.v3.floor.min(revision));
@@ -63,7 +63,7 @@ impl Checks {
             !is_write && *reply == Err(Error::Compacted),
             CoverageMark::ReadCompacted,
         );
-        ensure(agrees, "A1", &[seat], || {
+        ensure(agrees, "A1", &[node_index], || {
             format!("{request:?} at index {at} returned {response:?}; expected {expected:?}")
         })
     }

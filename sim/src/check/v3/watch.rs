@@ -43,35 +43,41 @@ impl Cursor {
     /// A4: a batch holds exactly the events through `revision` that were not yet delivered.
     fn deliver(
         &mut self,
-        seat: usize,
+        node_index: usize,
         events: &[KeyEvent],
         revision: i64,
         model: &Mvcc,
     ) -> Verdict {
         let expected = || model.events(&self.filter, self.next, revision);
         let is_next = self.is_created && (self.next..=model.revision).contains(&revision);
-        ensure(is_next && expected().eq(events), "A4", &[seat], || {
-            let expected = Vec::from_iter(expected());
-            format!(
-                "{self:?} receives {events:?} through revision {revision}; expected {expected:?}"
-            )
-        })?;
-        self.advance(seat, revision)
+        ensure(
+            is_next && expected().eq(events),
+            "A4",
+            &[node_index],
+            || {
+                let expected = Vec::from_iter(expected());
+                format!(
+                    "{self:?} receives {events:?} through revision {revision}; expected \
+                     {expected:?}"
+                )
+            },
+        )?;
+        self.advance(node_index, revision)
     }
 
     /// A5: all events through `revision` were delivered, and none after it.
-    fn promise(&mut self, seat: usize, revision: i64, model: &Mvcc) -> Verdict {
+    fn promise(&mut self, node_index: usize, revision: i64, model: &Mvcc) -> Verdict {
         let missed = model.events(&self.filter, self.next, revision).next();
         let is_next = self.is_created && (self.next - 1..=model.revision).contains(&revision);
-        ensure(is_next && missed.is_none(), "A5", &[seat], || {
+        ensure(is_next && missed.is_none(), "A5", &[node_index], || {
             format!("{self:?} receives progress {revision}; the first missing event is {missed:?}")
         })?;
-        self.advance(seat, revision)
+        self.advance(node_index, revision)
     }
 
-    fn advance(&mut self, seat: usize, revision: i64) -> Verdict {
+    fn advance(&mut self, node_index: usize, revision: i64) -> Verdict {
         self.next = revision + 1;
-        ensure(!self.starts_compacted, "A6", &[seat], || {
+        ensure(!self.starts_compacted, "A6", &[node_index], || {
             format!("{self:?} was not canceled")
         })
     }
@@ -100,7 +106,7 @@ impl Watches {
     }
 
     /// A7: an idle member at `revision` owes no event and no progress, except for lack of credit.
-    pub(super) fn check_idle(&mut self, seat: usize, revision: i64, model: &Mvcc) -> Verdict {
+    pub(super) fn check_idle(&mut self, node_index: usize, revision: i64, model: &Mvcc) -> Verdict {
         for cursor in self
             .open
             .values_mut()
@@ -108,9 +114,12 @@ impl Watches {
         {
             let first = cursor.next.max(cursor.checked + 1);
             let missed = model.events(&cursor.filter, first, revision).next();
-            ensure(missed.is_none() && cursor.is_created, "A7", &[seat], || {
-                format!("n{seat} is idle, but {cursor:?} lacks {missed:?}")
-            })?;
+            ensure(
+                missed.is_none() && cursor.is_created,
+                "A7",
+                &[node_index],
+                || format!("n{node_index} is idle, but {cursor:?} lacks {missed:?}"),
+            )?;
             cursor.checked = revision;
         }
         for &stream in self.requested.keys() {
@@ -118,8 +127,8 @@ impl Watches {
             ensure(
                 cursors.any(|it| it.credit <= 0 || it.next > revision + 1),
                 "A7",
-                &[seat],
-                || format!("n{seat} is idle, but owes progress to stream {stream}"),
+                &[node_index],
+                || format!("n{node_index} is idle, but owes progress to stream {stream}"),
             )?;
         }
         Ok(())
@@ -127,7 +136,7 @@ impl Watches {
 
     fn stream_progress(
         &mut self,
-        seat: usize,
+        node_index: usize,
         stream: u64,
         revision: i64,
         model: &Mvcc,
@@ -136,7 +145,7 @@ impl Watches {
         ensure(
             requested.is_some_and(|at| at <= revision),
             "A5",
-            &[seat],
+            &[node_index],
             || {
                 format!(
                     "stream {stream} receives progress {revision} for a request at {requested:?}"
@@ -144,7 +153,7 @@ impl Watches {
             },
         )?;
         let mut cursors = self.open.values_mut().filter(|it| it.stream == stream);
-        cursors.try_for_each(|cursor| cursor.promise(seat, revision, model))
+        cursors.try_for_each(|cursor| cursor.promise(node_index, revision, model))
     }
 }
 
@@ -152,7 +161,7 @@ impl Checks {
     /// `replica` is about to open a v3 watch.
     pub(crate) fn v3_watch_opens(
         &mut self,
-        seat: usize,
+        node_index: usize,
         stream: u64,
         watch: WatchId,
         filter: &Watch,
@@ -174,11 +183,15 @@ impl Checks {
             credit: credit.into(),
             ..Cursor::default()
         };
-        self.seats[seat].v3.watches.open.insert(watch, cursor);
+        self.node_indexes[node_index]
+            .v3
+            .watches
+            .open
+            .insert(watch, cursor);
     }
 
-    pub(crate) fn v3_progress_requested(&mut self, seat: usize, stream: u64, revision: i64) {
-        self.seats[seat]
+    pub(crate) fn v3_progress_requested(&mut self, node_index: usize, stream: u64, revision: i64) {
+        self.node_indexes[node_index]
             .v3
             .watches
             .requested
@@ -186,13 +199,17 @@ impl Checks {
     }
 
     /// D10: `seat` fails to read a history slice.
-    pub(crate) fn history_unreadable(&mut self, seat: usize) {
-        self.streams.unreadable(seat);
-        let cursors = self.seats[seat].v3.watches.open.values_mut();
+    pub(crate) fn history_unreadable(&mut self, node_index: usize) {
+        self.streams.unreadable(node_index);
+        let cursors = self.node_indexes[node_index].v3.watches.open.values_mut();
         cursors.for_each(|cursor| cursor.may_lose_history = true);
     }
 
-    pub(crate) fn check_v3_update(&mut self, seat: usize, notification: &Notification) -> Verdict {
+    pub(crate) fn check_v3_update(
+        &mut self,
+        node_index: usize,
+        notification: &Notification,
+    ) -> Verdict {
         if !self.on {
             return Ok(());
         }
@@ -202,10 +219,10 @@ impl Checks {
             update,
             ..
         } = notification;
-        let (member, model) = (&mut self.seats[seat].v3, &mut self.model);
+        let (member, model) = (&mut self.node_indexes[node_index].v3, &mut self.model);
         let watches = &mut member.watches;
         if let (None, &WatchUpdate::Progress { revision }) = (watch, update) {
-            return watches.stream_progress(seat, *stream, revision, &model.v3);
+            return watches.stream_progress(node_index, *stream, revision, &model.v3);
         }
         let watch = watch.expect("only progress concerns a whole stream");
         // Updates may have been queued before the client closed the watch.
@@ -218,12 +235,12 @@ impl Checks {
                 return ensure(
                     is_first && revision == cursor.opened_at,
                     "A4",
-                    &[seat],
+                    &[node_index],
                     || format!("{cursor:?} is created at revision {revision}"),
                 );
             }
             WatchUpdate::Events(ref batch) => {
-                ensure(cursor.credit > 0, "W11", &[seat], || {
+                ensure(cursor.credit > 0, "W11", &[node_index], || {
                     format!("{cursor:?} receives events without credit")
                 })?;
                 cursor.credit -= i64::from(batch.credit());
@@ -256,16 +273,23 @@ impl Checks {
                 model
                     .marks
                     .add_if(cursor.crossed_snapshot, CoverageMark::WatchAcrossSnapshot);
-                return cursor.deliver(seat, &events, batch.revision(), &model.v3);
+                return cursor.deliver(node_index, &events, batch.revision(), &model.v3);
             }
-            WatchUpdate::Progress { revision } => return cursor.promise(seat, revision, &model.v3),
+            WatchUpdate::Progress { revision } => {
+                return cursor.promise(node_index, revision, &model.v3);
+            }
             WatchUpdate::Compacted { compact_revision } => {
                 model.marks.add(CoverageMark::WatchCompacted);
                 let needed = cursor.next.max(cursor.checked + 1);
                 cursor.is_created && needed < compact_revision && compact_revision <= member.floor
             }
             WatchUpdate::Ended(EndReason::Busy) => {
-                queues::refused(seat, "watches", cursor.others, self.config.watches_max)?;
+                queues::refused(
+                    node_index,
+                    "watches",
+                    cursor.others,
+                    self.config.watches_max,
+                )?;
                 !cursor.is_created
             }
             WatchUpdate::Ended(EndReason::HistoryLost) => cursor.may_lose_history,
@@ -273,7 +297,7 @@ impl Checks {
             WatchUpdate::Ended(EndReason::Cleared { .. }) => false,
         };
         let cursor = watches.open.remove(&watch);
-        ensure(may_end, "A6", &[seat], || {
+        ensure(may_end, "A6", &[node_index], || {
             format!(
                 "{cursor:?} ends with {update:?}; the floor is {}",
                 member.floor

@@ -15,7 +15,7 @@ pub(super) struct Media {
     pub(super) names: BTreeMap<String, Inode>,
     /// Unsynced directory changes, in order.
     pub(super) volatile_names: Vec<NameChange>,
-    pub(super) files: BTreeMap<Inode, Platter>,
+    pub(super) files: BTreeMap<Inode, Medium>,
     pub(super) writes: u64,
 }
 
@@ -27,7 +27,7 @@ pub(super) enum NameChange {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Platter {
+pub(super) struct Medium {
     pub(super) bytes: Vec<u8>,
     /// The synced length. A file's length, like its data, is volatile until a sync.
     pub(super) synced_len: usize,
@@ -67,7 +67,7 @@ enum Loss {
 
 /// The faults that apply to one power loss.
 #[derive(Clone, Copy, Debug)]
-struct Befallen {
+struct PowerLossFaults {
     /// Unsynced data is lost (D3).
     unsynced: bool,
     /// A write is torn (D4).
@@ -78,7 +78,7 @@ struct Befallen {
     names: bool,
 }
 
-impl Befallen {
+impl PowerLossFaults {
     fn new(here: &mut FaultSite<'_>, draw: &mut Draw) -> Self {
         Self {
             unsynced: here.befalls(Fault::D3, draw),
@@ -109,7 +109,7 @@ impl Media {
     /// A copy without the record lists, which only corruption faults need.
     pub(super) fn without_records(&self) -> Self {
         let files = self.files.iter();
-        let files = files.map(|(&inode, platter)| (inode, platter.without_records()));
+        let files = files.map(|(&inode, medium)| (inode, medium.without_records()));
         Self {
             names: self.names.clone(),
             volatile_names: self.volatile_names.clone(),
@@ -136,18 +136,18 @@ impl Media {
             // The page cache survives, so the next process sees unsynced writes too.
             return;
         }
-        let befallen = Befallen::new(&mut here, draw);
-        self.crash(befallen, &mut here, draw);
+        let power_loss_faults = PowerLossFaults::new(&mut here, draw);
+        self.crash(power_loss_faults, &mut here, draw);
     }
 
     pub(super) fn play(&mut self, operation: Operation) {
         match operation {
             Operation::Allocate { inode, name, bytes } => {
-                let platter = Platter {
+                let medium = Medium {
                     bytes: vec![0; bytes],
-                    ..Platter::default()
+                    ..Medium::default()
                 };
-                self.files.insert(inode, platter);
+                self.files.insert(inode, medium);
                 self.volatile_names.push(NameChange::Add(name, inode));
             }
             Operation::Write {
@@ -156,21 +156,19 @@ impl Media {
                 bytes,
             } => {
                 // The file may have been removed meanwhile.
-                if let Some(platter) = self.files.get_mut(&inode) {
+                if let Some(medium) = self.files.get_mut(&inode) {
                     self.writes += 1;
-                    let before = Rc::from(&platter.bytes[offset..offset + bytes.len()]);
-                    platter.write(offset, &bytes);
-                    platter.note(self.writes, offset, &bytes, before);
+                    let before = Rc::from(&medium.bytes[offset..offset + bytes.len()]);
+                    medium.write(offset, &bytes);
+                    medium.note(self.writes, offset, &bytes, before);
                 }
             }
             Operation::Sync(inode) => {
-                if let Some(platter) = self.files.get_mut(&inode) {
-                    let dropped = &platter.dropped;
-                    platter
-                        .volatile
-                        .retain(|sector, _| dropped.contains(sector));
-                    platter.records.append(&mut platter.unsynced);
-                    platter.synced_len = platter.bytes.len();
+                if let Some(medium) = self.files.get_mut(&inode) {
+                    let dropped = &medium.dropped;
+                    medium.volatile.retain(|sector, _| dropped.contains(sector));
+                    medium.records.append(&mut medium.unsynced);
+                    medium.synced_len = medium.bytes.len();
                 }
             }
             Operation::SyncNames => {
@@ -191,11 +189,11 @@ impl Media {
 
     /// Evicts the sectors that a failed fsync dropped from the page cache.
     pub(super) fn forget(&mut self) {
-        for platter in self.files.values_mut() {
-            for sector in std::mem::take(&mut platter.dropped) {
-                if let Some((_, before)) = platter.volatile.remove(&sector) {
+        for medium in self.files.values_mut() {
+            for sector in std::mem::take(&mut medium.dropped) {
+                if let Some((_, before)) = medium.volatile.remove(&sector) {
                     let start = sector * SECTOR;
-                    platter.bytes[start..start + before.len()].copy_from_slice(&before);
+                    medium.bytes[start..start + before.len()].copy_from_slice(&before);
                 }
             }
         }
@@ -204,9 +202,9 @@ impl Media {
     /// Forgets the records of a recycled segment, which are no longer part of the log.
     fn forget_records(&mut self, name: &str) {
         let inode = self.names_seen().get(name).copied();
-        if let Some(platter) = inode.and_then(|inode| self.files.get_mut(&inode)) {
-            platter.records.clear();
-            platter.unsynced.clear();
+        if let Some(medium) = inode.and_then(|inode| self.files.get_mut(&inode)) {
+            medium.records.clear();
+            medium.unsynced.clear();
         }
     }
 
@@ -227,12 +225,17 @@ impl Media {
         }
     }
 
-    fn crash(&mut self, befallen: Befallen, here: &mut FaultSite<'_>, draw: &mut Draw) {
-        let loss = befallen.loss(draw);
+    fn crash(
+        &mut self,
+        power_loss_faults: PowerLossFaults,
+        here: &mut FaultSite<'_>,
+        draw: &mut Draw,
+    ) {
+        let loss = power_loss_faults.loss(draw);
         // A journaling file system preserves the order of directory changes.
         let changes = std::mem::take(&mut self.volatile_names);
         let kept = match loss {
-            _ if !befallen.names => changes.len(),
+            _ if !power_loss_faults.names => changes.len(),
             Loss::All => 0,
             Loss::Nothing | Loss::Tail | Loss::Some => draw.place(changes.len() + 1),
         };
@@ -243,8 +246,8 @@ impl Media {
             change.play(&mut self.names);
         }
         self.collect();
-        for platter in self.files.values_mut() {
-            platter.crash(befallen, loss, here, draw);
+        for medium in self.files.values_mut() {
+            medium.crash(power_loss_faults, loss, here, draw);
         }
     }
 }
@@ -267,7 +270,7 @@ impl NameChange {
     }
 }
 
-impl Platter {
+impl Medium {
     pub(super) fn without_records(&self) -> Self {
         Self {
             bytes: self.bytes.clone(),
@@ -313,7 +316,13 @@ impl Platter {
         }
     }
 
-    fn crash(&mut self, befallen: Befallen, loss: Loss, here: &mut FaultSite<'_>, draw: &mut Draw) {
+    fn crash(
+        &mut self,
+        power_loss_faults: PowerLossFaults,
+        loss: Loss,
+        here: &mut FaultSite<'_>,
+        draw: &mut Draw,
+    ) {
         self.unsynced.clear();
         let volatile = std::mem::take(&mut self.volatile);
         let dropped = std::mem::take(&mut self.dropped);
@@ -332,7 +341,7 @@ impl Platter {
             let lost = order >= lost_from || (loss == Loss::Some && draw.percent(50));
             let lost = lost || dropped.contains(&sector);
             // The sector being written when power failed may mix old and new bytes.
-            let torn = befallen.torn
+            let torn = power_loss_faults.torn
                 && !dropped.contains(&sector)
                 && (order == torn_at || (loss == Loss::Some && draw.one_in(4)));
             if torn {
@@ -348,7 +357,7 @@ impl Platter {
                 here.count(match loss {
                     _ if dropped.contains(&sector) => Fault::D11,
                     Loss::Some => Fault::D5,
-                    _ if befallen.unsynced => Fault::D3,
+                    _ if power_loss_faults.unsynced => Fault::D3,
                     Loss::Nothing | Loss::All | Loss::Tail => Fault::D4,
                 });
                 self.bytes[start..start + before.len()].copy_from_slice(&before);

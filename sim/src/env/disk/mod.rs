@@ -21,7 +21,7 @@ pub use latency::LatencyModel;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
-use media::{Media, NameChange, Platter, Written};
+use media::{Media, Medium, NameChange, Written};
 
 /// The unit of atomic writes, unless writes are torn (D4).
 pub const SECTOR: usize = 512;
@@ -144,7 +144,7 @@ impl Disk {
         let found = names.iter().find(|(name, inode)| {
             let file = self.media.files.get(inode);
             // The length of an unwritten segment need not be durable.
-            let is_short = |file: &Platter| !is_segment(name) && file.synced_len < file.bytes.len();
+            let is_short = |file: &Medium| !is_segment(name) && file.synced_len < file.bytes.len();
             file.is_some_and(|file| !file.volatile.is_empty() || is_short(file))
         });
         found.map(|(name, _)| name.clone())
@@ -200,7 +200,7 @@ impl Disk {
 
     /// Resets the process's view to the device's contents.
     fn see(&mut self) {
-        let bytes = |(&inode, platter): (&Inode, &Platter)| (inode, platter.bytes.clone());
+        let bytes = |(&inode, medium): (&Inode, &Medium)| (inode, medium.bytes.clone());
         self.view = View {
             names: self.media.names_seen(),
             files: self.media.files.iter().map(bytes).collect(),
@@ -213,7 +213,7 @@ impl Disk {
     pub fn after_power_cut(&self, jobs: Vec<Job>, here: FaultSite<'_>, draw: &mut Draw) -> Self {
         let mut media = self.media.without_records();
         media.stop(jobs, true, here, draw);
-        let bytes = |(inode, platter): (Inode, Platter)| (inode, platter.bytes);
+        let bytes = |(inode, medium): (Inode, Medium)| (inode, medium.bytes);
         Self {
             view: View {
                 names: media.names_seen(),
@@ -257,10 +257,10 @@ impl Disk {
         let rest = job.split_off(job.iter().rposition(is_sync).unwrap_or(job.len()));
         self.complete(job);
         if let Some(Operation::Sync(inode)) = rest.first()
-            && let Some(platter) = self.media.files.get_mut(inode)
+            && let Some(medium) = self.media.files.get_mut(inode)
         {
-            platter.dropped.extend(platter.volatile.keys());
-            platter.unsynced.clear();
+            medium.dropped.extend(medium.volatile.keys());
+            medium.unsynced.clear();
             self.forgets = draw.percent(50);
         }
     }
@@ -322,15 +322,15 @@ impl Disk {
         let (_, inode, Written { range, before, .. }) = records[at].clone();
         let (_, from, other) = records[pick(draw)].clone();
         let other = self.media.files[&from].bytes[other.range].to_vec();
-        let platter = self.media.files.get_mut(&inode).expect("it has records");
+        let medium = self.media.files.get_mut(&inode).expect("it has records");
         if fault == Fault::D7 {
             // Zero a run of consecutive records in the file.
             let run = records[at..].iter().take(run);
             for (.., record) in run.filter(|(_, file, _)| *file == inode) {
-                platter.bytes[record.range.clone()].fill(0);
+                medium.bytes[record.range.clone()].fill(0);
             }
         }
-        let record = &mut platter.bytes[range];
+        let record = &mut medium.bytes[range];
         let length = other.len().min(record.len());
         if fault == Fault::D6 {
             record[draw.place(record.len())] ^= 1 << draw.below(8);
@@ -341,7 +341,7 @@ impl Disk {
         } else {
             record.fill(0);
         }
-        let bytes = platter.bytes.clone();
+        let bytes = medium.bytes.clone();
         self.view.files.insert(inode, bytes);
         true
     }
@@ -354,8 +354,8 @@ impl Disk {
         let mut records: Vec<(u64, Inode, Written)> = inodes
             .iter()
             .filter_map(|inode| Some((inode, self.media.files.get(inode)?)))
-            .flat_map(|(&inode, platter)| {
-                let records = platter.records.iter();
+            .flat_map(|(&inode, medium)| {
+                let records = medium.records.iter();
                 records.map(move |record| (record.number, inode, record.clone()))
             })
             .collect();

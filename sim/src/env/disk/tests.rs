@@ -128,7 +128,7 @@ fn a_sector_that_cannot_be_read_can_be_once_it_is_written() {
 }
 
 #[test]
-fn damage_strikes_where_the_log_was_written_over() {
+fn corruption_hits_overwritten_log_entries() {
     let struck = |seed: u64| {
         let disk = Rc::new(RefCell::new(Disk::default()));
         let mut files = SimFiles::new(disk.clone());
@@ -168,7 +168,7 @@ fn damage_strikes_where_the_log_was_written_over() {
 }
 
 #[test]
-fn what_a_segment_held_before_it_is_used_again_cannot_be_damaged() {
+fn old_contents_of_a_recycled_segment_are_not_corrupted() {
     let disk = Rc::new(RefCell::new(Disk::default()));
     let mut files = SimFiles::new(disk.clone());
     let (old, new) = ("wal.0000000001", "wal.0000000002");

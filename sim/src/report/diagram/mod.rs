@@ -125,16 +125,16 @@ fn failure(report: &Report, film: &Recording) -> Value {
 #[derive(Default)]
 struct Rows {
     out: String,
-    words: Words,
+    words: StringTable,
 }
 
 #[derive(Default)]
-struct Words {
+struct StringTable {
     places: BTreeMap<String, usize>,
     list: Vec<String>,
 }
 
-impl Words {
+impl StringTable {
     fn place(&mut self, text: &str) -> usize {
         if let Some(&place) = self.places.get(text) {
             return place;
@@ -156,7 +156,7 @@ impl Rows {
         &mut self,
         name: &str,
         things: impl IntoIterator<Item = T>,
-        row: impl Fn(&mut Words, T) -> Value,
+        row: impl Fn(&mut StringTable, T) -> Value,
     ) {
         self.out.push_str(&format!(",\n\"{name}\":["));
         let mut comma = "";
@@ -168,7 +168,7 @@ impl Rows {
         self.out.push(']');
     }
 
-    fn reel<T>(&mut self, name: &str, reel: &Ring<T>, row: fn(&mut Words, &T) -> Value) {
+    fn reel<T>(&mut self, name: &str, reel: &Ring<T>, row: fn(&mut StringTable, &T) -> Value) {
         self.list(name, reel.iter(), row);
         self.head(&format!("{name}_dropped"), &json!(reel.dropped()));
     }
@@ -190,7 +190,7 @@ fn maybe(time: Option<Time>) -> Value {
     time.map_or(json!(-1), |time| json!(micros(time)))
 }
 
-fn message(words: &mut Words, message: &Message) -> Value {
+fn message(words: &mut StringTable, message: &Message) -> Value {
     let Message {
         from,
         to,
@@ -210,9 +210,9 @@ fn message(words: &mut Words, message: &Message) -> Value {
     ])
 }
 
-fn standing(words: &mut Words, change: &Change<Standing>) -> Value {
+fn standing(words: &mut StringTable, change: &Change<Standing>) -> Value {
     let Change {
-        seat,
+        seat: node_index,
         at,
         step,
         now,
@@ -226,10 +226,11 @@ fn standing(words: &mut Words, change: &Change<Standing>) -> Value {
         Part::Down => 4,
         Part::Starting => 5,
     };
-    let seat_or = |seat: Option<usize>| seat.map_or(json!(-1), |seat| json!(seat));
-    let (vote, leader) = (seat_or(now.vote), seat_or(now.leader));
+    let node_index_or_none =
+        |node_index: Option<usize>| node_index.map_or(json!(-1), |node_index| json!(node_index));
+    let (vote, leader) = (node_index_or_none(now.vote), node_index_or_none(now.leader));
     json!([
-        seat,
+        node_index,
         micros(*at),
         step,
         part,
@@ -240,16 +241,16 @@ fn standing(words: &mut Words, change: &Change<Standing>) -> Value {
     ])
 }
 
-fn progress(words: &mut Words, change: &Change<Progress>) -> Value {
+fn progress(words: &mut StringTable, change: &Change<Progress>) -> Value {
     let Change {
-        seat,
+        seat: node_index,
         at,
         step,
         now,
         why,
     } = change;
     json!([
-        seat,
+        node_index,
         micros(*at),
         step,
         now.last.index.0,
@@ -261,7 +262,7 @@ fn progress(words: &mut Words, change: &Change<Progress>) -> Value {
     ])
 }
 
-fn writing(words: &mut Words, writing: &Writing) -> Value {
+fn writing(words: &mut StringTable, writing: &Writing) -> Value {
     let job = match writing.job {
         Job::Log => 0,
         Job::Checkpoint => 1,
@@ -283,30 +284,30 @@ fn writing(words: &mut Words, writing: &Writing) -> Value {
     ])
 }
 
-fn band(words: &mut Words, band: &Band) -> Value {
+fn band(words: &mut StringTable, band: &Band) -> Value {
     let to = (band.to < Time(u64::MAX)).then_some(band.to);
     let fault = words.place(&band.fault.to_string());
     let text = words.place(&band.text);
     json!([band.seat, fault, micros(band.from), maybe(to), text])
 }
 
-fn mark(words: &mut Words, mark: &Mark) -> Value {
+fn mark(words: &mut StringTable, mark: &Mark) -> Value {
     let sign = match mark.sign {
         Sign::Strike => 0,
         Sign::Installed => 1,
         Sign::Heal => 2,
     };
-    let seat = mark.seat.map_or(json!(-1), |seat| json!(seat));
+    let node_index = mark.seat.map_or(json!(-1), |node_index| json!(node_index));
     json!([
         sign,
-        seat,
+        node_index,
         micros(mark.at),
         mark.step,
         words.place(&mark.text)
     ])
 }
 
-fn transfer(words: &mut Words, transfer: &Transfer) -> Value {
+fn transfer(words: &mut StringTable, transfer: &Transfer) -> Value {
     json!([
         transfer.from,
         transfer.to,
@@ -318,13 +319,13 @@ fn transfer(words: &mut Words, transfer: &Transfer) -> Value {
     ])
 }
 
-fn notice(words: &mut Words, notice: &Notice) -> Value {
+fn notice(words: &mut StringTable, notice: &Notice) -> Value {
     let text = words.place(&notice.text);
     let (at, index) = (micros(notice.at), notice.index);
     json!([notice.client, notice.seat, at, notice.step, text, index])
 }
 
-fn operation(words: &mut Words, operation: &Operation) -> Value {
+fn operation(words: &mut StringTable, operation: &Operation) -> Value {
     let outcome = match operation.outcome {
         Outcome::Open => 0,
         Outcome::Done => 1,
@@ -349,7 +350,7 @@ fn operation(words: &mut Words, operation: &Operation) -> Value {
     ])
 }
 
-fn tried(words: &mut Words, tried: &Try) -> Value {
+fn tried(words: &mut StringTable, tried: &Try) -> Value {
     json!([
         tried.seat,
         micros(tried.asked),

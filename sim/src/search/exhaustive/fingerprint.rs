@@ -111,7 +111,7 @@ mod tests {
 
     #[derive(Debug)]
     #[expect(dead_code, reason = "only its text is read")]
-    struct Thing {
+    struct Token {
         cut: Vec<Vec<u8>>,
         at: Instant,
         seq: WriteSeq,
@@ -119,8 +119,8 @@ mod tests {
         index: Index,
     }
 
-    fn thing() -> Thing {
-        Thing {
+    fn thing() -> Token {
+        Token {
             cut: vec![vec![1], vec![]],
             at: nanos(2, 5),
             seq: WriteSeq(3),
@@ -130,8 +130,8 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_difference_is_not_seen() {
-        let same = Thing {
+    fn irrelevant_differences_do_not_change_the_fingerprint() {
+        let same = Token {
             cut: vec![],
             at: nanos(2, 6),
             seq: WriteSeq(4),
@@ -146,7 +146,7 @@ mod tests {
         let mut found = vec![fingerprint(&thing())];
         for (at, index) in [(nanos(2, 0), 9), (nanos(3, 5), 9), (nanos(2, 5), 8)] {
             let index = Index(index);
-            found.push(fingerprint(&Thing {
+            found.push(fingerprint(&Token {
                 at,
                 index,
                 ..thing()

@@ -10,12 +10,12 @@ use quorate_core::raft::{Entry, Message, Role};
 use quorate_core::replica::{Input, Output, Reply};
 use quorate_core::store::Store;
 use quorate_core::{
-    Config, HardState, Instant, LogId, Opening, Replica, RequestId, Write, WriteSeq,
+    Config, HardState, Instant, LogId, RecoveredState, Replica, RequestId, Write, WriteSeq,
 };
 
 use super::cluster::Cluster;
 use crate::check::durability::Image;
-use crate::check::linearizability::{Asked, is_refusal};
+use crate::check::linearizability::{Invocation, is_refusal};
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::trace::log::output_line;
@@ -51,7 +51,7 @@ struct Disk {
 
 /// An event at a member.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Happening<'a> {
+pub(super) enum MemberEvent<'a> {
     /// A message arrives.
     Arrives { from: usize, message: &'a Message },
     /// The longest election timeout passes without a message. A leader waits less.
@@ -61,7 +61,7 @@ pub(super) enum Happening<'a> {
     /// The write in flight becomes durable.
     Written,
     /// A client issues an operation.
-    Asked { operation: usize },
+    Invocation { operation: usize },
     /// A snapshot of this store arrives intact.
     Receives { store: &'a Store },
     /// The process crashes and restarts. The write in flight survives if `kept`.
@@ -87,10 +87,10 @@ pub(super) struct Outcome {
 
 impl Member {
     /// Creates a member with an empty disk.
-    pub(super) fn new(cluster: &Cluster, seat: usize) -> Self {
+    pub(super) fn new(cluster: &Cluster, node_index: usize) -> Self {
         let disk = Disk::default();
         Self {
-            replica: open(cluster, seat, &disk, Instant(0), 0),
+            replica: open(cluster, node_index, &disk, Instant(0), 0),
             disk,
             now: Instant(0),
             starts: 0,
@@ -116,23 +116,23 @@ impl Member {
     pub(super) fn happens(
         &mut self,
         cluster: &Cluster,
-        seat: usize,
-        happening: Happening<'_>,
+        node_index: usize,
+        member_event: MemberEvent<'_>,
         checks: &mut Checks,
         outcome: &mut Outcome,
     ) -> Verdict {
-        match happening {
-            Happening::Arrives { from, message } => {
+        match member_event {
+            MemberEvent::Arrives { from, message } => {
                 let from = cluster.nodes[from];
-                let message = through_codec(seat, message)?;
+                let message = through_codec(node_index, message)?;
                 let before = checks.before(self.now, &self.replica, &message);
                 self.step(Input::Receive {
                     from,
                     message: message.into(),
                 });
-                checks.after(seat, before, &self.replica)?;
+                checks.after(node_index, before, &self.replica)?;
             }
-            Happening::TimesOut => {
+            MemberEvent::TimesOut => {
                 let quanta = if self.replica.raft().is_leader() {
                     1
                 } else {
@@ -141,16 +141,16 @@ impl Member {
                 self.now = self.now + QUANTUM * quanta;
                 self.step(Input::Deadline);
             }
-            Happening::Lapses => {
+            MemberEvent::Lapses => {
                 self.now = self.now + QUANTUM;
                 self.step(Input::Deadline);
             }
-            Happening::Written => self.written(seat, checks),
-            Happening::Asked { operation } => self.asked(cluster, operation, checks),
-            Happening::Receives { store } => self.receives(seat, store, checks)?,
-            Happening::Crashes { kept } => self.crashes(cluster, seat, kept, checks)?,
+            MemberEvent::Written => self.written(node_index, checks),
+            MemberEvent::Invocation { operation } => self.asked(cluster, operation, checks),
+            MemberEvent::Receives { store } => self.receives(node_index, store, checks)?,
+            MemberEvent::Crashes { kept } => self.crashes(cluster, node_index, kept, checks)?,
         }
-        self.turn(cluster, seat, checks, outcome)
+        self.turn(cluster, node_index, checks, outcome)
     }
 
     /// Whether it knows a leader to forward requests to.
@@ -180,10 +180,10 @@ impl Member {
     }
 
     /// Completes the write in flight.
-    fn written(&mut self, seat: usize, checks: &mut Checks) {
+    fn written(&mut self, node_index: usize, checks: &mut Checks) {
         let write = self.disk.writing.take().expect("a write is on its way");
         self.disk.write(&write);
-        checks.durable(seat, std::slice::from_ref(&write));
+        checks.durable(node_index, std::slice::from_ref(&write));
         self.step(Input::Persisted { through: write.seq });
     }
 
@@ -196,24 +196,24 @@ impl Member {
         let asked = &cluster.operations[operation];
         if checks.are_on() {
             checks.witness.asks(request.0, asked.clone());
-            if let Asked::Write(command) = asked {
+            if let Invocation::Write(command) = asked {
                 checks.witness.hands_in(command);
             }
         }
         match asked {
-            Asked::Write(command) => {
+            Invocation::Write(command) => {
                 let command = (**command).clone();
                 self.step(Input::Propose { request, command });
             }
-            Asked::Read(query) => {
+            Invocation::Read(query) => {
                 let query = query.clone();
                 self.step(Input::Read { request, query });
             }
         }
     }
 
-    fn receives(&mut self, seat: usize, store: &Store, checks: &mut Checks) -> Verdict {
-        checks.received(seat, store, &store.encode().collect())?;
+    fn receives(&mut self, node_index: usize, store: &Store, checks: &mut Checks) -> Verdict {
+        checks.received(node_index, store, &store.encode().collect())?;
         self.disk.received.push(Rc::new(store.clone()));
         let store = Box::new(store.clone());
         self.step(Input::SnapshotReceived { store });
@@ -223,7 +223,7 @@ impl Member {
     fn crashes(
         &mut self,
         cluster: &Cluster,
-        seat: usize,
+        node_index: usize,
         kept: bool,
         checks: &mut Checks,
     ) -> Verdict {
@@ -235,34 +235,34 @@ impl Member {
         }
         self.disk.received.clear();
         self.starts += 1;
-        self.replica = open(cluster, seat, &self.disk, self.now, self.starts);
+        self.replica = open(cluster, node_index, &self.disk, self.now, self.starts);
         let Disk {
             hard_state,
             entries,
             ..
         } = &self.disk;
         let start = self.disk.start();
-        checks.restarted(NOW, seat, *hard_state, start, entries, start, None)
+        checks.restarted(NOW, node_index, *hard_state, start, entries, start, None)
     }
 
     /// Polls until there is nothing left to do.
     fn turn(
         &mut self,
         cluster: &Cluster,
-        seat: usize,
+        node_index: usize,
         checks: &mut Checks,
         outcome: &mut Outcome,
     ) -> Verdict {
-        checks.observe(NOW, seat, &self.replica)?;
+        checks.observe(NOW, node_index, &self.replica)?;
         while let Some(output) = self.replica.poll_output(self.now) {
-            checks.observe(NOW, seat, &self.replica)?;
+            checks.observe(NOW, node_index, &self.replica)?;
             outcome.spoke = true;
             if let Some(lines) = &mut outcome.lines {
-                lines.push(told(cluster, seat, &output));
+                lines.push(told(cluster, node_index, &output));
             }
-            self.output(cluster, seat, output, checks, outcome)?;
+            self.output(cluster, node_index, output, checks, outcome)?;
         }
-        checks.observe(NOW, seat, &self.replica)
+        checks.observe(NOW, node_index, &self.replica)
     }
 
     #[expect(
@@ -272,19 +272,19 @@ impl Member {
     fn output(
         &mut self,
         cluster: &Cluster,
-        seat: usize,
+        node_index: usize,
         output: Output,
         checks: &mut Checks,
         outcome: &mut Outcome,
     ) -> Verdict {
         match output {
             Output::Persist(write) => {
-                checks.persists(seat, &write)?;
+                checks.persists(node_index, &write)?;
                 assert!(self.disk.writing.is_none(), "two writes in flight");
                 self.disk.writing = Some(write);
                 outcome.wrote = true;
                 if !outcome.slow {
-                    self.written(seat, checks);
+                    self.written(node_index, checks);
                 }
                 Ok(())
             }
@@ -292,8 +292,8 @@ impl Member {
                 to,
                 message: PeerMessage::Raft(message),
             } => {
-                checks.sends(NOW, seat, to, &self.replica, &message)?;
-                outcome.sent.push((cluster.seat_of(to), message));
+                checks.sends(NOW, node_index, to, &self.replica, &message)?;
+                outcome.sent.push((cluster.node_index_of(to), message));
                 Ok(())
             }
             Output::Reply { request, result } if checks.are_on() => {
@@ -308,7 +308,7 @@ impl Member {
                 if let Some(handed) = cluster.handed(request).filter(|_| not_done) {
                     witness.refuses(handed)?;
                 }
-                witness.answers(request.0, seat, &result, ledger, model)?;
+                witness.answers(request.0, node_index, &result, ledger, model)?;
                 witness.closes(request.0);
                 outcome.answered |= u64::from(result.is_ok()) << request.0;
                 Ok(())
@@ -316,10 +316,10 @@ impl Member {
             Output::Reply { .. } | Output::Free(_) => Ok(()),
             Output::Fault { peer, fault } => {
                 let what = format!(
-                    "n{seat} reports a protocol violation by n{}: {fault}",
-                    cluster.seat_of(peer)
+                    "n{node_index} reports a protocol violation by n{}: {fault}",
+                    cluster.node_index_of(peer)
                 );
-                Err(Violation::new("peer-fault", &[seat], what))
+                Err(Violation::new("peer-fault", &[node_index], what))
             }
             // The search delivers snapshots on its own.
             Output::SendSnapshot { .. } => Ok(()),
@@ -330,9 +330,9 @@ impl Member {
             _ => {
                 let what = format!(
                     "unexpected output in an exhaustive search: {}",
-                    output_line(seat, &output)
+                    output_line(node_index, &output)
                 );
-                Err(Violation::new("search", &[seat], what))
+                Err(Violation::new("search", &[node_index], what))
             }
         }
     }
@@ -367,7 +367,7 @@ impl Disk {
     }
 }
 
-impl fmt::Display for Happening<'_> {
+impl fmt::Display for MemberEvent<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Arrives { from, message } => {
@@ -380,7 +380,7 @@ impl fmt::Display for Happening<'_> {
             Self::TimesOut => write!(f, "reaches its election timeout"),
             Self::Lapses => write!(f, "reaches the minimum election timeout"),
             Self::Written => write!(f, "completes its write"),
-            Self::Asked { operation } => write!(f, "receives operation {operation}"),
+            Self::Invocation { operation } => write!(f, "receives operation {operation}"),
             Self::Receives { store } => write!(f, "receives a snapshot of {}", store.applied()),
             Self::Crashes { kept: false } => write!(f, "crashes and loses the write in flight"),
             Self::Crashes { kept: true } => write!(f, "crashes and keeps the write in flight"),
@@ -388,25 +388,25 @@ impl fmt::Display for Happening<'_> {
     }
 }
 
-fn open(cluster: &Cluster, seat: usize, disk: &Disk, now: Instant, starts: u64) -> Replica {
-    let opening = Opening {
-        birth: cluster.birth.clone(),
-        node: cluster.nodes[seat],
+fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts: u64) -> Replica {
+    let opening = RecoveredState {
+        birth: cluster.bootstrap.clone(),
+        node: cluster.nodes[node_index],
         hard_state: disk.hard_state,
         store: disk.tables.as_deref().cloned().unwrap_or_default(),
         log_start: disk.start(),
         entries: disk.entries.clone(),
         persisted: disk.last,
         held: None,
-        seed: (seat as u64) << 32 | starts,
+        seed: (node_index as u64) << 32 | starts,
     };
     Replica::new(cluster.config.clone(), opening, now)
 }
 
-fn through_codec(seat: usize, message: &Message) -> Result<Message, Violation> {
+fn through_codec(node_index: usize, message: &Message) -> Result<Message, Violation> {
     decode_message(&encode_message(message)).map_err(|error| {
-        let what = format!("cannot decode a message to n{seat}: {error}");
-        Violation::new("codec", &[seat], what)
+        let what = format!("cannot decode a message to n{node_index}: {error}");
+        Violation::new("codec", &[node_index], what)
     })
 }
 
@@ -427,13 +427,13 @@ pub(super) fn config(batch: usize) -> Config {
     clippy::wildcard_enum_match_arm,
     reason = "a search causes no other output"
 )]
-fn told(cluster: &Cluster, seat: usize, output: &Output) -> String {
+fn told(cluster: &Cluster, node_index: usize, output: &Output) -> String {
     match output {
         Output::Send {
             to,
             message: PeerMessage::Raft(message),
         } => {
-            let to = cluster.seat_of(*to);
+            let to = cluster.node_index_of(*to);
             format!("sends to n{to} @{} {}", message.term, message.body)
         }
         Output::Persist(write) => format!("writes {write}"),
@@ -441,6 +441,6 @@ fn told(cluster: &Cluster, seat: usize, output: &Output) -> String {
             Ok(response) => format!("completes operation {}: {:?}", request.0, response.body),
             Err(error) => format!("rejects operation {}: {error}", request.0),
         },
-        _ => output_line(seat, output),
+        _ => output_line(node_index, output),
     }
 }

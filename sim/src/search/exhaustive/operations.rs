@@ -8,7 +8,7 @@ use quorate_core::store::{
     Command, Consistency, Content, Operation, Path, Put, Query, Value, When,
 };
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 
 /// A sequence of writes and linearizable reads of one key, written with one letter each: `wr` is a
 /// write and then a read.
@@ -29,7 +29,7 @@ impl Operations {
     }
 
     /// The operations as requests. All writes are distinct.
-    pub(super) fn asked(&self) -> Vec<Asked> {
+    pub(super) fn asked(&self) -> Vec<Invocation> {
         let numbered = self.0.bytes().zip(0_u8..);
         numbered
             .map(|(letter, number)| {
@@ -66,22 +66,22 @@ fn path() -> Path {
     Path::new(b"/a").expect("a clean path")
 }
 
-fn read() -> Asked {
-    Asked::Read(Query {
+fn read() -> Invocation {
+    Invocation::Read(Query {
         path: path(),
         recursive: false,
         consistency: Consistency::Linearizable,
     })
 }
 
-fn write(number: u8) -> Asked {
+fn write(number: u8) -> Invocation {
     let put = Put {
         path: path(),
         content: Content::Value(Value::from(number.to_string().as_str())),
         when: When::Always,
         ttl: None,
     };
-    Asked::Write(Arc::new(Command {
+    Invocation::Write(Arc::new(Command {
         client: None,
         admitted: None,
         operation: Operation::Put(put),

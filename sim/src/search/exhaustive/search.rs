@@ -12,8 +12,8 @@ use quorate_core::{HardState, LogId};
 use super::cluster::Cluster;
 use super::fingerprint::fingerprint;
 use super::interned::Interned;
-use super::member::{Happening, Member, NOW, Outcome};
-use super::state::{Event, State, What};
+use super::member::{Member, MemberEvent, NOW, Outcome};
+use super::state::{Event, EventKind, State};
 use super::{Budget, Failure, MEMBERS, Report};
 use crate::check::durability::Image;
 use crate::check::{Checks, Violation};
@@ -38,7 +38,7 @@ pub(super) struct Search {
     /// By member and inbox: the messages that have an effect.
     heard: HashMap<(u32, u32), Rc<[u32]>>,
     /// By member and inbox: the messages that may be discarded.
-    digested: HashMap<(u32, u32), Rc<Digested>>,
+    digested: HashMap<(u32, u32), Rc<Discardable>>,
     /// By past, member and event: the resulting past.
     checked: HashMap<(u32, u32, Event), u32>,
     states: Vec<State>,
@@ -70,7 +70,7 @@ struct Step {
 
 /// The messages of an inbox that may be discarded.
 #[derive(Default)]
-struct Digested {
+struct Discardable {
     /// Responses that have no effect.
     done: Vec<u32>,
     /// Requests whose only effect is a response, with the step that sends it.
@@ -97,22 +97,22 @@ impl Search {
             answered: 0,
             committed: LogId::ZERO,
         };
-        let members = std::array::from_fn(|seat| {
-            let member = Member::new(&search.cluster, seat);
+        let members = std::array::from_fn(|node_index| {
+            let member = Member::new(&search.cluster, node_index);
             search
                 .members
                 .name(fingerprint(&member), || Rc::new(member))
         });
         let mut checks = search.checks(true);
-        for seat in 0..MEMBERS {
+        for node_index in 0..MEMBERS {
             let (state, zero) = (HardState::default(), LogId::ZERO);
-            let started = checks.restarted(NOW, seat, state, zero, &[], zero, None);
+            let started = checks.restarted(NOW, node_index, state, zero, &[], zero, None);
             started.expect("an empty disk is one to start from");
         }
         let past = search.keep_past(checks);
         let inbox = search.keep_inbox(Vec::new());
         let first = State::new(members, inbox, past, &search.budget);
-        let (what, slow) = (What::Written, false);
+        let (what, slow) = (EventKind::Written, false);
         search.reached(first, (0, 0, Event { what, slow }));
         search
     }
@@ -124,8 +124,8 @@ impl Search {
             if next == level {
                 (depth, level) = (depth + 1, self.states.len());
             }
-            if let Err((seat, event, violation)) = self.expand(next) {
-                failure = Some(self.explain(next, seat, event, violation));
+            if let Err((node_index, event, violation)) = self.expand(next) {
+                failure = Some(self.explain(next, node_index, event, violation));
                 break;
             }
             next += 1;
@@ -147,12 +147,12 @@ impl Search {
     /// Explores every successor of state `at`.
     fn expand(&mut self, at: usize) -> Result<(), (usize, Event, Violation)> {
         let state = self.states[at];
-        for seat in (0..MEMBERS).filter(|&seat| state.may_touch(seat)) {
-            for what in self.happenings(&state, seat).into_iter().flatten() {
-                self.goes(at, seat, what)?;
+        for node_index in (0..MEMBERS).filter(|&node_index| state.may_touch(node_index)) {
+            for what in self.member_events(&state, node_index).into_iter().flatten() {
+                self.goes(at, node_index, what)?;
             }
-            for &message in self.heard(&state, seat)?.iter() {
-                self.goes(at, seat, What::Arrives(message))?;
+            for &message in self.heard(&state, node_index)?.iter() {
+                self.goes(at, node_index, EventKind::Arrives(message))?;
             }
             for sender in state
                 .members
@@ -161,10 +161,10 @@ impl Search {
             {
                 let (from, to) = (
                     self.members.get(sender),
-                    self.members.get(state.members[seat]),
+                    self.members.get(state.members[node_index]),
                 );
                 if to.may_use(from) {
-                    self.goes(at, seat, What::Snapshot(sender))?;
+                    self.goes(at, node_index, EventKind::Snapshot(sender))?;
                 }
             }
         }
@@ -175,13 +175,13 @@ impl Search {
     fn goes(
         &mut self,
         at: usize,
-        seat: usize,
-        what: What,
+        node_index: usize,
+        what: EventKind,
     ) -> Result<(), (usize, Event, Violation)> {
         for slow in [false, true] {
             let event = Event { what, slow };
-            let wrote = self.goes_on(at, seat, event);
-            let wrote = wrote.map_err(|violation| (seat, event, violation))?;
+            let wrote = self.goes_on(at, node_index, event);
+            let wrote = wrote.map_err(|violation| (node_index, event, violation))?;
             if !wrote || self.states[at].left.slow == 0 {
                 break;
             }
@@ -190,21 +190,21 @@ impl Search {
     }
 
     /// The events possible at a member, other than messages and snapshots.
-    fn happenings(&self, state: &State, seat: usize) -> [Option<What>; 6] {
-        let member = self.members.get(state.members[seat]);
+    fn member_events(&self, state: &State, node_index: usize) -> [Option<EventKind>; 6] {
+        let member = self.members.get(state.members[node_index]);
         let left = state.left;
         let asked = self.budget.operations.len() - left.operations;
         let may_ask = left.operations > 0 && member.knows_leader();
-        let may_crash = left.crashes > 0 && state.is_touched(seat);
+        let may_crash = left.crashes > 0 && state.is_touched(node_index);
         let is_writing = member.is_writing();
         let may = |may: bool, what| may.then_some(what);
         [
-            may(is_writing, What::Written),
-            may(left.elections > 0, What::TimesOut),
-            may(left.lapses > 0 && member.is_sticky(), What::Lapses),
-            may(may_ask, What::Asked(asked)),
-            may(may_crash, What::Crashes { kept: false }),
-            may(may_crash && is_writing, What::Crashes { kept: true }),
+            may(is_writing, EventKind::Written),
+            may(left.elections > 0, EventKind::TimesOut),
+            may(left.lapses > 0 && member.is_sticky(), EventKind::Lapses),
+            may(may_ask, EventKind::Invocation(asked)),
+            may(may_crash, EventKind::Crashes { kept: false }),
+            may(may_crash && is_writing, EventKind::Crashes { kept: true }),
         ]
     }
 
@@ -213,20 +213,20 @@ impl Search {
     fn heard(
         &mut self,
         state: &State,
-        seat: usize,
+        node_index: usize,
     ) -> Result<Rc<[u32]>, (usize, Event, Violation)> {
-        let key = (state.members[seat], state.inboxes[seat]);
+        let key = (state.members[node_index], state.inboxes[node_index]);
         if let Some(heard) = self.heard.get(&key) {
             return Ok(heard.clone());
         }
-        let inbox = self.inboxes.get(state.inboxes[seat]).clone();
+        let inbox = self.inboxes.get(state.inboxes[node_index]).clone();
         let mut heard = Vec::new();
         for &message in inbox.iter() {
-            let (what, slow) = (What::Arrives(message), false);
+            let (what, slow) = (EventKind::Arrives(message), false);
             let event = Event { what, slow };
-            let step = self.step(seat, state.members[seat], event);
+            let step = self.step(node_index, state.members[node_index], event);
             if step
-                .map_err(|violation| (seat, event, violation))?
+                .map_err(|violation| (node_index, event, violation))?
                 .is_some()
             {
                 heard.push(message);
@@ -238,17 +238,17 @@ impl Search {
     }
 
     /// Adds the successor of state `at` under `event`. Returns whether the member wrote anything.
-    fn goes_on(&mut self, at: usize, seat: usize, event: Event) -> Result<bool, Violation> {
+    fn goes_on(&mut self, at: usize, node_index: usize, event: Event) -> Result<bool, Violation> {
         let state = self.states[at];
-        let Some(step) = self.step(seat, state.members[seat], event)? else {
+        let Some(step) = self.step(node_index, state.members[node_index], event)? else {
             return Ok(false);
         };
         self.transitions += 1;
         let mut next = state;
-        next.past = self.checked(&state, seat, event)?;
-        next.members[seat] = step.member;
-        next.spend(seat, event);
-        next.inboxes[seat] = self.inbox_after(&state, seat, event, step.member);
+        next.past = self.checked(&state, node_index, event)?;
+        next.members[node_index] = step.member;
+        next.spend(node_index, event);
+        next.inboxes[node_index] = self.inbox_after(&state, node_index, event, step.member);
         for &(to, message) in &step.sent {
             let inbox = self.inboxes.get(next.inboxes[to]);
             if let Err(place) = inbox.binary_search(&message)
@@ -260,31 +260,31 @@ impl Search {
             }
         }
         if !self.budget.late {
-            for seat in 0..MEMBERS {
-                self.digest(&mut next, seat);
+            for node_index in 0..MEMBERS {
+                self.digest(&mut next, node_index);
             }
         }
         let from = u32::try_from(at).expect("it has a name");
-        let seat = u8::try_from(seat).expect("there are few members");
-        self.reached(next, (from, seat, event));
+        let node_index = u8::try_from(node_index).expect("there are few members");
+        self.reached(next, (from, node_index, event));
         Ok(step.wrote)
     }
 
     /// The inbox that remains after `event`. `member` is the member's new state.
-    fn inbox_after(&mut self, state: &State, seat: usize, event: Event, member: u32) -> u32 {
+    fn inbox_after(&mut self, state: &State, node_index: usize, event: Event, member: u32) -> u32 {
         let arrived = match event.what {
-            What::Arrives(message) => Some(message).filter(|&message| {
+            EventKind::Arrives(message) => Some(message).filter(|&message| {
                 let body = &self.messages.get(message).message.body;
                 matches!(body, MessageBody::Propose { .. })
             }),
-            What::TimesOut
-            | What::Lapses
-            | What::Written
-            | What::Asked(_)
-            | What::Snapshot(_)
-            | What::Crashes { .. } => None,
+            EventKind::TimesOut
+            | EventKind::Lapses
+            | EventKind::Written
+            | EventKind::Invocation(_)
+            | EventKind::Snapshot(_)
+            | EventKind::Crashes { .. } => None,
         };
-        let inbox = self.inboxes.get(state.inboxes[seat]).iter().copied();
+        let inbox = self.inboxes.get(state.inboxes[node_index]).iter().copied();
         let left =
             inbox.filter(|&message| Some(message) != arrived && !self.is_lost(message, member));
         let left = left.collect();
@@ -319,8 +319,12 @@ impl Search {
 
     /// Discards the messages to a member that would have no effect, either there or through its
     /// response.
-    fn digest(&mut self, state: &mut State, seat: usize) {
-        let digested = self.digested(state.members[seat], state.inboxes[seat], seat);
+    fn digest(&mut self, state: &mut State, node_index: usize) {
+        let digested = self.digested(
+            state.members[node_index],
+            state.inboxes[node_index],
+            node_index,
+        );
         let mut done = digested.done.clone();
         for (message, step) in &digested.answered {
             let is_known = step.sent.iter().all(|&(to, answer)| {
@@ -334,22 +338,22 @@ impl Search {
             }
         }
         if !done.is_empty() {
-            let inbox = self.inboxes.get(state.inboxes[seat]).iter().copied();
+            let inbox = self.inboxes.get(state.inboxes[node_index]).iter().copied();
             let left = inbox.filter(|message| !done.contains(message)).collect();
-            state.inboxes[seat] = self.keep_inbox(left);
+            state.inboxes[node_index] = self.keep_inbox(left);
         }
     }
 
     /// Finds candidates for discarding. A message that causes a violation stays, so that delivering
     /// it reports the violation.
-    fn digested(&mut self, member: u32, inbox: u32, seat: usize) -> Rc<Digested> {
+    fn digested(&mut self, member: u32, inbox: u32, node_index: usize) -> Rc<Discardable> {
         if let Some(digested) = self.digested.get(&(member, inbox)) {
             return digested.clone();
         }
-        let mut digested = Digested::default();
+        let mut digested = Discardable::default();
         for &message in self.inboxes.get(inbox).clone().iter() {
-            let (what, slow) = (What::Arrives(message), false);
-            let Ok(step) = self.step(seat, member, Event { what, slow }) else {
+            let (what, slow) = (EventKind::Arrives(message), false);
+            let Ok(step) = self.step(node_index, member, Event { what, slow }) else {
                 continue;
             };
             match (&self.messages.get(message).message.body, step) {
@@ -390,15 +394,18 @@ impl Search {
         digested
     }
 
-    fn changes_nothing(&mut self, seat: usize, member: u32, message: u32) -> bool {
-        let (what, slow) = (What::Arrives(message), false);
-        matches!(self.step(seat, member, Event { what, slow }), Ok(None))
+    fn changes_nothing(&mut self, node_index: usize, member: u32, message: u32) -> bool {
+        let (what, slow) = (EventKind::Arrives(message), false);
+        matches!(
+            self.step(node_index, member, Event { what, slow }),
+            Ok(None)
+        )
     }
 
     /// Computes the result of an event at a member, without the checkers.
     fn step(
         &mut self,
-        seat: usize,
+        node_index: usize,
         member: u32,
         event: Event,
     ) -> Result<Option<Rc<Step>>, Violation> {
@@ -411,10 +418,10 @@ impl Search {
             slow: event.slow,
             ..Outcome::default()
         };
-        self.happens(&mut after, seat, event, &mut checks, &mut outcome)?;
+        self.happens(&mut after, node_index, event, &mut checks, &mut outcome)?;
         let after = self.members.name(fingerprint(&after), || Rc::new(after));
         let sent = outcome.sent.into_iter();
-        let sent = sent.map(|(to, message)| (to, self.keep_message(seat, to, message)));
+        let sent = sent.map(|(to, message)| (to, self.keep_message(node_index, to, message)));
         let sent = sent.collect();
         let is_something = after != member || outcome.spoke;
         let step = is_something.then(|| {
@@ -429,23 +436,28 @@ impl Search {
     }
 
     /// Runs the checkers on an event and returns their new state.
-    fn checked(&mut self, state: &State, seat: usize, event: Event) -> Result<u32, Violation> {
-        let key = (state.past, state.members[seat], event);
+    fn checked(
+        &mut self,
+        state: &State,
+        node_index: usize,
+        event: Event,
+    ) -> Result<u32, Violation> {
+        let key = (state.past, state.members[node_index], event);
         if let Some(&past) = self.checked.get(&key) {
             return Ok(past);
         }
-        let mut after = Member::clone(self.members.get(state.members[seat]));
+        let mut after = Member::clone(self.members.get(state.members[node_index]));
         let mut checks = Checks::clone(self.pasts.get(state.past));
         let mut outcome = Outcome {
             slow: event.slow,
             ..Outcome::default()
         };
-        self.happens(&mut after, seat, event, &mut checks, &mut outcome)?;
+        self.happens(&mut after, node_index, event, &mut checks, &mut outcome)?;
         // The past includes the disks, so durability (R11) is checked once per past.
         let images: Vec<Image> = (0..MEMBERS)
             .map(|other| {
                 let member: &Member = self.members.get(state.members[other]);
-                if other == seat { &after } else { member }.durable()
+                if other == node_index { &after } else { member }.durable()
             })
             .collect();
         checks.forked(&images)?;
@@ -461,38 +473,38 @@ impl Search {
     fn happens(
         &self,
         member: &mut Member,
-        seat: usize,
+        node_index: usize,
         event: Event,
         checks: &mut Checks,
         outcome: &mut Outcome,
     ) -> Result<(), Violation> {
         let (letter, store);
-        let happening = match event.what {
-            What::Arrives(message) => {
+        let member_event = match event.what {
+            EventKind::Arrives(message) => {
                 letter = self.messages.get(message).clone();
-                Happening::Arrives {
+                MemberEvent::Arrives {
                     from: letter.from,
                     message: &letter.message,
                 }
             }
-            What::TimesOut => Happening::TimesOut,
-            What::Lapses => Happening::Lapses,
-            What::Written => Happening::Written,
-            What::Asked(operation) => Happening::Asked {
+            EventKind::TimesOut => MemberEvent::TimesOut,
+            EventKind::Lapses => MemberEvent::Lapses,
+            EventKind::Written => MemberEvent::Written,
+            EventKind::Invocation(operation) => MemberEvent::Invocation {
                 operation: usize::from(operation),
             },
-            What::Snapshot(sender) => {
+            EventKind::Snapshot(sender) => {
                 store = self.members.get(sender).snapshot();
-                Happening::Receives { store: &store }
+                MemberEvent::Receives { store: &store }
             }
-            What::Crashes { kept } => Happening::Crashes { kept },
+            EventKind::Crashes { kept } => MemberEvent::Crashes { kept },
         };
         if let Some(lines) = &mut outcome.lines {
-            lines.push(format!("n{seat} {happening}"));
+            lines.push(format!("n{node_index} {member_event}"));
         }
-        let turn = || member.happens(&self.cluster, seat, happening, checks, outcome);
+        let turn = || member.happens(&self.cluster, node_index, member_event, checks, outcome);
         catch_unwind(AssertUnwindSafe(turn))
-            .unwrap_or_else(|panic| Err(Violation::new("panic", &[seat], text_of(&*panic))))
+            .unwrap_or_else(|panic| Err(Violation::new("panic", &[node_index], text_of(&*panic))))
     }
 
     fn reached(&mut self, state: State, way: (u32, u8, Event)) {
@@ -503,8 +515,8 @@ impl Search {
     }
 
     fn checks(&self, on: bool) -> Checks {
-        let founders = self.cluster.birth.configuration();
-        let mut checks = Checks::new(on, founders, GRAIN, self.cluster.config.clone());
+        let initial_members = self.cluster.bootstrap.configuration();
+        let mut checks = Checks::new(on, initial_members, GRAIN, self.cluster.config.clone());
         checks.count_nothing();
         checks
     }
@@ -525,12 +537,12 @@ impl Search {
     }
 
     /// Describes the path to state `at` and the event that fails there.
-    fn explain(&self, at: usize, seat: usize, event: Event, violation: Violation) -> Failure {
-        let mut way = vec![(seat, event)];
+    fn explain(&self, at: usize, node_index: usize, event: Event, violation: Violation) -> Failure {
+        let mut way = vec![(node_index, event)];
         let mut at = at;
         while at > 0 {
-            let (before, seat, event) = self.ways[at];
-            way.push((usize::from(seat), event));
+            let (before, node_index, event) = self.ways[at];
+            way.push((usize::from(node_index), event));
             at = before as usize;
         }
         way.reverse();
@@ -540,15 +552,15 @@ impl Search {
             .map(|name| Member::clone(self.members.get(name)));
         let mut checks = Checks::clone(self.pasts.get(first.past));
         let mut lines = Vec::new();
-        for (number, &(seat, event)) in way.iter().enumerate() {
+        for (number, &(node_index, event)) in way.iter().enumerate() {
             let mut outcome = Outcome {
                 slow: event.slow,
                 lines: Some(Vec::new()),
                 ..Outcome::default()
             };
-            let member = &mut members[seat];
+            let member = &mut members[node_index];
             // The last event repeats the known violation.
-            let _ = self.happens(member, seat, event, &mut checks, &mut outcome);
+            let _ = self.happens(member, node_index, event, &mut checks, &mut outcome);
             let mut told = outcome.lines.unwrap_or_default().into_iter();
             lines.extend(told.next().map(|line| format!("{:>3}. {line}", number + 1)));
             lines.extend(told.map(|line| format!("       {line}")));

@@ -8,14 +8,14 @@ pub(super) struct State {
     pub(super) members: [u32; MEMBERS],
     pub(super) inboxes: [u32; MEMBERS],
     pub(super) past: u32,
-    pub(super) left: Left,
+    pub(super) left: Remaining,
     /// Bit set of the members that have handled an event.
     pub(super) touched: u8,
 }
 
 /// The remaining budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Left {
+pub(super) struct Remaining {
     pub(super) elections: u8,
     pub(super) lapses: u8,
     pub(super) crashes: u8,
@@ -27,14 +27,14 @@ pub(super) struct Left {
 /// An event at one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Event {
-    pub(super) what: What,
+    pub(super) what: EventKind,
     /// Whether a resulting write stays in flight instead of completing immediately.
     pub(super) slow: bool,
 }
 
 /// The kind of event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum What {
+pub(super) enum EventKind {
     /// The message with this ID arrives.
     Arrives(u32),
     /// An election timeout passes.
@@ -44,7 +44,7 @@ pub(super) enum What {
     /// The write in flight becomes durable.
     Written,
     /// A client issues this operation.
-    Asked(u8),
+    Invocation(u8),
     /// A snapshot of the member state with this ID arrives.
     Snapshot(u32),
     /// The member crashes. The write in flight survives if `kept`.
@@ -58,7 +58,7 @@ impl State {
             members,
             inboxes: [inbox; MEMBERS],
             past,
-            left: Left {
+            left: Remaining {
                 elections: budget.elections,
                 lapses: budget.lapses,
                 crashes: budget.crashes,
@@ -71,28 +71,28 @@ impl State {
     }
 
     /// Whether the member has handled an event.
-    pub(super) const fn is_touched(&self, seat: usize) -> bool {
-        self.touched & (1 << seat) != 0
+    pub(super) const fn is_touched(&self, node_index: usize) -> bool {
+        self.touched & (1 << node_index) != 0
     }
 
     /// Whether to explore events at `seat`. Untouched members are symmetric, so only the first is.
-    pub(super) fn may_touch(&self, seat: usize) -> bool {
-        self.is_touched(seat) || (0..seat).all(|before| self.is_touched(before))
+    pub(super) fn may_touch(&self, node_index: usize) -> bool {
+        self.is_touched(node_index) || (0..node_index).all(|before| self.is_touched(before))
     }
 
     /// Charges `event` to the budget.
-    pub(super) const fn spend(&mut self, seat: usize, event: Event) {
-        self.touched |= 1 << seat;
+    pub(super) const fn spend(&mut self, node_index: usize, event: Event) {
+        self.touched |= 1 << node_index;
         if event.slow {
             self.left.slow -= 1;
         }
         match event.what {
-            What::Arrives(_) | What::Written => {}
-            What::TimesOut => self.left.elections -= 1,
-            What::Lapses => self.left.lapses -= 1,
-            What::Asked(_) => self.left.operations -= 1,
-            What::Snapshot(_) => self.left.snapshots -= 1,
-            What::Crashes { .. } => self.left.crashes -= 1,
+            EventKind::Arrives(_) | EventKind::Written => {}
+            EventKind::TimesOut => self.left.elections -= 1,
+            EventKind::Lapses => self.left.lapses -= 1,
+            EventKind::Invocation(_) => self.left.operations -= 1,
+            EventKind::Snapshot(_) => self.left.snapshots -= 1,
+            EventKind::Crashes { .. } => self.left.crashes -= 1,
         }
     }
 }

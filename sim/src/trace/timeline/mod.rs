@@ -154,12 +154,12 @@ impl Recording {
     }
 
     /// Records a watch notification.
-    pub(crate) fn notice(&mut self, client: usize, seat: usize, text: String, index: u64) {
+    pub(crate) fn notice(&mut self, client: usize, node_index: usize, text: String, index: u64) {
         if self.is_wanted() {
             let (at, step) = (self.now, self.step);
             self.notices.push(Notice {
                 client,
-                seat,
+                seat: node_index,
                 at,
                 step,
                 text,
@@ -169,11 +169,11 @@ impl Recording {
     }
 
     /// Records a point event.
-    pub(crate) fn mark(&mut self, sign: Sign, seat: Option<usize>, text: String) {
+    pub(crate) fn mark(&mut self, sign: Sign, node_index: Option<usize>, text: String) {
         let (at, step) = (self.now, self.step);
         self.marks.push(Mark {
             sign,
-            seat,
+            seat: node_index,
             at,
             step,
             text,
@@ -181,45 +181,50 @@ impl Recording {
     }
 
     /// Records a node's role and term. `why` is called only if they changed.
-    pub(crate) fn stands(&mut self, seat: usize, now: Standing, why: impl FnOnce() -> String) {
+    pub(crate) fn stands(
+        &mut self,
+        node_index: usize,
+        now: Standing,
+        why: impl FnOnce() -> String,
+    ) {
         let (at, step) = (self.now, self.step);
         let (stood, _) = self
             .stood
-            .entry(seat)
+            .entry(node_index)
             .or_insert((Standing::without(Part::Down), Progress::default()));
         if *stood == now {
             return;
         }
         *stood = now;
         self.standings.push(Change {
-            seat,
+            seat: node_index,
             at,
             step,
             now,
             why: why(),
         });
         if now.part == Part::Down {
-            self.drop_writes(seat);
+            self.drop_writes(node_index);
         }
     }
 
     /// The last recorded log indexes of a node.
-    pub(crate) fn came(&self, seat: usize) -> Progress {
+    pub(crate) fn came(&self, node_index: usize) -> Progress {
         self.stood
-            .get(&seat)
+            .get(&node_index)
             .map_or_else(Progress::default, |s| s.1)
     }
 
     /// Records a node's log indexes. `why` describes any truncation.
-    pub(crate) fn comes(&mut self, seat: usize, now: Progress, why: String) {
+    pub(crate) fn comes(&mut self, node_index: usize, now: Progress, why: String) {
         let (at, step) = (self.now, self.step);
-        if let Some((_, came)) = self.stood.get_mut(&seat)
+        if let Some((_, came)) = self.stood.get_mut(&node_index)
             && *came != now
         {
             *came = now;
             if self.now >= self.span.from {
                 self.progress.push(Change {
-                    seat,
+                    seat: node_index,
                     at,
                     step,
                     now,
@@ -232,7 +237,7 @@ impl Recording {
     /// Records the start of a disk job. `name` orders it among the jobs of its kind.
     pub(crate) fn writes(
         &mut self,
-        seat: usize,
+        node_index: usize,
         job: Job,
         name: u64,
         text: String,
@@ -240,7 +245,7 @@ impl Recording {
     ) {
         let (from, step) = (self.now, self.step);
         let writing = Writing {
-            seat,
+            seat: node_index,
             job,
             from,
             to: None,
@@ -250,7 +255,7 @@ impl Recording {
             indexes,
             durable: false,
         };
-        self.busy.insert((seat, job, name), writing);
+        self.busy.insert((node_index, job, name), writing);
     }
 
     /// Tracks a kind of job of which only one runs at a time. `of` is the entry whose state is
@@ -258,29 +263,29 @@ impl Recording {
     /// durable.
     pub(crate) fn works(
         &mut self,
-        seat: usize,
+        node_index: usize,
         job: Job,
         of: Option<LogId>,
         is_done: impl FnOnce(u64) -> bool,
     ) {
-        let busy = self.busy.get(&(seat, job, 0));
+        let busy = self.busy.get(&(node_index, job, 0));
         match (busy, of) {
             (None, Some(of)) => {
                 let index = of.index.0;
                 let text = format!("{} {of}", job.name());
-                self.writes(seat, job, 0, text, (index.saturating_sub(1), index));
+                self.writes(node_index, job, 0, text, (index.saturating_sub(1), index));
             }
             (Some(writing), None) => {
                 let done = is_done(writing.indexes.1);
-                self.written(seat, job, 0, done);
+                self.written(node_index, job, 0, done);
             }
             (Some(_), Some(_)) | (None, None) => {}
         }
     }
 
     /// Ends the disk jobs through `name`, as durable if `done`.
-    pub(crate) fn written(&mut self, seat: usize, job: Job, name: u64, done: bool) {
-        let names = (seat, job, 0)..=(seat, job, name);
+    pub(crate) fn written(&mut self, node_index: usize, job: Job, name: u64, done: bool) {
+        let names = (node_index, job, 0)..=(node_index, job, name);
         let over: Vec<_> = self.busy.range(names).map(|(&name, _)| name).collect();
         for name in over {
             if let Some(writing) = self.busy.remove(&name) {
@@ -298,9 +303,9 @@ impl Recording {
         }
     }
 
-    fn drop_writes(&mut self, seat: usize) {
+    fn drop_writes(&mut self, node_index: usize) {
         for job in [Job::Log, Job::Checkpoint, Job::Store, Job::Install] {
-            self.written(seat, job, u64::MAX, false);
+            self.written(node_index, job, u64::MAX, false);
         }
     }
 
@@ -308,10 +313,10 @@ impl Recording {
     pub(crate) fn covers(&mut self, lying: Vec<(BandName, Time, String)>) {
         let mut ended = std::mem::take(&mut self.open);
         for (name, to, text) in lying {
-            let (fault, seat, _) = name;
+            let (fault, node_index, _) = name;
             let from = self.now;
             let mut band = ended.remove(&name).unwrap_or(Band {
-                seat,
+                seat: node_index,
                 fault,
                 from,
                 to,
@@ -426,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_things_are_kept_and_the_others_counted() {
+    fn the_latest_items_are_kept_and_the_others_counted() {
         let mut reel = Ring::new(3);
         for number in 0..5 {
             reel.push(number);
@@ -472,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happened_before_the_span_is_left_out() {
+    fn items_before_the_span_are_omitted() {
         let mut film = film();
         film.span.from = Time(5);
         for at in [4, 5] {

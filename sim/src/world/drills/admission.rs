@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use quorate_core::membership::{ClusterFormat, ClusterSecret, Handshake, PeerDirectory, PeerId};
-use quorate_core::{BirthRecord, DiskId, Founder, NodeId};
+use quorate_core::{BootstrapRecord, DiskId, MemberIdentity, NodeId};
 
 use crate::check::Verdict;
 use crate::check::admission::{CheckedRoster, Voucher};
 use crate::rng::Draw;
-use crate::world::node::{birth, identity};
+use crate::world::node::{bootstrap_record, identity};
 
 const STEPS: usize = 150;
 const INITIAL_MEMBERS: usize = 3;
@@ -16,7 +16,7 @@ const MACHINES: usize = 8;
 
 struct Drill<'a> {
     draw: &'a mut Draw,
-    birth: BirthRecord,
+    bootstrap: BootstrapRecord,
     hash: u128,
     /// Machine 0 owns the roster. The last two compete for one ID.
     ids: Vec<NodeId>,
@@ -24,10 +24,10 @@ struct Drill<'a> {
 }
 
 pub(super) fn run(draw: &mut Draw) -> Verdict {
-    let birth = birth(INITIAL_MEMBERS);
+    let bootstrap = bootstrap_record(INITIAL_MEMBERS);
     let id = |machine: usize| {
         let added = NodeId(machine.min(MACHINES - 2) as u64);
-        birth.node_of(identity(machine).disk).unwrap_or(added)
+        bootstrap.node_of(identity(machine).disk).unwrap_or(added)
     };
     let ids: Vec<_> = (0..MACHINES).map(id).collect();
     let mut directory = PeerDirectory::default();
@@ -44,15 +44,15 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
     let mut roster = CheckedRoster::new(0, identity(0), token, &initial, peers_max)?;
     let mut drill = Drill {
         draw,
-        hash: birth.hash(),
-        birth,
+        hash: bootstrap.hash(),
+        bootstrap,
         ids,
         directory,
     };
     let initialized_at = drill.draw.place(STEPS / 4);
     for step in 0..STEPS {
         if step == initialized_at {
-            roster.initialize(&drill.birth, drill.ids[0], &drill.directory.peers)?;
+            roster.initialize(&drill.bootstrap, drill.ids[0], &drill.directory.peers)?;
         }
         let entries = roster.roster().entries();
         let peer = entries.get(drill.draw.place(MACHINES)).map(|it| it.handle);
@@ -107,7 +107,7 @@ impl Drill<'_> {
     /// An honest hello with up to two mistakes.
     fn hello(&mut self) -> (Handshake, Voucher) {
         let machine = 1 + self.draw.place(MACHINES - 1);
-        let mut hello = Handshake::new(identity(machine), self.birth.token.clone());
+        let mut hello = Handshake::new(identity(machine), self.bootstrap.token.clone());
         hello.cluster = self.draw.percent(80).then_some(self.hash);
         hello.node = self.draw.percent(80).then_some(self.ids[machine]);
         hello.has_leader = self.draw.percent(30);
@@ -123,7 +123,8 @@ impl Drill<'_> {
 
     fn spoil(&mut self, hello: &mut Handshake) {
         let machine = self.draw.place(MACHINES);
-        let (Founder { name, disk, .. }, node) = (identity(machine), Some(self.ids[machine]));
+        let (MemberIdentity { name, disk, .. }, node) =
+            (identity(machine), Some(self.ids[machine]));
         let mut formats = || {
             let lowest = *self.draw.pick(&[1, 2, 3]);
             ClusterFormat(lowest)..=ClusterFormat(lowest + *self.draw.pick(&[0, 0, 1]))

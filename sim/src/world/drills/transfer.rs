@@ -8,7 +8,7 @@ use quorate_core::snapshot::{
     Cursor, Framer, Part, SendStep, SnapshotFrame, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
 use quorate_core::store::Value;
-use quorate_core::{ChangeId, Index, Instant, LogId, Revision, Term};
+use quorate_core::{ChangeId, Index, Instant, LogId, Term, V2Index};
 
 use crate::check::transfer::{CheckedReceiver, CheckedSender};
 use crate::check::{Verdict, Violation, ensure};
@@ -83,7 +83,7 @@ impl Drill<'_> {
     fn leader(&mut self) -> Leader {
         let draw = &mut *self.draw;
         let id = |revision| ChangeId {
-            revision: Revision(revision),
+            revision: V2Index(revision),
             sub: 0,
         };
         let rows = (0..*draw.pick(&[0, 1, 5])).map(|key: u8| (vec![key], vec![key; draw.place(4)]));

@@ -16,10 +16,10 @@ impl World {
         self.fates.end();
         self.network.heal();
         self.finish_upgrade();
-        for seat in 0..self.nodes.len() {
-            self.mend(seat);
+        for node_index in 0..self.nodes.len() {
+            self.end_faults(node_index);
         }
-        self.lose_patience();
+        self.restore_timeouts();
         let mut heal = Heal {
             core: Vec::new(),
             begun: self.now,
@@ -50,77 +50,95 @@ impl World {
     /// Picks the healthy majority among voters that no longer change, and cuts the others off.
     pub(super) fn choose_core(&mut self, heal: &mut Heal) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 0);
-        let mut seats = self.voters();
-        draw.shuffle(&mut seats);
-        seats.sort_by_key(|&seat| self.nodes[seat].is_impaired());
-        let majority = seats.len() / 2 + 1;
+        let mut node_indexes = self.voters();
+        draw.shuffle(&mut node_indexes);
+        node_indexes.sort_by_key(|&node_index| self.nodes[node_index].is_impaired());
+        let majority = node_indexes.len() / 2 + 1;
         // Only the `beyond` profile corrupts a majority.
-        let is_stuck = self.nodes[seats[majority - 1]].is_impaired();
+        let is_stuck = self.nodes[node_indexes[majority - 1]].is_impaired();
         self.marking.marks.add_if(is_stuck, Mark::NoCore);
         if !is_stuck && draw.percent(50) {
-            for seat in seats.split_off(majority) {
-                self.leave_out(seat, &mut draw);
+            for node_index in node_indexes.split_off(majority) {
+                self.leave_out(node_index, &mut draw);
             }
         }
-        seats.sort_unstable();
-        for &seat in &seats {
-            self.queue.push(self.now, Event::Start { seat });
+        node_indexes.sort_unstable();
+        for &node_index in &node_indexes {
+            self.queue.push(self.now, Event::Start { seat: node_index });
         }
-        heal.core = seats;
-        self.advance(heal, if is_stuck { Stage::Stuck } else { Stage::Elect });
+        heal.core = node_indexes;
+        self.advance(
+            heal,
+            if is_stuck {
+                Stage::DeadEnd
+            } else {
+                Stage::Elect
+            },
+        );
     }
 
     /// Ends all faults at `seat`.
-    fn mend(&mut self, seat: usize) {
-        self.nodes[seat].disk.borrow_mut().set_full(false);
-        self.nodes[seat].paused_until = Time(0);
-        self.nodes[seat].clock.wake(self.now);
-        self.resume(seat);
-        self.nodes[seat].pace.heal();
-        if let Some(host) = &mut self.hosts[seat] {
+    fn end_faults(&mut self, node_index: usize) {
+        self.nodes[node_index].disk.borrow_mut().set_full(false);
+        self.nodes[node_index].paused_until = Time(0);
+        self.nodes[node_index].clock.wake(self.now);
+        self.resume(node_index);
+        self.nodes[node_index].pace.heal();
+        if let Some(host) = &mut self.hosts[node_index] {
             host.space.set_checkpoint_waiting(false);
         }
-        if self.nodes[seat]
+        if self.nodes[node_index]
             .process()
             .is_some_and(|process| process.stopping)
         {
-            self.crash(seat, Some(Duration::from_millis(1)));
+            self.crash(node_index, Some(Duration::from_millis(1)));
         }
-        if let Some(process) = self.nodes[seat].process_mut() {
+        if let Some(process) = self.nodes[node_index].process_mut() {
             process.fuse = None;
             process.log_fuse = false;
         }
         // A timer can be two election timeouts late (C7), which would depose a leader.
-        self.set_alarm_anew(seat);
-        self.end_stalls(seat);
+        self.reset_alarm(node_index);
+        self.end_stalls(node_index);
     }
 
     /// Completes any stalled disk jobs (D2).
-    fn end_stalls(&mut self, seat: usize) {
-        let incarnation = self.nodes[seat].incarnation;
-        if matches!(self.nodes[seat].life, ProcessState::Starting { .. }) {
-            self.queue
-                .push(self.now, Event::Started { seat, incarnation });
+    fn end_stalls(&mut self, node_index: usize) {
+        let incarnation = self.nodes[node_index].incarnation;
+        if matches!(self.nodes[node_index].life, ProcessState::Starting { .. }) {
+            self.queue.push(
+                self.now,
+                Event::Started {
+                    seat: node_index,
+                    incarnation,
+                },
+            );
         }
-        let Some(process) = self.nodes[seat].process() else {
+        let Some(process) = self.nodes[node_index].process() else {
             return;
         };
         let log = process.writing.as_ref().map(|writing| Event::LogDone {
-            seat,
+            seat: node_index,
             incarnation,
             job: writing.number,
         });
         let checkpoint = process.checkpoint.as_ref();
-        let checkpoint = checkpoint.map(|_| Event::CheckpointDone { seat, incarnation });
+        let checkpoint = checkpoint.map(|_| Event::CheckpointDone {
+            seat: node_index,
+            incarnation,
+        });
         let switching = process.switching.as_ref();
-        let switching = switching.map(|_| Event::Switched { seat, incarnation });
+        let switching = switching.map(|_| Event::Switched {
+            seat: node_index,
+            incarnation,
+        });
         let storing = process.storing.iter().map(|storing| Event::SnapshotStored {
-            seat,
+            seat: node_index,
             incarnation,
             number: storing.number,
         });
         let reading = process.reading.iter().map(|&slice| Event::SliceRead {
-            seat,
+            seat: node_index,
             incarnation,
             slice,
         });
@@ -131,17 +149,17 @@ impl World {
     }
 
     /// Excludes a node from the healthy majority.
-    fn leave_out(&mut self, seat: usize, draw: &mut Draw) {
+    fn leave_out(&mut self, node_index: usize, draw: &mut Draw) {
         // Kill it or partition it in one or both directions, which can provoke election livelocks.
         match draw.below(4) {
-            0 => self.decommission(seat),
-            1 => self.network.isolate(seat, false, false),
+            0 => self.decommission(node_index),
+            1 => self.network.isolate(node_index, false, false),
             2 => {
-                self.network.isolate(seat, true, false);
+                self.network.isolate(node_index, true, false);
                 self.marking.goes_one_way();
             }
             _ => {
-                self.network.isolate(seat, false, true);
+                self.network.isolate(node_index, false, true);
                 self.marking.goes_one_way();
             }
         }

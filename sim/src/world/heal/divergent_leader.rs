@@ -12,56 +12,61 @@ use crate::world::World;
 impl World {
     /// Grants a TTL that expires while the leader is isolated, adding an entry after the clients'.
     pub(super) fn begin_alone(&mut self, heal: &mut Heal, leader: usize) {
-        self.ask_apart(self.short_lived(), leader);
+        self.send_probe(self.short_lived(), leader);
         self.advance(heal, Stage::Alone(leader));
     }
 
     /// Isolates the leader. The others continue, and append fewer entries than it does.
-    pub(super) fn alone(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
-        if heal.core.contains(&seat) {
-            self.network.isolate(seat, false, false);
-            heal.core.retain(|&other| other != seat);
+    pub(super) fn alone(
+        &mut self,
+        heal: &mut Heal,
+        node_index: usize,
+        waited: Duration,
+    ) -> Verdict {
+        if heal.core.contains(&node_index) {
+            self.network.isolate(node_index, false, false);
+            heal.core.retain(|&other| other != node_index);
             for client in 0..self.options.clients {
-                self.ask_as(client, self.fresh(client), seat);
+                self.ask_as(client, self.fresh(client), node_index);
                 // Duplicates are not retried at other members.
-                (0..3).for_each(|_| self.ask_needlessly(client));
+                (0..3).for_each(|_| self.send_duplicate(client));
             }
-            self.advance(heal, Stage::Alone(seat));
+            self.advance(heal, Stage::Alone(node_index));
             return Ok(());
         }
         let leader = self.leader_of(&heal.core);
         let (unit, states) = (self.options.unit(), || self.states(&heal.core));
         liveness::elected(&heal.core, leader, waited, unit, states)?;
         if leader.is_some() && waited >= unit * 2 {
-            self.damage_end(seat);
+            self.damage_end(node_index);
             self.come_together(heal);
-            self.advance(heal, Stage::Back(seat));
+            self.advance(heal, Stage::Back(node_index));
         }
         Ok(())
     }
 
     /// Sometimes crashes the isolated leader and corrupts the end of its log.
-    fn damage_end(&mut self, seat: usize) {
+    fn damage_end(&mut self, node_index: usize) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 7);
-        if draw.percent(60) && self.can_repair(seat) {
-            self.crash(seat, Some(Duration::from_millis(1)));
-            let node = &mut self.nodes[seat];
+        if draw.percent(60) && self.can_repair(node_index) {
+            self.crash(node_index, Some(Duration::from_millis(1)));
+            let node = &mut self.nodes[node_index];
             node.impaired |= node.disk.borrow_mut().damage(Fault::D6, 0, &mut draw);
         }
     }
 
     /// Waits until all requests finish (V5) and `seat` is repaired (V9), then transfers leadership
     /// to it.
-    pub(super) fn back(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+    pub(super) fn back(&mut self, heal: &mut Heal, node_index: usize, waited: Duration) -> Verdict {
         let unit = self.options.unit();
         let leader = self.leader_of(&heal.core);
         let waits = self.still_waits(&heal.core);
-        let raft = self.nodes[seat].process().map(|it| it.replica.raft());
+        let raft = self.nodes[node_index].process().map(|it| it.replica.raft());
         let owes = raft.and_then(|raft| raft.repairing());
         if let Some((_, leader)) = leader.filter(|_| waits.is_none() && owes.is_none()) {
-            let to = self.nodes[seat].id;
-            self.advance(heal, Stage::Again(seat));
-            return match leader == seat {
+            let to = self.nodes[node_index].id;
+            self.advance(heal, Stage::Again(node_index));
+            return match leader == node_index {
                 true => Ok(()),
                 false => self.transfer_leadership(leader, to),
             };
@@ -72,26 +77,31 @@ impl World {
         // A client may not have noticed that its member died.
         if waited > unit * 20 + self.options.patience {
             liveness::answered(waits)?;
-            liveness::repaired(seat, owes)?;
+            liveness::repaired(node_index, owes)?;
         }
         Ok(())
     }
 
     /// If `seat` leads again, tests that it expires keys (T2) and keeps leading with a slow disk
     /// (V2).
-    pub(super) fn again(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+    pub(super) fn again(
+        &mut self,
+        heal: &mut Heal,
+        node_index: usize,
+        waited: Duration,
+    ) -> Verdict {
         let unit = self.options.unit();
         if waited < unit * 2 {
             return Ok(());
         }
         let leader = self.leader_of(&heal.core);
-        let Some(led) = leader.filter(|&(_, leader)| leader == seat) else {
+        let Some(led) = leader.filter(|&(_, leader)| leader == node_index) else {
             return self.begin_full(heal);
         };
-        self.ask_apart(self.short_lived(), seat);
+        self.send_probe(self.short_lived(), node_index);
         self.advance(heal, Stage::Due(led));
         heal.working = Some(self.works(&heal.core));
-        heal.slow = Some(seat);
+        heal.slow = Some(node_index);
         Ok(())
     }
 

@@ -19,15 +19,16 @@ impl World {
     /// In half of the runs, cuts off every node that the quorum can do without.
     pub(super) fn begin_finish_change(&mut self, heal: &mut Heal) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 9);
-        let (mut seats, is_minimal) = (self.in_service(), draw.percent(50));
-        draw.shuffle(&mut seats);
+        let (mut node_indexes, is_minimal) = (self.in_service(), draw.percent(50));
+        draw.shuffle(&mut node_indexes);
         let mut isolated = Vec::new();
-        for seat in seats {
-            self.queue.push(self.now, Event::Start { seat });
-            isolated.push(seat);
+        for node_index in node_indexes {
+            self.queue.push(self.now, Event::Start { seat: node_index });
+            isolated.push(node_index);
             if is_minimal && self.can_progress_without(&isolated) {
                 let direction = draw.below(3);
-                self.network.isolate(seat, direction == 1, direction == 2);
+                self.network
+                    .isolate(node_index, direction == 1, direction == 2);
             } else {
                 heal.core.extend(isolated.pop());
             }
@@ -36,14 +37,16 @@ impl World {
     }
 
     pub(super) fn finish_change(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let leader = self.leader().and_then(|seat| self.nodes[seat].process());
+        let leader = self
+            .leader()
+            .and_then(|node_index| self.nodes[node_index].process());
         let term = leader.map(|it| it.replica.raft().hard_state().term);
         // An isolated leader has stepped down after 2 E.
         let is_done = waited > self.options.unit() * 2
             && term == Some(self.roster.applied.term)
             && !self.roster.is_changing();
         // A change that was approved before the isolation may need the isolated nodes.
-        let isolated = self.seats_where(|seat| !heal.core.contains(&seat));
+        let isolated = self.nodes_where(|node_index| !heal.core.contains(&node_index));
         if !is_done && self.can_progress_without(&isolated) {
             return self.await_progress(heal, waited, "the change in progress to finish");
         }
@@ -51,8 +54,9 @@ impl World {
         // A delayed request must not change the members during the later stages.
         self.network.reset_all(self.now);
         // The transport redials, even between nodes that have nothing to send.
-        for seat in self.seats_where(|seat| self.nodes[seat].process().is_some()) {
-            self.connect(seat)?;
+        for node_index in self.nodes_where(|node_index| self.nodes[node_index].process().is_some())
+        {
+            self.connect(node_index)?;
         }
         let replaced = *self.operator_draw(2).pick(&self.voters());
         self.advance(heal, Stage::Replace(replaced));
@@ -67,12 +71,16 @@ impl World {
         waited: Duration,
     ) -> Verdict {
         self.operate()?;
-        for seat in self.seats_where(|seat| self.is_removed(seat) && self.knows_no_member(seat)) {
-            self.decommission(seat);
+        for node_index in self.nodes_where(|node_index| {
+            self.is_removed(node_index) && self.knows_no_member(node_index)
+        }) {
+            self.decommission(node_index);
         }
         let (reserve, committed) = (self.nodes.len() - 1, self.roster.committed.clone());
         let mut draw = self.operator_draw(3);
-        let is_alive = |seat: usize| !self.nodes[seat].dead || self.nodes[seat].process().is_some();
+        let is_alive = |node_index: usize| {
+            !self.nodes[node_index].dead || self.nodes[node_index].process().is_some()
+        };
         let awaited = if !self.operator.pending.is_empty() || self.roster.is_changing() {
             "a request to complete"
         } else if !self.is_member(reserve) {
@@ -87,7 +95,7 @@ impl World {
         } else if self.is_member(replaced) {
             self.submit(self.removal(replaced), &mut draw)?;
             "a removal"
-        } else if self.seats_where(is_alive) != self.voters() {
+        } else if self.nodes_where(is_alive) != self.voters() {
             "removed members to exit"
         } else {
             self.choose_core(heal);
@@ -97,8 +105,8 @@ impl World {
     }
 
     /// Whether all voters known to `seat` have left, so that none can report its removal.
-    fn knows_no_member(&self, seat: usize) -> bool {
-        self.nodes[seat].process().is_some_and(|process| {
+    fn knows_no_member(&self, node_index: usize) -> bool {
+        self.nodes[node_index].process().is_some_and(|process| {
             let (replica, current) = (&process.replica, self.roster.committed.members());
             let mut peers = replica.peer_directory().peers.keys();
             !peers
@@ -107,21 +115,21 @@ impl World {
     }
 
     fn await_progress(&self, heal: &mut Heal, waited: Duration, awaited: &str) -> Verdict {
-        let seats = self.in_service();
-        heal.backlog = heal.backlog.max(self.backlog(&seats));
+        let node_indexes = self.in_service();
+        heal.backlog = heal.backlog.max(self.backlog(&node_indexes));
         if waited <= self.options.unit() * TIMEOUTS_MAX + heal.backlog * 2 {
             return Ok(());
         }
         // A disk can fail between the leader's health check and the change that relies on it.
-        ensure(!self.can_progress_without(&[]), "V7", &seats, || {
+        ensure(!self.can_progress_without(&[]), "V7", &node_indexes, || {
             format!(
                 "waited {waited:?} for {awaited} in {:?} with {:?} pending: {}",
                 self.roster.committed.configuration(),
                 self.operator.pending,
-                self.states(&seats)
+                self.states(&node_indexes)
             )
         })?;
-        self.advance(heal, Stage::Stuck);
+        self.advance(heal, Stage::DeadEnd);
         Ok(())
     }
 }

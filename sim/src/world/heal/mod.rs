@@ -121,12 +121,12 @@ enum Stage {
     CutOff(usize),
     /// This member is shutting down. `led` is its term if it should transfer leadership.
     Stop {
-        seat: usize,
+        node_index: usize,
         incarnation: u64,
         led: Option<Term>,
     },
     /// Corruption has left no intact majority.
-    Stuck,
+    DeadEnd,
     /// The cluster is idle, and must respond without delay.
     Prompt,
     /// Leadership is being transferred to this member, from the leader of this term.
@@ -138,7 +138,7 @@ impl Heal {
     /// once the core has served its probes.
     pub(crate) fn loses(&self, sent: Time) -> bool {
         let is_over = match self.stage {
-            Stage::Elect | Stage::Write | Stage::FinishChange | Stage::Stuck => false,
+            Stage::Elect | Stage::Write | Stage::FinishChange | Stage::DeadEnd => false,
             Stage::Settle
             | Stage::Replace(_)
             | Stage::SlowLink(_)
@@ -167,8 +167,8 @@ impl Heal {
     }
 
     /// Whether `seat` is a leader that is shutting down, and whose followers could all take over.
-    pub(crate) fn hands_over(&self, seat: usize) -> bool {
-        matches!(self.stage, Stage::Stop { seat: of, led: Some(_), .. } if of == seat)
+    pub(crate) fn hands_over(&self, node_index: usize) -> bool {
+        matches!(self.stage, Stage::Stop { node_index: of, led: Some(_), .. } if of == node_index)
     }
 
     /// Whether to drop an arriving leadership transfer message. Transfers requested before the heal
@@ -197,19 +197,22 @@ impl Heal {
             | Stage::Busy(_)
             | Stage::CutOff(_)
             | Stage::Stop { .. }
-            | Stage::Stuck => false,
+            | Stage::DeadEnd => false,
         }
     }
 }
 
 impl World {
     /// Called when `seat` receives a request. Shuts it down if the stage waits for that.
-    pub(crate) fn got_to_do(&mut self, seat: usize) -> Verdict {
-        let Some(mut heal) = self.heal.take_if(|heal| heal.stage == Stage::Busy(seat)) else {
+    pub(crate) fn got_to_do(&mut self, node_index: usize) -> Verdict {
+        let Some(mut heal) = self
+            .heal
+            .take_if(|heal| heal.stage == Stage::Busy(node_index))
+        else {
             return Ok(());
         };
-        let led = self.led_and_can_hand_over(&heal.core, seat);
-        let verdict = self.ask_to_stop(&mut heal, seat, led);
+        let led = self.led_and_can_hand_over(&heal.core, node_index);
+        let verdict = self.ask_to_stop(&mut heal, node_index, led);
         self.heal = Some(heal);
         verdict
     }
@@ -223,7 +226,7 @@ impl World {
         let waited = self.now.since(heal.since);
         let verdict = match heal.stage {
             Stage::FinishChange => self.finish_change(&mut heal, waited),
-            Stage::Replace(seat) => self.replace(&mut heal, seat, waited),
+            Stage::Replace(node_index) => self.replace(&mut heal, node_index, waited),
             Stage::SlowLink(leader) => self.slow_link(&heal, leader, waited),
             Stage::Scenario => self.continue_scenario(&mut heal),
             Stage::Elect => self.elect(&mut heal, waited),
@@ -231,7 +234,7 @@ impl World {
             Stage::Settle => self.settle(&mut heal, waited),
             Stage::Bridge => self.bridge(&mut heal, waited),
             Stage::Rest => self.rest(&mut heal, waited),
-            Stage::Stuck => {
+            Stage::DeadEnd => {
                 // Only safety is checked here, not progress.
                 if waited >= unit * 20 {
                     self.finish();
@@ -240,28 +243,30 @@ impl World {
             }
             Stage::Prompt => self.prompt(&mut heal, waited),
             Stage::HandOver(asked) => self.hand_over(&mut heal, asked, waited),
-            Stage::Behind(seat) => self.behind(&mut heal, seat, waited),
-            Stage::Alone(seat) => self.alone(&mut heal, seat, waited),
-            Stage::Back(seat) => self.back(&mut heal, seat, waited),
-            Stage::Again(seat) => self.again(&mut heal, seat, waited),
+            Stage::Behind(node_index) => self.behind(&mut heal, node_index, waited),
+            Stage::Alone(node_index) => self.alone(&mut heal, node_index, waited),
+            Stage::Back(node_index) => self.back(&mut heal, node_index, waited),
+            Stage::Again(node_index) => self.again(&mut heal, node_index, waited),
             Stage::Due(led) => self.due(&mut heal, led, waited),
             Stage::Scattered(led) => self.scattered(&mut heal, led, waited),
             Stage::Gathered(_) | Stage::Together => self.together(&mut heal, waited),
-            Stage::Full(seat) => self.full(&mut heal, seat, waited),
-            Stage::Cramped(led) => self.cramped(&mut heal, led, waited),
+            Stage::Full(node_index) => self.full(&mut heal, node_index, waited),
+            Stage::Cramped(led) => self.check_full_quorum(&mut heal, led, waited),
             Stage::Orphans => self.orphans(&heal, waited),
             Stage::Bereft(_) if waited < unit => Ok(()),
-            Stage::Bereft(seat) => {
-                let led = self.led_and_can_hand_over(&heal.core, seat);
-                self.ask_to_stop(&mut heal, seat, led)
+            Stage::Bereft(node_index) => {
+                let led = self.led_and_can_hand_over(&heal.core, node_index);
+                self.ask_to_stop(&mut heal, node_index, led)
             }
             Stage::Busy(_) if waited < unit => Ok(()),
-            Stage::Busy(seat) | Stage::CutOff(seat) => self.ask_to_stop(&mut heal, seat, None),
+            Stage::Busy(node_index) | Stage::CutOff(node_index) => {
+                self.ask_to_stop(&mut heal, node_index, None)
+            }
             Stage::Stop {
-                seat,
+                node_index,
                 incarnation,
                 led,
-            } => self.stop(seat, incarnation, led, waited),
+            } => self.stop(node_index, incarnation, led, waited),
         };
         self.heal = Some(heal);
         self.queue.push(self.now + unit / 4, Event::Tick);
@@ -273,7 +278,7 @@ impl World {
         let running = heal
             .core
             .iter()
-            .all(|&seat| self.nodes[seat].process().is_some());
+            .all(|&node_index| self.nodes[node_index].process().is_some());
         // A leader that was partitioned until now may be about to step down.
         let settled = running && waited >= unit;
         let leader = self.leader_of(&heal.core).filter(|_| settled);
@@ -307,7 +312,7 @@ impl World {
     fn fresh_write(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
         if heal.probes == PROBES {
             self.advance(heal, Stage::Settle);
-            return self.crowd(heal.core[0]);
+            return self.open_competing_watches(heal.core[0]);
         }
         if self.clients[self.options.clients].pending.is_none()
             && let Some((_, leader)) = self.leader_of(&heal.core)
@@ -335,7 +340,7 @@ impl World {
         let states = || self.states(&heal.core);
         liveness::converged("V4", &heal.core, heal.equal, states)?;
         self.nothing_overdue(heal)?;
-        self.tells_time(heal)?;
+        self.check_cluster_time(heal)?;
         self.stay_apart(heal)?;
         self.was_quiet(heal)?;
         if heal.core.len() == self.voters().len() {
@@ -365,7 +370,7 @@ impl World {
         };
         let other = self.other_voter(leader, &mut draw);
         self.network.part(leader, other);
-        heal.core.retain(|&seat| seat != other);
+        heal.core.retain(|&node_index| node_index != other);
         heal.apart = self.apart(&heal.core);
         self.advance(heal, Stage::Bridge);
         true
@@ -385,10 +390,10 @@ impl World {
     fn rejoin(&mut self, heal: &mut Heal) {
         self.network.heal();
         let all = self.voters();
-        for &seat in &all {
-            self.nodes[seat].dead = false;
-            if matches!(self.nodes[seat].life, ProcessState::Down) {
-                self.queue.push(self.now, Event::Start { seat });
+        for &node_index in &all {
+            self.nodes[node_index].dead = false;
+            if matches!(self.nodes[node_index].life, ProcessState::Down) {
+                self.queue.push(self.now, Event::Start { seat: node_index });
             }
         }
         heal.core = all;
@@ -402,7 +407,7 @@ impl World {
             && heal
                 .core
                 .iter()
-                .all(|&seat| self.nodes[seat].process().is_some())
+                .all(|&node_index| self.nodes[node_index].process().is_some())
         {
             // The last member's backlog was unknown while it was down.
             heal.is_whole = true;
@@ -413,24 +418,24 @@ impl World {
         }
         let states = || self.states(&heal.core);
         liveness::converged("V9", &heal.core, heal.equal, states)?;
-        for (seat, node) in self.nodes.iter().enumerate() {
+        for (node_index, node) in self.nodes.iter().enumerate() {
             if let Some(process) = node.process() {
-                liveness::repaired(seat, process.replica.raft().repairing())?;
+                liveness::repaired(node_index, process.replica.raft().repairing())?;
             }
         }
         self.begin_prompt(heal)
     }
 
     /// The extra latency (D1) of the WAL write that `seat` starts now.
-    pub(crate) fn dawdles(&mut self, seat: usize) -> Duration {
+    pub(crate) fn extra_write_latency(&mut self, node_index: usize) -> Duration {
         let scenario = self.heal.as_ref().and_then(|heal| heal.scenario.as_ref());
-        if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(seat)) {
+        if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {
             return until.since(self.now);
         }
         let slow = self
             .heal
             .as_mut()
-            .and_then(|heal| heal.slow.take_if(|slow| *slow == seat));
+            .and_then(|heal| heal.slow.take_if(|slow| *slow == node_index));
         slow.map_or(Duration::ZERO, |_| {
             self.options.config.election_timeout * 2 / 5
         })
@@ -452,7 +457,7 @@ impl World {
 
     /// Checks that the last entry is recent while any TTL exists, because a restart resumes cluster
     /// time from its timestamp (T5).
-    fn tells_time(&self, heal: &Heal) -> Verdict {
+    fn check_cluster_time(&self, heal: &Heal) -> Verdict {
         let (ledger, model) = (&self.checks.ledger, &self.checks.model);
         let last = ledger.get(ledger.last());
         match last.filter(|_| self.checks.are_on() && model.timers().next().is_some()) {

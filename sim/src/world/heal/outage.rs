@@ -8,7 +8,7 @@ use quorate_core::replica::Input;
 use quorate_core::store::v3::{Call, Request};
 use quorate_core::store::{Command, Content, Operation, Path, Put, When};
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::model::Lease;
 use crate::check::{Verdict, ensure, liveness, ttl};
 use crate::env::clock::Time;
@@ -61,9 +61,9 @@ enum Phase {
 }
 
 impl Outage {
-    pub(super) fn disk_stalled_until(&self, seat: usize) -> Option<Time> {
+    pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
         let is_stalled = (self.phase, self.cause) == (Phase::During, Cause::StalledDisks);
-        (is_stalled && self.victims.contains(&seat)).then(|| self.since + self.length)
+        (is_stalled && self.victims.contains(&node_index)).then(|| self.since + self.length)
     }
 
     fn path(&self) -> Path {
@@ -74,7 +74,7 @@ impl Outage {
     }
 
     /// The request that creates the key, or renews it if it still exists.
-    fn request(&self) -> Asked {
+    fn request(&self) -> Invocation {
         let is_grant = self.phase == Phase::Grant;
         let operation = if self.is_lease {
             let ttl = self.ttl.as_secs().cast_signed();
@@ -100,7 +100,7 @@ impl Outage {
             admitted: None,
             operation,
         };
-        Asked::Write(command.into())
+        Invocation::Write(command.into())
     }
 }
 
@@ -177,11 +177,11 @@ impl World {
 
     /// Tells the survivors who is down, as the server's probes do. None of them may step aside.
     fn report_crashes(&mut self, victims: &[usize]) -> Verdict {
-        for seat in self.voters() {
+        for node_index in self.voters() {
             let down = victims.iter().map(|&it| self.nodes[it].id).collect();
-            self.input(seat, Input::PeersDown(down))?;
-            let process = self.nodes[seat].process();
-            liveness::stays(seat, process.and_then(|it| it.replica.impairment()))?;
+            self.input(node_index, Input::PeersDown(down))?;
+            let process = self.nodes[node_index].process();
+            liveness::stays(node_index, process.and_then(|it| it.replica.impairment()))?;
         }
         Ok(())
     }
@@ -194,8 +194,8 @@ impl World {
         self.abandon(HOLDER)?;
         let voters = self.voters();
         outage.attempts += 1;
-        let seat = voters[outage.attempts % voters.len()];
-        self.ask_as(HOLDER, outage.request(), seat);
+        let node_index = voters[outage.attempts % voters.len()];
+        self.ask_as(HOLDER, outage.request(), node_index);
         let pause = match outage.phase {
             // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
             Phase::During if outage.backs_off => {
@@ -216,20 +216,20 @@ impl World {
         let blocking = victims.len().div_ceil(2);
         match outage.cause {
             Cause::Crash { spares_leader } => {
-                victims.sort_by_key(|&seat| (Some(seat) == leader) == spares_leader);
+                victims.sort_by_key(|&node_index| (Some(node_index) == leader) == spares_leader);
                 victims.truncate(blocking);
             }
             Cause::StalledDisks => {
-                victims.sort_by_key(|&seat| Some(seat) == leader);
+                victims.sort_by_key(|&node_index| Some(node_index) == leader);
                 victims.truncate(blocking);
             }
             Cause::Restart | Cause::Partition | Cause::Pause => {}
         }
-        for &seat in &victims {
+        for &node_index in &victims {
             match outage.cause {
-                Cause::Crash { .. } | Cause::Restart => self.crash(seat, None),
-                Cause::Partition => self.network.isolate(seat, false, false),
-                Cause::Pause => self.nodes[seat].paused_until = self.now + outage.length,
+                Cause::Crash { .. } | Cause::Restart => self.crash(node_index, None),
+                Cause::Partition => self.network.isolate(node_index, false, false),
+                Cause::Pause => self.nodes[node_index].paused_until = self.now + outage.length,
                 Cause::StalledDisks => {}
             }
         }
@@ -238,8 +238,8 @@ impl World {
 
     fn end_outage(&mut self, outage: &Outage) {
         self.network.heal();
-        for &seat in &outage.victims {
-            self.queue.push(self.now, Event::Start { seat });
+        for &node_index in &outage.victims {
+            self.queue.push(self.now, Event::Start { seat: node_index });
         }
     }
 
@@ -250,8 +250,8 @@ impl World {
         if self.checks.are_on() {
             ttl::abandoned(&self.checks.model, &outage.path(), dead, limit)?;
         }
-        let has_expired = voters.iter().all(|&seat| {
-            self.nodes[seat].process().is_some_and(|process| {
+        let has_expired = voters.iter().all(|&node_index| {
+            self.nodes[node_index].process().is_some_and(|process| {
                 let store = process.replica.store();
                 match outage.is_lease {
                     true => store.v3_lease_count() == 0,

@@ -21,42 +21,47 @@ impl World {
         let (wanted, forgets) = (draw.percent(40), draw.percent(70));
         let wanted = wanted && self.voters().len() > 2 && self.all_may_lead();
         let all = self.voters();
-        let Some((term, seat)) = self.leader_of(&all).filter(|_| wanted) else {
+        let Some((term, node_index)) = self.leader_of(&all).filter(|_| wanted) else {
             return self.begin_full(heal);
         };
         let config = &self.options.config;
         let forgets = forgets && config.log_bytes_max.max(config.checkpoint_bytes) <= KEPT_MAX;
         if !forgets && draw.percent(50) {
-            self.begin_alone(heal, seat);
+            self.begin_alone(heal, node_index);
             return Ok(());
         }
         for client in 0..self.options.clients {
             let is_elsewhere = !forgets && client % 4 == 1;
-            let seat = if is_elsewhere {
-                self.next_voter(seat)
+            let node_index = if is_elsewhere {
+                self.next_voter(node_index)
             } else {
-                seat
+                node_index
             };
-            self.ask_as(client, self.fresh(client), seat);
-            self.ask_needlessly(client);
+            self.ask_as(client, self.fresh(client), node_index);
+            self.send_duplicate(client);
         }
         if forgets {
             // If it can still send, the others commit writes whose outcome it does not learn.
-            self.network.isolate(seat, false, draw.percent(50));
-            heal.core.retain(|&other| other != seat);
+            self.network.isolate(node_index, false, draw.percent(50));
+            heal.core.retain(|&other| other != node_index);
             heal.probes = 0;
-            self.advance(heal, Stage::Behind(seat));
+            self.advance(heal, Stage::Behind(node_index));
         } else {
-            for seat in all {
-                self.network.isolate(seat, false, false);
+            for node_index in all {
+                self.network.isolate(node_index, false, false);
             }
-            self.advance(heal, Stage::Scattered((term, seat)));
+            self.advance(heal, Stage::Scattered((term, node_index)));
         }
         Ok(())
     }
 
     /// Writes without `seat` until the others have compacted the entries that it lacks.
-    pub(super) fn behind(&mut self, heal: &mut Heal, seat: usize, waited: Duration) -> Verdict {
+    pub(super) fn behind(
+        &mut self,
+        heal: &mut Heal,
+        node_index: usize,
+        waited: Duration,
+    ) -> Verdict {
         let leader = self.leader_of(&heal.core);
         let (unit, states) = (self.options.unit(), || self.states(&heal.core));
         liveness::elected(&heal.core, leader, waited, unit * 2, states)?;
@@ -67,8 +72,8 @@ impl World {
             }
             return Ok(());
         };
-        let raft = |seat: usize| self.nodes[seat].process().map(|it| it.replica.raft());
-        let needs = raft(seat).map(|raft| raft.committed().next());
+        let raft = |node_index: usize| self.nodes[node_index].process().map(|it| it.replica.raft());
+        let needs = raft(node_index).map(|raft| raft.committed().next());
         let has = raft(leader).map(|raft| raft.log_start().index.next());
         if needs < has || heal.probes == LARGE_WRITES {
             self.come_together(heal);
@@ -76,7 +81,7 @@ impl World {
             return Ok(());
         }
         heal.probes += 1;
-        self.ask_apart(self.large(), leader);
+        self.send_probe(self.large(), leader);
         Ok(())
     }
 
@@ -91,17 +96,18 @@ impl World {
 
     /// Called after `seat` has stepped. If it was reelected, sends it another write before it can
     /// commit its earlier entries.
-    pub(crate) fn leads_again(&mut self, seat: usize) {
+    pub(crate) fn leads_again(&mut self, node_index: usize) {
         let Some(heal) = &mut self.heal else {
             return;
         };
         let Stage::Gathered((term, led)) = heal.stage else {
             return;
         };
-        let raft = self.nodes[seat].process().map(|it| it.replica.raft());
-        if seat == led && raft.is_some_and(|it| it.is_leader() && it.hard_state().term > term) {
+        let raft = self.nodes[node_index].process().map(|it| it.replica.raft());
+        if node_index == led && raft.is_some_and(|it| it.is_leader() && it.hard_state().term > term)
+        {
             heal.stage = Stage::Together;
-            self.ask_apart(self.fresh(self.options.clients), seat);
+            self.send_probe(self.fresh(self.options.clients), node_index);
         }
     }
 

@@ -7,7 +7,7 @@ use quorate_core::store::{
 };
 
 use super::{Heal, Stage};
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::world::World;
 
 /// The number of probes: a write and a read at the leader, then a write and two reads at followers.
@@ -21,9 +21,13 @@ fn probed() -> Path {
 impl World {
     /// Sends the next probe.
     pub(super) fn probe(&mut self, heal: &Heal, leader: usize) {
-        let others = heal.core.iter().copied().filter(|&seat| seat != leader);
+        let others = heal
+            .core
+            .iter()
+            .copied()
+            .filter(|&node_index| node_index != leader);
         let other = others.cycle().nth(usize::from(heal.probes == 2));
-        let seat = match heal.probes {
+        let node_index = match heal.probes {
             0 | 1 => leader,
             _ => other.unwrap_or(leader),
         };
@@ -33,7 +37,7 @@ impl World {
             0 => self.fresh(self.options.clients),
             // Keep a TTL alive while the core is observed.
             2 => self.long_lived(),
-            probe => Asked::Read(Query {
+            probe => Invocation::Read(Query {
                 path: probed(),
                 recursive: false,
                 consistency: match probe {
@@ -42,12 +46,12 @@ impl World {
                 },
             }),
         };
-        self.ask_apart(asked, seat);
+        self.send_probe(asked, node_index);
     }
 
     /// A unique write by `client`. Every second client adds a request ID. A probe has none, so that
     /// it is not retried at another member.
-    pub(super) fn fresh(&self, client: usize) -> Asked {
+    pub(super) fn fresh(&self, client: usize) -> Invocation {
         let value = format!("fresh {} of {client}", self.clients[client].begun);
         let is_named = client % 2 == 1 && client < self.options.clients;
         let id = is_named.then(|| ClientRequest::Opaque(value.as_str().into()));
@@ -55,17 +59,17 @@ impl World {
     }
 
     /// A write whose TTL outlasts the run.
-    pub(super) fn long_lived(&self) -> Asked {
+    pub(super) fn long_lived(&self) -> Invocation {
         self.put(None, "long-lived", Some(self.options.unit() * 100))
     }
 
     /// A write that expires before a partitioned leader steps down.
-    pub(super) fn short_lived(&self) -> Asked {
+    pub(super) fn short_lived(&self) -> Invocation {
         self.put(None, "short-lived", Some(self.options.unit() * 3 / 8))
     }
 
     /// A write as large as about fifty ordinary ones.
-    pub(super) fn large(&self) -> Asked {
+    pub(super) fn large(&self) -> Invocation {
         self.put(None, &"large ".repeat(1_000), None)
     }
 
@@ -74,7 +78,7 @@ impl World {
         client: Option<ClientRequest>,
         value: &str,
         ttl: Option<Duration>,
-    ) -> Asked {
+    ) -> Invocation {
         let put = Put {
             path: probed(),
             content: Content::Value(Value::from(value)),
@@ -86,14 +90,14 @@ impl World {
             admitted: None,
             operation: Operation::Put(put),
         };
-        Asked::Write(command.into())
+        Invocation::Write(command.into())
     }
 
     /// A local read that `seat` can serve only after one more event.
-    pub(super) fn yet_to_come(&self, seat: usize) -> Asked {
-        let process = self.nodes[seat].process();
+    pub(super) fn yet_to_come(&self, node_index: usize) -> Invocation {
+        let process = self.nodes[node_index].process();
         let has = process.map(|process| process.replica.store().revision());
-        Asked::Read(Query {
+        Invocation::Read(Query {
             path: probed(),
             recursive: false,
             consistency: Consistency::Local {

@@ -29,7 +29,7 @@ pub(crate) enum DiskCopy {
 
 #[derive(Clone, Debug)]
 pub(super) struct Rollback {
-    seat: usize,
+    node_index: usize,
     phase: Phase,
     since: Time,
 }
@@ -45,28 +45,30 @@ enum Phase {
 
 impl World {
     /// Copies the disk of a member that has just stopped, at some of its crashes.
-    pub(crate) fn maybe_copy_disk(&mut self, seat: usize, incarnation: u64) {
-        let mut draw = self.seed.draw(Purpose::Heal, 1 + seat as u64, incarnation);
+    pub(crate) fn maybe_copy_disk(&mut self, node_index: usize, incarnation: u64) {
+        let mut draw = self
+            .seed
+            .draw(Purpose::Heal, 1 + node_index as u64, incarnation);
         let is_wanted = self.options.dials.on(Fault::P8) && draw.one_in(4);
         // The seat of a replaced member may hold another member's disk later.
         if is_wanted && self.chaos_ended.is_none() && !self.options.has_churn() {
-            self.copy_disk(seat);
+            self.copy_disk(node_index);
         }
     }
 
-    fn copy_disk(&mut self, seat: usize) {
-        let node = &self.nodes[seat];
+    fn copy_disk(&mut self, node_index: usize) {
+        let node = &self.nodes[node_index];
         if !node.impaired {
             let copy = Box::new((node.disk.borrow().clone(), node.tables.clone()));
-            self.disk_copies.insert(seat, DiskCopy::Taken(copy));
+            self.disk_copies.insert(node_index, DiskCopy::Taken(copy));
         }
     }
 
     /// Tells the checkers what a starting member owes, if its disk was rolled back.
-    pub(crate) fn started_on_copy(&mut self, seat: usize) {
-        if let Some(&DiskCopy::Restored(acknowledged)) = self.disk_copies.get(&seat) {
-            self.disk_copies.remove(&seat);
-            self.checks.owes(seat, acknowledged);
+    pub(crate) fn started_on_copy(&mut self, node_index: usize) {
+        if let Some(&DiskCopy::Restored(acknowledged)) = self.disk_copies.get(&node_index) {
+            self.disk_copies.remove(&node_index);
+            self.checks.owes(node_index, acknowledged);
             // Nothing that was sent to the previous process reaches this one.
             self.network.reset_all(self.now);
         }
@@ -78,48 +80,52 @@ impl World {
             && voters.len() > 2
             && self.roster.committed.format() >= ClusterFormat::V2;
         is_possible.then(|| Rollback {
-            seat: *draw.pick(&voters),
+            node_index: *draw.pick(&voters),
             phase: Phase::Copy,
             since: self.now,
         })
     }
 
     pub(super) fn continue_rollback(&mut self, rollback: &mut Rollback) -> Verdict {
-        let (seat, voters) = (rollback.seat, self.voters());
-        let patience = self.options.unit() * 20 + self.backlog(&voters);
-        let is_in_time = self.now.since(rollback.since) <= patience;
+        let (node_index, voters) = (rollback.node_index, self.voters());
+        let timeout = self.options.unit() * 20 + self.backlog(&voters);
+        let is_in_time = self.now.since(rollback.since) <= timeout;
         liveness::converged("V9", &voters, is_in_time, || self.states(&voters))?;
         let is_settled = self.equal(&voters) && self.still_waits(&voters).is_none();
         let leader = self.leader_of(&voters).filter(|_| is_settled);
         let Some((_, leader)) = leader else {
             return Ok(());
         };
-        let raft = self.nodes[seat].process().expect("it runs").replica.raft();
+        let raft = self.nodes[node_index]
+            .process()
+            .expect("it runs")
+            .replica
+            .raft();
         if raft.persisted_index() < raft.last().index {
             return Ok(());
         }
         rollback.since = self.now;
         rollback.phase = match rollback.phase {
             Phase::Copy => {
-                if !self.disk_copies.contains_key(&seat) {
-                    self.crash(seat, RESTART);
-                    self.copy_disk(seat);
+                if !self.disk_copies.contains_key(&node_index) {
+                    self.crash(node_index, RESTART);
+                    self.copy_disk(node_index);
                 }
                 Phase::Write
             }
             Phase::Write => {
-                self.ask_apart(self.fresh(self.options.clients), leader);
+                self.send_probe(self.fresh(self.options.clients), leader);
                 Phase::Restore
             }
             Phase::Restore => {
-                self.restore_copy(seat);
+                self.restore_copy(node_index);
                 Phase::Repair
             }
             Phase::Repair => {
-                ensure(raft.rollback().is_some(), "R10", &[seat], || {
-                    format!("n{seat} did not notice that it started on an older disk")
+                ensure(raft.rollback().is_some(), "R10", &[node_index], || {
+                    format!("n{node_index} did not notice that it started on an older disk")
                 })?;
-                liveness::repaired(seat, raft.repairing())?;
+                liveness::repaired(node_index, raft.repairing())?;
                 self.finish();
                 Phase::Repair
             }
@@ -127,17 +133,21 @@ impl World {
         Ok(())
     }
 
-    fn restore_copy(&mut self, seat: usize) {
-        let raft = self.nodes[seat].process().expect("it runs").replica.raft();
+    fn restore_copy(&mut self, node_index: usize) {
+        let raft = self.nodes[node_index]
+            .process()
+            .expect("it runs")
+            .replica
+            .raft();
         let restored = DiskCopy::Restored(raft.committed());
-        let Some(DiskCopy::Taken(copy)) = self.disk_copies.insert(seat, restored) else {
+        let Some(DiskCopy::Taken(copy)) = self.disk_copies.insert(node_index, restored) else {
             return self.finish();
         };
-        self.crash(seat, RESTART);
-        let node = &mut self.nodes[seat];
+        self.crash(node_index, RESTART);
+        let node = &mut self.nodes[node_index];
         (*node.disk.borrow_mut(), node.tables) = *copy;
         self.fates.count(Fault::P8);
-        self.checks.rolls_back(seat);
+        self.checks.rolls_back(node_index);
         // Messages arrive in order, as on a QUIC stream.
         self.network.level(Duration::from_micros(200));
     }

@@ -18,10 +18,10 @@ pub(super) enum Scenario {
 
 impl Scenario {
     /// When the WAL write that `seat` begins now will complete, if the scenario stalls its disk.
-    pub(super) fn disk_stalled_until(&self, seat: usize) -> Option<Time> {
+    pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
         match self {
-            Self::Outage(outage) => outage.disk_stalled_until(seat),
-            Self::StepAside(scenario) => scenario.disk_stalled_until(seat),
+            Self::Outage(outage) => outage.disk_stalled_until(node_index),
+            Self::StepAside(scenario) => scenario.disk_stalled_until(node_index),
             Self::Rollback(_) => None,
         }
     }

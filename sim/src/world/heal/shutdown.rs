@@ -57,18 +57,19 @@ impl World {
         liveness::answered(self.still_waits(&all))?;
         if self.checks.are_on() {
             liveness::told(self.checks.streams.behind(&self.checks.model))?;
-            for (seat, node) in self.nodes.iter().enumerate() {
+            for (node_index, node) in self.nodes.iter().enumerate() {
                 if let Some(process) = node.process() {
                     let reads = process.reads_history();
-                    self.checks.watches_meet(seat, &process.replica, reads)?;
+                    self.checks
+                        .watches_meet(node_index, &process.replica, reads)?;
                     if heal.core.len() == self.voters().len() {
-                        space::sent_all(seat, process.replica.raft().sending().len())?;
+                        space::sent_all(node_index, process.replica.raft().sending().len())?;
                     }
-                    if heal.core.contains(&seat) {
-                        fresh(seat, self.age(seat), self.options.unit())?;
+                    if heal.core.contains(&node_index) {
+                        fresh(node_index, self.age(node_index), self.options.unit())?;
                     }
-                    self.checks.holds_everything(seat, &process.replica)?;
-                    self.look_at_files(seat)?;
+                    self.checks.holds_everything(node_index, &process.replica)?;
+                    self.look_at_files(node_index)?;
                 }
             }
         }
@@ -88,8 +89,10 @@ impl World {
         }
         self.advance(heal, Stage::HandOver((term, to)));
         // Concurrent writes must not keep the target from catching up.
-        let other = all.into_iter().find(|&seat| seat != leader && seat != to);
-        self.ask_apart(self.fresh(self.options.clients), other.unwrap_or(to));
+        let other = all
+            .into_iter()
+            .find(|&node_index| node_index != leader && node_index != to);
+        self.send_probe(self.fresh(self.options.clients), other.unwrap_or(to));
         let to = self.nodes[to].id;
         self.transfer_leadership(leader, to)
     }
@@ -120,45 +123,45 @@ impl World {
     pub(super) fn begin_stop(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 3);
         let (wanted, is_full) = (draw.percent(50), draw.percent(50));
-        let seat = *draw.pick(&self.voters());
+        let node_index = *draw.pick(&self.voters());
         if !wanted {
             self.begin_orphans(heal);
             return Ok(());
         }
-        if self.nodes[seat].process().is_none() {
+        if self.nodes[node_index].process().is_none() {
             self.finish();
             return Ok(());
         }
         if self.voters().len() > 1 && draw.percent(30) {
-            self.advance(heal, Stage::CutOff(seat));
+            self.advance(heal, Stage::CutOff(node_index));
             // If it can still receive, it learns of its successor.
-            self.network.isolate(seat, draw.percent(50), false);
+            self.network.isolate(node_index, draw.percent(50), false);
             let asked = match draw.percent(50) {
                 true => self.fresh(self.options.clients),
-                false => self.yet_to_come(seat),
+                false => self.yet_to_come(node_index),
             };
-            self.ask_apart(asked, seat);
+            self.send_probe(asked, node_index);
             return Ok(());
         }
         let all = self.voters();
         if all.len() > 2 && draw.percent(30) {
-            self.begin_bereft(heal, seat);
+            self.begin_with_dead_member(heal, node_index);
             return Ok(());
         }
         if !is_full && draw.percent(60) {
-            self.advance(heal, Stage::Busy(seat));
-            self.ask_apart(self.fresh(self.options.clients), seat);
+            self.advance(heal, Stage::Busy(node_index));
+            self.send_probe(self.fresh(self.options.clients), node_index);
             return Ok(());
         }
-        let led = self.led_and_can_hand_over(&all, seat);
+        let led = self.led_and_can_hand_over(&all, node_index);
         // Its disk may be full (D12), with or without the reserve.
-        let mut disk = self.nodes[seat].disk.borrow_mut();
+        let mut disk = self.nodes[node_index].disk.borrow_mut();
         match is_full && draw.percent(50) {
             true => disk.fill(0),
             false => disk.set_full(is_full),
         }
         drop(disk);
-        self.ask_to_stop(heal, seat, led)
+        self.ask_to_stop(heal, node_index, led)
     }
 
     /// If all clocks are identical, kills the leader and makes latency constant. The others then
@@ -176,7 +179,7 @@ impl World {
         self.network
             .level(self.options.config.election_timeout / 100);
         self.decommission(leader);
-        heal.core.retain(|&seat| seat != leader);
+        heal.core.retain(|&node_index| node_index != leader);
         self.advance(heal, Stage::Orphans);
     }
 
@@ -194,41 +197,43 @@ impl World {
     pub(super) fn ask_to_stop(
         &mut self,
         heal: &mut Heal,
-        seat: usize,
+        node_index: usize,
         led: Option<Term>,
     ) -> Verdict {
-        let node = &mut self.nodes[seat];
+        let node = &mut self.nodes[node_index];
         let stage = Stage::Stop {
-            seat,
+            node_index,
             incarnation: node.incarnation,
             led,
         };
         let process = node.process_mut().expect("nothing ends it but this");
         process.stopping = true;
         self.advance(heal, stage);
-        self.input(seat, Input::Shutdown)
+        self.input(node_index, Input::Shutdown)
     }
 
     /// Kills `seat` or the next member, before the leader is shut down. It must not transfer
     /// leadership to the dead member.
-    fn begin_bereft(&mut self, heal: &mut Heal, seat: usize) {
+    fn begin_with_dead_member(&mut self, heal: &mut Heal, node_index: usize) {
         let all = self.voters();
         let Some((_, leader)) = self.leader_of(&all) else {
             return self.finish();
         };
-        let gone = if seat == leader {
-            self.next_voter(seat)
+        let gone = if node_index == leader {
+            self.next_voter(node_index)
         } else {
-            seat
+            node_index
         };
         self.decommission(gone);
-        heal.core.retain(|&seat| seat != gone);
+        heal.core.retain(|&node_index| node_index != gone);
         self.advance(heal, Stage::Bereft(leader));
     }
 
     /// The term in which `seat` leads `core`, each of which could take over.
-    pub(super) fn led_and_can_hand_over(&self, core: &[usize], seat: usize) -> Option<Term> {
-        let (term, _) = self.leader_of(core).filter(|leader| leader.1 == seat)?;
+    pub(super) fn led_and_can_hand_over(&self, core: &[usize], node_index: usize) -> Option<Term> {
+        let (term, _) = self
+            .leader_of(core)
+            .filter(|leader| leader.1 == node_index)?;
         let mut members = self.nodes.iter().filter_map(|node| node.process());
         let can = members.all(|one| !one.disk_full && one.replica.raft().repairing().is_none());
         (can && core.len() > 1).then_some(term)
@@ -236,23 +241,23 @@ impl World {
 
     pub(super) fn stop(
         &mut self,
-        seat: usize,
+        node_index: usize,
         incarnation: u64,
         led: Option<Term>,
         waited: Duration,
     ) -> Verdict {
-        let is_gone = self.nodes[seat].incarnation != incarnation;
-        liveness::stopped(seat, is_gone, waited, self.options.unit())?;
+        let is_gone = self.nodes[node_index].incarnation != incarnation;
+        liveness::stopped(node_index, is_gone, waited, self.options.unit())?;
         if !is_gone {
             return Ok(());
         }
         let others = self.nodes.iter().enumerate();
-        let others = others.filter(|(other, _)| *other != seat);
+        let others = others.filter(|(other, _)| *other != node_index);
         let terms = others.filter_map(|(_, node)| {
             let raft = node.process()?.replica.raft();
             Some(raft.hard_state().term)
         });
-        liveness::succeeded(seat, led, terms.max())?;
+        liveness::succeeded(node_index, led, terms.max())?;
         self.finish();
         Ok(())
     }

@@ -45,7 +45,7 @@ impl World {
     }
 
     pub(super) fn slow_link(&mut self, heal: &Heal, leader: Leader, waited: Duration) -> Verdict {
-        let (voters, (term, seat)) = (&heal.core, leader);
+        let (voters, (term, node_index)) = (&heal.core, leader);
         ensure(
             self.leader_of(voters) == Some(leader),
             "V10",
@@ -71,7 +71,7 @@ impl World {
             self.finish();
         } else if self.clients[self.options.clients].pending.is_none() {
             let value = heal.probes.to_string().repeat(VALUE_BYTES);
-            self.ask_apart(self.put(None, &value, None), seat);
+            self.send_probe(self.put(None, &value, None), node_index);
         }
         Ok(())
     }

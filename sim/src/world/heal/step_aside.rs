@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Revision;
+use quorate_core::V2Index;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
 
@@ -26,7 +26,7 @@ pub(super) struct StepAside {
     is_injected: bool,
     writes: usize,
     /// The last write: its member, when it was sent, and the latest revision then.
-    last: Option<(usize, Time, Revision)>,
+    last: Option<(usize, Time, V2Index)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +41,8 @@ enum Cause {
 }
 
 impl StepAside {
-    pub(super) fn disk_stalled_until(&self, seat: usize) -> Option<Time> {
-        (self.cause == Cause::StalledDisk && seat == self.victim).then_some(self.end)
+    pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
+        (self.cause == Cause::StalledDisk && node_index == self.victim).then_some(self.end)
     }
 }
 
@@ -84,13 +84,13 @@ impl World {
         }
         let client = self.options.clients;
         let is_pending = self.clients[client].pending.is_some();
-        if let Some((seat, sent, before)) = scenario.last {
+        if let Some((node_index, sent, before)) = scenario.last {
             if is_pending && self.now.since(sent) < unit {
                 return Ok(());
             }
-            let replica = &self.nodes[seat].process().expect("it runs").replica;
+            let replica = &self.nodes[node_index].process().expect("it runs").replica;
             let service = Service {
-                is_healthy: seat != scenario.victim,
+                is_healthy: node_index != scenario.victim,
                 has_responded: !is_pending,
                 has_written: replica.store().revision() > before,
                 is_current: replica.store().revision() >= before,
@@ -98,16 +98,16 @@ impl World {
                 watches: replica.watches().len(),
             };
             if sent >= scenario.settled {
-                liveness::serves_or_steps_aside(seat, &service)?;
+                liveness::serves_or_steps_aside(node_index, &service)?;
             }
             self.abandon(client)?;
         }
         let stores = self.nodes.iter().filter_map(|node| node.process());
         let latest = stores.map(|it| it.replica.store().revision()).max();
         scenario.writes += 1;
-        let seat = voters[scenario.writes % voters.len()];
-        scenario.last = Some((seat, self.now, latest.unwrap_or_default()));
-        self.ask_apart(self.fresh(client), seat);
+        let node_index = voters[scenario.writes % voters.len()];
+        scenario.last = Some((node_index, self.now, latest.unwrap_or_default()));
+        self.send_probe(self.fresh(client), node_index);
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl World {
             scenario.victim = self.next_voter(leader);
         }
         let (victim, client) = (scenario.victim, self.options.clients);
-        let stream = self.clients[client].looks_back(Revision(u64::MAX >> 2));
+        let stream = self.clients[client].looks_back(V2Index(u64::MAX >> 2));
         self.open_stream(client, stream, Some(victim))?;
         match scenario.cause {
             Cause::FullDisk => return self.fill(victim, MANY_VOTES),
@@ -132,11 +132,11 @@ impl World {
     }
 
     fn enable_stepping_aside(&mut self) -> Verdict {
-        for seat in self.voters() {
-            let replica = &self.nodes[seat].process().expect("it runs").replica;
+        for node_index in self.voters() {
+            let replica = &self.nodes[node_index].process().expect("it runs").replica;
             let mut policy = replica.policy().clone();
             policy.steps_aside = true;
-            self.input(seat, Input::SetPolicy(policy))?;
+            self.input(node_index, Input::SetPolicy(policy))?;
         }
         Ok(())
     }
@@ -150,8 +150,8 @@ impl World {
         if replica.impairment().is_none() {
             self.finish();
         }
-        let patience = scenario.end.since(scenario.start) + self.options.unit() * 20;
-        let is_in_time = self.finished || self.now.since(scenario.end) <= patience;
+        let timeout = scenario.end.since(scenario.start) + self.options.unit() * 20;
+        let is_in_time = self.finished || self.now.since(scenario.end) <= timeout;
         liveness::converged("V11", &voters, is_in_time, || self.states(&voters))
     }
 }

@@ -12,29 +12,32 @@ use crate::world::World;
 
 impl World {
     /// A random voter other than `seat`.
-    pub(super) fn other_voter(&self, seat: usize, draw: &mut Draw) -> usize {
+    pub(super) fn other_voter(&self, node_index: usize, draw: &mut Draw) -> usize {
         let mut others = self.voters();
-        others.retain(|&other| other != seat);
+        others.retain(|&other| other != node_index);
         *draw.pick(&others)
     }
 
     /// The voter after `seat`, wrapping around.
-    pub(super) fn next_voter(&self, seat: usize) -> usize {
+    pub(super) fn next_voter(&self, node_index: usize) -> usize {
         let voters = self.voters();
-        *voters.iter().find(|&&it| it > seat).unwrap_or(&voters[0])
+        *voters
+            .iter()
+            .find(|&&it| it > node_index)
+            .unwrap_or(&voters[0])
     }
 
     /// Whether every voter is running with an intact log.
     pub(super) fn all_may_lead(&self) -> bool {
         self.voters()
             .iter()
-            .all(|&seat| self.nodes[seat].may_lead())
+            .all(|&node_index| self.nodes[node_index].may_lead())
     }
 
     /// The leader that all of `core` follow.
     pub(super) fn leader_of(&self, core: &[usize]) -> Option<(Term, usize)> {
-        let leader = core.iter().copied().find(|&seat| {
-            let process = self.nodes[seat].process();
+        let leader = core.iter().copied().find(|&node_index| {
+            let process = self.nodes[node_index].process();
             process.is_some_and(|process| process.replica.raft().is_leader())
         })?;
         let id = self.nodes[leader].id;
@@ -44,8 +47,8 @@ impl World {
             .raft()
             .hard_state()
             .term;
-        let all = core.iter().all(|&seat| {
-            self.nodes[seat].process().is_some_and(|process| {
+        let all = core.iter().all(|&node_index| {
+            self.nodes[node_index].process().is_some_and(|process| {
                 let raft = process.replica.raft();
                 raft.leader() == Some(id) && raft.hard_state().term == term
             })
@@ -54,8 +57,8 @@ impl World {
     }
 
     pub(super) fn equal(&self, core: &[usize]) -> bool {
-        let shown = |&seat: &usize| {
-            let replica = &self.nodes[seat].process()?.replica;
+        let shown = |&node_index: &usize| {
+            let replica = &self.nodes[node_index].process()?.replica;
             let raft = replica.raft();
             let settled = without_backlog(replica);
             let store = settled.store();
@@ -68,30 +71,34 @@ impl World {
     /// The running members outside the core, with their incarnations and terms.
     pub(super) fn apart(&self, core: &[usize]) -> Vec<(usize, u64, Term)> {
         let outside = self.nodes.iter().enumerate();
-        let outside = outside.filter(|(seat, _)| !core.contains(seat));
-        let running = outside.filter_map(|(seat, node)| {
+        let outside = outside.filter(|(node_index, _)| !core.contains(node_index));
+        let running = outside.filter_map(|(node_index, node)| {
             let raft = node.process()?.replica.raft();
-            Some((seat, node.incarnation, raft.hard_state().term))
+            Some((node_index, node.incarnation, raft.hard_state().term))
         });
         running.collect()
     }
 
-    /// Finds a request that is pending at one of `seats`, as seen by a client or by the member.
-    pub(super) fn still_waits(&self, seats: &[usize]) -> Option<(usize, String)> {
+    /// Finds a request that is pending at one of `node_indexes`, as seen by a client or by the
+    /// member.
+    pub(super) fn still_waits(&self, node_indexes: &[usize]) -> Option<(usize, String)> {
         let mut clients = self.clients.iter();
         let client = clients.find_map(|client| {
             let pending = client
                 .pending
                 .as_ref()
-                .filter(|p| seats.contains(&p.seat))?;
+                .filter(|p| node_indexes.contains(&p.seat))?;
             let what = format!("client {} waits for {pending:?}", client.number);
             Some((pending.seat, what))
         });
         client.or_else(|| {
-            seats.iter().find_map(|&seat| {
-                let process = self.nodes[seat].process()?;
+            node_indexes.iter().find_map(|&node_index| {
+                let process = self.nodes[node_index].process()?;
                 let (request, caller) = process.requests.first_key_value()?;
-                Some((seat, format!("n{seat} has {request} of {caller:?}")))
+                Some((
+                    node_index,
+                    format!("n{node_index} has {request} of {caller:?}"),
+                ))
             })
         })
     }
@@ -99,7 +106,10 @@ impl World {
     /// The time that a cluster with minimal limits needs for its outstanding work, one entry at a
     /// time: entries that a member of `core` has not applied or persisted, and expiries.
     pub(super) fn backlog(&self, core: &[usize]) -> Duration {
-        let replicas = || core.iter().filter_map(|&seat| self.nodes[seat].process());
+        let replicas = || {
+            core.iter()
+                .filter_map(|&node_index| self.nodes[node_index].process())
+        };
         let last = replicas().map(|process| process.replica.raft().last().index.0);
         let behind = replicas().map(|process| {
             let applied = process.replica.store().applied().index;
@@ -117,7 +127,9 @@ impl World {
     /// time out first.
     fn travel(&self, core: &[usize]) -> Duration {
         let rafts = || {
-            let processes = core.iter().map(|&seat| self.nodes[seat].process());
+            let processes = core
+                .iter()
+                .map(|&node_index| self.nodes[node_index].process());
             processes.map(|process| process.map(|process| process.replica.raft()))
         };
         let starts = rafts().flatten().map(Raft::log_start);
@@ -135,15 +147,18 @@ impl World {
         }
     }
 
-    pub(super) fn states(&self, seats: &[usize]) -> String {
-        let states: Vec<_> = seats.iter().map(|&seat| self.state(seat)).collect();
+    pub(super) fn states(&self, node_indexes: &[usize]) -> String {
+        let states: Vec<_> = node_indexes
+            .iter()
+            .map(|&node_index| self.state(node_index))
+            .collect();
         format!("{states:?}")
     }
 
-    fn state(&self, seat: usize) -> String {
-        match self.nodes[seat].process() {
-            None => format!("n{seat} down"),
-            Some(process) => format!("n{seat}: {}", process.replica.raft()),
+    fn state(&self, node_index: usize) -> String {
+        match self.nodes[node_index].process() {
+            None => format!("n{node_index} down"),
+            Some(process) => format!("n{node_index}: {}", process.replica.raft()),
         }
     }
 }

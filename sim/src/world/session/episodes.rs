@@ -15,7 +15,7 @@ use super::queue::{Contend, Observe};
 use super::streams::Stream;
 use super::task::{Job, Task};
 use crate::check::Verdict;
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::session::{Intent, Login, TicketUse};
 use crate::env::clock::nanos;
 use crate::rng::Draw;
@@ -90,14 +90,16 @@ fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
 impl World {
     pub(super) fn begin_episode(&mut self, number: u64) -> Verdict {
         let mut draw = self.session_draw();
-        let seat = self.session_member(&mut draw);
+        let node_index = self.session_member(&mut draw);
         // An episode that finds no member that serves v3 is put off.
-        let next = number + u64::from(seat.is_some());
+        let next = number + u64::from(node_index.is_some());
         if next < EPISODES {
             let pause = Duration::from_millis(draw.between(500, 4_000));
             self.schedule_session(self.now + pause, SessionEvent::Episode(next));
         }
-        let Some(seat) = seat else { return Ok(()) };
+        let Some(node_index) = node_index else {
+            return Ok(());
+        };
         let (theme, start) = (
             draw.weighted(&[4, 3, 3]),
             self.now + Duration::from_millis(30),
@@ -113,11 +115,13 @@ impl World {
             let at = start + Duration::from_nanos(draw.below(window));
             self.schedule_session(at, SessionEvent::Act(action));
         }
-        let auth = self.session_auth(seat);
+        let auth = self.session_auth(node_index);
         if theme < 2 {
             self.act(Action::Grant)?;
         }
-        if auth.is_enabled() && auth.users().contains_key(ADMIN) || !self.serves_sessions(seat) {
+        if auth.is_enabled() && auth.users().contains_key(ADMIN)
+            || !self.serves_sessions(node_index)
+        {
             return Ok(());
         }
         // The other clients turn authentication on and off too, so this needs no permission.
@@ -126,16 +130,16 @@ impl World {
             admitted: None,
             operation: Operation::Authorize(workload::setup(&mut draw)),
         };
-        let operation = self.new_link(seat, &mut draw).1.next_id();
-        self.submit_request(seat, operation, Asked::Write(setup.into()))
+        let operation = self.new_link(node_index, &mut draw).1.next_id();
+        self.submit_request(node_index, operation, Invocation::Write(setup.into()))
     }
 
     pub(super) fn act(&mut self, action: Action) -> Verdict {
         let draw = &mut self.session_draw();
-        let Some(seat) = self.session_member(draw) else {
+        let Some(node_index) = self.session_member(draw) else {
             return Ok(());
         };
-        let (id, link) = self.new_link(seat, draw);
+        let (id, link) = self.new_link(node_index, draw);
         let value = Value::from(format!("s{id}").as_str());
         let admin_percent = match action {
             Action::Put | Action::Grant => 100,
@@ -157,11 +161,12 @@ impl World {
         let is_stream = matches!(job, Job::Stream(_));
         let is_lasting =
             |job: &Job| matches!(job, Job::Stream(_) | Job::V2Watch(_) | Job::Observe(_));
-        let lasting = self.tasks_where(|task| is_lasting(&task.job) && self.is_awake(task.seat));
+        let lasting =
+            self.tasks_where(|task| is_lasting(&task.job) && self.is_awake(task.node_index));
         self.spawn(
             id,
             Task {
-                seat,
+                node_index,
                 login,
                 link,
                 job,
@@ -190,12 +195,12 @@ impl World {
 
     pub(super) fn release(&mut self, ticket: Ticket) {
         let draw = &mut self.session_draw();
-        if let Some(seat) = self.session_member(draw) {
-            let (id, link) = self.new_link(seat, draw);
+        if let Some(node_index) = self.session_member(draw) {
+            let (id, link) = self.new_link(node_index, draw);
             self.spawn(
                 id,
                 Task {
-                    seat,
+                    node_index,
                     login: Login::Certificate(ADMIN),
                     link,
                     job: Job::Start(
@@ -315,11 +320,11 @@ impl World {
     /// Sends several requests without waiting for responses, as clientv3 may.
     fn send_stream_requests(&mut self, id: u64, draw: &mut Draw) {
         if let Some(Task {
-            seat,
+            node_index,
             job: Job::Stream(stream),
             ..
         }) = self.sessions.tasks.get_mut(&id)
-            && let Some(process) = self.nodes[*seat].process()
+            && let Some(process) = self.nodes[*node_index].process()
         {
             let revision = process.replica.store().v3_revision();
             let requests =

@@ -9,7 +9,7 @@ use quorate_core::store::v3::{Notification, Watch, WatchUpdate};
 use quorate_core::store::{Auth, Event, Filter};
 use quorate_core::{Index, RequestError, WatchId};
 
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::session::{DeliveryCheck, Login};
 
 /// Tasks number their streams, watches and operations from here, apart from the other clients.
@@ -30,7 +30,7 @@ pub(in crate::world) const fn task_of(id: u64) -> Option<u64> {
 #[derive(Debug)]
 pub(super) enum Outgoing {
     /// A request, and the number of its operation.
-    Submit(u64, Asked),
+    Submit(u64, Invocation),
     Open(WatchId, Watch, u32),
     Control(WatchControl),
     OpenV2(WatchId, Filter),

@@ -15,7 +15,7 @@ use quorate_core::{Instant, RequestError, RequestId, WatchId};
 use super::link::{Outgoing, V2_CREDIT, task_of};
 use super::{SessionEvent, task::Task};
 use crate::check::Verdict;
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::session::{Answer, RequestCheck, lease_checked};
 use crate::env::clock::Time;
 use crate::workload::client::Attempt;
@@ -27,7 +27,7 @@ use crate::world::node::Caller;
 /// submission, which was a different command if it was authorized under other permissions.
 pub(in crate::world) fn may_share_id(letter: &Attempt) -> bool {
     task_of(letter.operation).is_some()
-        && matches!(&letter.asked, Asked::Write(command) if command.client.is_some())
+        && matches!(&letter.asked, Invocation::Write(command) if command.client.is_some())
 }
 
 fn digest(notification: &Notification) -> u64 {
@@ -41,24 +41,29 @@ fn digest(notification: &Notification) -> u64 {
 
 impl World {
     /// Passes a task's messages to its member.
-    pub(super) fn flush(&mut self, seat: usize, stream: u64, messages: Vec<Outgoing>) -> Verdict {
-        let incarnation = self.nodes[seat].incarnation;
+    pub(super) fn flush(
+        &mut self,
+        node_index: usize,
+        stream: u64,
+        messages: Vec<Outgoing>,
+    ) -> Verdict {
+        let incarnation = self.nodes[node_index].incarnation;
         let mut needs_turn = false;
         for message in messages {
-            let Some(process) = self.nodes[seat]
+            let Some(process) = self.nodes[node_index]
                 .process()
-                .filter(|_| self.is(seat, incarnation))
+                .filter(|_| self.is(node_index, incarnation))
             else {
                 return Ok(());
             };
             let (replica, checks) = (&process.replica, &mut self.checks);
             let input = match message {
                 Outgoing::Submit(operation, asked) => {
-                    self.submit_request(seat, operation, asked)?;
+                    self.submit_request(node_index, operation, asked)?;
                     continue;
                 }
                 Outgoing::Open(watch, filter, credit) => {
-                    checks.v3_watch_opens(seat, stream, watch, &filter, credit, replica);
+                    checks.v3_watch_opens(node_index, stream, watch, &filter, credit, replica);
                     Input::WatchV3 {
                         stream,
                         watch,
@@ -68,14 +73,18 @@ impl World {
                 }
                 Outgoing::Control(control) => {
                     if control == WatchControl::StreamProgress {
-                        checks.v3_progress_requested(seat, stream, replica.store().v3_revision());
+                        checks.v3_progress_requested(
+                            node_index,
+                            stream,
+                            replica.store().v3_revision(),
+                        );
                     }
                     Input::control(stream, control)
                 }
                 Outgoing::OpenV2(watch, filter) => {
                     checks
                         .streams
-                        .opens(watch.0, watch, seat, &filter, None, false);
+                        .opens(watch.0, watch, node_index, &filter, None, false);
                     Input::Watch {
                         watch,
                         filter,
@@ -88,11 +97,11 @@ impl World {
                     Input::Unwatch { watch }
                 }
             };
-            self.absorb(seat, input);
+            self.absorb(node_index, input);
             needs_turn = true;
         }
         if needs_turn {
-            self.take_turn(seat)
+            self.take_turn(node_index)
         } else {
             Ok(())
         }
@@ -103,14 +112,19 @@ impl World {
         self.checks.streams.forgets(watch.0);
     }
 
-    pub(super) fn submit_request(&mut self, seat: usize, operation: u64, asked: Asked) -> Verdict {
-        let incarnation = self.nodes[seat].incarnation;
-        let process = self.nodes[seat]
+    pub(super) fn submit_request(
+        &mut self,
+        node_index: usize,
+        operation: u64,
+        asked: Invocation,
+    ) -> Verdict {
+        let incarnation = self.nodes[node_index].incarnation;
+        let process = self.nodes[node_index]
             .process_mut()
             .expect("the task's member runs");
         let request = RequestId(process.taken + 1);
         let timeout = Event::Cancel {
-            seat,
+            seat: node_index,
             incarnation,
             request,
         };
@@ -120,11 +134,12 @@ impl World {
             client: self.options.clients,
             operation,
             attempt: 1,
-            seat,
+            seat: node_index,
             asked,
             is_needless: false,
         });
-        let (Some(call), Asked::Write(command)) = (lease_checked(&letter.asked), &letter.asked)
+        let (Some(call), Invocation::Write(command)) =
+            (lease_checked(&letter.asked), &letter.asked)
         else {
             return self.arrive(&letter);
         };
@@ -136,11 +151,16 @@ impl World {
         };
         process.requests.insert(request, caller);
         self.checks.witness.hands_in(command);
-        self.checks
-            .before_request(self.now, seat, request, &letter.asked, &process.replica);
+        self.checks.before_request(
+            self.now,
+            node_index,
+            request,
+            &letter.asked,
+            &process.replica,
+        );
         let (call, admitted) = (call.clone(), command.admitted);
         self.input(
-            seat,
+            node_index,
             Input::Call {
                 request,
                 call,
@@ -205,20 +225,20 @@ impl World {
     /// Queues an update for a task's stream.
     pub(in crate::world) fn notify_task(
         &mut self,
-        seat: usize,
+        node_index: usize,
         notification: &Notification,
     ) -> Verdict {
         let (sessions, stream) = (&mut self.sessions, notification.stream);
         let Some(task) = task_of(stream).and_then(|id| sessions.tasks.get_mut(&id)) else {
             return Ok(());
         };
-        self.checks.check_v3_update(seat, notification)?;
+        self.checks.check_v3_update(node_index, notification)?;
         let link = &mut task.link;
         if let (Some(watch), WatchUpdate::Events(batch)) =
             (notification.watch, &notification.update)
         {
             link.check
-                .charges(seat, watch, batch.credit(), link.limits.credit_bytes)?;
+                .charges(node_index, watch, batch.credit(), link.limits.credit_bytes)?;
         }
         link.check.queues(self.now, digest(notification));
         let due = sessions
@@ -239,7 +259,7 @@ impl World {
             return Ok(());
         };
         let (link, item) = (&mut task.link, (watch, Arc::clone(event)));
-        link.check.charges(task.seat, watch, 1, V2_CREDIT)?;
+        link.check.charges(task.node_index, watch, 1, V2_CREDIT)?;
         link.check.queues(self.now, event.id.index().0);
         let due = sessions
             .pacer
@@ -291,11 +311,16 @@ impl World {
         {
             self.schedule_session(Time(at.0).max(self.now), SessionEvent::Deliver);
         }
-        let (id, Task { link, seat, .. }) = self.sessions.owner(id).expect("the task exists");
-        link.check.is_timely(*seat, self.now)?;
+        let (
+            id,
+            Task {
+                link, node_index, ..
+            },
+        ) = self.sessions.owner(id).expect("the task exists");
+        link.check.is_timely(*node_index, self.now)?;
         let digests = notifications.iter().map(digest);
         let mut digests = digests.chain(events.iter().map(|it| it.1.id.index().0));
-        digests.try_for_each(|digest| link.check.delivers(*seat, digest))?;
+        digests.try_for_each(|digest| link.check.delivers(*node_index, digest))?;
         if !notifications.is_empty() || !events.is_empty() {
             link.inbox.extend(notifications);
             link.v2_inbox.extend(events);

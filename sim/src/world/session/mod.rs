@@ -27,7 +27,7 @@ pub(super) use member::may_share_id;
 use super::World;
 use super::agenda::Due;
 use crate::check::Verdict;
-use crate::check::session::Truth;
+use crate::check::session::TrueState;
 use crate::env::clock::{Time, nanos};
 use crate::rng::{Draw, Purpose};
 use crate::trace;
@@ -123,8 +123,8 @@ impl World {
     }
 
     /// The process at `seat` has ended, and its tasks with it.
-    pub(super) fn drop_tasks(&mut self, seat: usize) {
-        for id in self.tasks_where(|task| task.seat == seat) {
+    pub(super) fn drop_tasks(&mut self, node_index: usize) {
+        for id in self.tasks_where(|task| task.node_index == node_index) {
             if let Some(watch) = self.sessions.tasks.remove(&id).and_then(|it| it.v2_watch()) {
                 self.forget_v2_watch(watch);
             }
@@ -149,24 +149,26 @@ impl World {
             .collect()
     }
 
-    fn serves_sessions(&self, seat: usize) -> bool {
-        let process = self.nodes[seat].process();
-        self.is_awake(seat) && process.is_some_and(|it| it.replica.store().v3_revision() > 0)
+    fn serves_sessions(&self, node_index: usize) -> bool {
+        let process = self.nodes[node_index].process();
+        self.is_awake(node_index) && process.is_some_and(|it| it.replica.store().v3_revision() > 0)
     }
 
     /// A random member that serves v3.
     fn session_member(&self, draw: &mut Draw) -> Option<usize> {
-        let seats = self.seats_where(|seat| self.serves_sessions(seat));
-        (!seats.is_empty()).then(|| *draw.pick(&seats))
+        let node_indexes = self.nodes_where(|node_index| self.serves_sessions(node_index));
+        (!node_indexes.is_empty()).then(|| *draw.pick(&node_indexes))
     }
 
-    fn session_auth(&self, seat: usize) -> Arc<Auth> {
-        let process = self.nodes[seat].process().expect("the task's member runs");
+    fn session_auth(&self, node_index: usize) -> Arc<Auth> {
+        let process = self.nodes[node_index]
+            .process()
+            .expect("the task's member runs");
         Arc::clone(process.replica.store().auth())
     }
 
     /// Numbers a new task, and lowers the limits of its stream.
-    fn new_link(&mut self, seat: usize, draw: &mut Draw) -> (u64, Link) {
+    fn new_link(&mut self, node_index: usize, draw: &mut Draw) -> (u64, Link) {
         let mut limits = StreamLimits::default();
         limits.credit_bytes = *draw.pick(&[1, 600, 600, 2_000, limits.credit_bytes]);
         if draw.one_in(6) {
@@ -174,15 +176,15 @@ impl World {
         }
         self.sessions.last_task += 1;
         let id = self.sessions.last_task;
-        (id, Link::new(id, self.session_auth(seat), limits))
+        (id, Link::new(id, self.session_auth(node_index), limits))
     }
 
     fn spawn(&mut self, id: u64, task: Task) {
         self.log
-            .line(self.now, self.trace.steps(), &[task.seat], || {
+            .line(self.now, self.trace.steps(), &[task.node_index], || {
                 format!(
                     "n{} starts task {id} of {:?}: {:?}",
-                    task.seat, task.login, task.job
+                    task.node_index, task.login, task.job
                 )
             });
         self.sessions.tasks.insert(id, task);
@@ -205,17 +207,22 @@ impl World {
         let Some(mut task) = self.sessions.tasks.remove(&id) else {
             return Ok(());
         };
-        let (seat, stream) = (task.seat, task.link.stream);
-        if !self.is_awake(seat) {
-            self.schedule_session(self.nodes[seat].paused_until, SessionEvent::Run(id));
+        let (node_index, stream) = (task.node_index, task.link.stream);
+        if !self.is_awake(node_index) {
+            self.schedule_session(self.nodes[node_index].paused_until, SessionEvent::Run(id));
             self.sessions.tasks.insert(id, task);
             return Ok(());
         }
         let (mut draw, mut marks) = (self.session_draw(), Vec::new());
         task.is_scheduled = false;
-        task.link.auth = self.session_auth(seat);
+        task.link.auth = self.session_auth(node_index);
         task.link.is_full = draw.one_in(40);
-        let flow = task.run(&mut draw, self.truth(seat), self.is_idle(seat), &mut marks)?;
+        let flow = task.run(
+            &mut draw,
+            self.truth(node_index),
+            self.is_idle(node_index),
+            &mut marks,
+        )?;
         for mark in marks {
             self.checks.model.marks.add(mark);
         }
@@ -226,7 +233,7 @@ impl World {
         }
         let messages = task.link.outgoing.take();
         self.sessions.tasks.insert(id, task);
-        self.flush(seat, stream, messages)?;
+        self.flush(node_index, stream, messages)?;
         match flow {
             Flow::Done => return self.close_task(id),
             Flow::Yield => self.wake(id),
@@ -239,13 +246,13 @@ impl World {
         let Some(task) = self.sessions.tasks.remove(&id) else {
             return Ok(());
         };
-        let (seat, stream) = (task.seat, task.link.stream);
+        let (node_index, stream) = (task.node_index, task.link.stream);
         if let Some(watch) = task.v2_watch() {
-            self.flush(seat, stream, vec![Outgoing::CloseV2(watch)])
+            self.flush(node_index, stream, vec![Outgoing::CloseV2(watch)])
         } else if matches!(task.job, Job::Start(..) | Job::Single(_)) {
             Ok(())
         } else {
-            self.input(seat, Input::CloseStream { stream })
+            self.input(node_index, Input::CloseStream { stream })
         }
     }
 
@@ -254,8 +261,8 @@ impl World {
         let mut tasks = std::mem::take(&mut self.sessions.tasks);
         let mut outdated = Vec::new();
         let verdict = tasks.iter_mut().try_for_each(|(&id, task)| {
-            task.link.check.is_timely(task.seat, self.now)?;
-            let replica = &self.nodes[task.seat]
+            task.link.check.is_timely(task.node_index, self.now)?;
+            let replica = &self.nodes[task.node_index]
                 .process()
                 .expect("its member runs")
                 .replica;
@@ -264,8 +271,8 @@ impl World {
                 return Ok(());
             }
             let truth = self
-                .truth(task.seat)
-                .filter(|_| task.is_idle() && self.is_idle(task.seat));
+                .truth(task.node_index)
+                .filter(|_| task.is_idle() && self.is_idle(task.node_index));
             truth.map_or(Ok(()), |truth| {
                 task.rests(truth, |it| replica.watches().is_live(it))
             })
@@ -276,8 +283,8 @@ impl World {
     }
 
     /// Whether a member has given its watches everything that it has applied.
-    fn is_idle(&self, seat: usize) -> bool {
-        self.nodes[seat].process().is_some_and(|process| {
+    fn is_idle(&self, node_index: usize) -> bool {
+        self.nodes[node_index].process().is_some_and(|process| {
             let (store, watches) = (process.replica.store(), process.replica.watches());
             !process.reads_history()
                 && !watches.has_work()
@@ -286,14 +293,14 @@ impl World {
         })
     }
 
-    fn truth(&self, seat: usize) -> Option<Truth<'_>> {
-        let process = self.nodes[seat]
+    fn truth(&self, node_index: usize) -> Option<TrueState<'_>> {
+        let process = self.nodes[node_index]
             .process()
             .filter(|_| self.checks.are_on())?;
-        Some(Truth {
+        Some(TrueState {
             model: &self.checks.model,
             ledger: &self.checks.ledger,
-            seat,
+            node_index,
             applied: process.replica.store().applied().index,
             acknowledged: self.checks.witness.acknowledged(),
         })

@@ -11,7 +11,7 @@ use quorate_core::{Index, RequestError};
 
 use super::link::Outgoing;
 use super::task::{Context, Flow};
-use crate::check::linearizability::Asked;
+use crate::check::linearizability::Invocation;
 use crate::check::session::{Answer, Intent, RequestCheck};
 use crate::check::{Verdict, Violation};
 use crate::marks::CoverageMark;
@@ -40,7 +40,7 @@ enum Phase {
     CatchingUp,
     Submitted,
     /// A v2 watch is being opened.
-    Opening,
+    RecoveredState,
 }
 
 pub(super) fn access(intent: &Intent) -> Access<'_> {
@@ -94,7 +94,7 @@ impl Request {
                 self.authorization
                     .identified(Arc::clone(auth), identity, need);
             }
-            Phase::Opening => self.authorization.completed(need, Completion::Done),
+            Phase::RecoveredState => self.authorization.completed(need, Completion::Done),
             Phase::CatchingUp => {
                 let Some(answer) = cx.answer.take() else {
                     return Ok(Flow::Wait);
@@ -137,7 +137,7 @@ impl Request {
             }
             Step::CatchUp => {
                 self.phase = Phase::CatchingUp;
-                cx.submit(Asked::Read(Query {
+                cx.submit(Invocation::Read(Query {
                     path: Path::root().child(b"_"),
                     recursive: false,
                     consistency: Consistency::Linearizable,
@@ -182,11 +182,11 @@ impl Request {
                 .write(id.clone(), operation.clone())
                 .expect("the permit allows the write"),
             Intent::Read(_, query) => {
-                cx.submit(Asked::Read(query.clone()));
+                cx.submit(Invocation::Read(query.clone()));
                 return self.count(cx, None);
             }
             Intent::Range(_) => {
-                self.phase = Phase::Opening;
+                self.phase = Phase::RecoveredState;
                 return self.count(cx, None);
             }
             Intent::Watch(_, filter) => {
@@ -195,12 +195,12 @@ impl Request {
                     cx.link.post(Outgoing::CloseV2(replaced));
                 }
                 cx.link.post(Outgoing::OpenV2(watch, filter.clone()));
-                self.phase = Phase::Opening;
+                self.phase = Phase::RecoveredState;
                 return self.count(cx, None);
             }
         };
         let admitted = command.admitted;
-        cx.submit(Asked::Write(command.into()));
+        cx.submit(Invocation::Write(command.into()));
         self.count(cx, admitted)
     }
 

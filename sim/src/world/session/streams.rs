@@ -14,7 +14,7 @@ use quorate_core::{Index, WatchId};
 use super::link::V2_CREDIT;
 use super::request::access;
 use super::task::{Context, Flow};
-use crate::check::session::{Intent, Login, StreamCheck, StreamRequest, Truth, V2WatchCheck};
+use crate::check::session::{Intent, Login, StreamCheck, StreamRequest, TrueState, V2WatchCheck};
 use crate::check::{Verdict, Violation, ensure};
 use crate::marks::CoverageMark;
 
@@ -79,9 +79,9 @@ impl Stream {
         self.machine.create(cx.link, filter, options, verdict);
     }
 
-    pub(super) fn rests(&mut self, truth: Truth<'_>, login: &Login) -> Verdict {
+    pub(super) fn rests(&mut self, truth: TrueState<'_>, login: &Login) -> Verdict {
         self.check.rests(truth, login)?;
-        ensure(self.requests.is_empty(), "S4", &[truth.seat], || {
+        ensure(self.requests.is_empty(), "S4", &[truth.node_index], || {
             format!("{self:?} no longer reads requests")
         })
     }

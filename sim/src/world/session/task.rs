@@ -6,8 +6,8 @@ use super::link::{Link, Outgoing};
 use super::queue::{Contend, Observe};
 use super::request::Request;
 use super::streams::{Stream, V2Watch};
-use crate::check::linearizability::Asked;
-use crate::check::session::{Answer, Intent, Login, TicketUse, Truth};
+use crate::check::linearizability::Invocation;
+use crate::check::session::{Answer, Intent, Login, TicketUse, TrueState};
 use crate::check::{Verdict, Violation};
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
@@ -17,7 +17,7 @@ const STEPS_MAX: usize = 10_000;
 
 #[derive(Debug)]
 pub(super) struct Task {
-    pub seat: usize,
+    pub node_index: usize,
     pub login: Login,
     pub link: Link,
     pub job: Job,
@@ -58,7 +58,7 @@ pub(super) struct Context<'a> {
     pub answer: &'a mut Option<Answer>,
     pub draw: &'a mut Draw,
     /// `None` if the checks are off. A task's behavior must not depend on it (X5).
-    pub truth: Option<Truth<'a>>,
+    pub truth: Option<TrueState<'a>>,
     pub is_member_idle: bool,
     pub marks: &'a mut Vec<CoverageMark>,
     /// The next request of the job.
@@ -66,11 +66,11 @@ pub(super) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn check(&self, check: impl FnOnce(Truth<'a>) -> Verdict) -> Verdict {
+    pub(super) fn check(&self, check: impl FnOnce(TrueState<'a>) -> Verdict) -> Verdict {
         self.truth.map_or(Ok(()), check)
     }
 
-    pub(super) fn submit(&mut self, asked: Asked) {
+    pub(super) fn submit(&mut self, asked: Invocation) {
         let operation = self.link.next_id();
         self.link.post(Outgoing::Submit(operation, asked));
     }
@@ -91,7 +91,7 @@ impl Task {
     pub(super) fn run(
         &mut self,
         draw: &mut Draw,
-        truth: Option<Truth<'_>>,
+        truth: Option<TrueState<'_>>,
         is_member_idle: bool,
         marks: &mut Vec<CoverageMark>,
     ) -> Result<Flow, Violation> {
@@ -121,7 +121,7 @@ impl Task {
             }
         }
         let what = format!("livelock: {:?} with {:?}", self.job, self.request);
-        Err(Violation::new("U4", &[self.seat], what))
+        Err(Violation::new("U4", &[self.node_index], what))
     }
 
     /// The v2 watch that the task has open at its member.
@@ -138,7 +138,11 @@ impl Task {
     }
 
     /// Checks an idle task of an idle member.
-    pub(super) fn rests(&mut self, truth: Truth<'_>, is_live: impl Fn(WatchId) -> bool) -> Verdict {
+    pub(super) fn rests(
+        &mut self,
+        truth: TrueState<'_>,
+        is_live: impl Fn(WatchId) -> bool,
+    ) -> Verdict {
         match &mut self.job {
             Job::Start(..) | Job::Single(_) => Ok(()),
             Job::V2Watch(it) => it.check.rests(truth, &self.login, is_live(it.watch)),

@@ -21,13 +21,13 @@ pub(in super::super) struct Guide<'a> {
 
 impl<'a> Guide<'a> {
     /// Groups the ledger's `changes` by partition.
-    pub(in super::super) fn new(book: &Prepared, changes: &'a [Change], whole: bool) -> Self {
+    pub(in super::super) fn new(prepared: &Prepared, changes: &'a [Change], whole: bool) -> Self {
         let mut parts: BTreeMap<PathId, Vec<&'a Change>> = BTreeMap::new();
         for change in changes {
             let top = if whole {
                 Some(ROOT)
             } else {
-                book.names.top(&change.path)
+                prepared.names.top(&change.path)
             };
             // No request or response mentions this partition.
             if let Some(top) = top {
@@ -83,7 +83,7 @@ impl Search<'_> {
         let unseen: Vec<usize> = self.open_hidden(end).collect();
         for op in unseen {
             let ask = self.ops[op].ask;
-            if !could_make(&ask, change, self.book) {
+            if !could_make(&ask, change, self.prepared) {
                 continue;
             }
             let before = self.marks();
@@ -106,7 +106,7 @@ impl Search<'_> {
 
     fn expires(&mut self, change: &Change, end: u64, aliases: &Aliases<'_>) -> bool {
         let alias = aliases.get(&change.path).copied();
-        let Some(path) = alias.or_else(|| self.book.names.find(&change.path)) else {
+        let Some(path) = alias.or_else(|| self.prepared.names.find(&change.path)) else {
             return false;
         };
         let lease = self.state.node(path).and_then(|node| node.lease);
@@ -124,7 +124,7 @@ impl Search<'_> {
             return node.is_none();
         }
         let value = change.node.value.as_ref();
-        let value = value.map(|value| self.book.names.find_value(value));
+        let value = value.map(|value| self.prepared.names.find_value(value));
         let granted = change.node.lease.map(|lease| nanos(lease.granted));
         node.is_some_and(|node| {
             // A value that is not interned belongs to no client, and matches nothing.
@@ -134,8 +134,8 @@ impl Search<'_> {
 }
 
 /// Whether `ask` has the path and action of `change`.
-fn could_make(ask: &Ask, change: &Change, book: &Prepared) -> bool {
-    let path = &book.names.place(ask.path()).path;
+fn could_make(ask: &Ask, change: &Change, prepared: &Prepared) -> bool {
+    let path = &prepared.names.place(ask.path()).path;
     if ask.action() != Some(change.action) {
         return false;
     }
@@ -145,7 +145,7 @@ fn could_make(ask: &Ask, change: &Change, book: &Prepared) -> bool {
             let left = change.node.value.as_ref();
             let is_left = match *content {
                 Content::Value(value) => {
-                    left.is_none_or(|left| book.names.find_value(left) == Some(value))
+                    left.is_none_or(|left| prepared.names.find_value(left) == Some(value))
                 }
                 Content::Directory | Content::Kept => true,
             };

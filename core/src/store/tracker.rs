@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::mem;
 
 use super::key::Key;
-use super::row::{Row, RowKey, weigh, weigh_with};
+use super::row::{Row, RowKey, hash_and_size, hash_and_size_with};
 
 /// The scratch buffer is freed when it grows beyond this many bytes.
 const SCRATCH_MAX: usize = 1 << 16;
@@ -15,7 +15,7 @@ const SCRATCH_MAX: usize = 1 << 16;
 /// Invariant: `hash` is the wrapping sum of the hashes of all rows, including retained history
 /// events that are only on disk.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct ChangeTracker {
     hash: u128,
     /// The encoded size of all rows other than events.
     bytes: u64,
@@ -23,7 +23,7 @@ pub(super) struct Ledger {
     scratch: Vec<u8>,
 }
 
-impl Ledger {
+impl ChangeTracker {
     /// Records that the row `key` changed from `old` to `new`. Returns the encoded size of each, or
     /// zero for `None`.
     pub(super) fn change(&mut self, key: RowKey, old: Option<Row>, new: Option<Row>) -> (u64, u64) {
@@ -31,22 +31,24 @@ impl Ledger {
             old.is_some() || new.is_some(),
             "no row, before or after: {key:?}"
         );
-        let gone = old.map_or(0, |row| self.weigh_out(&key, &row));
-        let come = new.as_ref().map_or(0, |row| self.weigh_in(&key, row));
+        let gone = old.map_or(0, |row| self.hash_remove(&key, &row));
+        let come = new.as_ref().map_or(0, |row| self.hash_add(&key, row));
         self.rows.insert(key, new);
         (gone, come)
     }
 
     /// Adds a key to the hash only.
     pub(super) fn add_key(&mut self, name: &RowKey, key: &Key) {
-        let (hash, length) = weigh_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
+        let (hash, length) =
+            hash_and_size_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
         self.add(hash);
         self.bytes += length;
     }
 
     /// Takes a key out of the hash only.
     pub(super) fn subtract_key(&mut self, name: &RowKey, key: &Key) {
-        let (hash, length) = weigh_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
+        let (hash, length) =
+            hash_and_size_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
         self.subtract(hash);
         self.bytes = self.bytes.saturating_sub(length);
     }
@@ -57,16 +59,16 @@ impl Ledger {
     }
 
     /// Adds a row to the hash without queuing it, and returns its encoded size.
-    pub(super) fn weigh_in(&mut self, key: &RowKey, row: &Row) -> u64 {
-        let (hash, length) = self.weigh(key, row);
+    pub(super) fn hash_add(&mut self, key: &RowKey, row: &Row) -> u64 {
+        let (hash, length) = self.hash_and_size(key, row);
         self.hash = self.hash.wrapping_add(hash);
         self.bytes += length;
         length
     }
 
     /// Computes a row's hash and encoded size, without recording anything.
-    pub(super) fn weigh(&mut self, key: &RowKey, row: &Row) -> (u128, u64) {
-        let weight = weigh(key, row, &mut self.scratch);
+    pub(super) fn hash_and_size(&mut self, key: &RowKey, row: &Row) -> (u128, u64) {
+        let weight = hash_and_size(key, row, &mut self.scratch);
         if self.scratch.capacity() > SCRATCH_MAX {
             self.scratch = Vec::new();
         }
@@ -110,8 +112,8 @@ impl Ledger {
     }
 
     /// Subtracts a row from the hash without queuing its deletion, and returns its encoded size.
-    pub(super) fn weigh_out(&mut self, key: &RowKey, row: &Row) -> u64 {
-        let (hash, length) = self.weigh(key, row);
+    pub(super) fn hash_remove(&mut self, key: &RowKey, row: &Row) -> u64 {
+        let (hash, length) = self.hash_and_size(key, row);
         self.hash = self.hash.wrapping_sub(hash);
         self.bytes = self.bytes.saturating_sub(length);
         length

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::blocking::{Answer, Lost, ask, ask_as, history};
-use crate::cluster::{Cluster, PATIENCE};
+use crate::support::blocking::{NoResponse, Response, ask, ask_as, history};
+use crate::support::cluster::{Cluster, TIMEOUT};
 
 const WRITERS: usize = 8;
 
@@ -35,7 +35,7 @@ struct Known {
 
 /// The operation that a writer repeats.
 #[derive(Clone, Copy, Debug)]
-enum Habit {
+enum WriterKind {
     /// Puts each value under a new key.
     Put,
     /// Appends to a shared queue.
@@ -48,20 +48,20 @@ enum Habit {
     Count,
 }
 
-const HABITS: [Habit; WRITERS] = [
-    Habit::Put,
-    Habit::Put,
-    Habit::Append,
-    Habit::Append,
-    Habit::AppendNamed,
-    Habit::PutNamed,
-    Habit::Count,
-    Habit::Count,
+const WRITER_KINDS: [WriterKind; WRITERS] = [
+    WriterKind::Put,
+    WriterKind::Put,
+    WriterKind::Append,
+    WriterKind::Append,
+    WriterKind::AppendNamed,
+    WriterKind::PutNamed,
+    WriterKind::Count,
+    WriterKind::Count,
 ];
 
 /// A change in one member's availability.
 #[derive(Clone, Copy, Debug)]
-enum Deed {
+enum AvailabilityChange {
     Killed,
     Serves,
 }
@@ -81,7 +81,7 @@ async fn a_storm_of_kills_loses_nothing_and_doubles_nothing() {
         })
         .collect();
 
-    let deeds = rage(&mut cluster, Duration::from_secs(seconds)).await;
+    let timeline = kill_and_restart(&mut cluster, Duration::from_secs(seconds)).await;
     stop.store(true, Ordering::SeqCst);
     let known = tokio::task::spawn_blocking(move || {
         let join = |writer: thread::JoinHandle<Known>| writer.join().expect("no writer panics");
@@ -90,11 +90,11 @@ async fn a_storm_of_kills_loses_nothing_and_doubles_nothing() {
     let known = known.await.expect("no panic");
     cluster.agreement().await;
     let done: usize = known.iter().map(|known| known.done.len()).sum();
-    let longest = longest_pause(&known, &deeds);
+    let longest = longest_pause(&known, &timeline);
     assert!(done >= 200, "{done} writes: the load was no load");
     assert!(
         longest <= 2 * ELECTION_TIMEOUT + Duration::from_secs(1),
-        "nothing was written for {longest:?} though a majority served: {deeds:?}"
+        "nothing was written for {longest:?} though a majority served: {timeline:?}"
     );
 
     let leader = cluster.leader().await;
@@ -109,10 +109,13 @@ async fn a_storm_of_kills_loses_nothing_and_doubles_nothing() {
 }
 
 /// Kills and restarts members for `length`, and returns the timeline.
-async fn rage(cluster: &mut Cluster, length: Duration) -> Vec<(Instant, Deed)> {
+async fn kill_and_restart(
+    cluster: &mut Cluster,
+    length: Duration,
+) -> Vec<(Instant, AvailabilityChange)> {
     let end = Instant::now() + length;
-    let mut deeds = vec![(Instant::now(), Deed::Serves); 3];
-    let mut dice = Dice::new();
+    let mut timeline = vec![(Instant::now(), AvailabilityChange::Serves); 3];
+    let mut dice = Xorshift::new();
     for round in 1.. {
         // This sleep sets how long the load runs; it does not wait for a condition.
         tokio::time::sleep(PAUSE).await;
@@ -124,7 +127,7 @@ async fn rage(cluster: &mut Cluster, length: Duration) -> Vec<(Instant, Deed)> {
             _ => vec![dice.below(3)],
         };
         for &place in &victims {
-            deeds.push((Instant::now(), Deed::Killed));
+            timeline.push((Instant::now(), AvailabilityChange::Killed));
             cluster.kill(place);
         }
         for &place in &victims {
@@ -133,13 +136,13 @@ async fn rage(cluster: &mut Cluster, length: Duration) -> Vec<(Instant, Deed)> {
         let cluster = &*cluster;
         let back = victims.iter().map(|&place| async move {
             cluster.serves(place).await;
-            (Instant::now(), Deed::Serves)
+            (Instant::now(), AvailabilityChange::Serves)
         });
-        deeds.extend(futures(back.collect()).await);
+        timeline.extend(futures(back.collect()).await);
     }
-    deeds.sort_by_key(|&(when, _)| when);
-    deeds.push((Instant::now(), Deed::Killed));
-    deeds
+    timeline.sort_by_key(|&(when, _)| when);
+    timeline.push((Instant::now(), AvailabilityChange::Killed));
+    timeline
 }
 
 /// Awaits all the futures concurrently.
@@ -165,7 +168,7 @@ async fn futures<F: Future>(all: Vec<F>) -> Vec<F::Output> {
 
 /// The longest time without a successful write while a quorum was serving. Each kill restarts the
 /// measurement, because the cluster may need an election after each.
-fn longest_pause(known: &[Known], deeds: &[(Instant, Deed)]) -> Duration {
+fn longest_pause(known: &[Known], timeline: &[(Instant, AvailabilityChange)]) -> Duration {
     let mut times: Vec<_> = known
         .iter()
         .flat_map(|known| &known.times)
@@ -173,11 +176,11 @@ fn longest_pause(known: &[Known], deeds: &[(Instant, Deed)]) -> Duration {
         .collect();
     times.sort();
     let (mut serving, mut longest) = (0, Duration::ZERO);
-    for pair in deeds.windows(2) {
-        let ((from, deed), (to, _)) = (pair[0], pair[1]);
-        match deed {
-            Deed::Killed => serving -= 1,
-            Deed::Serves => serving += 1,
+    for pair in timeline.windows(2) {
+        let ((from, availability_change), (to, _)) = (pair[0], pair[1]);
+        match availability_change {
+            AvailabilityChange::Killed => serving -= 1,
+            AvailabilityChange::Serves => serving += 1,
         }
         if serving < 2 {
             continue;
@@ -264,7 +267,7 @@ fn count(value: &str) -> u64 {
 struct Writer {
     place: usize,
     addresses: Vec<SocketAddr>,
-    dice: Dice,
+    dice: Xorshift,
     known: Known,
 }
 
@@ -273,7 +276,7 @@ impl Writer {
         Self {
             place,
             addresses,
-            dice: Dice::new(),
+            dice: Xorshift::new(),
             known: Known::default(),
         }
     }
@@ -286,12 +289,12 @@ impl Writer {
             let value = format!("{}-{number}", self.place);
             let key = format!("/v2/keys/put/{value}");
             let form = format!("value={value}");
-            match HABITS[self.place] {
-                Habit::Put => self.once("PUT", &key, &form, &value),
-                Habit::Append => self.once("POST", "/v2/keys/queue", &form, &value),
-                Habit::AppendNamed => self.named("POST", "/v2/keys/queue", &value),
-                Habit::PutNamed => self.named("PUT", &key, &value),
-                Habit::Count => self.count(&value),
+            match WRITER_KINDS[self.place] {
+                WriterKind::Put => self.once("PUT", &key, &form, &value),
+                WriterKind::Append => self.once("POST", "/v2/keys/queue", &form, &value),
+                WriterKind::AppendNamed => self.named("POST", "/v2/keys/queue", &value),
+                WriterKind::PutNamed => self.named("PUT", &key, &value),
+                WriterKind::Count => self.count(&value),
             }
             // Leave some CPU for other tests.
             thread::park_timeout(Duration::from_millis(5));
@@ -309,12 +312,14 @@ impl Writer {
     fn named(&mut self, method: &str, target: &str, value: &str) {
         let name = format!("name-{value}");
         let form = format!("value={value}");
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
             match ask_as(self.somebody(), method, target, Some(&name), &form) {
                 Ok(answer) if answer.is_done() => return self.learn(value, Ok(answer)),
                 Ok(answer) => assert!(answer.status >= 500, "{answer:?}"),
-                Err(Lost::NotSent | Lost::Cut) => thread::park_timeout(Duration::from_millis(5)),
+                Err(NoResponse::NotSent | NoResponse::Cut) => {
+                    thread::park_timeout(Duration::from_millis(5))
+                }
             }
         }
         panic!("{value} is not written in time");
@@ -341,7 +346,7 @@ impl Writer {
         self.once("PUT", COUNTER, &next.1, &next.0);
     }
 
-    fn learn(&mut self, value: &str, result: Result<Answer, Lost>) {
+    fn learn(&mut self, value: &str, result: Result<Response, NoResponse>) {
         match result {
             Ok(answer) if answer.is_done() => {
                 let at = answer.number("modifiedIndex");
@@ -353,10 +358,10 @@ impl Writer {
                 assert_eq!(answer.status, 500, "{answer:?}");
                 assert_eq!(answer.document()["errorCode"], 300, "{answer:?}");
             }
-            Ok(_) | Err(Lost::NotSent) => {
+            Ok(_) | Err(NoResponse::NotSent) => {
                 self.known.refused.insert(value.to_owned());
             }
-            Err(Lost::Cut) => {}
+            Err(NoResponse::Cut) => {}
         }
     }
 
@@ -367,9 +372,9 @@ impl Writer {
 }
 
 /// A randomly seeded xorshift generator.
-struct Dice(u64);
+struct Xorshift(u64);
 
-impl Dice {
+impl Xorshift {
     fn new() -> Self {
         use std::hash::{BuildHasher as _, RandomState};
         Self(RandomState::new().hash_one(0) | 1)

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use quorate_core::rng::Rng;
 use quorate_core::time::{Duration, Instant};
 use quorate_core::{
-    Birth, BirthError, BirthInput, BirthOutput, BirthRecord, BirthState, Confirmation, DiskId,
-    Founder,
+    Bootstrap, BootstrapInput, BootstrapOutput, BootstrapRecord, BootstrapState, Confirmation,
+    DiskId, InitialClusterError, MemberIdentity,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::Xxh3;
 struct World {
     members: Vec<Member>,
     /// Keyed by digest.
-    sent: BTreeMap<u64, Rc<Letter>>,
+    sent: BTreeMap<u64, Rc<Packet>>,
     wipes_left: u32,
     crashes_left: u32,
     /// Maximum challenges that a member sends between restarts.
@@ -31,22 +31,22 @@ struct World {
 
 #[derive(Clone, Hash)]
 struct Member {
-    birth: Birth,
-    founder: Founder,
-    disk: BirthState,
-    writing: Option<BirthState>,
+    bootstrap: Bootstrap,
+    initial_member: MemberIdentity,
+    disk: BootstrapState,
+    writing: Option<BootstrapState>,
     /// Handshake responses in transit.
-    handshakes: Vec<(u64, Founder)>,
+    handshakes: Vec<(u64, MemberIdentity)>,
     challenges: u64,
     /// The disk each peer last proved to have.
     met: BTreeMap<String, DiskId>,
     /// The record with which it finished bootstrap.
-    born: Option<BirthRecord>,
-    errors: BTreeSet<BirthError>,
+    initialized: Option<BootstrapRecord>,
+    errors: BTreeSet<InitialClusterError>,
 }
 
 #[derive(Hash)]
-struct Letter {
+struct Packet {
     from: usize,
     disk: DiskId,
     to: usize,
@@ -60,7 +60,7 @@ enum Event {
     Challenge(usize, usize),
     /// A member receives its nth handshake response in transit.
     Answer(usize, usize),
-    Arrive(Rc<Letter>),
+    Arrive(Rc<Packet>),
     Persist(usize),
     Crash(usize),
     Wipe(usize),
@@ -70,20 +70,20 @@ const NOW: Instant = Instant(1);
 
 impl World {
     fn new(size: usize, wipes: u32, crashes: u32, challenges_max: u64) -> Self {
-        let founders: Vec<_> = (0..size).map(|place| founder(place, 0)).collect();
-        let listed: BTreeSet<_> = founders
+        let initial_members: Vec<_> = (0..size).map(|place| initial_member(place, 0)).collect();
+        let listed: BTreeSet<_> = initial_members
             .iter()
-            .map(|founder| founder.name.clone())
+            .map(|initial_member| initial_member.name.clone())
             .collect();
-        let members = founders.into_iter().map(|founder| Member {
-            birth: start(&founder, &listed, BirthState::default()),
-            founder,
-            disk: BirthState::default(),
+        let members = initial_members.into_iter().map(|initial_member| Member {
+            bootstrap: start(&initial_member, &listed, BootstrapState::default()),
+            initial_member,
+            disk: BootstrapState::default(),
             writing: None,
             handshakes: Vec::new(),
             challenges: 0,
             met: BTreeMap::new(),
-            born: None,
+            initialized: None,
             errors: BTreeSet::new(),
         });
         let mut world = Self {
@@ -106,11 +106,12 @@ impl World {
             for (other, peer) in self.members.iter().enumerate() {
                 // Two responses in transit suffice to test reordering.
                 let answers = member.handshakes.iter();
-                let on_their_way = answers.filter(|(_, founder)| founder.name == peer.founder.name);
+                let on_their_way = answers
+                    .filter(|(_, initial_member)| initial_member.name == peer.initial_member.name);
                 let is_new = !member
                     .handshakes
                     .iter()
-                    .any(|(_, founder)| *founder == peer.founder);
+                    .any(|(_, initial_member)| *initial_member == peer.initial_member);
                 if place != other
                     && member.challenges < self.challenges_max
                     && is_new
@@ -137,50 +138,53 @@ impl World {
 
     /// Whether `event` delivers a message that changes nothing. Most do, and this check is cheap.
     fn is_idle(&self, event: &Event) -> bool {
-        let Event::Arrive(letter) = event else {
+        let Event::Arrive(packet) = event else {
             return false;
         };
-        let birth = &self.members[letter.to].birth;
-        let mut next = birth.clone();
-        next.step(letter.input());
-        digest(birth) == digest(&next)
+        let bootstrap = &self.members[packet.to].bootstrap;
+        let mut next = bootstrap.clone();
+        next.step(packet.input());
+        digest(bootstrap) == digest(&next)
     }
 
     /// Whether `other` has already proved its current disk to `place`.
     fn is_met(&self, place: usize, other: usize) -> bool {
-        let peer = &self.members[other].founder;
+        let peer = &self.members[other].initial_member;
         self.members[place].met.get(&peer.name) == Some(&peer.disk)
     }
 
     fn happen(&mut self, event: Event) {
         let place = match event {
             Event::Challenge(place, other) => {
-                let founder = self.members[other].founder.clone();
+                let initial_member = self.members[other].initial_member.clone();
                 let member = &mut self.members[place];
                 member.challenges += 1;
-                member.handshakes.push((member.challenges, founder));
+                member.handshakes.push((member.challenges, initial_member));
                 place
             }
             Event::Answer(place, nth) => {
                 let member = &mut self.members[place];
-                let (challenge, founder) = member.handshakes.remove(nth);
-                member.met.insert(founder.name.clone(), founder.disk);
+                let (challenge, initial_member) = member.handshakes.remove(nth);
                 member
-                    .birth
-                    .step(BirthInput::Handshake { challenge, founder });
+                    .met
+                    .insert(initial_member.name.clone(), initial_member.disk);
+                member.bootstrap.step(BootstrapInput::Handshake {
+                    challenge,
+                    founder: initial_member,
+                });
                 place
             }
-            Event::Arrive(letter) => {
-                self.members[letter.to].birth.step(letter.input());
-                letter.to
+            Event::Arrive(packet) => {
+                self.members[packet.to].bootstrap.step(packet.input());
+                packet.to
             }
             Event::Persist(place) => {
                 let member = &mut self.members[place];
                 member.disk = member.writing.take().expect("only where there is a write");
-                member.birth.step(BirthInput::Persisted);
+                member.bootstrap.step(BootstrapInput::Persisted);
                 if let Some(record) = &member.disk.record {
                     self.confirmable
-                        .insert((member.founder.disk, record.hash()));
+                        .insert((member.initial_member.disk, record.hash()));
                 }
                 place
             }
@@ -193,9 +197,9 @@ impl World {
                 let formatted = u128::from(self.wipes_left);
                 self.wipes_left -= 1;
                 let member = &mut self.members[place];
-                member.founder = founder(place, formatted);
-                member.disk = BirthState::default();
-                member.born = None;
+                member.initial_member = initial_member(place, formatted);
+                member.disk = BootstrapState::default();
+                member.initialized = None;
                 self.restart(place);
                 place
             }
@@ -214,23 +218,23 @@ impl World {
     fn restart(&mut self, place: usize) {
         let listed = (0..self.members.len()).map(name).collect();
         let member = &mut self.members[place];
-        member.birth = start(&member.founder, &listed, member.disk.clone());
+        member.bootstrap = start(&member.initial_member, &listed, member.disk.clone());
         member.writing = None;
         member.handshakes.clear();
         member.challenges = 0;
         member.met.clear();
-        member.born = None;
+        member.initialized = None;
     }
 
     fn poll(&mut self, place: usize) {
-        while let Some(output) = self.members[place].birth.poll(NOW) {
+        while let Some(output) = self.members[place].bootstrap.poll(NOW) {
             let member = &mut self.members[place];
             match output {
-                BirthOutput::Persist(state) => {
+                BootstrapOutput::Persist(state) => {
                     assert!(member.writing.is_none(), "two writes in flight");
                     member.writing = Some(state);
                 }
-                BirthOutput::Send { to, confirmation } => {
+                BootstrapOutput::Send { to, confirmation } => {
                     let on_disk = member.disk.record.as_ref().expect("speaks of a record");
                     assert_eq!(
                         confirmation.hash,
@@ -238,21 +242,21 @@ impl World {
                         "said before it is on disk"
                     );
                     let to = place_of(&to);
-                    let disk = member.founder.disk;
-                    let letter = Letter {
+                    let disk = member.initial_member.disk;
+                    let packet = Packet {
                         from: place,
                         disk,
                         to,
                         confirmation,
                     };
-                    self.sent.insert(digest(&letter), Rc::new(letter));
+                    self.sent.insert(digest(&packet), Rc::new(packet));
                 }
-                BirthOutput::Born(record) => {
+                BootstrapOutput::Born(record) => {
                     assert_eq!(member.disk.record.as_ref(), Some(&record));
                     assert!(member.disk.born, "serves before its disk knows");
-                    member.born = Some(record);
+                    member.initialized = Some(record);
                 }
-                BirthOutput::Error(error) => {
+                BootstrapOutput::Error(error) => {
                     member.errors.insert(error);
                 }
             }
@@ -262,22 +266,22 @@ impl World {
     /// Asserts that no two different clusters share a disk, and that every disk in a cluster's
     /// record has confirmed it.
     fn check(&self) {
-        let born: Vec<_> = self
+        let initialized: Vec<_> = self
             .members
             .iter()
-            .filter_map(|member| member.born.as_ref())
+            .filter_map(|member| member.initialized.as_ref())
             .collect();
-        for record in &born {
-            for founder in &record.founders {
-                let hash = BirthRecord::hash(record);
-                let confirmed = self.confirmable.contains(&(founder.disk, hash));
-                assert!(confirmed, "born without {}", founder.name);
+        for record in &initialized {
+            for initial_member in &record.founders {
+                let hash = BootstrapRecord::hash(record);
+                let confirmed = self.confirmable.contains(&(initial_member.disk, hash));
+                assert!(confirmed, "born without {}", initial_member.name);
             }
-            for other in &born {
+            for other in &initialized {
                 let shares = record
                     .founders
                     .iter()
-                    .any(|founder| other.names(founder.disk));
+                    .any(|initial_member| other.names(initial_member.disk));
                 assert!(record == other || !shares, "two clusters share a disk");
             }
         }
@@ -291,10 +295,10 @@ impl World {
     }
 }
 
-impl Letter {
-    fn input(&self) -> BirthInput {
+impl Packet {
+    fn input(&self) -> BootstrapInput {
         let (from, confirmation) = (name(self.from), self.confirmation.clone());
-        BirthInput::Confirm {
+        BootstrapInput::Confirm {
             from,
             disk: self.disk,
             confirmation,
@@ -316,8 +320,8 @@ fn place_of(name: &str) -> usize {
     name[1..].parse().expect("n and a number")
 }
 
-fn founder(place: usize, formatted: u128) -> Founder {
-    Founder {
+fn initial_member(place: usize, formatted: u128) -> MemberIdentity {
+    MemberIdentity {
         name: name(place),
         peer_urls: Vec::new(),
         disk: DiskId(100 * (1 + place as u128) + formatted),
@@ -325,9 +329,9 @@ fn founder(place: usize, formatted: u128) -> Founder {
     }
 }
 
-fn start(own: &Founder, listed: &BTreeSet<String>, state: BirthState) -> Birth {
+fn start(own: &MemberIdentity, listed: &BTreeSet<String>, state: BootstrapState) -> Bootstrap {
     let interval = Duration::from_secs(1);
-    Birth::new(
+    Bootstrap::new(
         String::from("token"),
         own.clone(),
         listed.clone(),
@@ -393,9 +397,9 @@ fn pick(world: &mut World, rng: &mut Rng) {
     let mut events = world.events();
     // Keep repeated messages from crowding out the other events.
     let kind = rng.below(4);
-    let is_letter = |event: &Event| matches!(event, Event::Arrive(_));
-    if events.iter().any(|event| !is_letter(event)) && kind > 0 {
-        events.retain(|event| !is_letter(event));
+    let is_packet = |event: &Event| matches!(event, Event::Arrive(_));
+    if events.iter().any(|event| !is_packet(event)) && kind > 0 {
+        events.retain(|event| !is_packet(event));
     }
     if rng.below(30) > 0 {
         events.retain(|event| !matches!(event, Event::Wipe(_)));
@@ -409,34 +413,34 @@ fn pick(world: &mut World, rng: &mut Rng) {
 /// All members finish with the same record. If a disk was wiped too late, that member gets an error
 /// and the others finish without it.
 #[test]
-fn everyone_is_born_or_told_why_not() {
+fn every_member_initializes_or_reports_why_not() {
     let mut too_late = 0;
     for seed in 0..300 {
         let size = 2 + usize::try_from(seed % 3).expect("small");
         let world = random(seed, size, 1);
-        let born: BTreeSet<_> = world
+        let initialized: BTreeSet<_> = world
             .members
             .iter()
-            .filter_map(|member| member.born.clone())
+            .filter_map(|member| member.initialized.clone())
             .collect();
-        assert_eq!(born.len(), 1, "seed {seed}: one record");
-        let record = born.first().expect("one");
+        assert_eq!(initialized.len(), 1, "seed {seed}: one record");
+        let record = initialized.first().expect("one");
         for member in &world.members {
-            if record.names(member.founder.disk) {
+            if record.names(member.initial_member.disk) {
                 assert_eq!(
-                    member.born.as_ref(),
+                    member.initialized.as_ref(),
                     Some(record),
                     "seed {seed}: {}",
-                    member.founder.name
+                    member.initial_member.name
                 );
-                assert!(member.birth.waiting_for().is_empty());
+                assert!(member.bootstrap.waiting_for().is_empty());
             } else {
-                let member_name = member.founder.name.clone();
-                let error = BirthError::NotFounded {
+                let member_name = member.initial_member.name.clone();
+                let error = InitialClusterError::NotFounded {
                     member: member_name,
                 };
                 assert!(member.errors.contains(&error), "seed {seed}: it is told");
-                assert_eq!(member.born, None);
+                assert_eq!(member.initialized, None);
                 too_late += 1;
             }
         }
@@ -453,40 +457,40 @@ fn random_wipes_and_crashes_are_safe() {
 }
 
 #[test]
-fn alone_it_is_born_by_itself_and_stays_so() {
+fn a_single_member_initializes_and_stays_initialized() {
     let mut world = World::new(1, 0, 1, 9);
     world.happen(Event::Persist(0));
     world.happen(Event::Persist(0));
-    let born = world.members[0].born.clone().expect("born");
+    let initialized = world.members[0].initialized.clone().expect("born");
     world.happen(Event::Crash(0));
     assert_eq!(
-        world.members[0].born,
-        Some(born),
+        world.members[0].initialized,
+        Some(initialized),
         "and again after a restart, with nothing to write"
     );
     assert!(world.members[0].writing.is_none());
 }
 
 #[test]
-fn alone_it_is_born_though_it_crashed_between_its_two_writes() {
+fn a_single_member_initializes_after_a_crash_between_its_two_writes() {
     let mut world = World::new(1, 0, 1, 9);
     world.happen(Event::Persist(0));
     world.happen(Event::Crash(0));
     world.happen(Event::Persist(0));
-    assert!(world.members[0].born.is_some());
+    assert!(world.members[0].initialized.is_some());
 }
 
 #[test]
-fn it_names_whom_it_waits_for() {
+fn missing_members_are_named() {
     let mut world = World::new(3, 0, 0, 9);
-    assert_eq!(world.members[0].birth.waiting_for(), ["n1", "n2"]);
+    assert_eq!(world.members[0].bootstrap.waiting_for(), ["n1", "n2"]);
     world.happen(Event::Challenge(0, 2));
     world.happen(Event::Answer(0, 0));
-    assert_eq!(world.members[0].birth.waiting_for(), ["n1"]);
+    assert_eq!(world.members[0].bootstrap.waiting_for(), ["n1"]);
     world.happen(Event::Challenge(0, 1));
     world.happen(Event::Answer(0, 0));
     assert_eq!(
-        world.members[0].birth.waiting_for(),
+        world.members[0].bootstrap.waiting_for(),
         ["n1", "n2"],
         "not confirmed"
     );
@@ -506,34 +510,37 @@ fn an_older_handshake_that_ends_later_is_ignored() {
         .record
         .clone()
         .expect("both are known");
-    assert!(record.names(world.members[1].founder.disk));
+    assert!(record.names(world.members[1].initial_member.disk));
 }
 
 #[test]
-fn strangers_and_copies_are_named() {
+fn unknown_peers_and_copied_disks_are_named() {
     let listed = BTreeSet::from([name(0), name(1), name(2)]);
-    let mut birth = start(&founder(0, 0), &listed, BirthState::default());
-    birth.step(BirthInput::Handshake {
+    let mut bootstrap = start(&initial_member(0, 0), &listed, BootstrapState::default());
+    bootstrap.step(BootstrapInput::Handshake {
         challenge: 1,
-        founder: founder(7, 0),
+        founder: initial_member(7, 0),
     });
-    let mut copy = founder(1, 0);
-    copy.disk = founder(0, 0).disk;
-    birth.step(BirthInput::Handshake {
+    let mut copy = initial_member(1, 0);
+    copy.disk = initial_member(0, 0).disk;
+    bootstrap.step(BootstrapInput::Handshake {
         challenge: 2,
         founder: copy,
     });
-    let not_listed = BirthError::NotListed { member: name(7) };
-    assert_eq!(birth.poll(NOW), Some(BirthOutput::Error(not_listed)));
-    let same_disk = BirthError::SameDisk {
+    let not_listed = InitialClusterError::NotListed { member: name(7) };
+    assert_eq!(
+        bootstrap.poll(NOW),
+        Some(BootstrapOutput::Error(not_listed))
+    );
+    let same_disk = InitialClusterError::SameDisk {
         members: [name(0), name(1)],
     };
-    assert_eq!(birth.poll(NOW), Some(BirthOutput::Error(same_disk)));
-    assert_eq!(birth.poll(NOW), None);
+    assert_eq!(bootstrap.poll(NOW), Some(BootstrapOutput::Error(same_disk)));
+    assert_eq!(bootstrap.poll(NOW), None);
 }
 
 #[test]
-fn a_confirmation_is_repeated_until_born() {
+fn a_confirmation_is_repeated_until_initialization() {
     let mut world = World::new(2, 0, 0, 9);
     for event in [
         Event::Challenge(0, 1),
@@ -542,23 +549,29 @@ fn a_confirmation_is_repeated_until_born() {
     ] {
         world.happen(event);
     }
-    let birth = &mut world.members[0].birth;
-    let due = birth.deadline().expect("asks again");
-    assert_eq!(birth.poll(Instant(due.0 - 1)), None);
-    assert!(matches!(birth.poll(due), Some(BirthOutput::Send { .. })));
-    assert!(birth.deadline() > Some(due));
+    let bootstrap = &mut world.members[0].bootstrap;
+    let due = bootstrap.deadline().expect("asks again");
+    assert_eq!(bootstrap.poll(Instant(due.0 - 1)), None);
+    assert!(matches!(
+        bootstrap.poll(due),
+        Some(BootstrapOutput::Send { .. })
+    ));
+    assert!(bootstrap.deadline() > Some(due));
 }
 
 #[test]
 fn made_up_disks_do_not_fill_the_memory() {
     let listed: BTreeSet<_> = (0..2).map(name).collect();
-    let mut birth = start(&founder(0, 0), &listed, BirthState::default());
+    let mut bootstrap = start(&initial_member(0, 0), &listed, BootstrapState::default());
     let mut said = 0;
     for formatted in 0..1000 {
-        let founder = founder(7, formatted);
+        let initial_member = initial_member(7, formatted);
         let challenge = 1;
-        birth.step(BirthInput::Handshake { challenge, founder });
-        while birth.poll(NOW).is_some() {
+        bootstrap.step(BootstrapInput::Handshake {
+            challenge,
+            founder: initial_member,
+        });
+        while bootstrap.poll(NOW).is_some() {
             said += 1;
         }
     }

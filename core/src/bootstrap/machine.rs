@@ -8,7 +8,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::DiskId;
-use crate::membership::{BirthRecord, Founder};
+use crate::membership::{BootstrapRecord, MemberIdentity};
 use crate::time::{Duration, Instant};
 
 /// Maximum distinct errors to report. Later ones are suppressed.
@@ -18,9 +18,9 @@ const REPORTED_MAX: usize = 256;
 ///
 /// Invariant: if `born` is set, so is `record`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BirthState {
+pub struct BootstrapState {
     /// The bootstrap record that this member holds and may have confirmed to peers.
-    pub record: Option<BirthRecord>,
+    pub record: Option<BootstrapRecord>,
     /// Whether all initial members have confirmed the record. It never changes after that.
     pub born: bool,
 }
@@ -31,15 +31,15 @@ pub struct Confirmation {
     /// The hash of the record that the sender has on disk.
     pub hash: u128,
     /// The full record, sent in response to a confirmation of a different one.
-    pub record: Option<BirthRecord>,
+    pub record: Option<BootstrapRecord>,
     /// Whether the sender has finished bootstrap with this record.
     pub born: bool,
 }
 
 /// An input to the bootstrap state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BirthInput {
-    /// The clock reached [`Birth::deadline`].
+pub enum BootstrapInput {
+    /// The clock reached [`Bootstrap::deadline`].
     Deadline,
     /// A peer proved its identity in response to this member's challenge. A member's identity is
     /// never accepted from a third party.
@@ -47,7 +47,7 @@ pub enum BirthInput {
         /// The number of the challenge. Numbers increase in the order this process issued them.
         challenge: u64,
         /// The peer's identity.
-        founder: Founder,
+        founder: MemberIdentity,
     },
     /// A peer confirms a record.
     Confirm {
@@ -58,16 +58,16 @@ pub enum BirthInput {
         /// The message.
         confirmation: Confirmation,
     },
-    /// The state from [`BirthOutput::Persist`] is durable.
+    /// The state from [`BootstrapOutput::Persist`] is durable.
     Persisted,
 }
 
 /// An action for the driver of the bootstrap state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum BirthOutput {
-    /// Atomically replace the stored state and sync it, then report [`BirthInput::Persisted`]. At
-    /// most one such write is outstanding.
-    Persist(BirthState),
+pub enum BootstrapOutput {
+    /// Atomically replace the stored state and sync it, then report [`BootstrapInput::Persisted`].
+    /// At most one such write is outstanding.
+    Persist(BootstrapState),
     /// Send a confirmation. It may be lost.
     Send {
         /// The name of the receiving member.
@@ -76,14 +76,14 @@ pub enum BirthOutput {
         confirmation: Confirmation,
     },
     /// Bootstrap is complete and durable, so the member may start serving.
-    Born(BirthRecord),
+    Born(BootstrapRecord),
     /// A problem that needs an operator. It is reported once per disk.
-    Error(BirthError),
+    Error(InitialClusterError),
 }
 
 /// A bootstrap problem that needs an operator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum BirthError {
+pub enum InitialClusterError {
     /// The cluster was bootstrapped with a different data directory for this member.
     NotFounded {
         /// The member's name.
@@ -108,26 +108,26 @@ pub enum BirthError {
 /// - A record is only sent or confirmed once it is durable.
 /// - Every disk in `confirmed` has confirmed `held`.
 #[derive(Clone, Debug, Hash)]
-pub struct Birth {
+pub struct Bootstrap {
     token: String,
-    own: Founder,
+    own: MemberIdentity,
     listed: BTreeSet<String>,
     /// Each peer's identity, with the number of the challenge that proved it. Number 0 marks an
     /// identity from the stored record.
-    known: BTreeMap<String, (u64, Founder)>,
-    held: BirthState,
-    durable: BirthState,
-    writing: Option<BirthState>,
+    known: BTreeMap<String, (u64, MemberIdentity)>,
+    held: BootstrapState,
+    durable: BootstrapState,
+    writing: Option<BootstrapState>,
     confirmed: BTreeSet<DiskId>,
     resend_interval: Duration,
     resend_at: Instant,
-    reported: BTreeSet<(DiskId, BirthError)>,
+    reported: BTreeSet<(DiskId, InitialClusterError)>,
     /// Whether `Born` was emitted.
     announced: bool,
-    outputs: VecDeque<BirthOutput>,
+    outputs: VecDeque<BootstrapOutput>,
 }
 
-impl Birth {
+impl Bootstrap {
     /// Creates the state machine for member `own` from its stored `state`. `listed` names all
     /// initial members, including this one. Confirmations are resent every `resend_interval`.
     ///
@@ -136,9 +136,9 @@ impl Birth {
     #[must_use]
     pub fn new(
         token: String,
-        own: Founder,
+        own: MemberIdentity,
         listed: BTreeSet<String>,
-        state: BirthState,
+        state: BootstrapState,
         resend_interval: Duration,
         now: Instant,
     ) -> Self {
@@ -147,12 +147,14 @@ impl Birth {
             !state.born || state.record.is_some(),
             "born without a record"
         );
-        let founders = state.record.iter().flat_map(|record| &record.founders);
-        let known = founders
-            .filter(|founder| founder.name != own.name && listed.contains(&founder.name))
-            .map(|founder| (founder.name.clone(), (0, founder.clone())))
+        let initial_members = state.record.iter().flat_map(|record| &record.founders);
+        let known = initial_members
+            .filter(|initial_member| {
+                initial_member.name != own.name && listed.contains(&initial_member.name)
+            })
+            .map(|initial_member| (initial_member.name.clone(), (0, initial_member.clone())))
             .collect();
-        let mut birth = Self {
+        let mut bootstrap = Self {
             token,
             own,
             listed,
@@ -167,26 +169,29 @@ impl Birth {
             announced: false,
             outputs: VecDeque::new(),
         };
-        birth.maybe_hold();
+        bootstrap.maybe_hold();
         // A sole member receives no peer message that would trigger this check.
-        birth.maybe_be_born();
-        birth
+        bootstrap.maybe_initialize();
+        bootstrap
     }
 
     /// Handles one input.
-    pub fn step(&mut self, input: BirthInput) {
+    pub fn step(&mut self, input: BootstrapInput) {
         match input {
             // `poll` handles timers.
-            BirthInput::Deadline => {}
-            BirthInput::Handshake { challenge, founder } => self.on_handshake(challenge, founder),
-            BirthInput::Confirm {
+            BootstrapInput::Deadline => {}
+            BootstrapInput::Handshake {
+                challenge,
+                founder: initial_member,
+            } => self.on_handshake(challenge, initial_member),
+            BootstrapInput::Confirm {
                 from,
                 disk,
                 confirmation,
             } => {
                 self.on_confirm(&from, disk, confirmation);
             }
-            BirthInput::Persisted => self.on_persisted(),
+            BootstrapInput::Persisted => self.on_persisted(),
         }
         assert!(
             !self.durable.born || self.held == self.durable,
@@ -195,16 +200,16 @@ impl Birth {
     }
 
     /// Returns the next action for the driver, if any.
-    pub fn poll(&mut self, now: Instant) -> Option<BirthOutput> {
+    pub fn poll(&mut self, now: Instant) -> Option<BootstrapOutput> {
         if self.writing.is_none() && self.held != self.durable {
             self.writing = Some(self.held.clone());
-            return Some(BirthOutput::Persist(self.held.clone()));
+            return Some(BootstrapOutput::Persist(self.held.clone()));
         }
         if let (true, false, Some(record)) =
             (self.durable.born, self.announced, &self.durable.record)
         {
             self.announced = true;
-            return Some(BirthOutput::Born(record.clone()));
+            return Some(BootstrapOutput::Born(record.clone()));
         }
         if self.is_asking() && self.resend_at <= now {
             self.resend_at = now + self.resend_interval;
@@ -215,7 +220,7 @@ impl Birth {
         self.outputs.pop_front()
     }
 
-    /// When to step [`BirthInput::Deadline`] if nothing else happens first.
+    /// When to step [`BootstrapInput::Deadline`] if nothing else happens first.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         self.is_asking().then_some(self.resend_at)
@@ -233,49 +238,61 @@ impl Birth {
         if !unmet.is_empty() {
             return unmet;
         }
-        let unconfirmed = self.known.values().map(|(_, founder)| founder);
+        let unconfirmed = self
+            .known
+            .values()
+            .map(|(_, initial_member)| initial_member);
         unconfirmed
-            .filter(|founder| !self.confirmed.contains(&founder.disk))
-            .map(|founder| founder.name.clone())
+            .filter(|initial_member| !self.confirmed.contains(&initial_member.disk))
+            .map(|initial_member| initial_member.name.clone())
             .collect()
     }
 
     /// Handles a peer's proof of identity.
-    fn on_handshake(&mut self, challenge: u64, founder: Founder) {
+    fn on_handshake(&mut self, challenge: u64, initial_member: MemberIdentity) {
         if let (true, Some(record)) = (self.held.born, &self.held.record) {
-            if !record.names(founder.disk) {
-                let member = founder.name;
-                self.report(founder.disk, BirthError::NotFounded { member });
+            if !record.names(initial_member.disk) {
+                let member = initial_member.name;
+                self.report(
+                    initial_member.disk,
+                    InitialClusterError::NotFounded { member },
+                );
             }
             return;
         }
-        if !self.listed.contains(&founder.name) {
-            let member = founder.name;
-            return self.report(founder.disk, BirthError::NotListed { member });
+        if !self.listed.contains(&initial_member.name) {
+            let member = initial_member.name;
+            return self.report(
+                initial_member.disk,
+                InitialClusterError::NotListed { member },
+            );
         }
         // Detect copies of one data directory under different names. A peer with this member's own
         // name runs with the same flags on another machine, and is ignored below.
-        let namesake = [&self.own]
+        let same_name = [&self.own]
             .into_iter()
             .chain(self.known.values().map(|(_, other)| other));
-        let twin = namesake
+        let twin = same_name
             .into_iter()
-            .find(|other| other.disk == founder.disk && other.name != founder.name);
+            .find(|other| other.disk == initial_member.disk && other.name != initial_member.name);
         if let Some(twin) = twin {
-            let members = [twin.name.clone(), founder.name];
-            return self.report(founder.disk, BirthError::SameDisk { members });
+            let members = [twin.name.clone(), initial_member.name];
+            return self.report(
+                initial_member.disk,
+                InitialClusterError::SameDisk { members },
+            );
         }
-        if founder.name == self.own.name {
+        if initial_member.name == self.own.name {
             return;
         }
         // Ignore an older handshake that finishes late: its disk may have been replaced since.
         let newest = self
             .known
-            .get(&founder.name)
+            .get(&initial_member.name)
             .map_or(0, |(newest, _)| *newest);
         if challenge > newest {
             self.known
-                .insert(founder.name.clone(), (challenge, founder));
+                .insert(initial_member.name.clone(), (challenge, initial_member));
             self.maybe_hold();
         }
     }
@@ -286,14 +303,14 @@ impl Birth {
             return;
         };
         let is_same = confirmation.hash == own.hash();
-        let is_question = confirmation.record.is_none() && !confirmation.born;
+        let is_request = confirmation.record.is_none() && !confirmation.born;
         if self.held.born {
             if !own.names(disk) {
                 let member = String::from(from);
-                self.report(disk, BirthError::NotFounded { member });
+                self.report(disk, InitialClusterError::NotFounded { member });
             }
             // After bootstrap a member sends no requests, but still responds to them.
-            if is_question {
+            if is_request {
                 self.say(String::from(from), !is_same);
             }
         } else if is_same {
@@ -302,25 +319,25 @@ impl Birth {
                 self.held.born = true;
             } else if own.names(disk) {
                 self.confirmed.insert(disk);
-                self.maybe_be_born();
+                self.maybe_initialize();
             }
-        } else if is_question {
+        } else if is_request {
             self.say(String::from(from), true);
         } else if let (true, Some(record)) = (confirmation.born, confirmation.record)
             && record.hash() == confirmation.hash
         {
-            self.on_told_born(disk, record);
+            self.on_peer_initialized(disk, record);
         }
     }
 
     /// Handles a peer on `disk` that finished bootstrap with `record`, which differs from ours.
-    fn on_told_born(&mut self, disk: DiskId, record: BirthRecord) {
+    fn on_peer_initialized(&mut self, disk: DiskId, record: BootstrapRecord) {
         if !record.is_sound() || record.token != self.token {
             return;
         }
         if !record.names(self.own.disk) {
             let member = self.own.name.clone();
-            return self.report(self.own.disk, BirthError::NotFounded { member });
+            return self.report(self.own.disk, InitialClusterError::NotFounded { member });
         }
         // Bootstrap with `record` required this disk's confirmation, so this member replaced the
         // record only afterwards, when a peer was wiped. Trust the sender only if it is in the
@@ -328,7 +345,7 @@ impl Birth {
         // handshake will show that.
         let is_peer = self.held.record.as_ref().is_some_and(|own| own.names(disk));
         if is_peer {
-            self.held = BirthState {
+            self.held = BootstrapState {
                 record: Some(record),
                 born: true,
             };
@@ -340,7 +357,7 @@ impl Birth {
         self.durable = written;
         // Announce the newly durable state immediately.
         self.resend_at = Instant::default();
-        self.maybe_be_born();
+        self.maybe_initialize();
     }
 
     /// Builds the record once all members are known. If it differs from the current one, it
@@ -350,11 +367,14 @@ impl Birth {
         if self.held.born || !are_known {
             return;
         }
-        let others = self.known.values().map(|(_, founder)| founder.clone());
-        let founders = others.chain([self.own.clone()]).collect();
-        let record = Some(BirthRecord::new(self.token.clone(), founders));
+        let others = self
+            .known
+            .values()
+            .map(|(_, initial_member)| initial_member.clone());
+        let initial_members = others.chain([self.own.clone()]).collect();
+        let record = Some(BootstrapRecord::new(self.token.clone(), initial_members));
         if self.held.record != record {
-            self.held = BirthState {
+            self.held = BootstrapState {
                 record,
                 born: false,
             };
@@ -364,15 +384,15 @@ impl Birth {
 
     /// Completes bootstrap once the record is durable here and every other member has confirmed it.
     /// A majority is not enough; see the module `birth`.
-    fn maybe_be_born(&mut self) {
+    fn maybe_initialize(&mut self) {
         let Some(record) = &self.held.record else {
             return;
         };
         let mut others = record
             .founders
             .iter()
-            .filter(|founder| founder.disk != self.own.disk);
-        let are_all = others.all(|founder| self.confirmed.contains(&founder.disk));
+            .filter(|initial_member| initial_member.disk != self.own.disk);
+        let are_all = others.all(|initial_member| self.confirmed.contains(&initial_member.disk));
         if are_all && self.is_durable() {
             self.held.born = true;
         }
@@ -389,19 +409,19 @@ impl Birth {
             record: shown.then(|| record.clone()),
             born: self.held.born,
         };
-        let output = BirthOutput::Send { to, confirmation };
+        let output = BootstrapOutput::Send { to, confirmation };
         // Do not queue duplicates.
         if !self.outputs.contains(&output) {
             self.outputs.push_back(output);
         }
     }
 
-    fn report(&mut self, disk: DiskId, error: BirthError) {
+    fn report(&mut self, disk: DiskId, error: InitialClusterError) {
         // A peer can invent any number of disk IDs, hence the limit. Errors about this member's own
         // disk are exempt.
-        let is_room = self.reported.len() < REPORTED_MAX || disk == self.own.disk;
-        if is_room && self.reported.insert((disk, error.clone())) {
-            self.outputs.push_back(BirthOutput::Error(error));
+        let has_capacity = self.reported.len() < REPORTED_MAX || disk == self.own.disk;
+        if has_capacity && self.reported.insert((disk, error.clone())) {
+            self.outputs.push_back(BootstrapOutput::Error(error));
         }
     }
 
@@ -421,7 +441,7 @@ impl Birth {
     }
 }
 
-impl fmt::Display for BirthError {
+impl fmt::Display for InitialClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotFounded { member } => write!(
@@ -439,4 +459,4 @@ impl fmt::Display for BirthError {
     }
 }
 
-impl core::error::Error for BirthError {}
+impl core::error::Error for InitialClusterError {}

@@ -13,17 +13,17 @@ use crate::time::{Duration, Instant};
 #[derive(Clone, Debug)]
 pub(super) struct Rounds {
     waiting: BTreeMap<RequestId, Read>,
-    asked: Option<Asked>,
+    asked: Option<PendingRound>,
     /// The nonce of the last request. It starts at a random value, so that a reply to an earlier
     /// process of this member is not mistaken for one to this process.
     nonce: u64,
-    patience: Duration,
+    timeout: Duration,
 }
 
 #[derive(Clone, Debug)]
-struct Asked {
+struct PendingRound {
     nonce: u64,
-    questions: BTreeMap<RequestId, Read>,
+    reads: BTreeMap<RequestId, Read>,
     /// The term and leader that the request was last sent to.
     told: Option<(Term, NodeId)>,
     /// When to resend it.
@@ -32,12 +32,12 @@ struct Asked {
 
 impl Rounds {
     /// `nonce` must be random. A request without a reply is resent after `patience`.
-    pub(super) fn new(nonce: u64, patience: Duration) -> Self {
+    pub(super) fn new(nonce: u64, timeout: Duration) -> Self {
         Self {
             waiting: BTreeMap::new(),
             asked: None,
             nonce,
-            patience,
+            timeout,
         }
     }
 
@@ -50,9 +50,9 @@ impl Rounds {
     pub(super) fn next(&mut self, now: Instant, leader: (Term, NodeId)) -> Option<u64> {
         if self.asked.is_none() && !self.waiting.is_empty() {
             self.nonce = self.nonce.wrapping_add(1);
-            self.asked = Some(Asked {
+            self.asked = Some(PendingRound {
                 nonce: self.nonce,
-                questions: mem::take(&mut self.waiting),
+                reads: mem::take(&mut self.waiting),
                 told: None,
                 due: now,
             });
@@ -62,7 +62,7 @@ impl Rounds {
             return None;
         }
         asked.told = Some(leader);
-        asked.due = now + self.patience;
+        asked.due = now + self.timeout;
         Some(asked.nonce)
     }
 
@@ -74,7 +74,7 @@ impl Rounds {
     }
 
     /// Makes the request due immediately, because it or its reply may have been lost.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn retry_now(&mut self) {
         if let Some(asked) = &mut self.asked {
             asked.told = None;
         }
@@ -83,23 +83,23 @@ impl Rounds {
     /// Removes and returns the reads of the request `nonce`, which a leader has confirmed.
     pub(super) fn done(&mut self, nonce: u64) -> BTreeMap<RequestId, Read> {
         let asked = self.asked.take_if(|asked| asked.nonce == nonce);
-        asked.map(|asked| asked.questions).unwrap_or_default()
+        asked.map(|asked| asked.reads).unwrap_or_default()
     }
 
     /// Removes a read, and returns whether it was pending.
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
         let asked = self.asked.as_mut();
-        let was_asked = asked.is_some_and(|asked| asked.questions.remove(&request).is_some());
-        was_asked || self.waiting.remove(&request).is_some()
+        let was_requested = asked.is_some_and(|asked| asked.reads.remove(&request).is_some());
+        was_requested || self.waiting.remove(&request).is_some()
     }
 
     /// When to send next. An unsent request is due immediately.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match &self.asked {
-            Some(Asked {
+            Some(PendingRound {
                 told: Some(_), due, ..
             }) => Some(*due),
-            Some(Asked { told: None, .. }) => Some(Instant::default()),
+            Some(PendingRound { told: None, .. }) => Some(Instant::default()),
             None if self.waiting.is_empty() => None,
             None => Some(Instant::default()),
         }
@@ -107,14 +107,14 @@ impl Rounds {
 
     /// Removes all pending reads.
     pub(super) fn take(&mut self) -> impl Iterator<Item = RequestId> + use<> {
-        let asked = self.asked.take().map(|asked| asked.questions);
+        let asked = self.asked.take().map(|asked| asked.reads);
         let asked = asked.unwrap_or_default().into_keys();
         asked.chain(mem::take(&mut self.waiting).into_keys())
     }
 
     pub(super) fn len(&self) -> usize {
         let asked = self.asked.as_ref();
-        self.waiting.len() + asked.map_or(0, |asked| asked.questions.len())
+        self.waiting.len() + asked.map_or(0, |asked| asked.reads.len())
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
     use crate::store::{Consistency, Path, Query};
 
     const LEADER: (Term, NodeId) = (Term(3), NodeId(2));
-    const PATIENCE: Duration = Duration::from_nanos(10);
+    const TIMEOUT: Duration = Duration::from_nanos(10);
 
     fn query() -> Read {
         Read::V2(Query {
@@ -135,8 +135,8 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_only_answered_by_what_was_asked_after_it() {
-        let mut rounds = Rounds::new(u64::MAX, PATIENCE);
+    fn a_read_needs_an_index_requested_after_it_arrived() {
+        let mut rounds = Rounds::new(u64::MAX, TIMEOUT);
         rounds.add(RequestId(1), query());
         assert_eq!(rounds.next(Instant(0), LEADER), Some(0));
         rounds.add(RequestId(2), query());
@@ -149,8 +149,8 @@ mod tests {
     }
 
     #[test]
-    fn it_is_asked_again_after_a_while_and_of_the_next_leader() {
-        let mut rounds = Rounds::new(4, PATIENCE);
+    fn the_request_is_repeated_after_a_timeout_or_a_leader_change() {
+        let mut rounds = Rounds::new(4, TIMEOUT);
         assert_eq!(rounds.deadline(), None);
         rounds.add(RequestId(1), query());
         assert_eq!(rounds.deadline(), Some(Instant(0)));
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(rounds.next(Instant(10), LEADER), Some(5));
         let next = (Term(4), NodeId(2));
         assert_eq!(rounds.next(Instant(11), next), Some(5));
-        rounds.hurry();
+        rounds.retry_now();
         assert_eq!(rounds.next(Instant(11), next), Some(5));
         assert!(rounds.cancel(RequestId(1)) && !rounds.cancel(RequestId(1)));
         assert_eq!(rounds.len(), 0);

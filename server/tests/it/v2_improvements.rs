@@ -1,11 +1,11 @@
 //! Tests of deliberate improvements on etcd's v2 behavior.
 
-use crate::client::Client;
-use crate::harness::Served;
+use crate::support::client::Client;
+use crate::support::harness::TestServer;
 
 #[tokio::test]
-async fn a_stream_from_a_past_index_goes_on_to_live_events() {
-    let server = Served::start(&[]).await;
+async fn a_stream_from_a_past_index_continues_with_live_events() {
+    let server = TestServer::start(&[]).await;
     for value in 0..3 {
         server
             .ask("PUT", "/v2/keys/a", &format!("value={value}"))
@@ -28,7 +28,7 @@ async fn a_stream_from_a_past_index_goes_on_to_live_events() {
 
 #[tokio::test]
 async fn the_removal_of_the_watched_node_arrives_once() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=0").await;
     let mut stream = server.client().await;
     stream.open("/v2/keys/a?wait=true&stream=true").await;
@@ -42,7 +42,7 @@ async fn the_removal_of_the_watched_node_arrives_once() {
 
 #[tokio::test]
 async fn hidden_keys_reach_no_recursive_watch_from_above() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/d/_h", "value=1").await;
     let mut live = server.client().await;
     live.open("/v2/keys/d?wait=true&recursive=true").await;
@@ -59,7 +59,7 @@ async fn hidden_keys_reach_no_recursive_watch_from_above() {
 
 #[tokio::test]
 async fn a_removed_directory_is_no_parent_of_names_that_begin_like_it() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/foo", "dir=true").await;
     server.ask("DELETE", "/v2/keys/foo?dir=true", "").await;
     let mut watch = server.client().await;
@@ -71,7 +71,7 @@ async fn a_removed_directory_is_no_parent_of_names_that_begin_like_it() {
 
 #[tokio::test]
 async fn a_wait_with_quorum_waits() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
     let mut watch = server.client().await;
     watch.open("/v2/keys/a?wait=true&quorum=true").await;
@@ -82,7 +82,7 @@ async fn a_wait_with_quorum_waits() {
 
 #[tokio::test]
 async fn a_refused_write_counts_as_failed() {
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
     server.ask("PUT", "/v2/keys/d", "dir=true").await;
     // etcd counts all of these as successes.
@@ -106,7 +106,7 @@ async fn a_refused_write_counts_as_failed() {
 #[tokio::test]
 async fn history_is_far_longer_than_1000_events() {
     const EVENTS: usize = 3000;
-    let server = Served::start(&[]).await;
+    let server = TestServer::start(&[]).await;
     write_many(&server, EVENTS, 1).await;
     let mut stream = server.client().await;
     let head = stream
@@ -123,8 +123,8 @@ async fn history_is_far_longer_than_1000_events() {
 }
 
 #[tokio::test]
-async fn a_watcher_that_falls_behind_is_told_where_to_go_on() {
-    let server = Served::start(&["--history-events=10"]).await;
+async fn a_watcher_that_falls_behind_gets_an_index_to_resume_from() {
+    let server = TestServer::start(&["--history-events=10"]).await;
     let mut slow = Client::connect_narrow(server.address).await;
     slow.open("/v2/keys/?wait=true&stream=true&recursive=true")
         .await;
@@ -150,7 +150,7 @@ async fn a_watcher_that_falls_behind_is_told_where_to_go_on() {
 }
 
 /// Writes `count` values of `bytes` bytes each, concurrently over several connections.
-async fn write_many(server: &Served, count: usize, bytes: usize) {
+async fn write_many(server: &TestServer, count: usize, bytes: usize) {
     const CONNECTIONS: usize = 20;
     let address = server.address;
     let form = format!("value={}", "x".repeat(bytes));

@@ -11,7 +11,7 @@ use quorate::telemetry::logging::LogLevel;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::client::{Answer, Client};
+use crate::support::client::{Client, Response};
 
 /// A temporary directory that is removed on drop.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub(crate) const SMALL: &[&str] = &[
 
 /// A running in-process server.
 #[derive(Debug)]
-pub(crate) struct Served {
+pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
     /// The address of `--listen-metrics-urls`, if set.
     pub(crate) metrics: Option<SocketAddr>,
@@ -61,7 +61,7 @@ pub(crate) struct Served {
     _scratch: Scratch,
 }
 
-impl Served {
+impl TestServer {
     pub(crate) async fn start(flags: &[&str]) -> Self {
         let scratch = Scratch::new();
         let options = options(&scratch.join("data"), flags);
@@ -88,7 +88,7 @@ impl Served {
     }
 
     /// Sends one request on a new connection.
-    pub(crate) async fn ask(&self, method: &str, target: &str, form: &str) -> Answer {
+    pub(crate) async fn ask(&self, method: &str, target: &str, form: &str) -> Response {
         self.client().await.ask(method, target, form).await
     }
 

@@ -12,14 +12,14 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime
 use rustls::{DigitallySignedStruct, SignatureScheme};
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, PATIENCE, write};
+use crate::support::cluster::{Cluster, TIMEOUT, write};
 
 #[tokio::test]
 async fn members_of_another_token_are_refused_and_counted() {
     let cluster = Cluster::start(3, &[]).await;
-    let scratch = crate::harness::Scratch::new();
+    let scratch = crate::support::harness::Scratch::new();
     let peers = format!("m0=http://{},m9=http://127.0.0.1:1", cluster.peers(0));
-    let mut stranger = crate::process::command(
+    let mut unknown_peer = crate::support::process::command(
         &scratch.join("data"),
         &[
             "--name=m9",
@@ -29,21 +29,21 @@ async fn members_of_another_token_are_refused_and_counted() {
             &format!("--initial-cluster={peers}"),
         ],
     );
-    let stranger = stranger.stderr(std::process::Stdio::null()).spawn();
-    let mut stranger = stranger.expect("the program runs");
+    let unknown_peer = unknown_peer.stderr(std::process::Stdio::null()).spawn();
+    let mut unknown_peer = unknown_peer.expect("the program runs");
     let name = "quorate_peer_refused_total{reason=\"token\",by=\"this\"}";
     let counted = || async { cluster.counts(0, name).await.then_some(()) };
     cluster.until(name, counted).await;
-    stranger.kill().expect("killed");
-    stranger.wait().expect("dead");
+    unknown_peer.kill().expect("killed");
+    unknown_peer.wait().expect("dead");
     write(&cluster, "k").await;
 }
 
 /// Accepts any server certificate, as members without peer TLS do.
 #[derive(Debug)]
-struct Credulous(rustls::crypto::CryptoProvider);
+struct AcceptAnyCertificate(rustls::crypto::CryptoProvider);
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -82,7 +82,7 @@ impl ServerCertVerifier for Credulous {
 /// Dials a peer port with `alpn`, sends `hello` if accepted, and returns why the connection ended.
 async fn dial(at: SocketAddr, alpn: &[u8], hello: &[u8]) -> quinn::ConnectionError {
     let provider = rustls::crypto::ring::default_provider();
-    let verifier = Arc::new(Credulous(provider.clone()));
+    let verifier = Arc::new(AcceptAnyCertificate(provider.clone()));
     let tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")
@@ -119,7 +119,7 @@ async fn raw_quic_clients_are_refused_and_counted() {
         (&b"h3"[..], &b""[..], "alpn"),
         (b"quorate/1", b"hello, who are you?", "malformed"),
     ] {
-        let dialed = timeout(PATIENCE, dial(cluster.peers(0), alpn, hello)).await;
+        let dialed = timeout(TIMEOUT, dial(cluster.peers(0), alpn, hello)).await;
         let error = dialed.expect("a stranger is sent away");
         let name = format!("quorate_peer_refused_total{{reason=\"{reason}\",by=\"this\"}}");
         let counted = || async { cluster.counts(0, &name).await.then_some(()) };

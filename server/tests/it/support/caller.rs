@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::authority::Pair;
+use crate::support::authority::Pair;
 
 /// A client's TLS settings.
 pub(crate) struct Caller {

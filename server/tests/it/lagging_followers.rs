@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::cluster::{Cluster, has, write, write_through};
+use crate::support::cluster::{Cluster, has, write, write_through};
 
 /// Retains so little log that a few writes force a snapshot.
 const SHORT_LOG: &[&str] = &[
@@ -13,27 +13,27 @@ const SHORT_LOG: &[&str] = &[
 ];
 
 /// A cluster of three, and one of its followers, which is down and needs a snapshot.
-async fn with_laggard() -> (Cluster, usize) {
+async fn with_lagging_follower() -> (Cluster, usize) {
     behind(SHORT_LOG, "old", &"x".repeat(16 << 10)).await
 }
 
-/// Like `with_laggard`, with these `flags`. The follower has the value `old`, and `filler` is
-/// written to grow the log.
+/// Like `with_lagging_follower`, with these `flags`. The follower has the value `old`, and `filler`
+/// is written to grow the log.
 async fn behind(flags: &[&str], old: &str, filler: &str) -> (Cluster, usize) {
     let mut cluster = Cluster::start(3, flags).await;
     write(&cluster, old).await;
-    let laggard = (cluster.leader().await + 1) % 3;
-    has(&cluster, laggard, old).await;
-    let reached = number(&cluster, laggard, "last").await;
-    cluster.kill(laggard);
-    outrun(&cluster, laggard, reached, filler).await;
-    (cluster, laggard)
+    let lagging_follower = (cluster.leader().await + 1) % 3;
+    has(&cluster, lagging_follower, old).await;
+    let reached = number(&cluster, lagging_follower, "last").await;
+    cluster.kill(lagging_follower);
+    outrun(&cluster, lagging_follower, reached, filler).await;
+    (cluster, lagging_follower)
 }
 
 /// Writes through the other two members until the leader has trimmed its log past `reached`.
-async fn outrun(cluster: &Cluster, laggard: usize, reached: u64, filler: &str) {
+async fn outrun(cluster: &Cluster, lagging_follower: usize, reached: u64, filler: &str) {
     let write = || async {
-        for other in [(laggard + 1) % 3, (laggard + 2) % 3] {
+        for other in [(lagging_follower + 1) % 3, (lagging_follower + 2) % 3] {
             write_through(cluster, other, filler).await;
         }
         let leader = cluster.leader().await;
@@ -76,34 +76,35 @@ fn tables(cluster: &Cluster, place: usize) -> Vec<String> {
 
 #[tokio::test]
 async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
-    let (mut cluster, laggard) = with_laggard().await;
-    cluster.run(laggard);
+    let (mut cluster, lagging_follower) = with_lagging_follower().await;
+    cluster.run(lagging_follower);
     write(&cluster, "new").await;
-    has(&cluster, laggard, "new").await;
+    has(&cluster, lagging_follower, "new").await;
     agree(&cluster).await;
-    assert!(cluster.log(laggard).contains("receiving snapshot"));
-    assert!(number(&cluster, laggard, "checkpointed").await > 0);
+    assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
+    assert!(number(&cluster, lagging_follower, "checkpointed").await > 0);
 
     // This event came from the snapshot's history, not from the member's own log.
     let past = "/v2/keys/k?wait=true&waitIndex=1";
-    let event = cluster.ask(laggard, "GET", past, "").await;
+    let event = cluster.ask(lagging_follower, "GET", past, "").await;
     assert!(event.body.contains("\"value\":\"old\""), "{}", event.body);
-    let none_of_old = || async { (tables(&cluster, laggard) == ["tables.2"]).then_some(()) };
+    let none_of_old =
+        || async { (tables(&cluster, lagging_follower) == ["tables.2"]).then_some(()) };
     cluster.until("the old tables go", none_of_old).await;
 
     for _ in 0..2 {
         assert_eq!(
-            cluster.stop(laggard).await,
+            cluster.stop(lagging_follower).await,
             Some(0),
             "{}",
-            cluster.log(laggard)
+            cluster.log(lagging_follower)
         );
-        let since = cluster.log(laggard).len();
-        cluster.run(laggard);
-        has(&cluster, laggard, "new").await;
+        let since = cluster.log(lagging_follower).len();
+        cluster.run(lagging_follower);
+        has(&cluster, lagging_follower, "new").await;
         agree(&cluster).await;
         assert!(
-            !cluster.log(laggard)[since..].contains("snapshot"),
+            !cluster.log(lagging_follower)[since..].contains("snapshot"),
             "it lacks nothing"
         );
     }
@@ -112,45 +113,48 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
 
 /// Snapshots hold events and cached responses, and an event also holds the previous value.
 #[tokio::test]
-async fn the_largest_values_there_may_be_reach_a_laggard() {
+async fn the_largest_values_reach_a_lagging_follower() {
     let largest = (10 << 20) - "value=".len();
     let mut flags = SHORT_LOG.to_vec();
     flags.push("--max-request-bytes=10MiB");
     // On a busy machine, one such entry can take longer than the usual election timeout.
     flags.push("--election-timeout=5000");
-    let (mut cluster, laggard) = behind(&flags, &"o".repeat(largest), &"x".repeat(largest)).await;
-    cluster.run(laggard);
+    let (mut cluster, lagging_follower) =
+        behind(&flags, &"o".repeat(largest), &"x".repeat(largest)).await;
+    cluster.run(lagging_follower);
     write(&cluster, "new").await;
-    has(&cluster, laggard, "new").await;
+    has(&cluster, lagging_follower, "new").await;
     agree(&cluster).await;
-    assert!(cluster.log(laggard).contains("receiving snapshot"));
+    assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
 }
 
 #[tokio::test]
 async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
-    let (mut cluster, laggard) = with_laggard().await;
+    let (mut cluster, lagging_follower) = with_lagging_follower().await;
     for words in ["peer connected", "receiving snapshot", "receiving snapshot"] {
-        let since = cluster.log(laggard).len();
-        cluster.run(laggard);
-        cluster.logs(laggard, since, words).await;
-        cluster.kill(laggard);
+        let since = cluster.log(lagging_follower).len();
+        cluster.run(lagging_follower);
+        cluster.logs(lagging_follower, since, words).await;
+        cluster.kill(lagging_follower);
     }
-    cluster.run(laggard);
+    cluster.run(lagging_follower);
     write(&cluster, "new").await;
-    has(&cluster, laggard, "new").await;
+    has(&cluster, lagging_follower, "new").await;
     agree(&cluster).await;
 }
 
 #[tokio::test]
 async fn a_sender_that_is_killed_while_it_sends_is_replaced() {
-    let (mut cluster, laggard) = with_laggard().await;
+    let (mut cluster, lagging_follower) = with_lagging_follower().await;
     let leader = cluster.leader().await;
-    cluster.run(laggard);
-    cluster.logs(laggard, 0, "receiving snapshot").await;
+    cluster.run(lagging_follower);
+    cluster
+        .logs(lagging_follower, 0, "receiving snapshot")
+        .await;
     cluster.kill(leader);
     cluster.run(leader);
     write(&cluster, "new").await;
-    has(&cluster, laggard, "new").await;
+    has(&cluster, lagging_follower, "new").await;
     agree(&cluster).await;
 }
 

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
 /// The timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection.
 #[derive(Debug)]
@@ -18,13 +18,13 @@ pub(crate) struct Client {
 
 /// A response. For a chunked one, the body is only what has been read so far.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: String,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let found = self
             .headers
@@ -64,12 +64,12 @@ impl Client {
         }
     }
 
-    pub(crate) async fn ask(&mut self, method: &str, target: &str, form: &str) -> Answer {
+    pub(crate) async fn ask(&mut self, method: &str, target: &str, form: &str) -> Response {
         self.ask_with(method, target, &[], form).await
     }
 
     /// Sends a request and reads its response, or returns `None` if the connection closes.
-    pub(crate) async fn try_ask(&mut self, method: &str, target: &str) -> Option<Answer> {
+    pub(crate) async fn try_ask(&mut self, method: &str, target: &str) -> Option<Response> {
         let request = format!("{method} {target} HTTP/1.1\r\nHost: test\r\n\r\n");
         self.try_send(request.as_bytes()).await.ok()?;
         self.stream.readable().await.ok()?;
@@ -87,13 +87,13 @@ impl Client {
         target: &str,
         headers: &[(&str, &str)],
         form: &str,
-    ) -> Answer {
+    ) -> Response {
         self.send_request(method, target, headers, form).await;
         self.answer(method != "HEAD").await
     }
 
     /// Reads the next response, including its body if `has_body`.
-    pub(crate) async fn answer(&mut self, has_body: bool) -> Answer {
+    pub(crate) async fn answer(&mut self, has_body: bool) -> Response {
         let mut answer = self.head().await;
         if has_body {
             self.body(&mut answer).await;
@@ -102,12 +102,12 @@ impl Client {
     }
 
     /// Sends a GET and reads only the response's head.
-    pub(crate) async fn open(&mut self, target: &str) -> Answer {
+    pub(crate) async fn open(&mut self, target: &str) -> Response {
         self.open_with(target, &[]).await
     }
 
     /// As [`Client::open`], with headers.
-    pub(crate) async fn open_with(&mut self, target: &str, headers: &[(&str, &str)]) -> Answer {
+    pub(crate) async fn open_with(&mut self, target: &str, headers: &[(&str, &str)]) -> Response {
         self.send_request("GET", target, headers, "").await;
         self.head().await
     }
@@ -140,11 +140,11 @@ impl Client {
     }
 
     pub(crate) async fn try_send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        let written = tokio::time::timeout(PATIENCE, self.stream.write_all(bytes)).await;
+        let written = tokio::time::timeout(TIMEOUT, self.stream.write_all(bytes)).await;
         written.expect("the server reads in time")
     }
 
-    pub(crate) async fn head(&mut self) -> Answer {
+    pub(crate) async fn head(&mut self) -> Response {
         let head = self
             .until(b"\r\n\r\n")
             .await
@@ -152,14 +152,14 @@ impl Client {
         let mut lines = head.lines();
         let status = lines.next().and_then(|line| line.split(' ').nth(1));
         let headers = lines.filter_map(|line| line.split_once(": "));
-        Answer {
+        Response {
             status: status.and_then(|s| s.parse().ok()).expect("a status"),
             headers: headers.map(|(n, v)| (n.to_owned(), v.to_owned())).collect(),
             body: String::new(),
         }
     }
 
-    async fn body(&mut self, answer: &mut Answer) {
+    async fn body(&mut self, answer: &mut Response) {
         if let Some(length) = answer.header("Content-Length") {
             let length: usize = length.parse().expect("a length");
             while self.read.len() < length {
@@ -225,7 +225,7 @@ impl Client {
     /// Reads more bytes into the buffer. Returns `false` at the end of the stream.
     async fn fill(&mut self) -> bool {
         let mut piece = [0; 16 << 10];
-        let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut piece)).await;
+        let read = tokio::time::timeout(TIMEOUT, self.stream.read(&mut piece)).await;
         match read.expect("something comes in time") {
             Ok(0) | Err(_) => false,
             Ok(count) => {

@@ -6,4 +6,6 @@
 
 mod machine;
 
-pub use machine::{Birth, BirthError, BirthInput, BirthOutput, BirthState, Confirmation};
+pub use machine::{
+    Bootstrap, BootstrapInput, BootstrapOutput, BootstrapState, Confirmation, InitialClusterError,
+};

@@ -137,7 +137,7 @@ fn a_ready_segment_that_cannot_be_read_is_replaced() {
 /// could not be told from one that lost records. This holds even if the start that abandoned the
 /// file was interrupted.
 #[test]
-fn what_was_damaged_is_not_used_again() {
+fn a_corrupt_segment_is_not_reused() {
     let mut damaged = 0;
     for (seed, count) in (30..38).flat_map(|seed| (1..6).map(move |count| (seed, count))) {
         let (wal, states) = written(seed, count, false);
@@ -207,7 +207,7 @@ fn a_file_that_is_cut_or_gone_is_harmless_or_missed() {
 
 /// Misdirected writes (fault D8): a file, or part of one, overwrites another.
 #[test]
-fn what_is_in_the_wrong_place_does_not_count() {
+fn misplaced_records_are_ignored() {
     let (files, states) = sealed(30, 12, false);
     let names = files.list().unwrap();
     for from in &names {
@@ -315,7 +315,7 @@ fn a_lost_write_below_the_start_takes_all_entries_with_it() {
 /// Further corruption before the abandoned position keeps a pending repair, but does not revive a
 /// completed one.
 #[test]
-fn a_debt_outlives_more_damage() {
+fn a_pending_repair_survives_more_corruption() {
     let (mut wal, mut states) = (create(), vec![Model::default()]);
     // The log was once longer than when it is corrupted.
     append(&mut wal, &mut states, 1, 1..4);
@@ -364,7 +364,7 @@ fn a_debt_outlives_more_damage() {
 /// Bit rot (fault D6) twice: a log continues after corruption, is sealed and is corrupted again. No
 /// later write is lost silently, and a pending repair stays pending.
 #[test]
-fn damage_after_damage_is_harmless_or_seen() {
+fn repeated_corruption_is_harmless_or_detected() {
     let mut owed = 0;
     for seed in 120..136 {
         let (files, states) = sealed(seed, 6, seed % 2 == 0);
@@ -433,7 +433,7 @@ fn places(files: &MemoryFiles) -> Vec<(String, usize)> {
 
 /// Opening and closing records are redundant.
 #[test]
-fn a_damaged_opening_or_closing_costs_nothing() {
+fn a_corrupt_opening_or_closing_record_loses_nothing() {
     for seed in 100..110 {
         let (files, states) = sealed(seed, 10, false);
         let name = "wal.0000000001";

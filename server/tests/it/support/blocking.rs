@@ -6,11 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 /// The request timeout, which is longer than a member's own.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lost {
+pub(crate) enum NoResponse {
     /// The connection failed, so the request was never sent.
     NotSent,
     /// The connection closed before the response was complete.
@@ -19,7 +19,7 @@ pub(crate) enum Lost {
 
 /// A complete response.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     index: Option<u64>,
     /// The header `X-Quorate-Age-Ms`.
@@ -27,7 +27,7 @@ pub(crate) struct Answer {
     pub(crate) body: String,
 }
 
-impl Answer {
+impl Response {
     /// The header `X-Etcd-Index`.
     pub(crate) fn index(&self) -> u64 {
         self.index.expect("an answer of the keys API has an index")
@@ -65,7 +65,7 @@ pub(crate) fn ask(
     method: &str,
     target: &str,
     form: &str,
-) -> Result<Answer, Lost> {
+) -> Result<Response, NoResponse> {
     ask_as(address, method, target, None, form)
 }
 
@@ -76,9 +76,9 @@ pub(crate) fn ask_as(
     target: &str,
     name: Option<&str>,
     form: &str,
-) -> Result<Answer, Lost> {
-    let stream = TcpStream::connect(address).map_err(|_| Lost::NotSent)?;
-    exchange(stream, method, target, name, form).ok_or(Lost::Cut)
+) -> Result<Response, NoResponse> {
+    let stream = TcpStream::connect(address).map_err(|_| NoResponse::NotSent)?;
+    exchange(stream, method, target, name, form).ok_or(NoResponse::Cut)
 }
 
 fn exchange(
@@ -87,8 +87,8 @@ fn exchange(
     target: &str,
     name: Option<&str>,
     form: &str,
-) -> Option<Answer> {
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+) -> Option<Response> {
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let name = name.map(|name| format!("Idempotency-Key: {name}\r\n"));
     let request = format!(
         "{method} {target} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n{}\
@@ -108,7 +108,7 @@ fn exchange(
             body.extend_from_slice(&piece);
         }
     }
-    Some(Answer {
+    Some(Response {
         status: head.status,
         index: head.index,
         age: head.age,
@@ -122,9 +122,9 @@ fn exchange(
 ///
 /// They do not arrive in time.
 pub(crate) fn history(address: SocketAddr, last: &str) -> Vec<serde_json::Value> {
-    let end = Instant::now() + 4 * PATIENCE;
+    let end = Instant::now() + 4 * TIMEOUT;
     let mut stream = TcpStream::connect(address).expect("a member");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let target = "/v2/keys/?wait=true&stream=true&recursive=true&waitIndex=1";
     write!(stream, "GET {target} HTTP/1.1\r\nHost: test\r\n\r\n").expect("it reads");
     let mut reader = BufReader::new(stream);

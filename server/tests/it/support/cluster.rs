@@ -1,0 +1,422 @@
+//! Clusters of real processes on loopback. Each member has its own ports and directory.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::future::Future;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::support::client::{Client, Response};
+use crate::support::harness::Scratch;
+use crate::support::process::command;
+
+/// The timeout for every wait.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Processes that form a cluster. They are killed when it is dropped.
+pub(crate) struct Cluster {
+    members: Vec<Member>,
+    flags: Vec<String>,
+    /// The scheme of the peer URLs.
+    scheme: &'static str,
+    /// The discovery flag, or `None` to use `--initial-cluster`.
+    way: Option<String>,
+    scratch: Scratch,
+}
+
+/// A member, running or stopped.
+struct Member {
+    name: String,
+    clients: SocketAddr,
+    peers: SocketAddr,
+    data_dir: PathBuf,
+    log: PathBuf,
+    /// Flags in addition to the cluster's.
+    flags: Vec<String>,
+    program: Option<PathBuf>,
+    process: Option<Child>,
+}
+
+impl Cluster {
+    /// Prepares `size` members with the additional `flags`, without starting them.
+    pub(crate) fn new(size: usize, flags: &[&str]) -> Self {
+        let mut cluster = Self {
+            members: Vec::new(),
+            flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
+            scheme: "http",
+            way: None,
+            scratch: Scratch::new(),
+        };
+        for _ in 0..size {
+            cluster.allocate();
+        }
+        cluster
+    }
+
+    /// Reserves a name, ports and a directory for one more member, and returns its number.
+    pub(crate) fn allocate(&mut self) -> usize {
+        let name = format!("m{}", self.members.len());
+        let log = self.scratch.join(&format!("{name}.log"));
+        File::create(&log).expect("a log");
+        self.members.push(Member {
+            clients: free_port(),
+            peers: free_port(),
+            data_dir: self.scratch.join(&name),
+            log,
+            flags: Vec::new(),
+            program: None,
+            process: None,
+            name,
+        });
+        self.members.len() - 1
+    }
+
+    /// Makes a member join the running cluster at its next start.
+    pub(crate) fn set_joining(&mut self, place: usize) {
+        self.members[place]
+            .flags
+            .push("--initial-cluster-state=existing".to_owned());
+    }
+
+    /// Selects the binary for a member's next start. `None` is the one under test.
+    pub(crate) fn set_program(&mut self, place: usize, program: Option<PathBuf>) {
+        self.members[place].program = program;
+    }
+
+    /// Gives a member another peer port for its next start.
+    pub(crate) fn change_peer_port(&mut self, place: usize) {
+        self.members[place].peers = free_port();
+    }
+
+    pub(crate) fn peer_url(&self, place: usize) -> String {
+        format!("{}://{}", self.scheme, self.peers(place))
+    }
+
+    /// Uses `https` peer URLs. The members' flags must supply the TLS settings.
+    pub(crate) fn secured(mut self) -> Self {
+        self.scheme = "https";
+        self
+    }
+
+    /// Bootstraps with the discovery flag `flag` instead of `--initial-cluster`.
+    pub(crate) fn found_by(mut self, flag: String) -> Self {
+        self.way = Some(flag);
+        self
+    }
+
+    /// Sets one member's own flags, for its next start.
+    pub(crate) fn set_flags(&mut self, place: usize, flags: Vec<String>) {
+        self.members[place].flags = flags;
+    }
+
+    /// A path in this cluster's scratch directory.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.scratch.join(name)
+    }
+
+    pub(crate) fn data_dir(&self, place: usize) -> &Path {
+        &self.members[place].data_dir
+    }
+
+    /// A member's peer address.
+    pub(crate) fn peers(&self, place: usize) -> SocketAddr {
+        self.members[place].peers
+    }
+
+    /// Like [`Cluster::new`], but starts the members and waits for a leader.
+    pub(crate) async fn start(size: usize, flags: &[&str]) -> Self {
+        let mut cluster = Self::new(size, flags);
+        for place in 0..size {
+            cluster.run(place);
+        }
+        cluster.leader().await;
+        cluster
+    }
+
+    /// Starts a stopped member, without waiting for it to serve.
+    pub(crate) fn run(&mut self, place: usize) {
+        let all = self.members.iter();
+        let scheme = self.scheme;
+        let all = all.map(|member| format!("{}={scheme}://{}", member.name, member.peers));
+        let all = all.collect::<Vec<_>>().join(",");
+        let way = self.way.clone();
+        let way = way.unwrap_or_else(|| format!("--initial-cluster={all}"));
+        let member = &mut self.members[place];
+        assert!(member.process.is_none(), "{} runs", member.name);
+        let log = File::options().create(true).append(true).open(&member.log);
+        let mut command = command(&member.data_dir, &[]);
+        if let Some(program) = &member.program {
+            let default = std::mem::replace(&mut command, Command::new(program));
+            command.args(default.get_args()).env_clear();
+        }
+        command
+            .args(["--heartbeat-interval=50", "--election-timeout=300"])
+            .arg(format!("--name={}", member.name))
+            .arg(format!("--listen-client-urls=http://{}", member.clients))
+            .arg(format!("--advertise-client-urls=http://{}", member.clients))
+            .arg(format!("--listen-peer-urls={scheme}://{}", member.peers))
+            .arg(format!(
+                "--initial-advertise-peer-urls={scheme}://{}",
+                member.peers
+            ))
+            .arg(way)
+            .args(&self.flags)
+            .args(&member.flags)
+            .stderr(Stdio::from(log.expect("a log")));
+        member.process = Some(command.spawn().expect("the program runs"));
+    }
+
+    /// Kills a member with SIGKILL, and waits until it is dead.
+    pub(crate) fn kill(&mut self, place: usize) {
+        let mut process = self.members[place].process.take().expect("it runs");
+        process.kill().expect("killed");
+        process.wait().expect("dead");
+    }
+
+    /// Sends SIGTERM to a member, waits for it to exit and returns its status.
+    pub(crate) async fn stop(&mut self, place: usize) -> Option<i32> {
+        let process = self.members[place].process.as_ref().expect("it runs");
+        let id = process.id().to_string();
+        let sent = Command::new("kill").args(["-TERM", &id]).status();
+        assert!(sent.expect("kill").success());
+        self.ended(place).await
+    }
+
+    /// Waits for a member to exit and returns its status.
+    pub(crate) async fn ended(&mut self, place: usize) -> Option<i32> {
+        // The process stays registered until it exits, so that a failing test still kills it.
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let process = self.members[place].process.as_mut().expect("it runs");
+            if let Some(status) = process.try_wait().expect("a child") {
+                self.members[place].process = None;
+                return status.code();
+            }
+            assert!(Instant::now() < deadline, "no exit:\n{}", self.log(place));
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Pauses a member with SIGSTOP.
+    pub(crate) async fn put_to_sleep(&self, place: usize) {
+        let id = self.signal(place, "-STOP");
+        // The signal is asynchronous, so wait until all threads have stopped.
+        let sleeps = || async { is_stopped(id).then_some(()) };
+        self.until("a member sleeps", sleeps).await;
+    }
+
+    /// Resumes a paused member.
+    pub(crate) fn wake(&self, place: usize) {
+        self.signal(place, "-CONT");
+    }
+
+    fn signal(&self, place: usize, signal: &str) -> u32 {
+        let process = self.members[place].process.as_ref().expect("it runs");
+        let id = process.id();
+        let sent = Command::new("kill")
+            .args([signal, &id.to_string()])
+            .status();
+        assert!(sent.expect("kill").success());
+        id
+    }
+
+    /// The members' client addresses.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.members.iter().map(|member| member.clients).collect()
+    }
+
+    /// Waits until a member serves a local read.
+    pub(crate) async fn serves(&self, place: usize) {
+        let address = self.members[place].clients;
+        let question = || async move {
+            let mut client = Client::try_connect(address).await?;
+            client.try_ask("GET", "/v2/keys/?quorum=false").await
+        };
+        self.until("a member serves", question).await;
+    }
+
+    /// Waits until all members have the same applied index and state hash, and returns both.
+    pub(crate) async fn agreement(&self) -> (u64, u64) {
+        let question = || async {
+            let mut states = BTreeSet::new();
+            for place in 0..self.members.len() {
+                let metrics = self.ask(place, "GET", "/metrics", "").await.body;
+                let number = |name: &str| {
+                    let line = metrics.lines().find_map(|line| line.strip_prefix(name));
+                    let number = line.and_then(|rest| rest.trim().parse::<u64>().ok());
+                    number.expect("a gauge")
+                };
+                states.insert((
+                    number("etcd_server_proposals_applied_total "),
+                    number("quorate_state_hash "),
+                ));
+            }
+            states.first().copied().filter(|_| states.len() == 1)
+        };
+        self.until("all agree", question).await
+    }
+
+    /// What a member has logged so far.
+    pub(crate) fn log(&self, place: usize) -> String {
+        fs::read_to_string(&self.members[place].log).expect("a log")
+    }
+
+    /// Waits until a member's log contains `words`.
+    pub(crate) async fn says(&self, place: usize, words: &str) {
+        let said = || {
+            let log = self.log(place);
+            async move { log.contains(words).then_some(()) }
+        };
+        self.until(words, said).await;
+    }
+
+    /// Connects to a member, retrying until it listens.
+    pub(crate) async fn client(&self, place: usize) -> Client {
+        let address = self.members[place].clients;
+        self.until("a connection", || Client::try_connect(address))
+            .await
+    }
+
+    /// Sends one request to a member on a new connection.
+    pub(crate) async fn ask(
+        &self,
+        place: usize,
+        method: &str,
+        target: &str,
+        form: &str,
+    ) -> Response {
+        self.client(place).await.ask(method, target, form).await
+    }
+
+    /// A field of the Raft state in a member's `/debug/vars`.
+    pub(crate) async fn raft(&self, place: usize, name: &str) -> serde_json::Value {
+        let answer = self.ask(place, "GET", "/debug/vars", "").await;
+        let vars: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
+        vars["quorate"]["raft"][name].clone()
+    }
+
+    /// Whether a member's series `name`, including its exact labels, is non-zero.
+    pub(crate) async fn counts(&self, place: usize, name: &str) -> bool {
+        let answer = self.ask(place, "GET", "/metrics", "").await;
+        let value = answer.body.lines().find_map(|line| line.strip_prefix(name));
+        value.is_some_and(|value| value.trim() != "0")
+    }
+
+    /// Waits until a member's log contains `words` after the byte offset `since`.
+    pub(crate) async fn logs(&self, place: usize, since: usize, words: &str) {
+        let says = || {
+            let log = self.log(place);
+            async move { log[since..].contains(words).then_some(()) }
+        };
+        self.until(words, says).await;
+    }
+
+    /// Waits until all running members agree on a running leader, and returns its number.
+    pub(crate) async fn leader(&self) -> usize {
+        self.until("a leader", || self.known_leader()).await
+    }
+
+    /// Polls `question` until it returns a value.
+    ///
+    /// # Panics
+    ///
+    /// After [`TIMEOUT`], with the members' logs in the message.
+    pub(crate) async fn until<T, F>(&self, what: &str, mut question: impl FnMut() -> F) -> T
+    where
+        F: Future<Output = Option<T>>,
+    {
+        let end = Instant::now() + TIMEOUT;
+        loop {
+            if let Some(answer) = question().await {
+                return answer;
+            }
+            if Instant::now() >= end {
+                let logs = (0..self.members.len()).map(|place| self.log(place));
+                panic!("not in time: {what}\n{}", logs.collect::<String>());
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    async fn known_leader(&self) -> Option<usize> {
+        let (mut known, mut leads) = (BTreeSet::new(), None);
+        for (place, member) in self.members.iter().enumerate() {
+            if member.process.is_none() {
+                continue;
+            }
+            let answer = self.ask(place, "GET", "/v2/stats/self", "").await;
+            let this: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
+            let leader = this["leaderInfo"]["leader"].as_str().unwrap_or_default();
+            known.insert(leader.to_owned());
+            if !leader.is_empty() && this["id"] == *leader {
+                leads = Some(place);
+            }
+        }
+        leads.filter(|_| known.len() == 1)
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for process in self.members.iter_mut().filter_map(|m| m.process.as_mut()) {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+}
+
+/// A port on 127.0.0.1 that is free for TCP and UDP, and that no other test has received.
+fn free_port() -> SocketAddr {
+    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let is_free = UdpSocket::bind(address).is_ok();
+        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_free && given.insert(address.port()) {
+            return address;
+        }
+    }
+}
+
+/// Waits until a local read on a member returns `value`, and returns that read's age.
+pub(crate) async fn has(cluster: &Cluster, place: usize, value: &str) -> u64 {
+    let expected = format!("\"value\":\"{value}\"");
+    let question = || async {
+        let target = "/v2/keys/k?quorum=false";
+        let answer = cluster.ask(place, "GET", target, "").await;
+        let age = answer.header("X-Quorate-Age-Ms")?.parse().ok()?;
+        answer.body.contains(&expected).then_some(age)
+    };
+    cluster.until(value, question).await
+}
+
+/// Whether all threads of a process are stopped.
+fn is_stopped(process: u32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{process}/task")).expect("it runs");
+    threads.into_iter().all(|thread| {
+        let status = thread.expect("a thread").path().join("status");
+        // A thread that has just exited has no status; the caller polls again.
+        fs::read_to_string(status).is_ok_and(|status| status.contains("State:\tT"))
+    })
+}
+
+/// Writes through the leader.
+pub(crate) async fn write(cluster: &Cluster, value: &str) {
+    let question = || async { put(cluster, cluster.leader().await, value).await };
+    cluster.until(value, question).await;
+}
+
+/// Writes through any member.
+pub(crate) async fn write_through(cluster: &Cluster, place: usize, value: &str) {
+    cluster.until(value, || put(cluster, place, value)).await;
+}
+
+async fn put(cluster: &Cluster, place: usize, value: &str) -> Option<()> {
+    let form = format!("value={value}");
+    let answer = cluster.ask(place, "PUT", "/v2/keys/k", &form).await;
+    matches!(answer.status, 200 | 201).then_some(())
+}
