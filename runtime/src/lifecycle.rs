@@ -205,6 +205,8 @@ fn live(
         v3: V3Shared::new(data_dir.history()),
         leader: watch::Sender::new(None),
         impairment: watch::Sender::new(None),
+        request_timeout: options.request_timeout,
+        auth_edits: tokio::sync::Mutex::new(()),
         transfer_timeout: 2 * options.core.election_timeout,
         format_gate: FormatGate::new((*data_dir).clone()),
         data_dir: options.data_dir.clone(),

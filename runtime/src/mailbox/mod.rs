@@ -51,6 +51,9 @@ pub(crate) struct Shared {
     pub(crate) v3: v3::V3Shared,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
+    pub(crate) request_timeout: Duration,
+    /// See [`Node::auth_turn`](crate::Node::auth_turn).
+    pub(crate) auth_edits: tokio::sync::Mutex<()>,
     /// How long a client waits for a leadership transfer.
     pub(crate) transfer_timeout: Duration,
     pub(crate) format_gate: FormatGate,

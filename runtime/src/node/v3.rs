@@ -1,10 +1,12 @@
 //! v3 requests through a [`Node`]. Large reads are evaluated here, outside the driver.
+//!
+//! An evaluation stops when its request is dropped or times out, so that its slot becomes free.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::store::HistoryLost;
-use quorate_core::store::v3::{Call, Error, Outcome, Reply};
+use quorate_core::store::v3::{Call, Error, Outcome, Reply, Request};
 use quorate_core::{Index, RequestError};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -50,6 +52,8 @@ impl Node {
             Box::pin(self.v3_ready()).await?;
         }
         let is_write = call.request.is_write();
+        // Hashing visits the whole store, and its caller chooses how long to wait.
+        let has_timeout = !matches!(call.request, Request::HashKv(_));
         let (reply, response) = oneshot::channel();
         self.offer(Mail::V3(V3Mail::Call {
             call,
@@ -62,8 +66,16 @@ impl Node {
             term: term.0,
         };
         let reply = match outcome.is_cheap() {
-            true => evaluate(&self.shared, outcome)?,
-            false => Box::pin(self.evaluate_blocking(outcome, is_write)).await?,
+            true => evaluate(&self.shared, outcome, &|| true)?,
+            false => {
+                let evaluation = Box::pin(self.evaluate_blocking(outcome, is_write));
+                match has_timeout {
+                    true => Box::pin(timeout(self.shared.request_timeout, evaluation))
+                        .await
+                        .map_err(|_| RequestError::Dropped)??,
+                    false => evaluation.await?,
+                }
+            }
         };
         Ok(V3Response { header, reply })
     }
@@ -102,18 +114,33 @@ impl Node {
         } else {
             &limits.scans
         };
-        let slot = Arc::clone(slots).acquire_owned().await;
-        let shared = Arc::clone(&self.shared);
-        let evaluation = spawn_blocking(move || {
-            let _slot = slot;
-            evaluate(&shared, outcome)
+        let (slots, shared) = (Arc::clone(slots), Arc::clone(&self.shared));
+        let (mut reply, evaluation) = oneshot::channel();
+        // In a task, so that a caller that is no longer polled cannot keep a slot.
+        tokio::spawn(async move {
+            let slot = tokio::select! {
+                slot = slots.acquire_owned() => slot,
+                () = reply.closed() => return,
+            };
+            spawn_blocking(move || {
+                let _slot = slot;
+                let result = evaluate(&shared, outcome, &|| !reply.is_closed());
+                let _ = reply.send(result);
+            });
         });
         Ok(evaluation.await.map_err(|_| RequestError::Dropped)??)
     }
 }
 
-fn evaluate(shared: &Shared, outcome: Outcome) -> Result<Reply, Error> {
-    let (reply, view) = outcome.evaluate(|slice| {
+fn evaluate(
+    shared: &Shared,
+    outcome: Outcome,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<Reply, Error> {
+    let (reply, view) = outcome.evaluate_while(is_wanted, |slice| {
+        if !is_wanted() {
+            return Err(HistoryLost);
+        }
         history::read(&shared.v3.history, slice).map_err(|what| {
             warn!(%slice, what, "cannot read a history slice; reporting the revision as compacted");
             HistoryLost

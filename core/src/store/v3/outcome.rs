@@ -24,6 +24,9 @@ const EMPTY_HASH: u32 = 1_084_519_789;
 /// ranges can reach this; without it, a small request could list the store thousands of times.
 const OVERLAP_BYTES_MAX: u64 = 256 << 20;
 
+/// The keys that a read compares between two checks of whether it is still wanted.
+const UNCHECKED_KEYS_MAX: usize = 1 << 18;
+
 /// A decided request. Later changes to the store do not affect it.
 #[derive(Clone, Debug)]
 pub struct Outcome {
@@ -114,7 +117,7 @@ impl Outcome {
                 body: Body::Written(parts),
             };
         }
-        let reply = assemble(parts, store_bytes, &mut |_| Err(HistoryLost));
+        let reply = assemble(parts, store_bytes, &|| true, &mut |_| Err(HistoryLost));
         Self::ready(revision, reply.or(Err(Error::ResultLost)))
     }
 
@@ -173,13 +176,25 @@ impl Outcome {
     /// [`Replica::cache_v3`](crate::Replica::cache_v3).
     pub fn evaluate(
         self,
+        load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
+    ) -> (Result<Reply, Error>, Option<View>) {
+        self.evaluate_while(&|| true, load)
+    }
+
+    /// Like [`evaluate`](Self::evaluate), but a transaction stops with [`Error::ResultLost`] soon
+    /// after `is_wanted` turns false.
+    pub fn evaluate_while(
+        self,
+        is_wanted: &dyn Fn() -> bool,
         mut load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
     ) -> (Result<Reply, Error>, Option<View>) {
         let mut view = None;
         let reply = match self.body {
             Body::Ready(reply) => reply,
-            Body::Written(parts) => assemble(parts, 0, &mut load).or(Err(Error::ResultLost)),
-            Body::Read(read) => read.evaluate(self.revision, &mut load, &mut view),
+            Body::Written(parts) => {
+                assemble(parts, 0, is_wanted, &mut load).or(Err(Error::ResultLost))
+            }
+            Body::Read(read) => read.evaluate(self.revision, is_wanted, &mut load, &mut view),
         };
         (reply, view)
     }
@@ -239,6 +254,7 @@ impl Read {
     fn evaluate(
         self,
         current: V3Revision,
+        is_wanted: &dyn Fn() -> bool,
         load: &mut Loader<'_>,
         view: &mut Option<View>,
     ) -> Result<Reply, Error> {
@@ -253,13 +269,16 @@ impl Read {
             }
             Self::Txn(op, source) => {
                 let source = Arc::new(source);
-                let steps = Planner::default().plan(&op, &source.keys, usize::MAX);
+                let (mut planner, mut steps) = (Planner::default(), None);
+                while steps.is_none() && is_wanted() {
+                    steps = planner.plan(&op, &source.keys, UNCHECKED_KEYS_MAX);
+                }
                 let parts = steps.into_iter().flatten().filter_map(|step| match step {
                     Step::Branch { succeeded, len } => Some(Part::Branch { succeeded, len }),
                     Step::Range(range) => Some(Part::deferred(current, range, source.clone())),
                     Step::Put(_) | Step::Delete(_) => None,
                 });
-                assemble(parts.collect(), 0, load)?
+                assemble(parts.collect(), 0, is_wanted, load)?
             }
             Self::Hash {
                 source,
@@ -313,16 +332,23 @@ impl Read {
 }
 
 /// Builds a reply from parts in pre-order. Deferred parts bring the size of their own store.
-fn assemble(parts: Vec<Part>, store_bytes: u64, load: &mut Loader<'_>) -> Result<Reply, Error> {
+fn assemble(
+    parts: Vec<Part>,
+    store_bytes: u64,
+    is_wanted: &dyn Fn() -> bool,
+    load: &mut Loader<'_>,
+) -> Result<Reply, Error> {
     let mut assembler = Assembler {
         parts: parts.into_iter(),
+        is_wanted,
         store_bytes,
         returned_bytes: 0,
     };
     assembler.next_result(load).map(Reply::Kv)
 }
 
-struct Assembler {
+struct Assembler<'a> {
+    is_wanted: &'a dyn Fn() -> bool,
     parts: IntoIter<Part>,
     /// The size of all keys in the largest state that was read.
     store_bytes: u64,
@@ -330,9 +356,10 @@ struct Assembler {
     returned_bytes: u64,
 }
 
-impl Assembler {
+impl Assembler<'_> {
     fn next_result(&mut self, load: &mut Loader<'_>) -> Result<OpResult, Error> {
-        let result = match self.parts.next().ok_or(Error::ResultLost)? {
+        let part = self.parts.next().filter(|_| (self.is_wanted)());
+        let result = match part.ok_or(Error::ResultLost)? {
             Part::Ready(result) => result,
             Part::Deferred {
                 revision,

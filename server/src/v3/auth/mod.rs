@@ -142,6 +142,9 @@ async fn change(
 ) -> Result<Option<pb::ResponseHeader>, Status> {
     // An error from `decide` never reaches the log, so it must not rest on outdated users.
     call.node().catch_up().await.map_err(from_request)?;
+    // Only root may wait for a turn.
+    call.caller.authorize_root(call.node()).await?;
+    let _turn = call.node().auth_turn().await.map_err(from_request)?;
     let propose = |permit: Permit| async move {
         let command = permit.edit(decide(permit.auth())?);
         if command.weight() > 2 * LIST_BYTES_MAX {
