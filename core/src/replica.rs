@@ -292,6 +292,7 @@ impl Replica {
             Input::StreamProgress { stream } => self.watches.request_progress_v3(stream),
             Input::CloseStream { stream } => self.watches.close_stream(stream),
             Input::Credit { watch, events } => self.watches.credit(&self.store, watch, events),
+            Input::ReclaimCredit { watch, bytes } => self.watches.reclaim(watch, bytes),
             Input::Progress { watch } => self.watches.progress(&self.store, watch),
             Input::Unwatch { watch } => {
                 self.openings.remove(&watch);

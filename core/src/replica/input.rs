@@ -222,6 +222,14 @@ pub enum Input {
     /// leader does not [step aside](super::Impairment) if the remaining peers are no quorum.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     PeersDown(BTreeSet<NodeId>),
+    /// Takes credit from a v3 watch. Updates that are already queued are still delivered.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    ReclaimCredit {
+        /// The watch's ID.
+        watch: WatchId,
+        /// The credit to take.
+        bytes: u32,
+    },
 }
 
 impl Input {
@@ -230,6 +238,7 @@ impl Input {
     pub const fn control(stream: u64, control: WatchControl) -> Self {
         match control {
             WatchControl::Credit(watch, events) => Self::Credit { watch, events },
+            WatchControl::Reclaim(watch, bytes) => Self::ReclaimCredit { watch, bytes },
             WatchControl::Progress(watch) => Self::Progress { watch },
             WatchControl::StreamProgress => Self::StreamProgress { stream },
             WatchControl::Close(watch) => Self::Unwatch { watch },

@@ -2,6 +2,9 @@
 //!
 //! A waiter watches only its predecessor and itself, so a release wakes one waiter. Events never
 //! grant the lock. Only a linearizable read does, which finds the contender's key and no older one.
+//!
+//! That read visits the whole queue. A contender that knows of an earlier one only confirms that
+//! its key is older, and waits behind it, so joining does not depend on the length of the queue.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -10,7 +13,7 @@ use super::queue::{Change, Changes, Queue, QueueError, QueueReply, Ticket};
 use super::watch_set::{StreamLimits, WatchLink};
 use crate::ids::V3Revision;
 use crate::protocol::Value;
-use crate::store::v3::{KeyRange, Notification, Op, Range, Reply, Request};
+use crate::store::v3::{KeyRange, KeyValue, Notification, Op, Range, Reply, Request};
 
 /// As in etcd, a contender without a lease gets one of this many seconds, which is not renewed.
 const DEFAULT_TTL: i64 = 60;
@@ -23,6 +26,8 @@ pub struct Contender {
     ticket: Ticket,
     /// The value to proclaim. `None` keeps that of an existing key.
     value: Option<Value>,
+    /// A contender that is probably ahead in the queue.
+    earlier: Option<Ticket>,
     changes: Changes,
     /// Whether an earlier call with this lease holds the lock, so that the key must stay.
     was_held: bool,
@@ -66,6 +71,7 @@ impl Contender {
             ticket: queue.ticket(lease),
             queue,
             value,
+            earlier: None,
             changes: Changes::new(limits),
             was_held: false,
             is_canceled: false,
@@ -75,6 +81,18 @@ impl Contender {
                 _ => State::Joining,
             },
         }
+    }
+
+    /// This contender's lease, if its next step joins the queue.
+    #[must_use]
+    pub fn joining_lease(&self) -> Option<i64> {
+        matches!(self.state, State::Joining).then_some(self.ticket.lease)
+    }
+
+    /// Names the lease of a contender that has probably joined just before. A wrong one only costs
+    /// a read. No request may be in flight.
+    pub fn expect_behind(&mut self, lease: i64) {
+        self.earlier = Some(self.queue.ticket(lease));
     }
 
     /// The next step.
@@ -89,7 +107,17 @@ impl Contender {
             State::Joining => {
                 let reads = [ticket.keys().into(), self.queue.oldest()].map(Op::Range);
                 let mut writes = vec![ticket.put(value())];
-                writes.extend_from_slice(&reads);
+                if let Some(earlier) = &self.earlier {
+                    // The count makes the request need the permission to read the whole queue.
+                    let count = Range {
+                        count_only: true,
+                        ..self.queue.0.clone().into()
+                    };
+                    let ranges = [ticket.keys().into(), earlier.keys().into(), count];
+                    writes.extend(ranges.map(Op::Range));
+                } else {
+                    writes.extend_from_slice(&reads);
+                }
                 ticket.if_valid(writes, reads.into())
             }
             State::Updating => ticket.update(value()),
@@ -125,6 +153,9 @@ impl Contender {
         let reply = QueueReply::from(reply);
         self.state = match &self.state {
             State::Granting => State::Joining,
+            State::Joining if reply.succeeded && self.earlier.is_some() => {
+                self.on_joined_behind(link, &reply)
+            }
             State::Joining => self.on_joined(&reply),
             State::Updating | State::Checking if !reply.succeeded => {
                 State::Failed(QueueError::Expired)
@@ -133,11 +164,7 @@ impl Contender {
             State::Updating => State::Checking,
             State::Checking => match reply.kvs.first() {
                 None => State::Acquired,
-                Some(predecessor) => {
-                    let keys = [KeyRange::new(&predecessor.key, b""), self.ticket.keys()];
-                    let followed = self.changes.follow(link, revision, keys);
-                    followed.map_or_else(State::Leaving, |()| State::Waiting)
-                }
+                Some(predecessor) => self.wait_behind(link, predecessor),
             },
             State::Leaving(error) => State::Failed(error.clone()),
             State::Waiting | State::Acquired | State::Failed(_) => return,
@@ -190,6 +217,25 @@ impl Contender {
         } else {
             State::Checking
         }
+    }
+
+    fn on_joined_behind(&mut self, link: &mut impl WatchLink, reply: &QueueReply) -> State {
+        let Some(own) = reply.kvs.first() else {
+            return State::Failed(QueueError::Expired);
+        };
+        self.ticket.revision = own.create_revision;
+        match reply.kvs.get(1) {
+            Some(earlier) if earlier.create_revision < own.create_revision => {
+                self.wait_behind(link, earlier)
+            }
+            Some(_) | None => State::Checking,
+        }
+    }
+
+    fn wait_behind(&mut self, link: &mut impl WatchLink, older: &KeyValue) -> State {
+        let keys = [KeyRange::new(&older.key, b""), self.ticket.keys()];
+        let followed = self.changes.follow(link, self.read_revision, keys);
+        followed.map_or_else(State::Leaving, |()| State::Waiting)
     }
 
     fn leave_if_canceled(&mut self) {

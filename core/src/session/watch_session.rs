@@ -10,6 +10,9 @@ use crate::ids::{Index, V3Revision};
 use crate::protocol::{EndReason, RequestError};
 use crate::store::v3::{Batch, KeyRange, Notification, Watch, WatchUpdate};
 
+/// The memory of a watch besides its keys: its cursor, its index entries and a few unread events.
+const WATCH_BYTES: usize = 1536;
+
 /// The state of one stream.
 ///
 /// After each input, [`poll`](Self::poll) until it returns `None`. Pass further inputs only while
@@ -18,6 +21,8 @@ use crate::store::v3::{Batch, KeyRange, Notification, Watch, WatchUpdate};
 pub struct WatchSession {
     set: WatchSet,
     watches: BTreeMap<i64, OpenWatch>,
+    /// The sum of their [`WatchSession::watch_bytes`].
+    watches_bytes: usize,
     next_id: i64,
     /// The number of watches whose `Created` response is still to come.
     creating: usize,
@@ -124,6 +129,7 @@ impl WatchSession {
         Self {
             set: WatchSet::new(limits),
             watches: BTreeMap::new(),
+            watches_bytes: 0,
             next_id: 0,
             creating: 0,
             deferred: None,
@@ -142,6 +148,39 @@ impl WatchSession {
     #[must_use]
     pub fn watch_count(&self) -> usize {
         self.watches.len()
+    }
+
+    /// The memory that the member needs for a watch on `keys`.
+    #[must_use]
+    pub fn watch_bytes(keys: &KeyRange) -> usize {
+        WATCH_BYTES + 2 * (keys.key.len() + keys.end.len())
+    }
+
+    /// The memory that the member needs for this stream's watches and their unread events.
+    #[must_use]
+    pub const fn held_bytes(&self) -> usize {
+        self.watches_bytes + self.set.extra_credit()
+    }
+
+    /// Whether [`trim_credit`](Self::trim_credit) has work.
+    #[must_use]
+    pub const fn has_extra_credit(&self) -> bool {
+        self.set.extra_credit() > 0
+    }
+
+    /// See [`WatchSet::allow_extra_credit`].
+    pub const fn allow_extra_credit(&mut self, is_allowed: bool) {
+        self.set.allow_extra_credit(is_allowed);
+    }
+
+    /// See [`WatchSet::trim_credit`].
+    pub fn trim_credit(&mut self, link: &impl WatchLink) {
+        self.set.trim_credit(link);
+    }
+
+    /// Rejects a create request for which the client has no memory.
+    pub fn reject_busy(&mut self) {
+        self.defer(Deferred::Reject(CancelReason::Busy));
     }
 
     /// Handles a create request. `authorized` is the result of an
@@ -165,6 +204,7 @@ impl WatchSession {
         };
         match self.set.create(link, id, filter) {
             Ok(()) => {
+                self.watches_bytes += Self::watch_bytes(&watch.keys);
                 self.watches.insert(id, watch);
                 self.creating += 1;
             }
@@ -317,6 +357,7 @@ impl WatchSession {
         let Some(watch) = self.watches.remove(&id) else {
             return;
         };
+        self.watches_bytes -= Self::watch_bytes(&watch.keys);
         self.set.cancel(link, id);
         self.responses.push_back(if watch.is_created {
             WatchResponse::Canceled { id, reason }

@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use core::mem;
 
-use super::delivery::Credit;
+use super::windows::Windows;
 use crate::ids::{Index, WatchId};
 use crate::protocol::RequestError;
 use crate::store::Auth;
@@ -37,6 +37,8 @@ pub trait WatchLink {
 pub enum WatchControl {
     /// Grants a watch this many more bytes.
     Credit(WatchId, u32),
+    /// Takes this many bytes of credit from a watch.
+    Reclaim(WatchId, u32),
     /// Requests progress for one watch.
     Progress(WatchId),
     /// Requests progress for the whole stream.
@@ -49,7 +51,8 @@ pub enum WatchControl {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StreamLimits {
-    /// The unread bytes of one watch. Further events stay in history until it reads on.
+    /// The most unread bytes of one watch. It starts with far less, and gains more by reading.
+    /// Further events stay in history until it reads on.
     pub credit_bytes: u32,
     /// With this many unread updates, a stream gets no new watches or periodic progress.
     pub unread_max: usize,
@@ -65,13 +68,20 @@ impl Default for StreamLimits {
 }
 
 /// A set of v3 watches, named by IDs that the caller chooses.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct WatchSet {
     limits: StreamLimits,
     ids: BTreeMap<i64, WatchId>,
-    open: BTreeMap<WatchId, (i64, Credit)>,
+    open: BTreeMap<WatchId, i64>,
+    windows: Windows,
     /// Unanswered progress requests: one at the member, and at most one to follow it.
     progress_requests: u8,
+}
+
+impl Default for WatchSet {
+    fn default() -> Self {
+        Self::new(StreamLimits::default())
+    }
 }
 
 impl WatchSet {
@@ -83,7 +93,10 @@ impl WatchSet {
     pub fn new(limits: StreamLimits) -> Self {
         Self {
             limits,
-            ..Self::default()
+            ids: BTreeMap::new(),
+            open: BTreeMap::new(),
+            windows: Windows::new(limits.credit_bytes),
+            progress_requests: 0,
         }
     }
 
@@ -100,11 +113,11 @@ impl WatchSet {
         if link.unread() >= self.limits.unread_max {
             return Err(RequestError::Busy);
         }
-        let watch = link.open(filter, self.limits.credit_bytes)?;
+        let watch = link.open(filter, self.windows.initial())?;
         self.cancel(link, id);
         self.ids.insert(id, watch);
-        let credit = Credit::new(self.limits.credit_bytes / 4);
-        self.open.insert(watch, (id, credit));
+        self.open.insert(watch, id);
+        self.windows.insert(watch);
         Ok(())
     }
 
@@ -114,6 +127,7 @@ impl WatchSet {
             return false;
         };
         self.open.remove(&watch);
+        self.windows.remove(watch);
         link.send(WatchControl::Close(watch));
         true
     }
@@ -129,6 +143,23 @@ impl WatchSet {
     #[must_use]
     pub fn contains(&self, id: i64) -> bool {
         self.ids.contains_key(&id)
+    }
+
+    /// The credit that busy watches have gained by reading.
+    #[must_use]
+    pub const fn extra_credit(&self) -> usize {
+        self.windows.growth()
+    }
+
+    /// Sets whether watches may gain more credit. At first they may.
+    pub const fn allow_extra_credit(&mut self, is_allowed: bool) {
+        self.windows.may_grow = is_allowed;
+    }
+
+    /// Takes back the extra credit that watches have not used since the last call.
+    pub fn trim_credit(&mut self, link: &impl WatchLink) {
+        self.windows
+            .end_period(|watch, change| adjust(link, watch, change));
     }
 
     /// Requests a `Progress` for [`WatchSet::ALL`], sent once every watch has caught up.
@@ -162,12 +193,11 @@ impl WatchSet {
             }
             return Some((Self::ALL, update));
         };
-        let &mut (id, ref mut credit) = self.open.get_mut(&watch)?;
+        let id = *self.open.get(&watch)?;
         match &update {
             WatchUpdate::Events(batch) => {
-                if let Some(bytes) = credit.consume(batch.credit()) {
-                    link.send(WatchControl::Credit(watch, bytes));
-                }
+                let adjust = |watch, change| adjust(link, watch, change);
+                self.windows.read(watch, batch.credit(), adjust);
                 if batch.is_empty() {
                     return None;
                 }
@@ -176,5 +206,14 @@ impl WatchSet {
             WatchUpdate::Created { .. } | WatchUpdate::Progress { .. } => {}
         }
         Some((id, update))
+    }
+}
+
+fn adjust(link: &impl WatchLink, watch: WatchId, change: i64) {
+    let bytes = u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX);
+    match change {
+        ..0 => link.send(WatchControl::Reclaim(watch, bytes)),
+        0 => {}
+        1.. => link.send(WatchControl::Credit(watch, bytes)),
     }
 }

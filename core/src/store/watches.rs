@@ -205,6 +205,19 @@ impl Watches {
         }
     }
 
+    /// Takes credit from a watch, which pauses if none is left. An unknown ID is ignored.
+    pub(crate) fn reclaim(&mut self, watch: WatchId, bytes: u32) {
+        let Some(owed) = self.cursors.get(&watch).map(|cursor| self.owed(cursor)) else {
+            return;
+        };
+        let cursor = self.cursors.get_mut(&watch).expect("it was there above");
+        cursor.credit -= i64::from(bytes);
+        if cursor.credit <= 0 {
+            cursor.next = owed;
+            self.settle(watch, State::Idle);
+        }
+    }
+
     /// Requests a progress notification ([`WatchOutput::Progress`] for a v2 watch), so that an idle
     /// watch can later resume without old history. An unknown ID is ignored, because the watch may
     /// have ended.

@@ -437,6 +437,10 @@ impl Checks {
                 self.streams.credits(*watch, *events, counter);
                 state.v3.watches.add_credit(*watch, *events);
             }
+            Input::ReclaimCredit { watch, bytes } => {
+                let revision = replica.store().v3_revision();
+                state.v3.watches.reclaim_credit(*watch, *bytes, revision);
+            }
             Input::Unwatch { watch } => state.v3.watches.close(*watch),
             Input::CloseStream { stream } => state.v3.watches.close_stream(*stream),
             Input::Checkpointed { applied } => {

@@ -34,6 +34,9 @@ struct Cursor {
     /// No event through this revision is outstanding.
     checked: i64,
     credit: i64,
+    /// Credit that was reclaimed while events through `reclaimed_at` may already have been queued.
+    reclaimed: i64,
+    reclaimed_at: i64,
     crossed_snapshot: bool,
     /// D10: a history slice was unreadable while it was open.
     may_lose_history: bool,
@@ -87,6 +90,14 @@ impl Watches {
     pub(in crate::check) fn add_credit(&mut self, watch: WatchId, bytes: u32) {
         if let Some(cursor) = self.open.get_mut(&watch) {
             cursor.credit += i64::from(bytes);
+        }
+    }
+
+    pub(in crate::check) fn reclaim_credit(&mut self, watch: WatchId, bytes: u32, revision: i64) {
+        if let Some(cursor) = self.open.get_mut(&watch) {
+            cursor.credit -= i64::from(bytes);
+            cursor.reclaimed += i64::from(bytes);
+            cursor.reclaimed_at = revision;
         }
     }
 
@@ -240,9 +251,15 @@ impl Checks {
                 );
             }
             WatchUpdate::Events(ref batch) => {
-                ensure(cursor.credit > 0, "W11", &[node_index], || {
-                    format!("{cursor:?} receives events without credit")
-                })?;
+                if batch.revision() > cursor.reclaimed_at {
+                    cursor.reclaimed = 0;
+                }
+                ensure(
+                    cursor.credit + cursor.reclaimed > 0,
+                    "W11",
+                    &[node_index],
+                    || format!("{cursor:?} receives events without credit"),
+                )?;
                 cursor.credit -= i64::from(batch.credit());
                 let convert = |WatchEvent {
                                    is_delete,

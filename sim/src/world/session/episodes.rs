@@ -274,11 +274,14 @@ impl World {
                     3 => memory.tickets.last().map_or(fresh, |held| held.lease),
                     _ => 0,
                 };
+                // As with a lock queue that has drained, the earlier contender may be gone.
+                let earlier = memory.lock_leases.last().copied().filter(|_| fresh % 3 > 0);
                 memory.lock_leases.push(lease);
                 let (ttl, value) = (*draw.pick(&[1, 3, 8]), draw.percent(50).then_some(value));
                 return Some(Job::Contend(Contend::new(
                     name,
                     (lease, ttl),
+                    earlier,
                     value,
                     link.limits,
                 )));

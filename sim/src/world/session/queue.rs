@@ -50,11 +50,16 @@ impl Contend {
     pub(super) fn new(
         name: &'static str,
         (lease, ttl): (i64, i64),
+        earlier: Option<i64>,
         value: Option<Value>,
         limits: StreamLimits,
     ) -> Self {
+        let mut machine = Contender::new(Queue::new(name.as_bytes()), lease, value.clone(), limits);
+        if let Some(earlier) = earlier {
+            machine.expect_behind(earlier);
+        }
         Self {
-            machine: Contender::new(Queue::new(name.as_bytes()), lease, value.clone(), limits),
+            machine,
             grant: (lease != 0).then_some(Request::Grant { id: lease, ttl }),
             is_granting: false,
             has_waited: false,
