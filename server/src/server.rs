@@ -487,6 +487,8 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
         checkpoint_bytes: options.checkpoint_bytes,
         log_bytes_max: options.log_bytes_max,
         checkpoint_interval: options.checkpoint_interval,
+        // The memory budget limits watches, and unlike a count it keeps a reserve for root.
+        watches_max: usize::MAX,
         ..Config::default()
     };
     let base = quorate_runtime::Options::new(&options.data_dir);

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use http::header::{self, HeaderValue};
+use http::header::HeaderValue;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use serde::Deserialize;
@@ -68,8 +68,7 @@ where
     if let Err(denied) = app.admit_root(head).await {
         return Failure::from(denied).reply();
     }
-    let waits = head.headers.contains_key(header::EXPECT);
-    let body = match app.intake.read(body, waits).await {
+    let body = match app.intake.read_for(head, body).await {
         Ok(body) => body,
         Err(error) => return Failure::bad(error.to_string()).reply(),
     };

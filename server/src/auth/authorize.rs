@@ -138,6 +138,22 @@ impl Claim {
         }
     }
 
+    /// Like [`Claim::verify`] with authentication on, but `None` if the password must be hashed.
+    pub(super) fn recall(&self, auth: &Auth, passwords: &Passwords) -> Option<Identity<'_>> {
+        Some(match (&self.credentials, &self.certified) {
+            (Ok(Some(Credentials { name, password })), _) => {
+                let hash = auth.users().get(name).map(|user| &*user.password);
+                match passwords.recall(name, password, hash)? && hash.is_some() {
+                    true => Identity::User(name),
+                    false => Identity::Invalid,
+                }
+            }
+            (Ok(None), Some(name)) => Identity::Certificate(name),
+            (Ok(None), None) => Identity::Anonymous,
+            (Err(_), _) => Identity::Invalid,
+        })
+    }
+
     /// Fails only if the password cannot be checked now.
     pub(super) async fn verify(
         &self,

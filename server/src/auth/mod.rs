@@ -1,6 +1,7 @@
 //! Authentication and authorization, independent of any API.
 
 pub mod authorize;
+pub(crate) mod budget;
 pub(crate) mod caller;
 pub(crate) mod driver;
 pub(crate) mod guests;

@@ -172,6 +172,11 @@ impl Passwords {
         Ok(check.await.expect("checking a password does not panic"))
     }
 
+    /// The result of [`is_right`](Self::is_right), if it is cached.
+    pub(super) fn recall(&self, name: &str, password: &[u8], hash: Option<&str>) -> Option<bool> {
+        self.0.bench.recall(&self.sum(name, password, hash))
+    }
+
     /// Hashes a new password for storage. A value that is already a hash is returned unchanged, so
     /// that users can be imported.
     ///

@@ -12,7 +12,7 @@ use rustls::SupportedProtocolVersion;
 use super::data_dir::{self, Bypassed};
 use super::flags::Flags;
 use super::v3::{Http2Options, V3Options};
-use super::{UsageError, tls, values};
+use super::{UsageError, memory, tls, values};
 
 /// Further validated settings; see [`Options::extended`](super::Options::extended).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub struct Extended {
     pub(super) bypassed: Vec<Bypassed>,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
+    /// The memory budget for all clients.
+    pub client_memory_bytes: usize,
     /// Whether the v2 API is served.
     pub enable_v2: bool,
     /// Whether the web console is served.
@@ -58,6 +60,7 @@ impl Extended {
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
+            client_memory_bytes: flags.read("client-memory-bytes", memory::client_bytes)?,
             enable_v2: flags.is_on("enable-v2"),
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),

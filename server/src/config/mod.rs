@@ -17,6 +17,7 @@ mod flags;
 pub(crate) mod gateway;
 mod help;
 mod hints;
+mod memory;
 mod options;
 mod proxy;
 mod table;

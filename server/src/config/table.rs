@@ -141,6 +141,9 @@ const MEMBER: &[Flag] = &[
         "Whether reads with quorum=false may be served from local, possibly stale state."),
     flag(Own, "max-connections", "COUNT", "16384",
         "Maximum number of client connections; further ones wait."),
+    flag(Own, "client-memory-bytes", "BYTES", "0",
+        "Memory for the requests, watches and unsent responses of all clients; 0 means a quarter \
+         of the cgroup limit or of the RAM, between 64 MiB and 4 GiB."),
     flag(Own, "worker-threads", "COUNT", "0",
         "Number of threads serving clients; 0 means one per core, or 1 on a member with two \
          cores. With 1, that thread also runs Raft, which saves thread switches."),

@@ -7,8 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::EXPECT;
+use http::request::Parts;
 use tokio::time::Instant;
 
+use super::budget::Account;
 use super::streaming::Streamer;
 
 /// How long to wait for the next frame of a body.
@@ -26,6 +29,9 @@ const DRAIN_MAX: usize = 64 << 20;
 /// connection reusable. The size matches etcd's.
 const PASSED_MAX: usize = 256 << 10;
 const PASSING_MAX: Duration = Duration::from_secs(1);
+
+/// A request holds this many copies of its body: as received, as decoded, and as queued.
+pub(crate) const BODY_COPIES: usize = 3;
 
 /// Why a request body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,10 +79,39 @@ impl BodyReader {
     /// # Errors
     ///
     /// See [`BodyError`]. Part of the body may remain unread.
-    pub async fn read<B>(&self, mut body: B, waits: bool) -> Result<Bytes, BodyError>
+    pub async fn read<B>(&self, body: B, waits: bool) -> Result<Bytes, BodyError>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
+        self.read_charged(body, waits, None).await
+    }
+
+    /// Reads the body of `head`. It is charged to the request's [`Account`], if there is one.
+    pub(crate) fn read_for<B>(
+        &self,
+        head: &Parts,
+        body: B,
+    ) -> impl Future<Output = Result<Bytes, BodyError>>
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        self.read_charged(body, head.headers.contains_key(EXPECT), Account::of(head))
+    }
+
+    /// Charges the body to `account`, or else to this reader's own limit.
+    pub(crate) async fn read_charged<B>(
+        &self,
+        mut body: B,
+        waits: bool,
+        account: Option<&Account>,
+    ) -> Result<Bytes, BodyError>
+    where
+        B: http_body::Body<Data = Bytes> + Unpin,
+    {
+        let hold = |account: &Account, bytes: &Bytes| {
+            let held = account.hold(BODY_COPIES * bytes.len());
+            held.map_err(|_| BodyError::Busy)
+        };
         let mut pace = Pace::begin();
         if body.size_hint().lower() > self.body_bytes_max as u64 {
             if !waits {
@@ -88,6 +123,7 @@ impl BodyReader {
             return Ok(Bytes::new());
         };
         if body.is_end_stream() && first.len() <= self.body_bytes_max {
+            account.map(|it| hold(it, &first)).transpose()?;
             return Ok(first);
         }
         let mut share = Share::of(self);
@@ -99,18 +135,14 @@ impl BodyReader {
                 drain(&mut body, &mut pace).await?;
                 return Err(BodyError::TooLarge);
             }
-            share.add(bytes.len())?;
+            match account {
+                Some(account) => hold(account, &bytes)?,
+                None => share.add(bytes.len())?,
+            }
             whole.extend_from_slice(&bytes);
             next = pace.piece(&mut body).await?;
         }
         let _share = share;
-        Ok(Bytes::from_owner(Held { whole, _share }))
-    }
-
-    /// Counts a decompressed body against the memory for all bodies, for as long as it is kept.
-    pub(crate) fn hold(&self, whole: Vec<u8>) -> Result<Bytes, BodyError> {
-        let mut _share = Share::of(self);
-        _share.add(whole.capacity())?;
         Ok(Bytes::from_owner(Held { whole, _share }))
     }
 }

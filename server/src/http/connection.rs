@@ -421,7 +421,10 @@ where
     connection.as_mut().graceful_shutdown();
     let connection = pacer.drive(connection);
     if requests.begun.load(Ordering::Relaxed) > 0 {
-        return connection.await;
+        return tokio::select! {
+            served = connection => served,
+            () = handle.closed() => Ok(()),
+        };
     }
     // A TLS client that never sends the preface would otherwise block shutdown forever.
     timeout(HEAD_TIMEOUT, connection).await.unwrap_or(Ok(()))

@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
+
+use super::budget::ConnectionShare;
 
 /// A handle to the client connection that carries a request.
 #[derive(Clone, Debug, Default)]
@@ -13,10 +15,7 @@ pub struct Connection(pub(super) Arc<State>);
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) close: Arc<Notify>,
-    /// The connection's part of the buffer budget.
-    pub(super) buffered_bytes: AtomicUsize,
-    /// Whether the buffer budget lists this connection.
-    pub(super) is_tracked: AtomicBool,
+    pub(super) share: ConnectionShare,
     stays_open: AtomicBool,
     client: Option<SocketAddr>,
     drain: Notify,

@@ -22,12 +22,13 @@ use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::body::{Aborted, Body};
+use super::budget::Account;
 use super::reply::Reply;
 
 /// The approximate size of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 
-/// The memory for the chunks of all responses.
+/// The memory for the chunks of all responses that are not charged to an [`Account`].
 const BUFFER_BYTES_MAX: usize = 128 << 20;
 
 /// The most chunks that one response holds in its queue and its connection.
@@ -115,11 +116,36 @@ impl Streamer {
     pub(crate) async fn respond(self: &Arc<Self>, source: impl ChunkSource) -> Option<Reply> {
         let admission = Arc::clone(&self.responses).acquire_owned();
         let permit = timeout(ADMISSION_TIMEOUT, admission).await.ok()?.ok()?;
-        let turn = self.encoders.acquire().await;
-        let (length, source) = spawn_blocking(move || (source.length(), source))
-            .await
-            .ok()?;
-        drop(turn);
+        self.start(source, permit).await
+    }
+
+    /// Like [`Streamer::respond`], but takes the memory from the client's share of the budget.
+    pub(crate) async fn respond_charged(
+        self: &Arc<Self>,
+        source: impl ChunkSource,
+        account: &Account,
+    ) -> Option<Reply> {
+        let admission = account.wait_for(CHUNKS_PER_RESPONSE * CHUNK_BYTES);
+        let charge = timeout(ADMISSION_TIMEOUT, admission).await.ok()?;
+        self.start(source, charge).await
+    }
+
+    /// Runs `work` on another thread. `None` if the runtime is shutting down.
+    pub(crate) async fn offload<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let _turn = self.encoders.acquire().await;
+        spawn_blocking(work).await.ok()
+    }
+
+    /// Keeps `permit` until the response has ended.
+    async fn start(
+        self: &Arc<Self>,
+        source: impl ChunkSource,
+        permit: impl Send + 'static,
+    ) -> Option<Reply> {
+        let (length, source) = self.offload(move || (source.length(), source)).await?;
         let (sender, receiver) = mpsc::channel(1);
         let (streamer, hook) = (Arc::clone(self), AbortHook::default());
         let mut reply = Reply::new(Body::streamed(Chunks(Some(receiver))));
@@ -167,11 +193,8 @@ impl Streamer {
                 Err(_) if last_chunk.elapsed() < WRITE_TIMEOUT => continue,
                 Err(_) => break "write timeout",
             };
-            let _turn = self.encoders.acquire().await;
             let chunk;
-            (chunk, source) = spawn_blocking(move || (source.next_chunk(), source))
-                .await
-                .ok()?;
+            (chunk, source) = self.offload(move || (source.next_chunk(), source)).await?;
             let is_end = chunk.is_none();
             slot.send(chunk);
             if is_end {

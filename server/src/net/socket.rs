@@ -13,6 +13,11 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tracing::debug;
 
+/// The kernel would otherwise queue megabytes of a large response, and the small responses of the
+/// same HTTP/2 connection would wait behind them. This does not limit the data in flight.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+
 /// A listening socket. A socket file is removed when this is dropped.
 #[derive(Debug)]
 pub(crate) enum Acceptor {
@@ -40,6 +45,12 @@ impl Acceptor {
                 // Nagle's algorithm would delay the events of a watch.
                 if let Err(error) = stream.set_nodelay(true) {
                     debug!(%error, "cannot set TCP_NODELAY");
+                }
+                #[cfg(target_os = "linux")]
+                if let Err(error) =
+                    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
+                {
+                    debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
                 }
                 Ok(Stream::Tcp(stream))
             }

@@ -1,12 +1,12 @@
 //! Dispatches requests to the member or proxy, and queues them while the server is starting.
 
 mod audit;
+mod budget;
 mod cross_site;
 mod routes;
 mod starting;
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use crate::admin::health;
 use crate::admin::metrics;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
+use crate::http::budget::Budget;
 use crate::http::cross_site::is_cross_site;
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, RequestBody};
@@ -62,6 +63,7 @@ enum Opened {
         app: Arc<App>,
         enabled: Enabled,
         v3: Option<Arc<v3::Api>>,
+        budget: Option<Arc<Budget>>,
     },
     Proxy(Arc<Proxy>),
 }
@@ -132,7 +134,7 @@ impl Router {
         }
     }
 
-    /// Starts serving requests. A member opened this way has no v3 API.
+    /// Starts serving requests. A member opened this way has no v3 API and no memory budget.
     ///
     /// # Panics
     /// The second time.
@@ -142,6 +144,7 @@ impl Router {
                 app: app.into(),
                 enabled: Enabled::ALL,
                 v3: None,
+                budget: None,
             },
             Backend::Proxy(proxy) => Opened::Proxy(proxy),
         });
@@ -157,11 +160,24 @@ impl Router {
         };
         version::register_metrics(&app);
         let log = Arc::clone(&self.security_log);
-        app.node
-            .metrics()
-            .register(|registry| log.register_metrics(registry));
-        let v3 = Some(v3::start(Arc::clone(&app), options, log));
-        self.set(Opened::Member { app, enabled, v3 });
+        let budget = Budget::new(extended.client_memory_bytes);
+        app.node.metrics().register(|registry| {
+            log.register_metrics(registry);
+            budget.register_metrics(registry);
+        });
+        let v3 = Some(v3::start(
+            Arc::clone(&app),
+            options,
+            log,
+            Arc::clone(&budget),
+        ));
+        let budget = Some(budget);
+        self.set(Opened::Member {
+            app,
+            enabled,
+            v3,
+            budget,
+        });
     }
 
     fn set(&self, backend: Opened) {
@@ -177,13 +193,13 @@ impl Router {
         self.respond_to(request, None).await
     }
 
-    async fn respond_to<B>(&self, request: Request<B>, client: Option<SocketAddr>) -> Reply
+    async fn respond_to<B>(&self, request: Request<B>, connection: Option<&Connection>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         let (head, mut body) = request.into_parts();
         let waits = head.headers.contains_key(header::EXPECT);
-        let reply = self.answer(head, &mut body, client).await;
+        let reply = self.answer(head, &mut body, connection).await;
         if !waits {
             pass_over(&mut body).await;
         }
@@ -209,7 +225,7 @@ impl Router {
         Err(reply::signed(starting.respond(head, is_client).await).into())
     }
 
-    async fn answer<B>(&self, head: Parts, body: B, client: Option<SocketAddr>) -> Reply
+    async fn answer<B>(&self, mut head: Parts, body: B, connection: Option<&Connection>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -243,11 +259,25 @@ impl Router {
             (Opened::Member { app, .. }, Audience::Peers(_)) => {
                 reply::signed(members::for_peers(app, &head).await)
             }
-            (Opened::Member { app, enabled, .. }, Audience::Clients) => {
+            (
+                Opened::Member {
+                    app,
+                    enabled,
+                    budget,
+                    ..
+                },
+                Audience::Clients,
+            ) => {
+                if let Some((total, connection)) = budget.as_ref().zip(connection)
+                    && budget::admit(total, app, &mut head, connection).is_err()
+                {
+                    return budget::refusal(app, &head);
+                }
+                let client = connection.and_then(Connection::client);
                 let record = PendingRecord::begin(&self.security_log, app, &head, client);
                 let reply = app.respond_with(&head, body, *enabled).await;
                 record.finish(&reply);
-                reply
+                budget::charge_reply(&head, reply)
             }
             (Opened::Proxy(proxy), _) => proxy.respond(Request::from_parts(head, body)).await,
         }
@@ -310,7 +340,7 @@ impl Handler for Router {
             }
         }
         // Both futures are boxed, because spawning an HTTP/2 stream copies this one several times.
-        Box::pin(self.respond_to(Request::from_parts(head, body), connection.client())).await
+        Box::pin(self.respond_to(Request::from_parts(head, body), Some(connection))).await
     }
 
     /// A client that disconnects while it waits for a v3 lock must leave the queue.

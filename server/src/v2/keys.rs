@@ -20,12 +20,16 @@ use crate::auth::authorize::{self, Denied};
 use crate::auth::driver::proposed;
 use crate::auth::revocation::WatchAccess;
 use crate::config::LocalReads;
+use crate::http::budget::Account;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 use crate::telemetry::timing::{Kind, RequestTimer};
 
 /// The `Allow` header for the keys API.
 const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
+
+/// Larger forms are parsed on another thread, where they cannot delay heartbeats.
+const INLINE_FORM_BYTES_MAX: usize = 64 << 10;
 
 /// Handles a keys request. `key` is the decoded, canonical path after `/v2/keys`.
 pub async fn serve<B>(
@@ -152,14 +156,22 @@ where
 {
     let kind = head.headers.get(header::CONTENT_TYPE);
     let form = if params::is_form(&head.method, kind.map(HeaderValue::as_bytes))? {
-        let waits = head.headers.contains_key(header::EXPECT);
-        Some(app.intake.read(body, waits).await?)
+        Some(app.intake.read_for(head, body).await?)
     } else {
         None
     };
     let query = head.uri.query().unwrap_or_default();
-    let form = form.as_deref();
-    Params::read(&head.method, query.as_bytes(), form, app.value_bytes_max)
+    let bytes_max = app.value_bytes_max;
+    if form
+        .as_ref()
+        .is_none_or(|form| form.len() <= INLINE_FORM_BYTES_MAX)
+    {
+        return Params::read(&head.method, query.as_bytes(), form.as_deref(), bytes_max);
+    }
+    let (method, query) = (head.method.clone(), query.to_owned());
+    let parse = move || Params::read(&method, query.as_bytes(), form.as_deref(), bytes_max);
+    let parsed = app.intake.streamer.offload(parse).await;
+    parsed.ok_or(RequestError::Stopping)?
 }
 
 /// Converts a key to a path, dropping one trailing slash.
@@ -304,7 +316,7 @@ async fn get(
     let Body::Found(top) = body else {
         unreachable!("a read returns a node")
     };
-    let mut reply = listing::respond(app, top, read.listing, header.now).await?;
+    let mut reply = listing::respond(app, Account::of(head), top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
     // The age is unknown if this member has not heard from any leader yet.
     if let Some(age) = read.age.filter(|_| local) {

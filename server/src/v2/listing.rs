@@ -9,6 +9,7 @@ use quorate_runtime::Node;
 use super::error::{Code, Error};
 use super::json;
 use crate::calendar::Calendar;
+use crate::http::budget::Account;
 use crate::http::json::string_content;
 use crate::http::reply::{self, Reply};
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
@@ -25,6 +26,7 @@ const MEASURED_BYTES_MAX: usize = 32 << 20;
 /// Responds with `top` and its children. A document longer than one chunk is streamed.
 pub(super) async fn respond(
     app: &App,
+    account: Option<&Account>,
     top: Tree,
     listing: Option<Listing>,
     now: ClusterTime,
@@ -45,7 +47,11 @@ pub(super) async fn respond(
         displaced_at_start: app.node.displaced_bytes(),
     };
     let busy = || Error::new(Code::Busy, "quorate: too many large responses in progress");
-    let mut reply = app.intake.streamer.respond(source).await.ok_or_else(busy)?;
+    let reply = match account {
+        Some(account) => app.intake.streamer.respond_charged(source, account).await,
+        None => app.intake.streamer.respond(source).await,
+    };
+    let mut reply = reply.ok_or_else(busy)?;
     reply
         .headers_mut()
         .insert(header::CONTENT_TYPE, reply::JSON);

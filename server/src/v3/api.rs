@@ -1,27 +1,27 @@
 //! State shared by all v3 calls on a member.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_core::NodeId;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tonic::Status;
 
 use super::error;
+use super::large_requests::LargeRequests;
 use super::metrics::Metrics;
 use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
 use crate::http::body_reader::BodyReader;
-use crate::http::budget::BufferBudget;
+use crate::http::budget::Budget;
 use crate::state::App;
 use crate::telemetry::security::SecurityLog;
 
 /// How far etcd's transport limit lies above `--max-request-bytes`.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-
-/// The memory for unsent responses and partly received stream messages.
-const BUFFER_BYTES_MAX: usize = 256 << 20;
 
 /// The memory for the results of unlimited ranges that are not yet encoded.
 const SCAN_MEBIBYTES_MAX: u32 = 1024;
@@ -38,7 +38,10 @@ pub(crate) struct Api {
     pub(super) cluster_id: u64,
     pub(super) message_bytes_max: usize,
     pub(super) bodies: BodyReader,
-    pub(super) budget: Arc<BufferBudget>,
+    pub(super) budget: Arc<Budget>,
+    pub(super) large_requests: LargeRequests,
+    /// For each lock or election with a call in progress, the lease that joined last.
+    pub(super) last_contenders: Mutex<BTreeMap<Bytes, i64>>,
     pub(super) metrics: Metrics,
     /// Whether this member has served a KV request.
     pub(super) has_served_kv: AtomicBool,
@@ -64,6 +67,7 @@ impl Api {
         options: &Options,
         metrics: Metrics,
         security_log: Arc<SecurityLog>,
+        budget: Arc<Budget>,
     ) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let message_bytes_max = options.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
@@ -74,7 +78,9 @@ impl Api {
             message_bytes_max,
             // JSON with base64 is larger than the message that it encodes.
             bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
-            budget: BufferBudget::new(BUFFER_BYTES_MAX),
+            budget,
+            large_requests: LargeRequests::default(),
+            last_contenders: Mutex::default(),
             metrics,
             has_served_kv: AtomicBool::new(false),
             security_log,
@@ -101,17 +107,24 @@ impl Api {
             .map_err(|_| error::stopped())
     }
 
-    /// Runs work on a large message off the transport threads, once there is memory for it.
+    /// Runs work on a large message off the transport threads.
     pub(super) async fn offload<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let permit = Arc::clone(&self.workers).acquire_owned().await;
-        self.budget.available().await;
-        let worker = spawn_blocking(move || {
-            let _permit = permit;
-            work()
+        // A stream whose client stops reading is no longer polled, and must not keep a permit.
+        let (workers, mut task) = (Arc::clone(&self.workers), JoinSet::new());
+        task.spawn(async move {
+            let permit = workers.acquire_owned().await;
+            let worker = spawn_blocking(move || {
+                let _permit = permit;
+                work()
+            });
+            worker.await
         });
-        worker.await.map_err(|_| error::stopped())?
+        match task.join_next().await {
+            Some(Ok(Ok(result))) => result,
+            _ => Err(error::stopped()),
+        }
     }
 }

@@ -53,6 +53,7 @@ pub(super) struct PendingRecord {
     checks_credentials: bool,
     pub(super) request: Option<Bytes>,
     result: Option<Result<(), Status>>,
+    is_transferred: bool,
 }
 
 impl PendingRecord {
@@ -62,7 +63,17 @@ impl PendingRecord {
             checks_credentials: call.node().auth().is_enabled(),
             request: None,
             result: None,
+            is_transferred: false,
         }
+    }
+
+    /// Moves the duty to record the call to the result.
+    pub(super) fn transfer(&mut self) -> Self {
+        self.is_transferred = true;
+        let mut record = Self::begin(&self.call);
+        record.checks_credentials = self.checks_credentials;
+        record.request = self.request.take();
+        record
     }
 
     pub(super) fn finish(mut self, error: Option<&Status>) {
@@ -121,6 +132,9 @@ impl PendingRecord {
 
 impl Drop for PendingRecord {
     fn drop(&mut self) {
+        if self.is_transferred {
+            return;
+        }
         let outcome = match &self.result {
             Some(Ok(())) => Outcome::Ok,
             Some(Err(status)) => outcome_of(status),

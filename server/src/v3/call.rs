@@ -3,7 +3,6 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http::request::Parts;
 use prost::Message;
@@ -13,15 +12,19 @@ use quorate_runtime::{Node, V3Header};
 use tonic::Status;
 
 use super::api::Api;
+use super::large_response::LargeResponse;
 use super::{error, grpc, json};
 use crate::auth::caller::{AuthError, Caller};
 use crate::http::Connection;
-use crate::http::budget::Charge;
+use crate::http::budget::{Account, Charge};
 use crate::proto as pb;
 use crate::state::App;
 
 /// Larger messages are processed on a worker thread.
 pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// The state of a frame that waits in its connection, and of a stream that only it keeps open.
+const FRAME_BYTES: usize = 2 << 10;
 
 /// A stream of requests or responses. The first error ends it.
 pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
@@ -34,6 +37,7 @@ pub(super) struct Call {
     pub(super) head: Parts,
     pub(super) caller: Caller,
     pub(super) connection: Connection,
+    pub(super) account: Account,
     pub(super) format: Format,
     /// The position in the method table.
     pub(super) method: usize,
@@ -48,11 +52,18 @@ pub(super) enum Format {
     Json(&'static MethodDescriptor),
 }
 
+/// The response to a unary call.
+#[derive(Debug)]
+pub(super) enum Unary {
+    Encoded(Encoded),
+    Large(Box<LargeResponse>),
+}
+
 /// A response message in the wire format of its call.
 #[derive(Debug)]
 pub(super) struct Encoded {
     pub(super) bytes: Vec<u8>,
-    /// Large messages are charged before their worker takes the next one.
+    /// Large messages are charged before they are encoded.
     pub(super) charge: Option<Charge>,
 }
 
@@ -99,35 +110,31 @@ impl Call {
             .is_some_and(|value| value == "true")
     }
 
-    pub(super) fn charge(&self, bytes: usize) -> Charge {
-        self.api.budget.charge(&self.connection, bytes)
-    }
-
     /// Encodes a response, on a worker thread if it is large.
     pub(super) async fn encode(&self, message: impl Message + 'static) -> Result<Encoded, Status> {
-        let format = self.format;
-        if message.encoded_len() <= INLINE_BYTES_MAX {
+        let (format, length) = (self.format, message.encoded_len());
+        if length <= INLINE_BYTES_MAX {
             return format.encode(&message);
         }
-        self.encode_large(Box::new(move || format.encode(&message)))
-            .await
-    }
-
-    /// Builds and encodes a response on a worker thread.
-    pub(super) fn encode_large(
-        &self,
-        encode: Box<dyn FnOnce() -> Result<Encoded, Status> + Send>,
-    ) -> BoxFuture<'_, Result<Encoded, Status>> {
-        let (budget, connection) = (Arc::clone(&self.api.budget), self.connection.clone());
-        Box::pin(self.api.offload(move || {
-            let mut encoded = encode()?;
-            encoded.charge = Some(budget.charge(&connection, encoded.bytes.len()));
-            Ok(encoded)
-        }))
+        Box::pin(async move {
+            let charge = self.account.wait_for(format.encoding_bytes(length)).await;
+            let encode = move || Ok(format.encode(&message)?.with_charge(charge));
+            self.api.offload(encode).await
+        })
+        .await
     }
 }
 
 impl Format {
+    /// The most memory that encoding a protobuf message of this length takes.
+    pub(super) const fn encoding_bytes(self, length: usize) -> usize {
+        match self {
+            Self::Grpc(grpc::Encoding::Identity) => length,
+            Self::Grpc(grpc::Encoding::Gzip) => 2 * length,
+            Self::Json(_) => 3 * length,
+        }
+    }
+
     /// Encodes a response on the current thread.
     pub(super) fn encode(self, message: &impl Message) -> Result<Encoded, Status> {
         let mut bytes = grpc::begin_message(message.encoded_len())?;
@@ -146,10 +153,18 @@ impl Format {
 }
 
 impl Encoded {
+    /// Keeps the part of `charge` that the finished message needs.
+    pub(super) fn with_charge(mut self, mut charge: Charge) -> Self {
+        charge.resize(FRAME_BYTES + self.bytes.capacity());
+        self.charge = Some(charge);
+        self
+    }
+
     /// A buffer that counts against the budget until the connection has written it.
     pub(super) fn into_charged(mut self, call: &Call) -> Bytes {
-        let bytes = self.bytes.capacity();
-        self.charge.get_or_insert_with(|| call.charge(bytes));
+        let bytes = FRAME_BYTES + self.bytes.capacity();
+        self.charge
+            .get_or_insert_with(|| call.account.charge(bytes));
         Bytes::from_owner(self)
     }
 }

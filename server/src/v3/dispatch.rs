@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -10,13 +11,16 @@ use tonic::{Code, Status};
 
 use super::api::Api;
 use super::audit::PendingRecord;
-use super::call::{Call, Encoded, Format, Messages};
-use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method};
+use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, Messages, Unary};
+use super::large_requests::count_operations;
+use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method, UnaryHandler};
 use super::metrics::{MethodMetrics, Metrics};
 use super::{error, failover, grpc, json, requests, response, tasks};
+use crate::auth::budget::{ESSENTIAL, of_caller};
 use crate::auth::caller::Caller;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
+use crate::http::budget::{Budget, Exhausted};
 use crate::http::reply::{self, Reply};
 use crate::http::{Connection, RequestBody, websocket};
 use crate::state::App;
@@ -24,14 +28,25 @@ use crate::telemetry::security::SecurityLog;
 use crate::telemetry::timing::Times;
 use crate::version::is_v3_active;
 
+/// The memory of a comparison or operation in all its decoded forms.
+const OPERATION_BYTES: usize = 512;
+
+/// A transaction with more comparisons and operations is a large request, however short it is.
+const INLINE_OPERATIONS_MAX: usize = 1024;
+
 /// Creates the v3 API of a member and starts its background work.
-pub(crate) fn start(app: Arc<App>, options: &Options, security_log: Arc<SecurityLog>) -> Arc<Api> {
+pub(crate) fn start(
+    app: Arc<App>,
+    options: &Options,
+    security_log: Arc<SecurityLog>,
+    budget: Arc<Budget>,
+) -> Arc<Api> {
     let methods = METHODS.iter().map(Method::labels);
     let metrics = app
         .node
         .metrics()
         .register(|registry| Metrics::new(registry, methods));
-    let api = Arc::new(Api::new(app, options, metrics, security_log));
+    let api = Arc::new(Api::new(app, options, metrics, security_log, budget));
     tokio::spawn(tasks::run(Arc::clone(&api), options.extended().enable_v2));
     api
 }
@@ -52,17 +67,6 @@ pub(crate) async fn respond(
     mut body: impl RequestBody,
     connection: &Connection,
 ) -> Reply {
-    let new_call = |head: Parts, format, method| {
-        Arc::new(Call {
-            api: Arc::clone(api),
-            caller: Caller::new(&head, &api.app.node, &api.app.passwords),
-            head,
-            connection: connection.clone(),
-            format,
-            method,
-            kv_result: OnceLock::new(),
-        })
-    };
     // `--host-whitelist` restricts web pages without TLS, which cannot send gRPC.
     if grpc::is_grpc(&head) {
         connection.keep_open();
@@ -73,7 +77,7 @@ pub(crate) async fn respond(
         let encoding = grpc::Encoding::of(&head.headers);
         let (mut reply, gzip_header) = match encoding {
             Ok(encoding) => (
-                serve(new_call(head, Format::Grpc(encoding), method), body).await,
+                admit(api, head, body, connection, Format::Grpc(encoding), method).await,
                 (encoding == grpc::Encoding::Gzip).then_some("grpc-encoding"),
             ),
             Err(status) => (grpc::refusal(status), Some("grpc-accept-encoding")),
@@ -90,7 +94,7 @@ pub(crate) async fn respond(
         Ok(method) => {
             json::adopt_metadata(&mut head.headers);
             let format = Format::Json(&METHOD_DESCRIPTORS[method]);
-            serve(new_call(head, format, method), body).await
+            admit(api, head, body, connection, format, method).await
         }
         Err(reply) => {
             pass_over(&mut body).await;
@@ -126,8 +130,40 @@ fn route_gateway(api: &Api, head: &Parts) -> Result<usize, Box<Reply>> {
 }
 
 enum Output {
-    Unary(Encoded),
+    Unary(Unary),
     Stream(Messages<Encoded>),
+}
+
+/// Serves a call if its client has memory for it.
+async fn admit(
+    api: &Arc<Api>,
+    head: Parts,
+    body: impl RequestBody,
+    connection: &Connection,
+    format: Format,
+    method: usize,
+) -> Reply {
+    let node = &api.app.node;
+    let caller = Caller::new(&head, node, &api.app.passwords);
+    let payer = match METHODS[method].path {
+        "/etcdserverpb.Auth/Authenticate" | "/grpc.health.v1.Health/Check" => ESSENTIAL,
+        path => of_caller(node, &caller, path == "/etcdserverpb.Lease/LeaseKeepAlive"),
+    };
+    let Ok(account) = api.budget.admit(connection, payer, &head) else {
+        api.metrics.begin(method, &head.headers).code = Code::ResourceExhausted;
+        return response::failure(format, Exhausted.into());
+    };
+    let call = Arc::new(Call {
+        api: Arc::clone(api),
+        caller,
+        head,
+        connection: connection.clone(),
+        account,
+        format,
+        method,
+        kv_result: OnceLock::new(),
+    });
+    serve(call, body).await
 }
 
 /// Runs a call under its deadline, and records its outcome.
@@ -157,8 +193,10 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
         }
         Ok(Output::Unary(message)) => {
             metrics.code = Code::Ok;
-            metrics.method.sent(message.bytes.len());
-            (StatusCode::OK, response::unary(&call, message))
+            (
+                StatusCode::OK,
+                response::unary(&call, message, &metrics.method),
+            )
         }
         Err(status) => {
             let status = failover::redirect(&call, impairment, status);
@@ -193,7 +231,17 @@ async fn invoke(
             metrics.received(request.len());
             record.request = Some(request.clone());
             check_available(call, method).await?;
-            handler(call, request).await.map(Output::Unary)
+            let is_short = request.len() <= INLINE_BYTES_MAX;
+            if is_short && operations(call, &request) <= INLINE_OPERATIONS_MAX {
+                return handle(call, handler, request).await.map(Output::Unary);
+            }
+            let (owned, record) = (Arc::clone(call), record.transfer());
+            let handling = call.api.large_requests.run(async move {
+                let result = handle(&owned, handler, request).await;
+                record.finish(result.as_ref().err());
+                result
+            });
+            Box::pin(handling).await.map(Output::Unary)
         }
         Handler::ServerStream(handler) => {
             let request = requests::read_one(call, &mut body).await?;
@@ -213,6 +261,20 @@ async fn invoke(
             let responses = handler(Arc::clone(call), requests).await?;
             Ok(Output::Stream(stream.read_ahead_of(responses)))
         }
+    }
+}
+
+async fn handle(call: &Call, handler: UnaryHandler, request: Bytes) -> Result<Unary, Status> {
+    if let count @ 1.. = operations(call, &request) {
+        call.account.hold(count * OPERATION_BYTES)?;
+    }
+    handler(call, request).await
+}
+
+fn operations(call: &Call, request: &[u8]) -> usize {
+    match METHODS[call.method].path {
+        "/etcdserverpb.KV/Txn" => count_operations(request),
+        _ => 0,
     }
 }
 

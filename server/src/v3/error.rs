@@ -5,6 +5,8 @@ use quorate_core::store::{Refusal, v3};
 use quorate_runtime::V3Error;
 use tonic::{Code, Status};
 
+use crate::http::budget::Exhausted;
+
 /// An error with etcd's prefix.
 pub(super) fn etcd(code: Code, message: &str) -> Status {
     Status::new(code, format!("etcdserver: {message}"))
@@ -40,6 +42,13 @@ pub(super) fn oversized(size: Option<usize>, limit: usize) -> Status {
 
 fn no_space() -> Status {
     etcd(Code::ResourceExhausted, "mvcc: database space exceeded")
+}
+
+/// Clients recognize etcd's text for overload, so the details go to the member's log.
+impl From<Exhausted> for Status {
+    fn from(_: Exhausted) -> Self {
+        from_request(RequestError::Busy)
+    }
 }
 
 /// Translates an error of the member.

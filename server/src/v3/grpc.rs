@@ -160,17 +160,24 @@ pub(super) fn take_message(
     encoding.payload(flag, message).map(Some)
 }
 
-/// A buffer with the prefix of a message, and capacity for the rest.
-pub(super) fn begin_message(length: usize) -> Result<Vec<u8>, Status> {
+/// The prefix of an uncompressed message.
+pub(super) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     // HTTP/2 implementations count a buffer in 31 bits.
     if i32::try_from(PREFIX_BYTES + length).is_err() {
         return Err(Status::resource_exhausted(
             "grpc: the response exceeds 2 GiB; set a limit",
         ));
     }
+    let mut prefix = [0; PREFIX_BYTES];
+    (&mut prefix[1..]).put_uint(length as u64, 4);
+    Ok(prefix)
+}
+
+/// A buffer with the prefix of a message, and capacity for the rest.
+pub(super) fn begin_message(length: usize) -> Result<Vec<u8>, Status> {
+    let prefix = prefix(length)?;
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-    bytes.push(0);
-    bytes.put_uint(length as u64, 4);
+    bytes.extend(prefix);
     Ok(bytes)
 }
 

@@ -36,6 +36,13 @@ pub(super) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<B
     transcode(method, value.unwrap_or_default())
 }
 
+/// The memory for the parsed values of a body, besides their text. A value can be two bytes long.
+pub(super) fn tree_bytes(body: &[u8]) -> usize {
+    // An object's first node has space for eleven fields.
+    let objects = memchr::memchr_iter(b'{', body).count();
+    768 * objects + 128 * memchr::memchr2_iter(b',', b'[', body).count()
+}
+
 /// Removes the first message of a stream from `buffer`, if it is complete, and transcodes it.
 pub(super) fn take_request(
     method: &MethodDescriptor,

@@ -2,11 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_core::store::v3::{KeyValue, Op, OpResult, Reply, Request};
+use quorate_core::store::v3::{Error, KeyValue, Op, OpResult, Reply, Request};
 use tonic::Status;
 
-use super::call::{Call, Encoded, INLINE_BYTES_MAX};
+use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, Unary};
 use super::execute::execute;
+use super::grpc::Encoding;
+use super::large_response::LargeResponse;
 use super::metrics::Metrics;
 use super::{convert, error};
 use crate::config::LocalReads;
@@ -16,8 +18,11 @@ use crate::proto::response_op::Response;
 /// A range with at most this limit needs no reservation of memory.
 const PAGE_KEYS_MAX: i64 = 1000;
 
+/// The memory that encoding a key as JSON takes, besides its bytes.
+const TRANSCODED_KEY_BYTES: usize = 512;
+
 /// Range, Put, DeleteRange and Txn.
-pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result<Encoded, Status> {
+pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result<Unary, Status> {
     let mut op = convert::op(request)?;
     if call.app().local_reads == LocalReads::Never {
         make_linearizable(&mut op);
@@ -28,7 +33,9 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     } else {
         None
     };
-    let response = execute(call, Request::Kv(op)).await?;
+    let request = Request::Kv(op);
+    let is_write = request.is_write();
+    let response = execute(call, request).await?;
     let Reply::Kv(result) = response.reply else {
         return Err(error::unexpected_reply());
     };
@@ -39,19 +46,53 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         OpResult::Range { .. } | OpResult::Put { .. } | OpResult::Delete { .. } => None,
     };
     let _ = call.kv_result.set((response.header.revision, branch));
-    let is_small = spare_bytes(INLINE_BYTES_MAX, &result).is_some();
-    let (header, format) = (call.header(response.header), call.format);
-    let encode = move || match convert::result(result, header) {
+    let header = call.header(response.header);
+    if spare_bytes(INLINE_BYTES_MAX, &result).is_some() {
+        return encode(call.format, result, header).map(Unary::Encoded);
+    }
+    Box::pin(respond_large(call, result, header, is_write)).await
+}
+
+/// Works on another thread, so that it does not delay other requests and Raft's heartbeats.
+async fn respond_large(
+    call: &Call,
+    result: OpResult,
+    header: Option<pb::ResponseHeader>,
+    is_write: bool,
+) -> Result<Unary, Status> {
+    let (format, account, node) = (call.format, call.account.clone(), call.node().clone());
+    // Code 8 would tell the client that its write was not applied.
+    let charge = move |bytes| match account.try_charge(bytes) {
+        Ok(charge) => Ok(charge),
+        Err(_) if is_write => Err(error::rejected(Error::ResultLost)),
+        Err(exhausted) => Err(Status::from(exhausted)),
+    };
+    let respond = move || {
+        if matches!(format, Format::Grpc(Encoding::Identity)) {
+            let response = LargeResponse::new(result, header)?;
+            response.keep_charged(charge(response.own_bytes())?, node);
+            return Ok(Unary::Large(Box::new(response)));
+        }
+        let length = usize::MAX - spare_bytes(usize::MAX, &result).unwrap_or(0);
+        let keys_bytes = count_keys(&result) * TRANSCODED_KEY_BYTES;
+        let charge = charge(format.encoding_bytes(length) + keys_bytes)?;
+        Ok(Unary::Encoded(
+            encode(format, result, header)?.with_charge(charge),
+        ))
+    };
+    call.api.offload(respond).await
+}
+
+fn encode(
+    format: Format,
+    result: OpResult,
+    header: Option<pb::ResponseHeader>,
+) -> Result<Encoded, Status> {
+    match convert::result(result, header) {
         Response::ResponseRange(message) => format.encode(&message),
         Response::ResponsePut(message) => format.encode(&message),
         Response::ResponseDeleteRange(message) => format.encode(&message),
         Response::ResponseTxn(message) => format.encode(&message),
-    };
-    // Encoding a large result on this thread would delay other requests and Raft's heartbeats.
-    if is_small {
-        encode()
-    } else {
-        call.encode_large(Box::new(encode)).await
     }
 }
 
@@ -96,11 +137,22 @@ fn spare_bytes(bytes: usize, result: &OpResult) -> Option<usize> {
     let kvs = match result {
         OpResult::Range { kvs, .. } | OpResult::Delete { prev_kvs: kvs, .. } => kvs.as_slice(),
         OpResult::Put { prev_kv, .. } => prev_kv.as_slice(),
-        OpResult::Txn { results, .. } => return results.iter().try_fold(bytes, spare_bytes),
+        OpResult::Txn { results, .. } => {
+            let bytes = bytes.checked_sub(results.len() * size_of::<OpResult>())?;
+            return results.iter().try_fold(bytes, spare_bytes);
+        }
     };
     kvs.iter().try_fold(bytes, |bytes, kv| {
         bytes.checked_sub(size_of::<KeyValue>() + kv.key.len() + kv.value.len())
     })
+}
+
+fn count_keys(result: &OpResult) -> usize {
+    match result {
+        OpResult::Range { kvs, .. } | OpResult::Delete { prev_kvs: kvs, .. } => kvs.len(),
+        OpResult::Put { .. } => 1,
+        OpResult::Txn { results, .. } => results.iter().map(count_keys).sum(),
+    }
 }
 
 fn count(metrics: &Metrics, result: &OpResult) {

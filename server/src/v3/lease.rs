@@ -61,8 +61,8 @@ pub(super) fn keep_alive(
 }
 
 async fn renew(call: &Call, id: i64) -> Result<Encoded, Status> {
-    // Count the waiting keepalive against the buffer budget, since each stream can have hundreds.
-    let _charge = call.charge(KEEPALIVE_BYTES);
+    // Count the waiting keepalive against the memory budget, since each stream can have hundreds.
+    let _charge = call.account.charge(KEEPALIVE_BYTES);
     let response = execute(call, Request::KeepAlive(id)).await?;
     let Reply::Lease { ttl, .. } = response.reply else {
         return Err(error::unexpected_reply());

@@ -10,7 +10,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tonic::Status;
 
 use super::auth::{self, roles, users};
-use super::call::{Call, Encoded, Messages};
+use super::call::{Call, Encoded, Messages, Unary};
 use super::{cluster, election, health, import, kv, lease, lock, maintenance, watch};
 use crate::proto::DESCRIPTORS;
 use crate::proto::request_op::Request;
@@ -25,10 +25,12 @@ pub(super) struct Method {
 
 type Opening = BoxFuture<'static, Result<Messages<Encoded>, Status>>;
 
+pub(super) type UnaryHandler = fn(&Call, Bytes) -> BoxFuture<'_, Result<Unary, Status>>;
+
 /// A handler that takes protobuf and returns the call's wire format.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
-    Unary(fn(&Call, Bytes) -> BoxFuture<'_, Result<Encoded, Status>>),
+    Unary(UnaryHandler),
     ServerStream(fn(Arc<Call>, Bytes) -> Opening),
     BidiStream(fn(Arc<Call>, Messages<Bytes>) -> Opening),
 }
@@ -47,7 +49,7 @@ macro_rules! unary {
     ($path:literal, $gateway:expr, $handler:path) => {
         method!($path, $gateway, Unary, |call, request| {
             let response = $handler(call, decode(request)?).await?;
-            call.encode(response).await
+            call.encode(response).await.map(Unary::Encoded)
         })
     };
 }

@@ -23,6 +23,8 @@ mod history_monitor;
 mod import;
 mod json;
 mod kv;
+mod large_requests;
+mod large_response;
 mod lease;
 mod lock;
 mod maintenance;

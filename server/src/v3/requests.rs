@@ -14,7 +14,7 @@ use super::call::{Call, Format, INLINE_BYTES_MAX, Messages};
 use super::grpc::Payload;
 use super::{error, grpc, import, json};
 use crate::http::RequestBody;
-use crate::http::body_reader::BodyError;
+use crate::http::body_reader::{BODY_COPIES, BodyError};
 use crate::http::budget::Charge;
 
 /// The limit for a watch or keepalive request, which holds at most two keys.
@@ -27,8 +27,14 @@ const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
 pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result<Bytes, Status> {
     let limit = call.api.message_bytes_max;
     let expects_continue = call.head.headers.contains_key(EXPECT);
-    let body = call.api.bodies.read(body, expects_continue).await;
-    let body = body.map_err(|error| body_error(error, limit))?;
+    let body = call
+        .api
+        .bodies
+        .read_charged(body, expects_continue, Some(&call.account));
+    let body = body.await.map_err(|error| body_error(error, limit))?;
+    if body.len() > INLINE_BYTES_MAX {
+        authenticate(call).await?;
+    }
     let message = match call.format {
         Format::Grpc(encoding) => match grpc::single_message(body, encoding)? {
             Payload::Plain(message) => message,
@@ -38,11 +44,12 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
             json::decode_request(method, &body)?
         }
         Format::Json(method) => {
-            Box::pin(
-                call.api
-                    .offload(move || json::decode_request(method, &body)),
-            )
-            .await?
+            let account = call.account.clone();
+            let decode = move || {
+                account.hold(json::tree_bytes(&body))?;
+                json::decode_request(method, &body)
+            };
+            Box::pin(call.api.offload(decode)).await?
         }
     };
     // etcd has two limits with different errors: gRPC's, and the smaller `--max-request-bytes`.
@@ -55,10 +62,20 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
     Ok(message)
 }
 
+/// Spares the work of decoding a large message from a client without a login. The few methods that
+/// need none have short requests.
+async fn authenticate(call: &Call) -> Result<(), Status> {
+    Box::pin(call.caller.authenticate(call.node())).await?;
+    Ok(())
+}
+
 /// The result counts against the memory for request bodies, as if it had been sent uncompressed.
 async fn decompress(call: &Call, compressed: Bytes) -> Result<Bytes, Status> {
-    let (api, limit) = (Arc::clone(&call.api), call.api.message_bytes_max);
-    let hold = move |message| api.bodies.hold(message).map_err(|it| body_error(it, limit));
+    let (account, limit) = (call.account.clone(), call.api.message_bytes_max);
+    let hold = move |message: Vec<u8>| {
+        account.hold(BODY_COPIES * message.len())?;
+        Ok(Bytes::from(message))
+    };
     // A small input can expand greatly, so the inline attempt also limits its output. Anything
     // larger is decompressed on another thread, where it cannot delay heartbeats.
     if compressed.len() <= INLINE_BYTES_MAX
@@ -66,6 +83,7 @@ async fn decompress(call: &Call, compressed: Bytes) -> Result<Bytes, Status> {
     {
         return hold(message);
     }
+    authenticate(call).await?;
     let work = move || hold(grpc::gunzip(&compressed, limit)?);
     call.api.offload(work).await
 }
@@ -78,7 +96,7 @@ fn body_error(error: BodyError, limit: usize) -> Status {
     }
 }
 
-/// The body of a streaming call. What it has buffered counts against the buffer budget.
+/// The body of a streaming call. What it has buffered counts against the memory budget.
 #[derive(Clone)]
 pub(super) struct RequestStream(Arc<Mutex<Reader>>);
 
@@ -101,7 +119,7 @@ impl RequestStream {
             chunks,
             end: None,
             buffer: BytesMut::new(),
-            charge: call.charge(0),
+            charge: call.account.charge(0),
         })))
     }
 
@@ -137,8 +155,8 @@ impl Reader {
             has_read = true;
             match chunk.transpose() {
                 Ok(Some(chunk)) => {
-                    self.charge.add(chunk.len());
                     self.buffer.extend_from_slice(&chunk);
+                    self.charge.resize(self.buffer.capacity());
                 }
                 end => self.end = Some(end.map(drop)),
             }
@@ -184,7 +202,6 @@ impl Reader {
             Format::Json(method) => json::take_request(method, &mut self.buffer)?,
         };
         let consumed = before - self.buffer.len();
-        self.charge.release(consumed);
         // JSON has no length prefix, so the limit must also apply to an incomplete message.
         let length = if message.is_some() {
             consumed
@@ -197,6 +214,7 @@ impl Reader {
         if self.buffer.is_empty() {
             // Most streams are idle watches, which should hold no buffer.
             self.buffer = BytesMut::new();
+            self.charge.resize(0);
         }
         Ok(message)
     }

@@ -15,14 +15,11 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
 use super::api::Availability;
-use super::call::{Call, Encoded, Format, Messages};
-use super::metrics::CallMetrics;
+use super::call::{Call, Encoded, Format, Messages, Unary};
+use super::metrics::{CallMetrics, MethodMetrics};
 use super::{audit, error, failover, grpc, json};
 use crate::http::body::{Aborted, Body};
 use crate::http::reply::{self, Reply};
-
-/// A unary response up to this size is not charged, because its stream costs as much anyway.
-const UNCHARGED_BYTES_MAX: usize = 1024;
 
 /// Small gRPC messages that are ready together share an HTTP/2 frame of up to this size.
 const BATCH_BYTES_MAX: usize = 16 << 10;
@@ -38,12 +35,19 @@ pub(super) fn failure(format: Format, status: Status) -> Reply {
     }
 }
 
-pub(super) fn unary(call: &Call, message: Encoded) -> Reply {
-    let bytes = if message.bytes.len() <= UNCHARGED_BYTES_MAX {
-        message.bytes.into()
-    } else {
-        message.into_charged(call)
+pub(super) fn unary(call: &Call, response: Unary, metrics: &MethodMetrics) -> Reply {
+    let message = match response {
+        Unary::Encoded(message) => message,
+        Unary::Large(chunks) => {
+            metrics.sent(chunks.length());
+            let frames = chunks.map(Frame::data).chain([grpc::trailers(None)]);
+            return grpc::reply(Body::streamed(StreamBody::new(stream::iter(
+                frames.map(Ok),
+            ))));
+        }
     };
+    metrics.sent(message.bytes.len());
+    let bytes = message.into_charged(call);
     match call.format {
         Format::Grpc(_) => {
             let frames = [Ok(Frame::data(bytes)), Ok(grpc::trailers(None))];

@@ -1,5 +1,9 @@
 //! Runs core's [`Contender`] for the Lock and Election services.
 
+use std::collections::BTreeMap;
+use std::sync::{MutexGuard, PoisonError};
+
+use bytes::Bytes;
 use quorate_core::session::{Contender, ContenderStep, Queue, QueueError, StreamLimits, Ticket};
 use quorate_core::store::Value;
 use quorate_runtime::V3Header;
@@ -13,6 +17,10 @@ use crate::auth::caller::AuthError;
 
 type Acquired = Result<(V3Header, Ticket), Status>;
 
+/// The memory of a waiter's task and its two watches, and the copies of its name in them.
+const WAITER_BYTES: usize = 8 << 10;
+const NAME_COPIES: usize = 8;
+
 /// Joins the queue and waits to be first.
 pub(super) async fn acquire(
     call: &Call,
@@ -20,20 +28,34 @@ pub(super) async fn acquire(
     lease: i64,
     value: Option<Value>,
 ) -> Acquired {
+    call.account.hold(WAITER_BYTES + NAME_COPIES * name.len())?;
     let contender = Contender::new(Queue::new(name), lease, value, StreamLimits::default());
     let (mut sender, receiver) = oneshot::channel();
-    let call = call.clone();
+    let (call, name) = (call.clone(), Bytes::copy_from_slice(name));
     // The task outlives a canceled call, in order to delete its key.
     tokio::spawn(async move {
-        let result = contend(&call, contender, &mut sender).await;
+        let mut lease = None;
+        let result = contend(&call, &name, contender, &mut lease, &mut sender).await;
+        let mut last = last_contenders(&call);
+        if last.get(&name) == lease.as_ref() {
+            last.remove(&name);
+        }
         let _ = sender.send(result);
     });
     receiver.await.map_err(|_| stopped())?
 }
 
+fn last_contenders(call: &Call) -> MutexGuard<'_, BTreeMap<Bytes, i64>> {
+    let last = call.api.last_contenders.lock();
+    last.unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Sets `joined` to the lease with which the contender joins.
 async fn contend(
     call: &Call,
+    name: &Bytes,
     mut contender: Contender,
+    joined: &mut Option<i64>,
     client: &mut oneshot::Sender<Acquired>,
 ) -> Acquired {
     let mut channel = call.node().watch_channel();
@@ -41,6 +63,12 @@ async fn contend(
     loop {
         if client.is_closed() {
             contender.cancel();
+        }
+        if let Some(lease) = contender.joining_lease() {
+            *joined = Some(lease);
+            if let Some(earlier) = last_contenders(call).insert(name.clone(), lease) {
+                contender.expect_behind(earlier);
+            }
         }
         match contender.step() {
             ContenderStep::Call(request) => match execute(call, request).await {

@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
@@ -13,15 +14,22 @@ use quorate_core::session::{
 };
 use quorate_core::store::v3::Batch;
 use quorate_runtime::WatchChannel;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
 use tonic::Status;
 
 use super::call::{Call, Encoded, INLINE_BYTES_MAX, Messages};
 use super::{audit, convert, error};
 use crate::auth::caller::AuthError;
 use crate::auth::driver::admit;
+use crate::http::budget::Charge;
 use crate::proto::watch_request::RequestUnion;
 use crate::proto::{self as pb, WatchResponse};
+
+/// A watch that has gained credit keeps as much as it reads in this time.
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Larger events wait for memory before they are encoded.
+const UNCHECKED_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn watch(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Messages<Encoded> {
     stream::try_unfold(
@@ -41,6 +49,9 @@ struct Session {
     counted: usize,
     auth_changes: tokio::sync::watch::Receiver<()>,
     progress_timer: Interval,
+    trim_at: Instant,
+    /// Covers the watches and their unread events.
+    charge: Charge,
     /// The fragments of one response.
     outbox: VecDeque<Encoded>,
 }
@@ -59,6 +70,8 @@ impl Session {
             counted: 0,
             auth_changes: call.node().auth_changes(),
             progress_timer,
+            trim_at: Instant::now() + TRIM_INTERVAL,
+            charge: call.account.charge(0),
             outbox: VecDeque::new(),
             call,
         }
@@ -71,6 +84,7 @@ impl Session {
             }
             let response = self.machine.poll(&self.channel);
             self.count_watches(self.machine.watch_count());
+            self.charge.resize(self.machine.held_bytes());
             if let Some(response) = response {
                 self.encode(response).await?;
                 continue;
@@ -78,6 +92,7 @@ impl Session {
             tokio::select! {
                 notification = self.channel.recv() => {
                     let notification = notification.ok_or_else(error::stopped)?;
+                    self.machine.allow_extra_credit(self.call.account.is_plentiful());
                     self.machine.on_notification(&self.channel, &self.call.caller, notification);
                 }
                 Some(request) = self.requests.next(), if self.machine.accepts_requests() => {
@@ -85,6 +100,10 @@ impl Session {
                 }
                 Ok(()) = self.auth_changes.changed() => {
                     self.machine.on_auth_change(&self.channel, &self.call.caller);
+                }
+                () = sleep_until(self.trim_at), if self.machine.has_extra_credit() => {
+                    self.trim_at = Instant::now() + TRIM_INTERVAL;
+                    self.machine.trim_credit(&self.channel);
                 }
                 _ = self.progress_timer.tick() => self.machine.on_progress_timer(&self.channel),
             }
@@ -113,6 +132,10 @@ impl Session {
             audit::record_stream_error(call, &error.into(), Some(&filter.keys.key));
             Denial::from(error)
         });
+        let bytes = WatchSession::watch_bytes(&filter.keys);
+        if authorized.is_ok() && self.charge.try_add(bytes).is_err() {
+            return self.machine.reject_busy();
+        }
         let mut options = WatchOptions::default();
         options.id = request.watch_id;
         options.prev_kv = request.prev_kv;
@@ -151,7 +174,7 @@ impl Session {
     ) -> Result<(), Status> {
         let mut response = self.response(id, Some(batch.revision()));
         let (prev_kv, fragment) = (options.prev_kv, options.fragment);
-        let is_small = batch.credit() as usize <= INLINE_BYTES_MAX;
+        let length = batch.credit() as usize;
         let mut encode = move |call: &Call, outbox: &mut VecDeque<Encoded>| {
             response
                 .events
@@ -164,20 +187,24 @@ impl Session {
                 .encode(&response)
                 .map(|last| outbox.push_back(last))
         };
-        if is_small {
+        if length <= UNCHECKED_BYTES_MAX {
             return encode(&self.call, &mut self.outbox);
         }
         let call = Arc::clone(&self.call);
-        let messages = self.call.api.offload(move || {
+        let mut charge = Box::pin(call.account.wait_for(call.format.encoding_bytes(length))).await;
+        let encode = move || {
             let mut messages = VecDeque::new();
             encode(&call, &mut messages)?;
-            let bytes = messages.iter().map(|message| message.bytes.len()).sum();
+            charge.resize(messages.iter().map(|it| it.bytes.capacity()).sum());
             if let Some(last) = messages.back_mut() {
-                last.charge = Some(call.charge(bytes));
+                last.charge = Some(charge);
             }
             Ok(messages)
-        });
-        self.outbox.extend(Box::pin(messages).await?);
+        };
+        self.outbox = match length <= INLINE_BYTES_MAX {
+            true => encode()?,
+            false => Box::pin(self.call.api.offload(encode)).await?,
+        };
         Ok(())
     }
 

@@ -8,7 +8,7 @@ mod users;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Method, StatusCode, header};
+use http::{Method, StatusCode};
 use quorate_core::RequestError;
 use quorate_core::session::{Need, Permit};
 use quorate_core::store::{Auth, AuthEdit, Role};
@@ -163,6 +163,10 @@ async fn change(
     head: &Parts,
     decide: impl Fn(&Auth) -> Result<Change, Failure>,
 ) -> Result<Reply, Failure> {
+    // Only root may wait for a turn.
+    app.admit_root(head).await?;
+    let turn = app.node.auth_turn().await;
+    let _turn = turn.map_err(|error| Failure::busy(format!("quorate: {error}")))?;
     let propose = |permit: Permit| {
         let change = decide(permit.auth());
         async move {
@@ -189,8 +193,7 @@ where
     T: DeserializeOwned,
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let waits = head.headers.contains_key(header::EXPECT);
-    let body = app.intake.read(body, waits).await;
+    let body = app.intake.read_for(head, body).await;
     let body = body.map_err(|error| Failure::bad(error.to_string()))?;
     parse(&body).ok_or_else(|| Failure::bad("Invalid JSON in request body."))
 }

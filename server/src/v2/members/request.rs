@@ -26,8 +26,7 @@ impl Fields {
             let text = format!("Bad Content-Type {kind}, accept application/json");
             return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         }
-        let waits = head.headers.contains_key(header::EXPECT);
-        let body = app.intake.read(body, waits).await;
+        let body = app.intake.read_for(head, body).await;
         let body = body.map_err(|error| Failure::bad(error.to_string()))?;
 
         Self::parse(&body)

@@ -9,6 +9,7 @@ mod gateway;
 mod kv;
 mod locks;
 mod logins;
+mod memory;
 mod mixed;
 mod monitoring;
 mod pauses;

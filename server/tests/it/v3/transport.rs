@@ -112,24 +112,23 @@ async fn a_burst_of_small_frames_keeps_the_connection() {
 }
 
 #[tokio::test]
-async fn stalled_readers_are_disconnected_when_their_responses_fill_the_buffers() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
-    put(&client, "a", &"x".repeat(1 << 20)).await;
-    let read = pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestRange(range_request(
-            "a", "",
-        ))),
+async fn stalled_readers_are_disconnected_when_their_responses_fill_the_budget() {
+    let server = TestServer::start(&["--client-memory-bytes=16MiB"]).await;
+    let (client, stalled) = (connect(server.address), connect(server.address));
+    put(&client, "a", &"x".repeat(60_000)).await;
+    // Each is admitted for a fraction of its response.
+    let read = |_| {
+        let request = stream::iter([range_request("a", "")]);
+        stalled.streaming::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", request)
     };
-    let request = txn_request(vec![read; 64]).encode_to_vec();
-    let mut stalled = Vec::new();
-    for _ in 0..4 {
-        stalled.push(raw_call(server.address, "KV/Txn", vec![request.clone()]).await);
-    }
-    assert_eq!(get(&client, "a").await.unwrap().value.len(), 1 << 20);
-    let mut aborted = 0;
-    for body in stalled {
-        aborted += usize::from(body.collect().await.is_err());
-    }
-    assert_eq!(aborted, 2);
+    let responses = futures_util::future::join_all((0..500).map(read)).await;
+    let evicted = async {
+        let line = "quorate_client_memory_evictions_total 1";
+        while !server.ask("GET", "/metrics", "").await.body.contains(line) {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    timeout(TIMEOUT, evicted).await.expect("an eviction");
+    assert_eq!(get(&client, "a").await.unwrap().value.len(), 60_000);
+    drop(responses);
 }

@@ -1,0 +1,166 @@
+//! Greedy clients: can one of them stall, depose or exhaust a member?
+//!
+//! `cargo bench -p quorate-benches --bench greedy [-- --only TEXT --percent N --program PATH]`
+//!
+//! Runs each case on three new members, beside a well-behaved client. Exits non-zero if a case
+//! misses a target; see docs/benchmarks.md.
+#![allow(clippy::print_stdout, reason = "a bench prints")]
+
+mod bounded;
+mod clients;
+mod rig;
+mod scaling;
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Parser;
+use futures_util::future::LocalBoxFuture;
+use quorate_benches::server::quorate_binary;
+use rig::{Measured, Rig};
+
+type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
+
+const PUT_LATENCY_MAX: Duration = Duration::from_millis(250);
+const CASE_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Parser)]
+struct Arguments {
+    /// Runs only the cases whose name contains one of these texts.
+    #[arg(long, value_name = "TEXT", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Scales the size of every case.
+    #[arg(long, default_value_t = 100)]
+    percent: usize,
+    /// The server binary. The default is `BENCH_QUORATE`, or else a release build.
+    #[arg(long, value_name = "PATH")]
+    program: Option<PathBuf>,
+    /// The members' memory budget.
+    #[arg(long, default_value_t = 256)]
+    budget_mib: u64,
+    /// Passed by `cargo bench`.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+struct Case {
+    name: &'static str,
+    size: usize,
+    /// The highest cost, relative to that at a tenth of the size, if the case is run at both.
+    ratio_max: Option<f64>,
+    run: fn(&mut Rig, usize) -> LocalBoxFuture<'_, Result<Measured>>,
+}
+
+macro_rules! case {
+    ($name:literal, $size:literal, $ratio_max:expr, $run:path) => {
+        Case {
+            name: $name,
+            size: $size,
+            ratio_max: $ratio_max,
+            run: |rig, size| Box::pin($run(rig, size)),
+        }
+    };
+}
+
+const LINEAR: Option<f64> = Some(15.0);
+const CONSTANT: Option<f64> = Some(2.0);
+
+#[rustfmt::skip]
+const CASES: &[Case] = &[
+    case!("unread-watches", 2_000, None, bounded::unread_watches),
+    case!("unread-watches", 10_000, None, bounded::unread_watches),
+    case!("fan-out", 40_000, None, bounded::fan_out),
+    case!("keepalives", 50_000, None, bounded::keepalives),
+    case!("nested-txn", 50_000, None, bounded::nested_txn),
+    case!("anonymous-txns", 64, None, bounded::anonymous_txns),
+    case!("abandoned-reads", 50_000, None, bounded::abandoned_reads),
+    case!("many-watches", 262_144, None, bounded::many_watches),
+    case!("long-watch-keys", 4_000, None, bounded::long_watch_keys),
+    case!("idle-streams", 60_000, None, bounded::idle_streams),
+    case!("unread-ranges", 200, None, bounded::unread_ranges),
+    case!("alternating-txn", 50_000, None, bounded::alternating_txn),
+    case!("shared-connection", 50_000, None, bounded::shared_connection),
+    case!("old-revision", 200_000, CONSTANT, scaling::old_revision),
+    case!("unrelated-watches", 50_000, CONSTANT, scaling::unrelated_watches),
+    case!("watched-delete", 10_000, LINEAR, scaling::watched_delete),
+    case!("lease-puts", 50_000, LINEAR, scaling::lease_puts),
+    case!("resumed-watches", 20_000, LINEAR, scaling::resumed_watches),
+    case!("lock-queue", 5_000, LINEAR, scaling::lock_queue),
+    case!("role-changes", 500, LINEAR, scaling::role_changes),
+];
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<ExitCode> {
+    let mut arguments = Arguments::parse();
+    let program = arguments.program.take().map_or_else(quorate_binary, Ok)?;
+    let is_selected = |case: &&Case| {
+        arguments.only.is_empty() || arguments.only.iter().any(|it| case.name.contains(it))
+    };
+    let cases: Vec<_> = CASES.iter().filter(is_selected).collect();
+    if cases.is_empty() {
+        return Err("--only matches no case".into());
+    }
+    let budget = arguments.budget_mib;
+    println!(
+        "| Case | Size | Elections | Slowest put | Memory added, of {budget} MiB | CPU | Outcome |"
+    );
+    println!("|---|---|---|---|---|---|---|");
+    let (mut misses, mut ratios) = (Vec::new(), Vec::new());
+    for case in cases {
+        let (name, small) = (case.name, (case.size * arguments.percent / 1000).max(1));
+        let sizes = match case.ratio_max {
+            Some(_) => vec![small, 10 * small],
+            None => vec![(case.size * arguments.percent / 100).max(1)],
+        };
+        let mut costs = Vec::new();
+        for &size in &sizes {
+            let run = async { (case.run)(&mut Rig::start(&program, budget)?, size).await };
+            let result = tokio::time::timeout(CASE_TIMEOUT, run).await;
+            match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(measured) => {
+                    println!("| {name} | {size} | {measured} |");
+                    let missed = missed_targets(&measured, budget);
+                    misses.extend(missed.map(|target| format!("{name}, {size}: {target}")));
+                    costs.push(measured.cpu);
+                }
+                Err(error) => misses.push(format!("{name}, {size}: {error}")),
+            }
+        }
+        if let (Some(ratio_max), &[before, after]) = (case.ratio_max, &costs[..]) {
+            let ratio = after.div_duration_f64(before);
+            ratios.push(format!(
+                "| {name} | {before:.1?} | {after:.1?} | {ratio:.1} | {ratio_max} |"
+            ));
+            if ratio > ratio_max {
+                misses.push(format!("{name}: costs {ratio:.1} times as much"));
+            }
+        }
+    }
+    if !ratios.is_empty() {
+        println!(
+            "\n| Case | CPU | At ten times the size | Ratio | Target |\n|---|---|---|---|---|"
+        );
+        println!("{}", ratios.join("\n"));
+    }
+    for miss in &misses {
+        println!("FAILED: {miss}");
+    }
+    Ok(ExitCode::from(u8::from(!misses.is_empty())))
+}
+
+fn missed_targets(measured: &Measured, budget_mib: u64) -> impl Iterator<Item = &'static str> {
+    let targets = [
+        (measured.elections > 0.0, "there was an election"),
+        (
+            measured.slowest_put >= PUT_LATENCY_MAX,
+            "a put was too slow",
+        ),
+        (
+            measured.added_mib > budget_mib,
+            "memory exceeded the budget",
+        ),
+    ];
+    targets.into_iter().filter(|it| it.0).map(|it| it.1)
+}

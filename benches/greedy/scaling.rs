@@ -1,0 +1,137 @@
+//! Cases whose cost must not grow faster than their size.
+
+use std::iter::repeat_n;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use quorate::proto as pb;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::Result;
+use crate::clients::{Watches, add_role, fill, grant_lease, key, put, put_each, range, watch};
+use crate::rig::{Measured, Rig};
+
+/// Reads one key 1,000 times, at a revision that `size` other writes have followed.
+pub(crate) async fn old_revision(rig: &Rig, size: usize) -> Result<Measured> {
+    let client = rig.connect();
+    let header = client.put(put("c", 1)).await?.header;
+    put_each(&client, (0..size).map(|number| put(&key("a", number), 16))).await?;
+    client.put(put("c", 2)).await?;
+    let request = pb::RangeRequest {
+        revision: header.ok_or("no header")?.revision,
+        ..range("c", "")
+    };
+    let case = async {
+        for _ in 0..1000 {
+            let kvs = client.range(request.clone()).await?.kvs;
+            if kvs.first().is_none_or(|kv| kv.value.len() != 1) {
+                return Err(format!("expected the old value, got {kvs:?}").into());
+            }
+        }
+        Ok(("1000 reads".to_owned(), ()))
+    };
+    rig.measure(case).await
+}
+
+/// 5,000 puts beside `size` watches on other ranges, whose bounds have no common prefix.
+pub(crate) async fn unrelated_watches(rig: &Rig, size: usize) -> Result<Measured> {
+    let request = |number| watch(&key("a", number), &key("c", number));
+    let watches = Watches::open_all(&rig.connect(), size, request).await?;
+    let case = async {
+        put_each(&rig.connect(), repeat_n(put("z", 1), 5000)).await?;
+        Ok(("5000 puts".to_owned(), watches))
+    };
+    rig.measure(case).await
+}
+
+/// One request deletes `size` keys that have a watch each.
+pub(crate) async fn watched_delete(rig: &Rig, size: usize) -> Result<Measured> {
+    let client = rig.connect();
+    fill(&client, "a", size, 0).await?;
+    let mut watches = Watches::open_all(&client, size, |it| watch(&key("a", it), "")).await?;
+    let delete = pb::DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "b".into(),
+        prev_kv: false,
+    };
+    let case = async {
+        client.delete_range(delete).await?;
+        watches.await_events(size).await?;
+        Ok((format!("{size} events"), ()))
+    };
+    rig.measure(case).await
+}
+
+/// A user attaches `size` keys in two granted prefixes to one lease.
+pub(crate) async fn lease_puts(rig: &mut Rig, size: usize) -> Result<Measured> {
+    rig.enable_auth().await?;
+    let client = rig.login("greedy").await?;
+    let lease = grant_lease(&client).await?;
+    let puts = (0..size).map(|number| pb::PutRequest {
+        lease,
+        ..put(&key(["a", "c"][number % 2], number), 1)
+    });
+    let case = async {
+        put_each(&client, puts).await?;
+        Ok((format!("{size} puts"), ()))
+    };
+    rig.measure(case).await
+}
+
+/// `size` watches on a key each resume from before the `size` writes to those keys.
+pub(crate) async fn resumed_watches(rig: &Rig, size: usize) -> Result<Measured> {
+    let client = rig.connect();
+    put_each(&client, (0..size).map(|number| put(&key("a", number), 16))).await?;
+    let request = |number| pb::WatchCreateRequest {
+        start_revision: 1,
+        ..watch(&key("a", number), "")
+    };
+    let case = async {
+        let mut watches = Watches::open_all(&client, size, request).await?;
+        watches.await_events(size).await?;
+        watches.await_progress().await?;
+        Ok((format!("{size} events"), watches))
+    };
+    rig.measure(case).await
+}
+
+/// `size` clients join the queue of one lock.
+pub(crate) async fn lock_queue(rig: &Rig, size: usize) -> Result<Measured> {
+    let clients: Vec<_> = (0..4).map(|_| rig.connect()).collect();
+    let observer = rig.connect();
+    let leases = try_join_all((0..size).map(|_| grant_lease(&observer))).await?;
+    let count = pb::RangeRequest {
+        count_only: true,
+        ..range("a/", "a0")
+    };
+    let case = async {
+        let mut calls = JoinSet::new();
+        for (lease, client) in leases.into_iter().zip(clients.iter().cycle().cloned()) {
+            let request = pb::LockRequest {
+                name: "a".into(),
+                lease,
+            };
+            calls.spawn(async move { client.unary::<_, ()>("/v3lockpb.Lock/Lock", request).await });
+        }
+        while observer.range(count.clone()).await?.count < size as i64 {
+            calls.try_join_next().transpose()?.transpose()?;
+            sleep(Duration::from_millis(10)).await;
+        }
+        Ok((format!("{size} keys in the queue"), calls))
+    };
+    rig.measure(case).await
+}
+
+/// `size` concurrent RoleAdd calls.
+pub(crate) async fn role_changes(rig: &Rig, size: usize) -> Result<Measured> {
+    let client = rig.connect();
+    let names: Vec<_> = (0..size).map(|number| key("role", number)).collect();
+    let case = async {
+        let before = rig.applied().await?;
+        try_join_all(names.iter().map(|name| add_role(&client, name))).await?;
+        let entries = rig.applied().await? - before;
+        Ok((format!("{entries} log entries, with those of the puts"), ()))
+    };
+    rig.measure(case).await
+}

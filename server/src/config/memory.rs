@@ -1,0 +1,96 @@
+//! The memory budget for clients, whose default follows the limit of the process's cgroup.
+
+use std::fs;
+use std::path::Path;
+
+use super::values;
+
+/// A smaller budget would refuse a single request of the default maximum size.
+const BYTES_MIN: u64 = 16 << 20;
+
+/// The bounds of the default.
+const DEFAULT_BYTES_MIN: u64 = 64 << 20;
+const DEFAULT_BYTES_MAX: u64 = 4 << 30;
+
+/// The default on a system that reports no memory size.
+const FALLBACK_BYTES: u64 = 1 << 30;
+
+/// Parses `--client-memory-bytes`.
+pub(super) fn client_bytes(text: &str) -> Result<usize, String> {
+    let bytes = match values::bytes(text)? {
+        0 => default_bytes(|path| fs::read_to_string(path).ok()),
+        ..BYTES_MIN => return Err("expected at least 16MiB, or 0 for the default".to_owned()),
+        bytes => bytes,
+    };
+    // Sums of several sizes must not overflow.
+    Ok(usize::try_from(bytes)
+        .unwrap_or(usize::MAX)
+        .min(usize::MAX / 4))
+}
+
+/// A quarter of the memory that this process may use.
+fn default_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
+    let mut limits = Vec::new();
+    let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
+    let kibibytes = meminfo.lines().find_map(|line| {
+        let size = line.strip_prefix("MemTotal:")?.split_whitespace().next()?;
+        size.parse::<u64>().ok()
+    });
+    limits.extend(kibibytes.map(|size| size.saturating_mul(1024)));
+    let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    for line in cgroups.lines() {
+        let (root, group, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", group, "memory.max"),
+            [_, controllers, group] if controllers.split(',').any(|it| it == "memory") => {
+                ("/sys/fs/cgroup/memory", group, "memory.limit_in_bytes")
+            }
+            _ => continue,
+        };
+        // The limits of ancestors apply too, and a container may see its own group as the root.
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let text = read(&Path::new(root).join(group).join(file));
+            limits.extend(text.and_then(|text| text.trim().parse::<u64>().ok()));
+        }
+    }
+    let limit = limits.into_iter().min();
+    limit.map_or(FALLBACK_BYTES, |limit| {
+        (limit / 4).clamp(DEFAULT_BYTES_MIN, DEFAULT_BYTES_MAX)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MEMINFO: (&str, &str) = ("/proc/meminfo", "MemTotal:  8388608 kB\nMemFree: 1 kB\n");
+
+    fn default_mebibytes(files: &[(&str, &str)]) -> u64 {
+        let find = |path: &Path| files.iter().find(|file| Path::new(file.0) == path);
+        default_bytes(|path| find(path).map(|file| file.1.to_owned())) >> 20
+    }
+
+    #[test]
+    fn the_default_is_a_quarter_of_the_lowest_limit() {
+        assert_eq!(default_mebibytes(&[]), 1024);
+        assert_eq!(default_mebibytes(&[MEMINFO]), 2048);
+        let v2 = [
+            MEMINFO,
+            ("/proc/self/cgroup", "0::/pod/container\n"),
+            ("/sys/fs/cgroup/pod/container/memory.max", "max\n"),
+            ("/sys/fs/cgroup/pod/memory.max", "1073741824\n"),
+        ];
+        assert_eq!(default_mebibytes(&v2), 256);
+        let v1 = [
+            MEMINFO,
+            ("/proc/self/cgroup", "3:cpu:/a\n2:memory:/docker/1f\n"),
+            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1000\n"),
+        ];
+        assert_eq!(default_mebibytes(&v1), 64);
+    }
+
+    #[test]
+    fn a_tiny_budget_is_refused() {
+        assert_eq!(client_bytes("16MiB"), Ok(16 << 20));
+        assert!(client_bytes("512").is_err());
+    }
+}

@@ -1,0 +1,380 @@
+//! Greedy clients: the memory budget, large requests and responses, and concurrent changes.
+
+use std::iter::{once, repeat_n};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, stream};
+use quorate::proto::request_op::Request;
+use tokio::time::sleep;
+
+use super::session::Session;
+use super::*;
+use crate::support::harness::TestServer;
+
+const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";
+const MIB: u64 = 1 << 20;
+const RANGE: &str = "/etcdserverpb.KV/Range";
+
+async fn metric(server: &TestServer, name: &str) -> u64 {
+    let text = server.ask("GET", "/metrics", "").await.body;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.expect(name).parse().expect("an integer")
+}
+
+async fn used_bytes(server: &TestServer) -> u64 {
+    metric(server, "quorate_client_memory_used_bytes").await
+}
+
+async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+    let wait = async {
+        while !condition().await {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(TIMEOUT, wait).await.expect(what);
+}
+
+/// A new connection with the session's token.
+fn connect_as(session: &Session) -> GrpcClient {
+    let client = connect(session.address).with_metadata("token", &session.token);
+    client.expect("a valid token")
+}
+
+/// Starts a member with the users `greedy` and `other`, and returns their sessions and root's.
+async fn with_users() -> (TestServer, [Session; 3]) {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let guest = Session::anonymous(server.address);
+    for user in ["greedy", "other"] {
+        guest.add_user(user, &[["READWRITE", "a", "b"]]).await;
+    }
+    let root = guest.enable_auth().await;
+    (
+        server,
+        [
+            guest.login("greedy").await,
+            guest.login("other").await,
+            root,
+        ],
+    )
+}
+
+/// Adds watches with this key until one is rejected. Returns the stream and their number.
+async fn watch_until_rejected(client: &GrpcClient, key: &str) -> (Watches, usize) {
+    let mut watches = Watches::open(client, watch_request("a", "", 0)).await;
+    for accepted in 1.. {
+        watches
+            .send(RequestUnion::CreateRequest(watch_request(key, "", 0)))
+            .await;
+        let response = watches.next().await.expect("a response");
+        if response.canceled {
+            assert!(
+                response.cancel_reason.ends_with("too many requests"),
+                "{response:?}"
+            );
+            return (watches, accepted);
+        }
+        assert!(
+            accepted * key.len() < 16 << 20,
+            "the keys exceed the budget"
+        );
+    }
+    unreachable!()
+}
+
+fn op(request: Request) -> pb::RequestOp {
+    pb::RequestOp {
+        request: Some(request),
+    }
+}
+
+fn nest(inner: pb::TxnRequest, copies: usize) -> pb::TxnRequest {
+    txn_request(repeat_n(op(Request::RequestTxn(inner)), copies))
+}
+
+#[tokio::test]
+async fn one_users_watches_leave_memory_for_others_and_still_get_events() {
+    let (server, [greedy, other, root]) = with_users().await;
+    let key = "a".repeat(20_000);
+    let (mut first, accepted) = watch_until_rejected(&connect_as(&greedy), &key).await;
+    let (second, further) = watch_until_rejected(&connect_as(&greedy), &key).await;
+    assert!(
+        accepted > 150 && further < accepted / 3,
+        "{accepted}, {further}"
+    );
+    assert!(used_bytes(&server).await < 10 * MIB);
+    assert_eq!(
+        metric(&server, "quorate_client_memory_refusals_total").await,
+        2
+    );
+
+    for session in [&other, &root] {
+        let client = connect_as(session);
+        let _watches = Watches::open(&client, watch_request(&key, "", 0)).await;
+        put(&client, "a", &"x".repeat(200_000)).await;
+        assert_eq!(first.next().await.unwrap().events.len(), 1);
+    }
+    drop((first, second));
+    eventually("memory is released", async || {
+        used_bytes(&server).await < MIB
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn idle_streams_without_a_login_leave_memory_for_logins_probes_and_keepalives() {
+    let (server, [_, other, _]) = with_users().await;
+    let mut streams = Vec::new();
+    for _ in 0..3 {
+        let client = connect(server.address);
+        let refusal = loop {
+            match client.watch().await {
+                Ok(stream) => streams.push(stream),
+                Err(status) => break status,
+            }
+            assert!(streams.len() < 2000);
+        };
+        assert_fails(Err::<(), _>(refusal), 8, "too many requests");
+    }
+    let guest = server.ask("GET", "/v2/keys/a", "").await;
+    assert_eq!(
+        (guest.status, guest.header("Retry-After")),
+        (503, Some("1"))
+    );
+    assert!(guest.body.contains("--client-memory-bytes"), "{guest:?}");
+
+    assert_eq!(server.ask("GET", "/readyz", "").await.status, 200);
+    other
+        .login("root")
+        .await
+        .v2_ok("PUT", "keys/a", "value=1")
+        .await;
+    let lease = other.ok("lease/grant", r#"{"TTL":60}"#).await;
+    let renewed = other
+        .ok("lease/keepalive", serde_json::json!({"ID": lease["ID"]}))
+        .await;
+    assert_eq!(renewed["result"]["TTL"], "60");
+}
+
+#[tokio::test]
+async fn v2_watches_and_bodies_count_against_the_same_budget() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let mut watchers = Vec::new();
+    for _ in 0..100 {
+        let mut client = server.client().await;
+        assert_eq!(client.open("/v2/keys/a?wait=true").await.status, 200);
+        watchers.push(client);
+    }
+    assert!(used_bytes(&server).await > 2 * MIB);
+    let form = format!("value={}", "x".repeat(1 << 20));
+    assert_eq!(server.ask("PUT", "/v2/keys/b", &form).await.status, 201);
+    let mut held = Vec::new();
+    for _ in 0..2 {
+        held.push(watch_until_rejected(&connect(server.address), &"a".repeat(20_000)).await);
+    }
+    let form = format!("value={}", "x".repeat(250_000));
+    assert_eq!(server.ask("PUT", "/v2/keys/b", &form).await.status, 503);
+    drop((watchers, held));
+    eventually("memory is released", async || {
+        used_bytes(&server).await < MIB
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_unread_stream_queues_little_and_then_gets_every_event() {
+    const WATCHES: usize = 300;
+    const PUTS: usize = 300;
+
+    let server = TestServer::start(&[]).await;
+    let mut watches = Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
+    for _ in 1..WATCHES {
+        watches
+            .send(RequestUnion::CreateRequest(watch_request("a", "", 0)))
+            .await;
+        assert!(watches.next().await.unwrap().created);
+    }
+    let (writer, value) = (connect(server.address), "x".repeat(200));
+    let first = put(&writer, "a", &value).await;
+    for _ in 1..PUTS {
+        put(&writer, "a", &value).await;
+    }
+    // Their events have stayed in history.
+    assert_eq!(
+        metric(&server, "etcd_debugging_mvcc_slow_watcher_total").await,
+        WATCHES as u64
+    );
+    let mut next = [first; WATCHES];
+    while next != [first + PUTS as i64; WATCHES] {
+        let response = watches.next().await.unwrap();
+        let next = &mut next[usize::try_from(response.watch_id).unwrap()];
+        for event in response.events {
+            assert_eq!(event.kv.unwrap().mod_revision, *next);
+            *next += 1;
+        }
+    }
+}
+
+#[tokio::test]
+async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    let (client, value) = (connect(server.address), "x".repeat(1 << 20));
+    let write_all = async || {
+        for number in 0..24 {
+            put(&client, &format!("a{number}"), &value).await;
+        }
+    };
+    write_all().await;
+    let (reader, mut unread) = (connect(server.address), Vec::new());
+    for _ in 0..2 {
+        let request = stream::iter(once(range_request("a", "b")));
+        unread.push(
+            reader
+                .streaming::<_, pb::RangeResponse>(RANGE, request)
+                .await
+                .unwrap(),
+        );
+    }
+    assert!(used_bytes(&server).await < MIB);
+    // Other calls on the same connection do not wait for them.
+    put(&reader, "b", "small").await;
+    assert_eq!(get(&reader, "b").await.unwrap().value, "small");
+    let kvs = unread[0].message().await.unwrap().unwrap().kvs;
+    assert!(kvs.len() == 24 && kvs.iter().all(|kv| kv.value == value));
+
+    write_all().await;
+    let evictions = async || metric(&server, "quorate_client_memory_evictions_total").await;
+    eventually("the reader is disconnected", async || {
+        evictions().await == 1
+    })
+    .await;
+    assert!(unread[1].message().await.is_err());
+}
+
+#[tokio::test]
+async fn a_response_that_cannot_be_streamed_must_fit_the_budget() {
+    let server = TestServer::start(&[SMALL_BUDGET]).await;
+    put(&connect(server.address), "a", &"x".repeat(1 << 20)).await;
+    let guest = Session::anonymous(server.address);
+    let reads = |count| vec![r#"{"request_range":{"key":"<a>"}}"#; count].join(",");
+    guest
+        .ok("kv/txn", format!(r#"{{"success":[{}]}}"#, reads(2)))
+        .await;
+    let request = format!(r#"{{"success":[{}]}}"#, reads(9));
+    guest.fails("kv/txn", request, "too many requests").await;
+}
+
+#[tokio::test]
+async fn a_large_request_needs_a_login_and_memory_before_it_is_decoded() {
+    let (server, [user, ..]) = with_users().await;
+    // As a `TxnRequest`, the key is a malformed comparison.
+    let malformed = || pb::PutRequest {
+        key: vec![0xff; 100_000].into(),
+        ..Default::default()
+    };
+    let call = async |client: GrpcClient| {
+        client
+            .unary::<_, ()>("/etcdserverpb.KV/Txn", malformed())
+            .await
+    };
+    assert_fails(call(connect(server.address)).await, 3, "user name is empty");
+    let status = call(connect_as(&user)).await.unwrap_err();
+    assert!(
+        status.message().starts_with("grpc: failed to decode"),
+        "{status}"
+    );
+
+    let reads = txn_request(repeat_n(
+        op(Request::RequestRange(range_request("a", ""))),
+        40,
+    ));
+    let client = connect_as(&user);
+    assert_eq!(
+        client
+            .txn(nest(reads.clone(), 40))
+            .await
+            .unwrap()
+            .responses
+            .len(),
+        40
+    );
+    assert_fails(
+        client.txn(nest(nest(reads, 40), 40)).await,
+        8,
+        "too many requests",
+    );
+}
+
+#[tokio::test]
+async fn abandoned_reads_release_their_slots() {
+    let server = TestServer::start(&[]).await;
+    let client = connect(server.address);
+    for batch in 0..200 {
+        let puts = (0..100).map(|number| put_op(&format!("a{batch}-{number}"), ""));
+        client.txn(txn_request(puts)).await.unwrap();
+    }
+    let sorted = pb::RangeRequest {
+        limit: 1,
+        sort_target: pb::range_request::SortTarget::Create.into(),
+        ..range_request("a", "b")
+    };
+    // Each would sort the keys 64,000 times, which takes far longer than a request may wait.
+    let reads = txn_request(repeat_n(op(Request::RequestRange(sorted.clone())), 40));
+    let endless = nest(nest(reads, 40), 40);
+    let hurried = client.with_metadata("grpc-timeout", "4S").unwrap();
+    let results = stream::iter(0..8).map(|_| hurried.txn(endless.clone()));
+    assert!(
+        results
+            .buffer_unordered(8)
+            .all(async |it| it.is_err())
+            .await
+    );
+    assert_eq!(client.range(sorted).await.unwrap().count, 20_000);
+}
+
+#[tokio::test]
+async fn concurrent_role_changes_write_one_entry_each() {
+    let server = TestServer::start(&[]).await;
+    let client = connect(server.address);
+    let applied = async || {
+        let status = client.unary::<_, pb::StatusResponse>("/etcdserverpb.Maintenance/Status", ());
+        status.await.unwrap().raft_applied_index
+    };
+    let before = applied().await;
+    let add = |number| {
+        let request = pb::AuthRoleAddRequest {
+            name: format!("v3-{number}"),
+        };
+        client.unary::<_, ()>("/etcdserverpb.Auth/RoleAdd", request)
+    };
+    try_join_all((0..100).map(add)).await.unwrap();
+    assert!((100..110).contains(&(applied().await - before)));
+}
+
+#[tokio::test]
+async fn concurrent_contenders_get_the_lock_one_by_one_in_order() {
+    let server = TestServer::start(&[]).await;
+    let client = connect(server.address);
+    let lock = || {
+        let request = pb::LockRequest {
+            name: bytes("a"),
+            lease: 0,
+        };
+        client.unary::<_, pb::LockResponse>("/v3lockpb.Lock/Lock", request)
+    };
+    let oldest = pb::RangeRequest {
+        sort_target: pb::range_request::SortTarget::Create.into(),
+        ..range_request("a/", "a0")
+    };
+    let hold = async || {
+        let key = lock().await?.key;
+        assert_eq!(client.range(oldest.clone()).await?.kvs[0].key, key);
+        client
+            .unary::<_, ()>("/v3lockpb.Lock/Unlock", pb::UnlockRequest { key })
+            .await
+    };
+    let all = try_join_all((0..100).map(|_| hold()));
+    timeout(TIMEOUT, all).await.unwrap().unwrap();
+}
