@@ -2,8 +2,8 @@
 
 use std::io::Cursor;
 
-use quorate::backup::etcd::{self, Log, Snapshot, V3Summary};
-use quorate::backup::format::{self, Header, Reader};
+use quorate::backup::etcd::{self, Log, Snapshot, SnapshotFile};
+use quorate::backup::format::{self, Contents, Header, Reader};
 use quorate::backup::tree;
 use quorate_core::store::backup::{Record, load};
 
@@ -18,7 +18,17 @@ pub fn backup(data: &[u8]) {
 pub fn etcd(data: &[u8]) {
     /// 2026, so that some of the corpus's TTLs remain.
     const NOW: i64 = 1_790_000_000_000_000_000;
-    V3Summary::read(Cursor::new(data));
+    let mut database = data.to_vec();
+    // Without a checksum, so that mutations get past it.
+    database.truncate(data.len() / 512 * 512);
+    if let Ok(snapshot) = SnapshotFile::open(Cursor::new(database), 0, false) {
+        check_contents(snapshot.contents);
+    }
+    let mut log = Log::default();
+    let _ = log.read_segment(data);
+    if let Ok(contents) = etcd::replay_v3(log, NOW) {
+        check_contents(contents);
+    }
     let mut log = Log::default();
     // The entries before an error are still worth replaying.
     let _ = log.read_segment(data);
@@ -34,6 +44,22 @@ pub fn export(data: &[u8]) {
         tree::write(&nodes, &mut written).expect("writing to memory");
         assert_eq!(tree::parse(&written), Ok(nodes));
     }
+}
+
+/// If the contents form a store, it survives etcd's snapshot format.
+fn check_contents(contents: Contents) {
+    let header = contents.header;
+    let Ok(records) = contents.records.collect::<Result<Vec<_>, _>>() else {
+        return;
+    };
+    let Ok(store) = load(header.index, records) else {
+        return;
+    };
+    let snapshot = store.snapshot();
+    let file: Vec<u8> = etcd::encode(header, &snapshot).flatten().collect();
+    let read = SnapshotFile::open(Cursor::new(file), 0, true).expect("an intact file");
+    let read: Result<Vec<_>, _> = read.contents.records.collect();
+    assert_eq!(read, Ok(snapshot.into_backup().collect()));
 }
 
 /// Records survive a file. If they form a store, a backup of that store has the same records.

@@ -135,11 +135,11 @@ fn import_advice(path: &Path) -> String {
         format!("'{}'", text.replace('\'', r"'\''"))
     });
     format!(
-        "{old} is an etcd data directory, and was not changed. To import all its v2 data, \
-         including the hidden keys that a listing omits, stop etcd and run `quoratectl import \
-         --from-data-dir {old} --to-file etcd.backup`, then `quoratectl snapshot restore \
-         etcd.backup --data-dir {new}`, and start quorate with --data-dir {new}. For a cluster, \
-         import once and restore that file on every member"
+        "{old} is an etcd data directory, and was not changed. To convert its v2 and v3 data in \
+         place, stop all etcd members and start each with --import-etcd-data. To use a new \
+         directory instead, run `quoratectl import --from-data-dir {old} --to-file etcd.backup`, \
+         then `quoratectl snapshot restore etcd.backup --data-dir {new}`, and start quorate with \
+         --data-dir {new}. For a cluster, import once and restore that file on every member"
     )
 }
 

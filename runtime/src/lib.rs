@@ -77,7 +77,7 @@ pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::directory::offline::read_stopped;
-pub use storage::directory::restore::{RestoreOptions, is_restored, restore};
+pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};
 pub use storage::directory::{disk_id, is_formatted, is_initialized};
 pub use storage::local_state::LocalState;
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};

@@ -1,13 +1,16 @@
 //! Encodes a backup while it is sent, for `/admin/backup` and the v3 Snapshot call.
 
+use std::iter;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::store::Snapshot;
 use quorate_runtime::Node;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use crate::backup::etcd;
 use crate::backup::format::{self, Header};
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
@@ -34,12 +37,41 @@ pub(crate) async fn reaches_quorum(node: &Node) -> bool {
 /// A response whose body is the backup file. `None` if too many large responses are in progress.
 /// `age` is that of a state that no quorum has confirmed.
 pub(crate) async fn respond(app: &App, snapshot: Snapshot, age: Option<Duration>) -> Option<Reply> {
+    send(app, snapshot, age, |header, snapshot| {
+        format::encode(header, snapshot.into_backup())
+    })
+    .await
+}
+
+/// Like [`respond`], in etcd's format. `permit` is held as long as the sorted list of keys.
+pub(crate) async fn respond_as_etcd(
+    app: &App,
+    snapshot: Snapshot,
+    age: Option<Duration>,
+    permit: OwnedSemaphorePermit,
+) -> Option<Reply> {
+    // The keys are sorted when the first chunk is requested, which happens on a blocking thread.
+    let encode = |header, snapshot| {
+        let chunks = iter::once(snapshot).flat_map(move |it| etcd::encode(header, &it));
+        chunks.inspect(move |_| {
+            let _held = &permit;
+        })
+    };
+    send(app, snapshot, age, encode).await
+}
+
+async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
+    app: &App,
+    snapshot: Snapshot,
+    age: Option<Duration>,
+    encode: impl FnOnce(Header, Snapshot) -> I,
+) -> Option<Reply> {
     let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
     let source = Source {
         node: app.node.clone(),
         displaced_at_start: app.node.displaced_bytes(),
         snapshot_bytes: snapshot.live_bytes(),
-        chunks: format::encode(header, snapshot.into_backup()),
+        chunks: encode(header, snapshot),
         unsent: Bytes::new(),
     };
     let reply = app.intake.streamer.respond(source).await?;

@@ -43,6 +43,7 @@ pub mod client;
 mod compat;
 pub mod config;
 mod console;
+mod etcd_swap;
 pub mod gateway;
 pub mod http;
 #[doc(hidden)]

@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::{BootstrapMethod, ClientTls, Cluster, Options, UsageError};
+use crate::etcd_swap::{self, Swap};
 use crate::http::{BindError, Listeners, http3};
 use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
@@ -131,6 +132,12 @@ impl Server {
     /// See [`ServeError`]. Nothing has changed then, except that bootstrap may have begun, or even
     /// finished if only generating a certificate failed.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
+        let swap = Swap::find(options)?;
+        let mut options = options.clone();
+        if let Some(swap) = &swap {
+            options.data_dir = swap.data_dir();
+        }
+        let options = &options;
         let is_proxy = options.proxy.is_wanted;
         let is_initialized = !is_proxy && quorate_runtime::is_initialized(&options.data_dir);
         // A forced restore needs no other member, so it skips discovery too.
@@ -141,7 +148,7 @@ impl Server {
             info!(
                 "data directory already initialized; ignoring --initial-* and --discovery* flags"
             );
-        } else if !is_proxy && !is_forced_restore {
+        } else if !is_proxy && !is_forced_restore && swap.is_none() {
             options.check_data_dir()?;
             options.cluster.check_founders()?;
             if options.extended().force_new_cluster {
@@ -160,7 +167,10 @@ impl Server {
             serving.secure(&tls, given);
         }
         let mut options = options.clone();
-        if is_forced_restore {
+        if let Some(swap) = swap {
+            // The converted directory names the members.
+            swap.convert(&options).await?;
+        } else if is_forced_restore {
             let cluster = &mut options.cluster;
             cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
         } else if !is_initialized {
@@ -422,7 +432,10 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
         let Some(operation) = pending_announcement(&node, &view, &options) else {
             // Catch up, so that clients are authorized by current users and roles, not a
             // checkpoint's.
-            if leader.is_some() && node.catch_up().await.is_ok() {
+            if leader.is_some()
+                && node.catch_up().await.is_ok()
+                && etcd_swap::share_passwords(&node, &options.data_dir).await
+            {
                 return;
             }
             tokio::time::sleep(ANNOUNCE_PAUSE).await;

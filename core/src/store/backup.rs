@@ -401,12 +401,22 @@ impl RowBuilder {
 /// # Errors
 /// The records do not describe a valid store.
 pub fn load(index: u64, records: impl IntoIterator<Item = Record>) -> Result<Store, LoadError> {
-    let mut builder = RowBuilder::new(index);
-    let rows = records
-        .into_iter()
-        .filter_map(|record| builder.add(record).transpose());
-    let keys: Vec<EncodedRow> = rows.collect::<Result<_, _>>()?;
-    Store::load(keys.into_iter().chain(builder.finish()))
+    let (mut builder, mut records) = (Some(RowBuilder::new(index)), records.into_iter());
+    let (mut rest, mut outcome) = (Vec::new().into_iter(), Ok(()));
+    // The rows are produced one by one, so that the data is in memory only once.
+    let rows = core::iter::from_fn(|| {
+        while let Some(unfinished) = &mut builder {
+            match records.next().map(|record| unfinished.add(record)) {
+                Some(Ok(Some(row))) => return Some(row),
+                Some(Ok(None)) => {}
+                Some(Err(error)) => (builder, outcome) = (None, Err(error)),
+                None => rest = builder.take()?.finish().into_iter(),
+            }
+        }
+        rest.next()
+    });
+    let store = Store::load(rows);
+    outcome.and(store)
 }
 
 const fn auth_row(enabled: bool) -> Row {

@@ -1,5 +1,6 @@
 //! Submits a verified hello to core's roster, and words its refusals. Computes vouchers.
 
+use std::cmp;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -157,12 +158,46 @@ fn wrong_url(found: &str, dialer: &str, wanted: &str) -> String {
     )
 }
 
+/// Explains that members converted different data with `--import-etcd-data`, if either did.
+fn etcd_data_mismatch(name: &str, theirs: &str, ours: &str) -> Option<String> {
+    // Their checksums have the form `etcd:REVISION:V2_INDEX:AUTH_REVISION:HASH`.
+    let counters = |checksum: &str| {
+        let mut numbers = checksum.strip_prefix("etcd:")?.split(':');
+        let mut next = || numbers.next()?.parse::<u64>().ok();
+        Some([next()?, next()?, next()?])
+    };
+    let (theirs, ours) = match (counters(theirs), counters(ours)) {
+        (Some(theirs), Some(ours)) => (theirs, ours),
+        (None, None) => return None,
+        (Some(_), None) | (None, Some(_)) => {
+            return Some(format!(
+                "only one of {name} and this member converted etcd's data: start every member on \
+                 its etcd data directory, with --import-etcd-data"
+            ));
+        }
+    };
+    let verdict = match theirs.cmp(&ours) {
+        cmp::Ordering::Greater => format!("the copy at {name} is newer"),
+        cmp::Ordering::Less => "the copy here is newer".to_owned(),
+        cmp::Ordering::Equal => {
+            "the newer copy logged the higher last_term and last_index".to_owned()
+        }
+    };
+    Some(format!(
+        "etcd's data differs: revision {} at {name}, {} here; {verdict}. Stop quorate, run etcd on \
+         all members until they have caught up, stop them together, and start quorate again",
+        theirs[0], ours[0]
+    ))
+}
+
 fn token_mismatch(name: &str, theirs: &str, ours: &str) -> String {
     // A restore appends the backup's checksum to the token.
     let [(theirs, their_backup), (ours, our_backup)] =
         [theirs, ours].map(|token| token.split_once('\0').unwrap_or((token, "none")));
     if their_backup == our_backup {
         format!("--initial-cluster-token is {theirs:?} at {name}, {ours:?} here")
+    } else if let Some(message) = etcd_data_mismatch(name, their_backup, our_backup) {
+        message
     } else {
         format!(
             "restore every member from the same backup file: its checksum is {their_backup:.12} \

@@ -52,12 +52,49 @@ impl Header {
     }
 }
 
+/// The data of a source in any format, as the records of a backup.
+#[non_exhaustive]
+pub struct Contents {
+    /// Describes the records.
+    pub header: Header,
+    /// The records in order. None can be trusted until all were read without an error.
+    pub records: Box<dyn Iterator<Item = Result<Record, String>> + Send>,
+    /// What was left out or changed, for the operator.
+    pub warnings: Vec<String>,
+}
+
+impl Contents {
+    /// Contents without warnings.
+    pub fn new(
+        header: Header,
+        records: impl Iterator<Item = Result<Record, String>> + Send + 'static,
+    ) -> Self {
+        Self {
+            header,
+            records: Box::new(records),
+            warnings: Vec::new(),
+        }
+    }
+}
+
+impl std::fmt::Debug for Contents {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Contents({:?})", self.header)
+    }
+}
+
+/// A checksum in lowercase hexadecimal.
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Why a backup cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The file has another format.
-    #[error("not a quorate backup; for JSON or etcd's data, use `quoratectl import`")]
+    #[error("not a quorate backup or an etcd snapshot; for JSON, use `quoratectl import`")]
     NotABackup,
     /// A later release wrote the file.
     #[error("the backup has format {0} and this program reads {VERSION}; use a newer quoratectl")]
@@ -175,12 +212,7 @@ impl<R: Read> Reader<R> {
 
     /// The checksum of what was read so far, in hex. After the last record, it is the backup's.
     pub fn checksum(&self) -> String {
-        let digest = self.input.digest.clone().finish();
-        digest
-            .as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        hex(self.input.digest.clone().finish().as_ref())
     }
 
     /// The size of the backup, once all records are read.

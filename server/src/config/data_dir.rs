@@ -21,6 +21,28 @@ pub(super) struct Bypassed {
     is_deliberate: bool,
 }
 
+/// Where to look for etcd's data, and whether to convert it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EtcdData {
+    pub(crate) converts: bool,
+    /// etcd's default directory, unless `--data-dir` is given.
+    pub(crate) default_dir: Option<PathBuf>,
+    pub(crate) wal_dir: Option<PathBuf>,
+}
+
+impl EtcdData {
+    pub(super) fn new(flags: &Flags) -> Self {
+        let default_dir = || format!("{}.etcd", flags.text("name")).into();
+        Self {
+            converts: flags.is_on("import-etcd-data"),
+            default_dir: (!flags.is_given("data-dir")).then(default_dir),
+            wal_dir: flags
+                .path("wal-dir")
+                .filter(|it| !it.as_os_str().is_empty()),
+        }
+    }
+}
+
 /// Lists the directories that etcd, or a different precedence, would have chosen.
 pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
     let mut found = Vec::new();
@@ -75,7 +97,10 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
     } in bypassed
     {
         let (owner, fix) = if holds_etcd_data(path) {
-            ("etcd", "import it first (see docs/migrating-from-etcd.md)")
+            (
+                "etcd",
+                "import it first: make it the data directory, and pass --import-etcd-data",
+            )
         } else if is_formatted(path) && !is_deliberate {
             ("quorate", "make it the data directory")
         } else {

@@ -9,7 +9,7 @@ use quorate_core::membership::ClusterFormat;
 use quorate_runtime::PeerTlsOptions;
 use rustls::SupportedProtocolVersion;
 
-use super::data_dir::{self, Bypassed};
+use super::data_dir::{self, Bypassed, EtcdData};
 use super::flags::Flags;
 use super::v3::{Http2Options, V3Options};
 use super::{UsageError, memory, tls, values};
@@ -27,6 +27,7 @@ pub struct Extended {
     /// The TLS versions for TCP listeners and for a proxy's connections.
     pub tls_versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) bypassed: Vec<Bypassed>,
+    pub(crate) etcd_data: EtcdData,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
     /// The memory budget for all clients.
@@ -59,6 +60,7 @@ impl Extended {
             peer_tls: tls::peer_options(flags)?,
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),
+            etcd_data: EtcdData::new(flags),
             quota_bytes: flags.read("quota-backend-bytes", values::quota)?,
             client_memory_bytes: flags.read("client-memory-bytes", memory::client_bytes)?,
             enable_v2: flags.is_on("enable-v2"),

@@ -182,6 +182,9 @@ const CLUSTERING: &[Flag] = &[
     flag(Supported, "force-new-cluster", "", "false",
         "Recover from a lost majority: keep this member's data and make it the only member of a \
          new cluster. Remove the flag afterwards."),
+    flag(Own, "import-etcd-data", "", "false",
+        "If the data directory is etcd's, convert it into its subdirectory quorate, and form a \
+         cluster of etcd's members. etcd's files are not changed."),
     flag(Own, "cluster-format", "1|2|3", "3",
         "Highest cluster format to activate; v3 needs 3, and 1 keeps a rollback to the previous \
          release possible."),
@@ -195,6 +198,8 @@ const APIS: &[Flag] = &[
     flag(Supported, "enable-grpc-gateway", "", "true", "Serve the v3 API as JSON below /v3/."),
     flag(Own, "enable-ui", "", "true", "Serve the web console at /ui/."),
     flag(Own, "http3", "", "false", "Also serve HTTP/3 on the UDP port of each https client URL."),
+    flag(Own, "snapshot-format", "etcd|quorate", "etcd",
+        "Format of the file that the v3 Snapshot call returns."),
     flag(Supported, "max-txn-ops", "COUNT", "128",
         "Maximum number of operations in a v3 transaction."),
     flag(Supported, "auto-compaction-mode", "periodic|revision", "periodic",

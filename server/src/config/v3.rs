@@ -29,6 +29,8 @@ pub struct V3Options {
     pub token_ttl: Duration,
     /// Whether each use of a token restarts its lifetime.
     pub extends_tokens: bool,
+    /// Whether the Snapshot call returns etcd's format instead of a quorate backup.
+    pub etcd_snapshots: bool,
 }
 
 /// Settings of HTTP/2 client connections.
@@ -61,6 +63,7 @@ impl V3Options {
             auto_compaction: flags.read("auto-compaction-retention", retention)?,
             token_ttl: token_ttl.min(INTERVAL_MAX),
             extends_tokens: flags.text("auth-token").starts_with("simple"),
+            etcd_snapshots: flags.one_of("snapshot-format", [true, false]),
         })
     }
 }

@@ -1,5 +1,7 @@
 //! Recognizes files that were given to the wrong command, and names the right one.
 
+use quorate::backup::etcd::SnapshotFile;
+
 /// The magic numbers of gzip, zstd, xz, bzip2 and zip.
 const COMPRESSED: [&[u8]; 5] = [
     b"\x1f\x8b",
@@ -9,20 +11,14 @@ const COMPRESSED: [&[u8]; 5] = [
     b"PK\x03\x04",
 ];
 
-/// The magic number of a bbolt database, which follows the first page header.
-const BOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
-
 /// Advice for the user if `start` is the beginning of a known kind of binary file.
 pub(crate) fn advice(start: &[u8]) -> Option<&'static str> {
     if start.starts_with(b"quorate backup\n") {
         Some("this is a backup; restore it with `quoratectl snapshot restore`")
     } else if COMPRESSED.iter().any(|magic| start.starts_with(magic)) {
         Some("the file is compressed; decompress it first")
-    } else if start.get(16..20) == Some(&BOLT_MAGIC) {
-        Some(
-            "this is an etcd v3 snapshot, not a quorate backup; restore it with etcd's tools, \
-             start etcd on it, and run `quoratectl import --from-v3 URL`",
-        )
+    } else if SnapshotFile::is_start(start) {
+        Some("this is an etcd v3 snapshot; restore it with `quoratectl snapshot restore`")
     } else {
         None
     }

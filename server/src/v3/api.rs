@@ -29,6 +29,9 @@ const SCAN_MEBIBYTES_MAX: u32 = 1024;
 /// This many such ranges may always run together, however large the store is.
 const SCANS_MIN: u32 = 16;
 
+/// Snapshots in etcd's format that may be sent at once. Each holds 32 bytes per key.
+const SNAPSHOTS_MAX: usize = 4;
+
 /// The v3 API of one member.
 #[derive(Debug)]
 pub(crate) struct Api {
@@ -50,6 +53,7 @@ pub(crate) struct Api {
     pub(super) availability: watch::Sender<Availability>,
     workers: Arc<Semaphore>,
     scans: Semaphore,
+    pub(super) snapshots: Arc<Semaphore>,
 }
 
 /// The state of the member that decides whether streams continue.
@@ -88,6 +92,7 @@ impl Api {
             availability: watch::Sender::new(Availability::Serving),
             workers: Arc::new(Semaphore::new((cores / 2).clamp(2, 4))),
             scans: Semaphore::new(SCAN_MEBIBYTES_MAX as usize),
+            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             app,
         }
     }

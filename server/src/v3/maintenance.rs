@@ -127,7 +127,7 @@ pub(super) async fn hash_kv(
     })
 }
 
-/// Streams a backup file. Its size is not known in advance, so `remaining_bytes` counts only the
+/// Streams a snapshot. Its size is not known in advance, so `remaining_bytes` counts only the
 /// next message. It is zero exactly in the last one.
 pub(super) async fn snapshot(
     call: Arc<Call>,
@@ -152,7 +152,13 @@ pub(super) async fn snapshot(
     let header = call
         .local_header()
         .map(|header| pb::ResponseHeader { revision, ..header });
-    let reply = backup_stream::respond(call.app(), snapshot, age).await;
+    let reply = if call.api.options.etcd_snapshots {
+        let permit = Arc::clone(&call.api.snapshots).try_acquire_owned();
+        let permit = permit.map_err(|_| from_request(RequestError::Busy))?;
+        backup_stream::respond_as_etcd(call.app(), snapshot, age, permit).await
+    } else {
+        backup_stream::respond(call.app(), snapshot, age).await
+    };
     let chunks = reply
         .ok_or_else(|| from_request(RequestError::Busy))?
         .into_body()

@@ -234,9 +234,11 @@ def check_directory(stack, scratch, binaries, seed):
     etcd, served = make_directory(stack, scratch, seed, 200)
     before, backup = checksums(etcd.directory), scratch / "backup"
     flags = ["--include-uncommitted"] if seed % 8 == 5 else []
-    said = ctl(binaries, "import", "--from-data-dir", etcd.directory, "--to-file", backup, *flags)
+    command = ["import", "--from-data-dir", etcd.directory, "--to-file", backup, *flags]
+    said = ctl(binaries, *command, "--only=v2", "--dry-run")
+    ctl(binaries, *command)
     assert checksums(etcd.directory) == before
-    assert ("v3 keys" in said) == (seed % 3 == 0), said
+    assert ("leaves out" in said) == (seed % 3 == 0), said
     quorate = Server(scratch / "default")
     ctl(binaries, "snapshot", "restore", backup, "--data-dir", quorate.directory)
     quorate.start(stack, binaries / "quorate").wait()

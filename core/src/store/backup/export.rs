@@ -6,8 +6,8 @@ use super::{Node, Record};
 use crate::store::SystemTable;
 use crate::store::key::{Key, Origin};
 use crate::store::keyspace::NodeRef;
-use crate::store::v3::KeyRange;
-use crate::store::{Path, Role, Row, RowKey, Snapshot, User, Value};
+use crate::store::v3::{KeyRange, KeyValue};
+use crate::store::{Auth, Path, Role, Row, RowKey, Snapshot, User, Value};
 
 /// Omitted, so that a backup file cannot be used to forge tokens.
 const TOKEN_SECRET: &[u8] = b"/token-secret";
@@ -46,6 +46,24 @@ impl Snapshot {
         revision.into_iter().chain(batches.flatten()).chain(others)
     }
 
+    /// All keys as v3 sees them, in order.
+    pub fn key_values(&self) -> impl Iterator<Item = KeyValue> {
+        let keys = self.keyspace.all().range(&KeyRange::all());
+        keys.map(|(name, key)| key.to_kv(name))
+    }
+
+    /// One key as v3 sees it.
+    #[must_use]
+    pub fn key_value(&self, name: &Value) -> Option<KeyValue> {
+        Some(self.keyspace.all().get(name)?.to_kv(name))
+    }
+
+    /// The IDs of the v3 leases in order, each with its granted seconds.
+    pub fn lease_ttls(&self) -> impl Iterator<Item = (i64, i64)> {
+        let leases = self.keyspace.leases.iter();
+        leases.map(|(id, lease)| (id, lease.ttl))
+    }
+
     fn key_record(&self, name: &Value, key: &Key) -> Record {
         let node = || self.backup_node(name, NodeRef::Key(key));
         match self.v3_revision() {
@@ -79,22 +97,7 @@ impl Snapshot {
     }
 
     fn auth_and_lease_records(&self) -> Vec<Record> {
-        let auth = self.auth();
-        let mut records = Vec::from_iter(auth.is_enabled().then_some(Record::AuthEnabled));
-        for (name, user) in auth.users() {
-            records.push(Record::User(name.clone(), User::clone(user)));
-        }
-        for (name, role) in auth.roles() {
-            records.push(Record::Role(name.clone(), Role::clone(role)));
-        }
-        for row in auth.rows() {
-            if let (RowKey::Key(name), Row::Key(row)) = row
-                && let Some(name) = name.strip_prefix(SystemTable::Auth.prefix())
-                && name != TOKEN_SECRET
-            {
-                records.push(Record::AuthRow(Value::new(name), row.value));
-            }
-        }
+        let mut records = self.auth().backup_records();
         records.extend(
             self.keyspace
                 .leases
@@ -116,5 +119,28 @@ impl Snapshot {
             modified: state.modified.index().0,
             ttl: state.lease.map(|lease| lease.deadline.since(self.clock())),
         }
+    }
+}
+
+impl Auth {
+    /// The records of a backup that describe users and roles, in order.
+    #[must_use]
+    pub fn backup_records(&self) -> Vec<Record> {
+        let mut records = Vec::from_iter(self.is_enabled().then_some(Record::AuthEnabled));
+        for (name, user) in self.users() {
+            records.push(Record::User(name.clone(), User::clone(user)));
+        }
+        for (name, role) in self.roles() {
+            records.push(Record::Role(name.clone(), Role::clone(role)));
+        }
+        for row in self.rows() {
+            if let (RowKey::Key(name), Row::Key(row)) = row
+                && let Some(name) = name.strip_prefix(SystemTable::Auth.prefix())
+                && name != TOKEN_SECRET
+            {
+                records.push(Record::AuthRow(Value::new(name), row.value));
+            }
+        }
+        records
     }
 }

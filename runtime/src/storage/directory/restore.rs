@@ -69,6 +69,21 @@ pub fn restore(
     options: RestoreOptions,
     records: impl Iterator<Item = Result<Record, String>>,
 ) -> Result<(), Box<dyn Error>> {
+    let checksum = options.checksum.clone();
+    restore_with(path, options, records, || checksum)
+}
+
+/// Like [`restore`], for a checksum that is known only once the records have been read. It replaces
+/// that of `options`.
+///
+/// # Errors
+/// As for [`restore`].
+pub fn restore_with(
+    path: &Path,
+    options: RestoreOptions,
+    records: impl Iterator<Item = Result<Record, String>>,
+    checksum: impl FnOnce() -> String,
+) -> Result<(), Box<dyn Error>> {
     if options.new_index > INDEX_MAX {
         return Err(format!("the new index {} is above {INDEX_MAX}", options.new_index).into());
     }
@@ -97,13 +112,15 @@ pub fn restore(
     };
     // Another process may have used the directory before this one got the lock.
     ensure_empty(&[LOST_AND_FOUND, LOCK])?;
-    data_dir.populate(options, records).inspect_err(|_| {
-        for name in names(path).iter().flatten().filter(|name| is_ours(name)) {
-            let _ =
-                fs::remove_file(path.join(name)).or_else(|_| fs::remove_dir_all(path.join(name)));
-        }
-        let _ = created.into_iter().try_for_each(fs::remove_dir);
-    })
+    data_dir
+        .populate(options, records, checksum)
+        .inspect_err(|_| {
+            for name in names(path).iter().flatten().filter(|name| is_ours(name)) {
+                let _ = fs::remove_file(path.join(name))
+                    .or_else(|_| fs::remove_dir_all(path.join(name)));
+            }
+            let _ = created.into_iter().try_for_each(fs::remove_dir);
+        })
 }
 
 /// Whether the directory at `path` was restored and has not served yet.
@@ -167,8 +184,9 @@ impl DataDir {
 
     fn populate(
         &self,
-        options: RestoreOptions,
+        mut options: RestoreOptions,
         records: impl Iterator<Item = Result<Record, String>>,
+        checksum: impl FnOnce() -> String,
     ) -> Result<(), Box<dyn Error>> {
         let mut identity = Identity::generate();
         identity.disk = DiskId(u128::from(options.new_index) << 64 | identity.disk.0 >> 64);
@@ -195,6 +213,7 @@ impl DataDir {
             .map_err(|error| error.what)?;
         load(&tables)?;
         drop(tables);
+        options.checksum = checksum();
         Ok(self.store(RESTORED, &Restored { options, head })?)
     }
 }

@@ -1,4 +1,4 @@
-//! Replays etcd's membership changes. They are not imported, but they take v2 indexes.
+//! Replays etcd's membership changes. They take v2 indexes, and name the members of a swap.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -16,6 +16,7 @@ const ADD_LEARNER: i32 = 3;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Member {
+    name: String,
     #[serde(rename = "peerURLs")]
     peer_urls: Option<Vec<String>>,
     is_learner: bool,
@@ -34,8 +35,12 @@ impl Member {
     }
 }
 
-/// Applies a change, unless etcd rejected it.
-pub(super) fn apply(store: &mut Store, change: &MemberChange) -> Result<(), Box<dyn Error>> {
+/// Applies a change, unless etcd rejected it. Only etcd 3.6 `allows_learners` beyond the first.
+pub(super) fn apply(
+    store: &mut Store,
+    change: &MemberChange,
+    allows_learners: bool,
+) -> Result<(), Box<dyn Error>> {
     let id = change.member_id;
     if store.get(tombstone(id).as_bytes()).is_some() {
         return Ok(());
@@ -61,7 +66,8 @@ pub(super) fn apply(store: &mut Store, change: &MemberChange) -> Result<(), Box<
                 })
         }
         ADD | ADD_LEARNER => {
-            let second_learner = new.is_learner && others.values().any(|other| other.is_learner);
+            let second_learner =
+                !allows_learners && new.is_learner && others.values().any(|other| other.is_learner);
             (current.is_none() && urls_are_free && !second_learner).then_some(new)
         }
         UPDATE => (current.is_some() && urls_are_free).then_some(new),
@@ -85,6 +91,38 @@ pub(super) fn is_only_voter(store: &Store, id: u64) -> bool {
     members(store)
         .iter()
         .all(|(&other, member)| other == id || member.is_learner)
+}
+
+/// The name with which a member was added, if it had one.
+pub(super) fn name_in(change: &MemberChange) -> Option<String> {
+    let member: Member = serde_json::from_slice(&change.member).ok()?;
+    Some(member.name).filter(|name| !name.is_empty())
+}
+
+/// A member of etcd's cluster.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    pub(crate) id: u64,
+    /// Empty if the member has never started.
+    pub(crate) name: String,
+    pub(crate) urls: Vec<String>,
+    pub(crate) is_learner: bool,
+}
+
+/// The members. `logged_names` stand in for those that were not published through the v2 store.
+pub(super) fn list(store: &Store, logged_names: &BTreeMap<u64, String>) -> Vec<Peer> {
+    let published = |id: u64| {
+        let node = store.get(format!("/0/members/{id:x}/attributes").as_bytes())?;
+        let member: Member = serde_json::from_slice(node.value.as_ref()?).ok()?;
+        Some(member.name).filter(|name| !name.is_empty())
+    };
+    let peers = members(store).into_iter().map(|(id, member)| Peer {
+        id,
+        name: (published(id).or_else(|| logged_names.get(&id).cloned())).unwrap_or_default(),
+        urls: member.peer_urls.unwrap_or_default(),
+        is_learner: member.is_learner,
+    });
+    peers.collect()
 }
 
 fn members(store: &Store) -> BTreeMap<u64, Member> {

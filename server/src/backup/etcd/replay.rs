@@ -1,43 +1,36 @@
-//! Applies etcd's log to its snapshot, and converts the result to backup records.
+//! Applies etcd's log to its two stores.
 
+use std::collections::BTreeMap;
 use std::error::Error;
-use std::time::Duration;
 
 use prost::Message;
-use quorate_core::store::backup::{Node, Record};
-use quorate_core::store::{Role, User};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
-use super::members;
-use super::proto::{Entry, Envelope, MemberChange, Request};
+use super::members::{self, Peer};
+use super::merge::merge;
+use super::proto::{
+    Entry, Envelope, MEMBER_CHANGE, MemberChange, Metadata, NORMAL, Position, Publication, Request,
+};
 use super::snapshot::Snapshot;
 use super::store::Store;
+use super::v2_records::{self, Import};
+use super::v3_apply;
+use super::v3_store::V3Store;
 use super::wal::Log;
-use crate::backup::format::Header;
-use crate::backup::tree::{in_order_index, parse_path};
+use crate::backup::format::Contents;
 
-const NORMAL: i32 = 0;
-const MEMBER_CHANGE: i32 = 1;
-
-/// The directory of etcd's store that holds the clients' keys.
-const KEYS: &[u8] = b"/1";
-
-/// etcd's v2 data in the form of a backup.
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct Import {
-    /// The backup's header.
-    pub header: Header,
-    /// The backup's records, in order.
-    pub records: Vec<Record>,
-    /// What was left out, for the operator.
-    pub warnings: Vec<String>,
-    /// The log index of the last v3 put or transaction, or zero.
-    pub(super) last_v3_write: u64,
+/// The state of a member after its log, apart from the v3 store.
+pub(super) struct Replayed {
+    pub(super) store: Store,
+    pub(super) metadata: Metadata,
+    pub(super) members: Vec<Peer>,
+    /// The last entry in the log.
+    pub(super) last: Position,
+    /// The leader's clock when it last expired v2 keys, if any key has a TTL.
+    pub(super) clock: Option<i64>,
+    pub(super) warnings: Vec<String>,
 }
 
-/// Computes what the member would serve at `now`, in nanoseconds since the Unix epoch.
+/// Computes the v2 store that the member would serve at `now`, in nanoseconds since the Unix epoch.
 ///
 /// # Errors
 /// Committed entries are missing or malformed, or a key exceeds quorate's limits.
@@ -47,39 +40,82 @@ pub fn replay(
     include_uncommitted: bool,
     now: i64,
 ) -> Result<Import, String> {
+    let replayed = run(snapshot, log, include_uncommitted, None)?;
+    let mut import = v2_records::convert(replayed.store, replayed.metadata.cluster_id, now)?;
+    import.warnings.splice(..0, replayed.warnings);
+    Ok(import)
+}
+
+/// Like [`replay`], for both stores of a member that has only a log. For the fuzz target.
+///
+/// # Errors
+/// As for [`replay`], or the stores cannot be combined.
+pub fn replay_v3(log: Log, now: i64) -> Result<Contents, String> {
+    let mut v3 = V3Store::default();
+    let replayed = run(Snapshot::default(), log, true, Some(&mut v3))?;
+    let v2 = v2_records::convert(replayed.store, replayed.metadata.cluster_id, now)?;
+    merge(v2.header, v2.records, v3)
+}
+
+/// Applies the entries after the snapshot, and to `v3` those that its database lacks.
+pub(super) fn run(
+    snapshot: Snapshot,
+    log: Log,
+    include_uncommitted: bool,
+    mut v3: Option<&mut V3Store>,
+) -> Result<Replayed, String> {
     let Snapshot {
         mut last,
         mut store,
     } = snapshot;
     let metadata = log.metadata.ok_or("the WAL is empty")?;
-    let (mut last_v3_write, mut uncommitted) = (0, 0);
-    let start = last.index;
-    for entry in log.entries.into_iter().filter(|entry| entry.index > start) {
+    let (applied, is_versioned) = v3
+        .as_ref()
+        .map_or((0, false), |it| (it.applied, it.is_versioned));
+    let (mut names, mut clock, mut uncommitted) = (BTreeMap::new(), None, 0);
+    let (start, start_term) = (last.index, last.term);
+    for entry in log.entries {
+        let command = Command::decode(&entry);
+        names.extend(command.as_ref().ok().and_then(Command::member_name));
+        if entry.index <= start {
+            continue;
+        }
         // An entry of an older term is left over from a log that the snapshot replaced.
-        if entry.term < last.term {
+        if entry.term < start_term {
             break;
         }
         if entry.index - 1 != last.index {
             return Err(missing(last.index));
         }
-        last.index = entry.index;
-        let malformed = |error| format!("log entry {} is malformed: {error}", entry.index);
+        (last.index, last.term) = (entry.index, entry.term);
+        let malformed = |error| format!("cannot replay log entry {}: {error}", entry.index);
         // etcd answers before it syncs the commit index, so after a crash the stored one lags.
-        let is_committed = entry.index <= log.commit
+        let is_committed = entry.index <= log.commit.max(applied)
             || include_uncommitted
             || members::is_only_voter(&store, metadata.member_id);
-        match (Command::decode(&entry).map_err(malformed)?, is_committed) {
+        match (command.map_err(malformed)?, is_committed) {
             (Command::V2(request), _) if members::is_from_removed(&store, &request) => {}
-            (Command::V2(request), true) => store.apply(&request),
+            (Command::V2(request), true) => {
+                store.apply(&request);
+                let synced = (request.method == "SYNC").then_some(request.time);
+                clock = synced.or(clock).filter(|_| store.has_deadlines());
+            }
             (Command::V2(request), false) => {
                 let is_write = matches!(&*request.method, "PUT" | "POST" | "DELETE");
                 uncommitted += u64::from(is_write && !request.path.starts_with(b"/0/"));
             }
             (Command::Members(change), true) => {
-                members::apply(&mut store, &change).map_err(malformed)?;
+                members::apply(&mut store, &change, is_versioned).map_err(malformed)?;
             }
-            (Command::V3Write, _) => last_v3_write = entry.index,
-            (Command::Members(_) | Command::Other, _) => {}
+            (Command::V3, true) => {
+                if let Some(v3) = v3.as_mut().filter(|_| entry.index > applied) {
+                    v3_apply::apply(v3, &entry.data).map_err(malformed)?;
+                }
+            }
+            (Command::V3, false) => {
+                uncommitted += u64::from(v3.is_some() && v3_apply::is_write(&entry.data));
+            }
+            (Command::Members(_) | Command::Publish(_), _) => {}
         }
     }
     if last.index < log.commit {
@@ -97,30 +133,13 @@ pub fn replay(
              cleanly, or pass --include-uncommitted"
         ));
     }
-    let before = store.below(KEYS).count();
-    store.expire(now);
-    let mut records = node_records(&store, now)?;
-    if let expired @ 1.. = before - records.len() {
-        warnings.push(format!(
-            "left out {expired} key(s) and directories whose TTL has run out"
-        ));
-    }
-    // Keys that were once copied from another cluster can be named after higher indexes.
-    let named = records
-        .iter()
-        .filter_map(|record| in_order_index(&record.node()?.path));
-    let header = Header {
-        cluster_id: metadata.cluster_id,
-        index: named.fold(store.index, u64::max),
-        taken_at: now / 1_000_000_000,
-        keys: records.iter().filter_map(Record::value).count() as u64,
-    };
-    records.extend(auth_records(&store)?);
-    Ok(Import {
-        header,
-        records,
+    Ok(Replayed {
+        members: members::list(&store, &names),
+        store,
+        metadata,
+        last,
+        clock,
         warnings,
-        last_v3_write,
     })
 }
 
@@ -131,8 +150,8 @@ fn missing(after: u64) -> String {
 enum Command {
     V2(Request),
     Members(MemberChange),
-    V3Write,
-    Other,
+    Publish(Publication),
+    V3,
 }
 
 impl Command {
@@ -145,86 +164,67 @@ impl Command {
                 Ok(Envelope {
                     v2: Some(request), ..
                 }) => Self::V2(request),
-                Ok(v3) if v3.put.is_some() || v3.transaction.is_some() => Self::V3Write,
-                Ok(_) => Self::Other,
+                Ok(envelope) => envelope.publication.map_or(Self::V3, Self::Publish),
             },
             MEMBER_CHANGE => Self::Members(MemberChange::decode(data)?),
             kind => return Err(format!("unknown entry type {kind}").into()),
         })
     }
-}
 
-fn node_records(store: &Store, now: i64) -> Result<Vec<Record>, String> {
-    let (mut keys, mut directories) = (Vec::new(), Vec::new());
-    for (path, stored) in store.below(KEYS) {
-        let path = parse_path(&path[KEYS.len()..]);
-        let node = Node {
-            path: path.map_err(|error| format!("{error}; delete it in etcd first"))?,
-            created: stored.created,
-            modified: stored.modified,
-            ttl: stored
-                .expires
-                .map(|due| Duration::from_nanos(due.abs_diff(now))),
-        };
-        match stored.value.clone() {
-            Some(value) => keys.push(Record::Key {
-                node,
-                version: 1,
-                value,
-            }),
-            None => directories.push(Record::Directory {
-                node,
-                explicit: true,
-            }),
+    fn member_name(&self) -> Option<(u64, String)> {
+        match self {
+            Self::Members(change) => Some((change.member_id, members::name_in(change)?)),
+            Self::Publish(it) => Some((it.member_id, it.attributes.name.clone())),
+            Self::V2(_) | Self::V3 => None,
         }
     }
-    keys.append(&mut directories);
-    Ok(keys)
 }
 
-fn auth_records(store: &Store) -> Result<Vec<Record>, String> {
-    #[derive(Deserialize)]
-    struct SavedUser {
-        #[serde(default)]
-        password: String,
-        roles: Option<Vec<String>>,
-    }
-    #[derive(Deserialize)]
-    struct SavedRole {
-        permissions: Permissions,
-    }
-    #[derive(Deserialize)]
-    struct Permissions {
-        kv: Role,
-    }
+#[cfg(test)]
+mod tests {
+    use super::super::proto::Attributes;
+    use super::*;
 
-    let mut records = Vec::new();
-    if store
-        .get(b"/2/enabled")
-        .is_some_and(|node| node.value == Some("true".into()))
-    {
-        records.push(Record::AuthEnabled);
+    #[test]
+    fn etcd_3_6_publishes_names_through_v3_and_has_several_learners() {
+        let add = |member_id: u64, is_learner: bool| {
+            let member = format!(r#"{{"peerURLs":["u{member_id}"],"isLearner":{is_learner}}}"#);
+            let change = MemberChange {
+                kind: 0,
+                member_id,
+                member: member.into(),
+            };
+            (MEMBER_CHANGE, change.encode_to_vec())
+        };
+        let publish = Envelope {
+            v2: None,
+            publication: Some(Publication {
+                member_id: 1,
+                attributes: Attributes { name: "a".into() },
+            }),
+        };
+        let entries = [
+            add(1, false),
+            add(2, true),
+            add(3, true),
+            (NORMAL, publish.encode_to_vec()),
+        ];
+        let mut log = Log::default();
+        log.metadata = Some(Metadata::default());
+        for ((kind, data), index) in entries.into_iter().zip(1..) {
+            log.entries.push(Entry {
+                kind,
+                term: 1,
+                index,
+                data,
+            });
+        }
+        let mut v3 = V3Store::default();
+        v3.is_versioned = true;
+        let members = run(Snapshot::default(), log, true, Some(&mut v3))
+            .unwrap()
+            .members;
+        let names: Vec<_> = members.iter().map(|member| &*member.name).collect();
+        assert_eq!(names, ["a", "", ""]);
     }
-    for (name, SavedUser { password, roles }) in documents(store, "/2/users")? {
-        records.push(Record::User(name, User { password, roles }));
-    }
-    for (name, SavedRole { permissions }) in documents(store, "/2/roles")? {
-        records.push(Record::Role(name, permissions.kv));
-    }
-    Ok(records)
-}
-
-/// The JSON values of the keys in a directory, by name.
-fn documents<T: DeserializeOwned>(
-    store: &Store,
-    directory: &str,
-) -> Result<Vec<(String, T)>, String> {
-    let nodes = store.below(directory.as_bytes());
-    let keys = nodes.filter_map(|(path, node)| Some((path, node.value.as_ref()?)));
-    keys.map(|(path, value)| {
-        let name = String::from_utf8_lossy(&path[directory.len() + 1..]).into_owned();
-        let document = serde_json::from_slice(value).map_err(|error| format!("{path}: {error}"))?;
-        Ok((name, document))
-    })
-    .collect()
 }

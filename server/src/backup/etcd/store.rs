@@ -61,6 +61,10 @@ impl Store {
         }
     }
 
+    pub(super) fn has_deadlines(&self) -> bool {
+        !self.deadlines.is_empty()
+    }
+
     pub(super) fn get(&self, path: &[u8]) -> Option<&Node> {
         self.nodes.get(path)
     }

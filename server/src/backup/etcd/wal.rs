@@ -5,7 +5,7 @@
 
 use prost::Message;
 
-use super::proto::{Entry, HardState, Metadata, Record};
+use super::proto::{Entry, Envelope, HardState, Metadata, NORMAL, Record};
 
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -26,9 +26,18 @@ pub struct Log {
     /// Whether the log ends in an incomplete write.
     pub(super) torn: bool,
     crc: Option<u32>,
+    /// The v3 requests up to this index are in the database, and are dropped to save memory.
+    applied: u64,
 }
 
 impl Log {
+    pub(super) fn for_database_at(applied: u64) -> Self {
+        Self {
+            applied,
+            ..Self::default()
+        }
+    }
+
     /// Appends the next segment.
     ///
     /// # Errors
@@ -67,8 +76,11 @@ impl Log {
         match kind {
             METADATA => self.metadata = Some(Metadata::decode(&*data)?),
             ENTRY => {
+                let mut entry = Entry::decode(&*data)?;
+                if entry.index <= self.applied && is_v3(&entry) {
+                    entry.data = Vec::new();
+                }
                 // A new leader's entry replaces the one at its index and all that follow.
-                let entry = Entry::decode(&*data)?;
                 let kept = self.entries.partition_point(|old| old.index < entry.index);
                 self.entries.truncate(kept);
                 self.entries.push(entry);
@@ -97,6 +109,11 @@ impl Log {
             .filter(|record| record.kind == HARD_STATE)
             .any(|record| HardState::decode(&*record.data).is_ok_and(|state| state.commit > last))
     }
+}
+
+fn is_v3(entry: &Entry) -> bool {
+    let envelope = Envelope::decode(&*entry.data);
+    entry.kind == NORMAL && envelope.is_ok_and(|it| it.v2.is_none() && it.publication.is_none())
 }
 
 /// The record at `offset` and the offset of the next frame, if the segment holds all of it.

@@ -1,16 +1,14 @@
 //! `import --from-data-dir`: converts a stopped etcd's data directory to a backup file.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate::backup::etcd;
-use quorate::backup::format::{self, Reader};
-use quorate_core::store::backup;
+use quorate::backup::etcd::{self, ReadOptions, Stores};
 
 use crate::atomic_file::{AtomicFile, in_file};
 use crate::error::{Error, Result};
 use crate::output::{self, errln};
+use crate::snapshot::convert::write_backup;
 use crate::snapshot::summary::Summary;
 
 #[derive(Args)]
@@ -26,6 +24,9 @@ pub(super) struct Conversion {
     /// Also apply the last log entries, which a killed member had not recorded as committed
     #[arg(long)]
     include_uncommitted: bool,
+    /// Read only this one of etcd's two stores
+    #[arg(long, value_name = "STORE", value_parser = ["v2", "v3"])]
+    only: Option<String>,
 }
 
 impl Conversion {
@@ -36,39 +37,32 @@ impl Conversion {
                 "already exists; choose another --to-file, or pass --overwrite",
             ));
         }
+        let mut reading = ReadOptions::default();
+        reading.wal_dir.clone_from(&self.wal_dir);
+        reading.include_uncommitted = self.include_uncommitted;
+        reading.stores = match self.only.as_deref() {
+            None => Stores::Both,
+            Some("v2") => Stores::V2,
+            Some(_) => Stores::V3,
+        };
         let progress = output::byte_progress("Reading", None);
-        let advance = |bytes| progress.inc(bytes);
-        let import = etcd::read(
-            data_dir,
-            self.wal_dir.as_deref(),
-            self.include_uncommitted,
-            advance,
-        );
+        let source = etcd::read(data_dir, &reading, |bytes| progress.inc(bytes));
         progress.finish_and_clear();
-        let import = import.map_err(Error::new)?;
-        for warning in &import.warnings {
+        let contents = source.map_err(Error::new)?.contents;
+        for warning in &contents.warnings {
             errln!("Warning: {warning}");
         }
-        let records = |label| {
-            let progress = output::count_progress(label, Some(import.records.len() as u64));
-            progress.wrap_iter(import.records.iter().cloned())
-        };
-        // A trial restore finds any problem while etcd can still be started again.
-        backup::load(import.header.index, records("Checking")).map_err(in_file(data_dir))?;
 
-        let mut chunks = format::encode(import.header, records("Writing"));
-        if dry_run {
-            let bytes: Vec<u8> = chunks.flatten().collect();
-            errln!("Dry run: {} was not written", path.display());
-            let summary =
-                Reader::new(&*bytes).and_then(|reader| Summary::read(reader, "Verifying"));
-            return summary.map_err(Error::new);
-        }
-        let mut file = AtomicFile::create(path)?;
-        chunks
-            .try_for_each(|chunk| file.temporary.write_all(&chunk))
-            .map_err(in_file(path))?;
+        let mut file = match dry_run {
+            true => AtomicFile::create(&std::env::temp_dir().join("quorate-dry-run"))?,
+            false => AtomicFile::create(path)?,
+        };
+        write_backup(contents, data_dir, &mut file)?;
         let summary = Summary::of_file(file.temporary.path())?;
+        if dry_run {
+            errln!("Dry run: {} was not written", path.display());
+            return Ok(summary);
+        }
         file.commit()?;
         let name = output::double_quoted(&path.to_string_lossy());
         errln!("Wrote and verified {name}. Next: quoratectl snapshot restore {name}");

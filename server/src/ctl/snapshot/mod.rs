@@ -1,15 +1,16 @@
-//! `snapshot save`, `status` and `restore`.
+//! `snapshot save`, `status`, `restore` and `convert`.
 
+pub(crate) mod convert;
 pub(crate) mod download;
+pub(crate) mod input;
 mod restore;
 mod save;
 pub(crate) mod summary;
 
-use std::path::PathBuf;
-
 use clap::Subcommand;
 use summary::Summary;
 
+use crate::atomic_file::in_file;
 use crate::error::Result;
 use crate::options::Options;
 
@@ -17,27 +18,32 @@ use crate::options::Options;
 pub(crate) enum Command {
     /// Save a consistent backup of a running cluster, or what one member holds
     Save(save::Save),
-    /// Verify a backup and show what it holds
+    /// Verify a backup or an etcd snapshot, and show what it holds
     Status {
-        file: PathBuf,
+        #[command(flatten)]
+        input: input::InputFile,
         /// Output format, as in etcdctl v3
         #[arg(long, short, value_name = "FORMAT", value_parser = ["simple", "table", "json"])]
         write_out: Option<String>,
     },
-    /// Create the data directory of one member of a new cluster from a backup
+    /// Create the data directory of one member of a new cluster from a backup or an etcd snapshot
     Restore(restore::Restore),
+    /// Convert a backup to an etcd snapshot, or the reverse
+    Convert(convert::Convert),
 }
 
 impl Command {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         match self {
             Self::Save(save) => save.run(options).await,
-            Self::Status { file, write_out } => {
+            Self::Status { input, write_out } => {
                 let json = options.is_json() || write_out.is_some_and(|format| format == "json");
-                Summary::of_file(&file)?.print(json);
+                let summary = Summary::of(input.open()?).map_err(in_file(&input.file))?;
+                summary.print(json);
                 Ok(())
             }
             Self::Restore(restore) => restore.run(options),
+            Self::Convert(convert) => convert.run(options),
         }
     }
 }

@@ -5,19 +5,22 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, value_parser};
+use quorate::backup::format::Contents;
 use quorate::config::{self, Invocation};
 use quorate_core::store::backup::safe_index;
 use quorate_runtime::RestoreOptions;
 use serde_json::json;
 
-use super::summary::{self, Summary};
+use super::input::{Input, InputFile};
+use super::summary::Summary;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
 
 #[derive(Args)]
 pub(crate) struct Restore {
-    file: PathBuf,
+    #[command(flatten)]
+    input: InputFile,
     /// The directory to create; it must be empty or missing [default: NAME.quorate]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -39,9 +42,6 @@ pub(crate) struct Restore {
     /// Accepted for compatibility; a restored cluster never has older history
     #[arg(long)]
     mark_compacted: bool,
-    /// Accepted for compatibility; the checksum is always verified
-    #[arg(long)]
-    skip_hash_check: bool,
     /// Accepted for compatibility; the WAL is always in the data directory
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
@@ -51,23 +51,17 @@ impl Restore {
     pub(super) fn run(self, options: &Options) -> Result<()> {
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
-        restore.token = self.initial_cluster_token;
+        restore.token = self.initial_cluster_token.clone();
         if self.wal_dir.is_some() {
             errln!("Warning: ignoring --wal-dir; the WAL is always in the data directory");
         }
         let data_dir = self
             .data_dir
+            .clone()
             .unwrap_or_else(|| format!("{}.quorate", self.name).into());
 
-        if self.file.exists() && !self.file.is_file() {
-            return Err(Error::new(format!(
-                "{} is not a regular file; a restore reads the backup twice",
-                self.file.display()
-            )));
-        }
-        let summary = Summary::of_file(&self.file)?;
-        let mut reader = summary::open(&self.file)?;
-        let header = reader.header();
+        let (contents, checksum) = self.read()?;
+        let header = contents.header;
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
             None => {
@@ -80,15 +74,14 @@ impl Restore {
             }
         };
         (restore.index, restore.new_index) = (header.index, index);
-        restore.checksum.clone_from(&summary.sha256);
-        let records = std::iter::from_fn(|| match reader.next() {
-            Some(record) => Some(record.map_err(|error| error.to_string())),
-            None if reader.checksum() == summary.sha256 => None,
-            None => Some(Err("the file was replaced during the restore".to_owned())),
-        });
-        let records = output::count_progress("Restoring", Some(header.keys)).wrap_iter(records);
+        restore.checksum = checksum;
+        let records =
+            output::count_progress("Restoring", Some(header.keys)).wrap_iter(contents.records);
         quorate_runtime::restore(&data_dir, restore, records).map_err(|error| {
-            Error::new(format!("cannot restore {}: {error}", self.file.display()))
+            Error::new(format!(
+                "cannot restore {}: {error}",
+                self.input.file.display()
+            ))
         })?;
 
         let (keys, data_dir) = (header.keys, data_dir.to_string_lossy());
@@ -98,6 +91,29 @@ impl Restore {
             outln!("Restored {keys} keys to {data_dir}; the index continues above {index}");
         }
         Ok(())
+    }
+
+    /// Verifies the file, and returns its contents and its checksum.
+    fn read(&self) -> Result<(Contents, String)> {
+        let path = &self.input.file;
+        if path.exists() && !path.is_file() {
+            return Err(Error::new(format!(
+                "{} is not a regular file; a restore reads the backup twice",
+                path.display()
+            )));
+        }
+        let mut reader = match self.input.open()? {
+            Input::Etcd(snapshot) => return Ok((snapshot.contents, snapshot.checksum)),
+            Input::Backup(reader) => reader,
+        };
+        let checksum = Summary::of_file(path)?.sha256;
+        let (header, expected) = (reader.header(), checksum.clone());
+        let records = std::iter::from_fn(move || match reader.next() {
+            Some(record) => Some(record.map_err(|error| error.to_string())),
+            None if reader.checksum() == expected => None,
+            None => Some(Err("the file was replaced during the restore".to_owned())),
+        });
+        Ok((Contents::new(header, records), checksum))
     }
 
     /// The initial members, if the flags name them, validated by the server's rules.

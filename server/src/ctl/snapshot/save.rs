@@ -1,17 +1,21 @@
 //! `snapshot save`: writes a backup of a running cluster or of a stopped member's directory.
 
-use std::io::Write as _;
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use quorate::backup::etcd::CONVERTED;
 use quorate::backup::format::{self, Reader};
+use quorate_runtime::is_formatted;
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
 use super::download;
 use super::summary::Summary;
-use crate::atomic_file::{AtomicFile, in_file};
+use crate::atomic_file::AtomicFile;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::Options;
@@ -20,6 +24,7 @@ use crate::signals::Signals;
 
 #[derive(Args)]
 pub(crate) struct Save {
+    /// The file to write; `-` is standard output
     file: PathBuf,
     /// If the member at --endpoints has no quorum, save what it holds, and report its age
     #[arg(long)]
@@ -31,20 +36,37 @@ pub(crate) struct Save {
 
 impl Save {
     pub(super) async fn run(self, options: &Options) -> Result<()> {
+        let is_piped = self.file.as_os_str() == "-";
+        if is_piped && io::stdout().is_terminal() {
+            return Err(Error::new(
+                "a backup is binary; redirect standard output, or name a file",
+            ));
+        }
         // Connecting may prompt for a password, which a signal must still be able to interrupt.
         let download = match self.data_dir {
             Some(_) => None,
             None => Some(self.request(options).await?),
         };
         let mut signals = Signals::new()?;
-        let file = AtomicFile::create(&self.file)?;
+        let file = (!is_piped)
+            .then(|| AtomicFile::create(&self.file))
+            .transpose()?;
+        let output = match &file {
+            Some(file) => file.temporary.reopen()?,
+            None => io::stdout().as_fd().try_clone_to_owned()?.into(),
+        };
         let save = async {
             let Some(download) = download else {
                 let data_dir = self.data_dir.clone().unwrap_or_default();
-                return read_directory(data_dir, file.temporary.path()).await;
+                // Next to the backup, because the system's temporary directory is often small.
+                let scratch = match &file {
+                    Some(file) => file.temporary.path().with_file_name("."),
+                    None => std::env::temp_dir(),
+                };
+                return read_directory(data_dir, &scratch, output).await;
             };
             let age = download.age;
-            let download = download.copy_to(file.temporary.reopen()?);
+            let download = download.copy_to(output);
             let summary = download.process(|body| Summary::read(Reader::new(body)?, "Saving"));
             Ok((summary.await?, age))
         };
@@ -55,7 +77,7 @@ impl Save {
         let path = self.file.display();
         let failed = |error| Error::new(format!("cannot save {path}: {error}"));
         let (mut summary, age) = saved.map_err(failed)?;
-        file.commit()?;
+        file.map(AtomicFile::commit).transpose()?;
         if let Some(age) = age {
             summary.age_seconds = Some(age.as_secs());
             errln!(
@@ -64,8 +86,10 @@ impl Save {
                 time::Duration::seconds(age.as_secs().try_into().unwrap_or(i64::MAX))
             );
         }
-        errln!("Snapshot saved at {path}");
-        summary.print(options.is_json());
+        if !is_piped {
+            errln!("Snapshot saved at {path}");
+            summary.print(options.is_json());
+        }
         Ok(())
     }
 
@@ -86,22 +110,53 @@ impl Save {
     }
 }
 
-/// Writes the backup of a directory to the existing file `to`, and returns the age of its state.
-async fn read_directory(data_dir: PathBuf, to: &Path) -> Result<(Summary, Option<Duration>)> {
-    // Next to the backup, because the system's temporary directory is often small.
-    let scratch = TempDir::with_suffix_in(".part", to.with_file_name("."))?;
-    let (tables, to) = (scratch.path().to_owned(), to.to_owned());
-    let mut file = std::fs::File::options().write(true).open(&to)?;
+/// Writes the backup of a directory to `output`, and returns the age of its state.
+async fn read_directory(
+    mut data_dir: PathBuf,
+    scratch: &Path,
+    output: File,
+) -> Result<(Summary, Option<Duration>)> {
+    let scratch = TempDir::with_suffix_in(".part", scratch)?;
+    let tables = scratch.path().to_owned();
+    if !is_formatted(&data_dir) && is_formatted(&data_dir.join(CONVERTED)) {
+        data_dir.push(CONVERTED);
+    }
     let work = spawn_blocking(move || {
         let state = quorate_runtime::read_stopped(&data_dir, &tables).map_err(Error::new)?;
         if state.is_truncated {
             errln!("Warning: the end of the log is corrupt, so the backup lacks the last writes");
         }
         let header = format::Header::of(&state.snapshot, state.cluster_id, state.age);
-        format::encode(header, state.snapshot.into_backup())
-            .try_for_each(|chunk| file.write_all(&chunk))
-            .map_err(in_file(&to))?;
-        Ok((Summary::of_file(&to)?, Some(state.age)))
+        let chunks = format::encode(header, state.snapshot.into_backup());
+        let written = Tee {
+            chunks,
+            unread: io::Cursor::default(),
+            output,
+        };
+        let summary = Reader::new(written).and_then(|reader| Summary::read(reader, "Saving"));
+        Ok((summary.map_err(Error::new)?, Some(state.age)))
     });
     work.await.map_err(Error::new)?
+}
+
+/// Reads chunks, and also writes them to `output`.
+struct Tee<I> {
+    chunks: I,
+    unread: io::Cursor<Vec<u8>>,
+    output: File,
+}
+
+impl<I: Iterator<Item = Vec<u8>>> io::Read for Tee<I> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.unread.read(buffer)?;
+        if count == 0
+            && !buffer.is_empty()
+            && let Some(chunk) = self.chunks.next()
+        {
+            self.output.write_all(&chunk)?;
+            self.unread = io::Cursor::new(chunk);
+            return self.unread.read(buffer);
+        }
+        Ok(count)
+    }
 }

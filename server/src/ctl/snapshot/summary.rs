@@ -1,19 +1,18 @@
 //! Reads a whole backup to verify it, and describes its contents.
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read};
+use std::io::Read;
 use std::path::Path;
 
-use quorate::backup::format::{self, Reader};
+use quorate::backup::format::{self, Header, Reader};
 use quorate_core::store::backup::Record;
 use quorate_core::store::hidden;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::input::Input;
 use crate::atomic_file::in_file;
 use crate::error::Result;
-use crate::file_kind;
 use crate::output::{self, outln};
 
 #[derive(Default, Serialize)]
@@ -33,31 +32,62 @@ pub(crate) struct Summary {
     roles: u64,
     bytes: u64,
     pub(super) sha256: String,
+    format: &'static str,
+    // The names in the output of `etcdutl snapshot status`.
+    hash: u32,
+    total_key: u64,
+    total_size: u64,
     /// Set by `save` if no quorum confirmed the state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) age_seconds: Option<u64>,
 }
 
-pub(crate) fn open(path: &Path) -> Result<Reader<BufReader<File>>> {
-    let file = File::open(path).map_err(in_file(path))?;
-    let mut file = BufReader::with_capacity(1 << 20, file);
-    let advice = file_kind::advice(file.fill_buf().map_err(in_file(path))?);
-    Reader::new(file).map_err(|error| match (error, advice) {
-        (format::Error::NotABackup, Some(advice)) => in_file(path)(advice.to_owned()),
-        (error, _) => in_file(path)(error.to_string()),
-    })
-}
-
 impl Summary {
     pub(crate) fn of_file(path: &Path) -> Result<Self> {
-        Self::read(open(path)?, "Verifying").map_err(in_file(path))
+        Self::of(Input::open(path, true)?).map_err(in_file(path))
+    }
+
+    pub(super) fn of(input: Input) -> std::result::Result<Self, String> {
+        let snapshot = match input {
+            Input::Etcd(snapshot) => snapshot,
+            Input::Backup(reader) => {
+                return Self::read(*reader, "Verifying").map_err(|error| error.to_string());
+            }
+        };
+        let contents = snapshot.contents;
+        Ok(Self {
+            format: "etcd",
+            bytes: snapshot.bytes,
+            sha256: snapshot.checksum,
+            hash: snapshot.totals.hash,
+            total_key: snapshot.totals.entries,
+            total_size: snapshot.totals.bytes,
+            ..Self::count(contents.header, contents.records, "Verifying")?
+        })
     }
 
     pub(crate) fn read(
         mut reader: Reader<impl Read>,
         label: &str,
     ) -> std::result::Result<Self, format::Error> {
-        let header = reader.header();
+        let counts = Self::count(reader.header(), &mut reader, label)?;
+        let sha256 = reader.checksum();
+        Ok(Self {
+            format: "quorate",
+            bytes: reader.size(),
+            hash: u32::from_str_radix(&sha256[..8], 16).unwrap_or_default(),
+            sha256,
+            total_key: counts.keys,
+            total_size: reader.size(),
+            ..counts
+        })
+    }
+
+    fn count<E>(
+        header: Header,
+        records: impl Iterator<Item = std::result::Result<Record, E>>,
+        label: &str,
+    ) -> std::result::Result<Self, E> {
         let taken_at = OffsetDateTime::from_unix_timestamp(header.taken_at).ok();
         let mut summary = Self {
             cluster_id: format!("{:x}", header.cluster_id),
@@ -69,7 +99,7 @@ impl Summary {
             ..Self::default()
         };
         let progress = output::count_progress(label, Some(header.keys));
-        for record in &mut reader {
+        for record in records {
             let record = record?;
             if let Record::Revision(revision) = record {
                 summary.revision = revision;
@@ -88,8 +118,6 @@ impl Summary {
             summary.users += u64::from(matches!(record, Record::User(..)));
             summary.roles += u64::from(matches!(record, Record::Role(..)));
         }
-        summary.bytes = reader.size();
-        summary.sha256 = reader.checksum();
         Ok(summary)
     }
 
@@ -115,6 +143,7 @@ impl Summary {
             self.users,
             self.roles
         );
+        outln!("Format:       {}", self.format);
         outln!("Size:         {}", output::bytes(self.bytes));
         outln!("Checksum:     {}", self.sha256);
     }

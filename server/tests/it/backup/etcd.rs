@@ -6,7 +6,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate::backup::etcd;
+use quorate::backup::etcd::{self, ReadOptions};
+use quorate::backup::format::Contents;
 use serde_json::Value as Json;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -16,15 +17,19 @@ use super::{Ctl, files, keys, status_as, testdata};
 const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
 
 fn copy_fixture(name: &str, to: PathBuf) -> PathBuf {
-    for (path, bytes) in files(&testdata("etcd").join(name)) {
+    copy(&testdata("etcd").join(name), to)
+}
+
+pub(super) fn copy(from: &Path, to: PathBuf) -> PathBuf {
+    for (path, bytes) in files(from) {
         fs::create_dir_all(to.join(&path).parent().expect("a parent")).expect("created");
         fs::write(to.join(path), bytes).expect("written");
     }
     to
 }
 
-fn read(directory: &Path) -> Result<etcd::Import, String> {
-    etcd::read(directory, None, false, |_| {})
+fn read(directory: &Path) -> Result<Contents, String> {
+    Ok(etcd::read(directory, &ReadOptions::default(), |_| {})?.contents)
 }
 
 /// Removes a node's TTL and returns its expiration in Unix time, or zero.
@@ -50,12 +55,13 @@ async fn imports_serve_what_etcd_served() {
         let before = files(&directory);
         let summary = ctl.json("import --from-data-dir=etcd --dry-run");
         assert!(!ctl.path("etcd.backup").exists());
-        let (_, warnings) = ctl.run("import --from-data-dir=etcd");
+        let (_, warnings) = ctl.run("import --from-data-dir=etcd --only=v2 --to-file=v2");
         assert_eq!(
-            warnings.contains("v3 keys"),
+            warnings.contains("leaves out"),
             has_v3_keys,
             "{name}: {warnings}"
         );
+        ctl.run("import --from-data-dir=etcd");
         ctl.fails("import --from-data-dir=etcd", "already exists");
         assert!(files(&directory) == before);
         ctl.run("snapshot restore etcd.backup --data-dir=data");
@@ -65,7 +71,7 @@ async fn imports_serve_what_etcd_served() {
         let count = |field: &str| summary[field].as_u64().expect("a number");
         assert_eq!(
             count("keys") + count("directories"),
-            served.lines().count() as u64
+            served.lines().count() as u64 + u64::from(has_v3_keys)
         );
         for line in served.lines() {
             let mut expected: Json = serde_json::from_str(line).expect("JSON");

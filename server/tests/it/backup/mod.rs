@@ -2,6 +2,7 @@
 
 mod access;
 mod etcd;
+mod etcd_v3;
 mod format;
 mod import;
 mod import_v3;

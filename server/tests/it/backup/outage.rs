@@ -8,14 +8,18 @@ use quorate::proto as pb;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::format::{decode, encode, sample};
+use super::etcd_v3::records_of;
+use super::format::{encode, sample};
 use super::{Ctl, files, keys, on, put};
 use crate::support::cluster::{Cluster, TIMEOUT};
 use crate::support::process::Process;
 use crate::v3::{self, Watches, connect, watch_request};
 
 /// What `etcdctl snapshot save` does.
-async fn snapshot(mut client: GrpcClient, user: Option<&str>) -> Result<Vec<u8>, Status> {
+pub(super) async fn snapshot(
+    mut client: GrpcClient,
+    user: Option<&str>,
+) -> Result<Vec<u8>, Status> {
     let save = async {
         if let Some(user) = user {
             client.authenticate(user, "secret").await?;
@@ -29,7 +33,7 @@ async fn snapshot(mut client: GrpcClient, user: Option<&str>) -> Result<Vec<u8>,
 }
 
 fn values(backup: &[u8]) -> Vec<String> {
-    let records = decode(backup).expect("an intact backup");
+    let records = records_of(backup);
     let values = records.iter().filter_map(|record| record.value());
     values.map(|it| it.escape_ascii().to_string()).collect()
 }

@@ -214,8 +214,6 @@ fn bad_files_flags_and_targets_are_refused_with_nothing_changed() {
     let (mut orphan, mut unsorted) = (sample(), sample());
     orphan.remove(2);
     unsorted.swap(0, 1);
-    let etcd_snapshot =
-        fs::read(super::testdata("etcd/stopped/member/snap/db")).expect("a fixture");
     fs::create_dir(ctl.path("empty")).expect("created");
     for (file, reason) in [
         (good[..good.len() - 1].to_vec(), "truncated"),
@@ -224,7 +222,6 @@ fn bad_files_flags_and_targets_are_refused_with_nothing_changed() {
         (altered(0), "not a quorate backup"),
         (good.repeat(2), "data follows"),
         (b"\x1f\x8b\x08\0".to_vec(), "decompress it"),
-        (etcd_snapshot, "import --from-v3"),
         (encode(orphan), "/a/_b"),
         (encode(unsorted), "out of order"),
     ] {
