@@ -40,7 +40,7 @@ pub(crate) struct Import {
     /// A JSON file from `export`, or a recursive v2 listing; `-` is standard input
     #[arg(group = "source")]
     file: Option<PathBuf>,
-    /// Convert the complete v2 store in the data directory of a stopped etcd to a backup file
+    /// Convert the v2 and v3 stores in the data directory of a stopped etcd to a backup file
     #[arg(long, group = "source", value_name = "DIR")]
     #[arg(conflicts_with_all = ["prefix", "prune", "keep_index"])]
     from_data_dir: Option<PathBuf>,
@@ -49,7 +49,7 @@ pub(crate) struct Import {
     from: Option<String>,
     /// Copy the v3 keys and leases of a running etcd to the cluster at --endpoints
     #[arg(long, group = "source", value_name = "URLS")]
-    #[arg(conflicts_with_all = ["follow", "hidden", "keep_index"])]
+    #[arg(conflicts_with_all = ["hidden", "keep_index"])]
     from_v3: Option<String>,
     /// Check the source and show what would be done, without writing
     #[arg(long)]
@@ -84,6 +84,8 @@ impl Import {
                 overwrite: self.overwrite,
                 prune: self.prune,
                 allow_wider_access: self.allow_wider_access,
+                follow: self.remote.follow && !self.dry_run,
+                skip_users: self.remote.skip_users,
             };
             return migration
                 .run(&self.remote.options(urls, options), options)
@@ -157,7 +159,7 @@ impl Import {
         errln!(
             "Note: etcd's API does not show hidden keys (names that start with _) unless --hidden \
              names them, passwords, or bytes that are not UTF-8. Users, roles and the keys' \
-             indexes are not copied. --from-data-dir imports the complete v2 store, and --from-v3 \
+             indexes are not copied. --from-data-dir imports all of these, and --from-v3 \
              copies v3 keys."
         );
         let target = Target {

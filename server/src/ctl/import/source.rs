@@ -21,9 +21,12 @@ use crate::subtree::{self, parse_key};
 #[command(next_help_heading = "With --from or --from-v3")]
 #[group(conflicts_with_all = ["file", "from_data_dir"])]
 pub(super) struct SourceOptions {
-    /// Keep copying changes until interrupted, then copy the rest and verify (v2 only)
+    /// Keep copying changes until interrupted, then copy the rest and verify
     #[arg(long)]
     pub(super) follow: bool,
+    /// With --from-v3 --follow, leave the cluster's users and roles as they are
+    #[arg(long, requires_all = ["follow", "from_v3"])]
+    pub(super) skip_users: bool,
     /// Also copy this hidden path, which listings omit (repeatable, v2 only)
     #[arg(long, value_name = "PATH", value_parser = parse_key)]
     pub(super) hidden: Vec<Path>,

@@ -17,7 +17,7 @@ fn import(source: &Process, target: &Process, flags: &str) -> String {
 }
 
 /// The revision and all keys.
-async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
+pub(super) async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
     let response = client
         .range(range_request("\0", "\0"))
         .await
@@ -25,7 +25,7 @@ async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
     (response.header.expect("a header").revision, response.kvs)
 }
 
-async fn grant(client: &GrpcClient, id: i64, ttl: i64) {
+pub(super) async fn grant(client: &GrpcClient, id: i64, ttl: i64) {
     client
         .lease_grant(pb::LeaseGrantRequest { id, ttl })
         .await

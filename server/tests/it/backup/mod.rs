@@ -3,6 +3,7 @@
 mod access;
 mod etcd;
 mod etcd_v3;
+mod follow;
 mod format;
 mod import;
 mod import_v3;

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::Stream;
 use prost::Message;
 use quorate::client::{Backoff, GrpcClient};
 use quorate::proto as pb;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 use crate::error::{Error, Result};
 use crate::options::Options;
@@ -20,13 +21,14 @@ const PAGE_KEYS: i64 = 1000;
 /// The shortest time limit of one attempt, because a page can be large.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 pub(super) struct Cluster {
     /// Names the cluster in messages.
     label: String,
     endpoints: Vec<GrpcClient>,
-    credentials: Option<(String, String)>,
+    /// Users and passwords, which are tried in order.
+    credentials: Vec<(String, String)>,
     options: Options,
     session: Mutex<Session>,
 }
@@ -58,7 +60,7 @@ impl Cluster {
         Ok(Self {
             label: format!("{role} {}", urls.join(",")),
             endpoints: endpoints.collect::<Result<_>>()?,
-            credentials,
+            credentials: Vec::from_iter(credentials),
             options,
             session: Mutex::default(),
         })
@@ -147,18 +149,54 @@ impl Cluster {
         }
     }
 
+    /// Opens a stream at the current endpoint, without retrying.
+    pub(super) async fn stream<R: Message + Default + 'static>(
+        &self,
+        path: &'static str,
+        requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
+    ) -> std::result::Result<Streaming<R>, Status> {
+        let open = async { self.client().await?.streaming(path, requests).await };
+        let opened = timeout(ATTEMPT_TIMEOUT_MIN, open).await;
+        opened.unwrap_or_else(|_| Err(Status::unavailable("timed out")))
+    }
+
+    /// Also accepts the credentials of `source`, whose users are about to be copied here. Returns
+    /// whether there are any credentials now.
+    pub(super) fn inherit_credentials(&mut self, source: &Self) -> bool {
+        self.credentials.extend_from_slice(&source.credentials);
+        !self.credentials.is_empty()
+    }
+
+    /// Logs in again before the next call.
+    pub(super) async fn forget_login(&self) {
+        self.session.lock().await.client = None;
+    }
+
+    /// Continues at the next endpoint.
+    pub(super) async fn fail_over(&self) {
+        let mut session = self.session.lock().await;
+        (session.number, session.client) = (session.number + 1, None);
+    }
+
     async fn client(&self) -> std::result::Result<GrpcClient, Status> {
         let mut session = self.session.lock().await;
         if let Some(client) = &session.client {
             return Ok(client.clone());
         }
         let mut client = self.endpoints[session.number % self.endpoints.len()].clone();
-        if let Some((user, password)) = &self.credentials
-            && let Err(status) = client.authenticate(user, password).await
-            && !status.message().ends_with("authentication is not enabled")
-        {
-            return Err(status);
+        let mut login = Ok(());
+        for (user, password) in &self.credentials {
+            login = match client.authenticate(user, password).await {
+                Err(status) if status.message().ends_with("authentication is not enabled") => {
+                    Ok(())
+                }
+                login => login,
+            };
+            if !login.as_ref().is_err_and(|status| !is_temporary(status)) {
+                break;
+            }
         }
+        login?;
         Ok(session.client.insert(client).clone())
     }
 
@@ -199,7 +237,7 @@ fn is_temporary(status: &Status) -> bool {
 }
 
 /// The first page of the keys that start with `prefix`.
-fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
+pub(super) fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
     let end = match prefix.iter().rposition(|&byte| byte < 0xff) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
         None => vec![0],

@@ -4,6 +4,7 @@
 //! import changes nothing. Every write can be repeated, so running it again resumes an import.
 
 mod cluster;
+mod follow;
 mod leases;
 mod plan;
 mod policy;
@@ -33,6 +34,8 @@ pub(super) struct Migration<'a> {
     pub(super) overwrite: bool,
     pub(super) prune: bool,
     pub(super) allow_wider_access: bool,
+    pub(super) follow: bool,
+    pub(super) skip_users: bool,
 }
 
 /// The source's contents.
@@ -52,6 +55,9 @@ impl Migration<'_> {
             return Err(Error::new(
                 "--from-v3 and --endpoints name the same cluster",
             ));
+        }
+        if self.follow {
+            return follow::run(self, source, target, options.is_json()).await;
         }
         errln!(
             "Note: users, roles, earlier revisions and etcd's v2 keys are not copied. Leases start \

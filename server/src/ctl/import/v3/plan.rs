@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::output::{self, outln};
 
 /// A request holds this much, or one larger key.
-const BATCH_BYTES: usize = 256 << 10;
+pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct Plan<'a> {

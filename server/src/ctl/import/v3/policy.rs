@@ -34,7 +34,7 @@ pub(super) async fn read(source: &Cluster) -> Result<Policy> {
     policy.with_transport(source.options()).await
 }
 
-async fn is_enabled(source: &Cluster) -> Result<bool> {
+pub(super) async fn is_enabled(source: &Cluster) -> Result<bool> {
     let status = source.retry("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
     match status.await {
         Ok(pb::AuthStatusResponse { enabled, .. }) => Ok(enabled),

@@ -1,0 +1,172 @@
+//! `import --from-v3 --follow`, with quorate as the source. tests/v3/migration.py uses etcd.
+
+use std::io::{BufRead as _, BufReader, Lines};
+use std::process::{Child, ChildStderr, Stdio};
+
+use quorate::client::GrpcClient;
+use quorate::proto as pb;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use super::import_v3::{contents, grant};
+use super::{Ctl, on};
+use crate::support::process::Process;
+use crate::v3::{b64, bytes, connect, get, post, put, put_request};
+
+struct Follower(Child, Lines<BufReader<ChildStderr>>);
+
+fn line(source: &Process, target: &Process, flags: &str) -> String {
+    let line = format!("import --from-v3={} --follow {flags}", source.address);
+    on(target, line.trim_end())
+}
+
+impl Follower {
+    fn start(ctl: &Ctl, line: &str) -> Self {
+        let mut command = ctl.command(line);
+        let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+        let mut child = child.expect("it runs");
+        let lines = BufReader::new(child.stderr.take().expect("its output")).lines();
+        let mut follower = Self(child, lines);
+        follower.says("Following changes");
+        follower
+    }
+
+    fn says(&mut self, text: &str) {
+        let mut said = Vec::new();
+        // It prints a line every few seconds, so this ends.
+        for line in self.1.by_ref().map_while(Result::ok).take(100) {
+            if line.contains(text) {
+                return;
+            }
+            said.push(line);
+        }
+        panic!("expected {text:?}: {said:?}");
+    }
+
+    fn cut_over(mut self) {
+        kill_process(Pid::from_child(&self.0), Signal::INT).expect("a signal");
+        let said: Vec<_> = self.1.by_ref().map_while(Result::ok).collect();
+        assert!(self.0.wait().expect("it ends").success(), "{said:?}");
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+async fn delete(client: &GrpcClient, key: &str) {
+    let request = pb::DeleteRangeRequest {
+        key: bytes(key),
+        ..Default::default()
+    };
+    client.delete_range(request).await.expect("a delete");
+}
+
+#[tokio::test]
+async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let (from, to) = (connect(source.address), connect(target.address));
+    for key in ["a", "b", "c", "d"] {
+        put(&from, key, "first").await;
+    }
+    grant(&from, 1, 600).await;
+    put(&to, "a", "other").await;
+    ctl.fails(&line(&source, &target, ""), "Nothing was changed");
+    let flags = "--overwrite --prune --prefix=";
+    let mut follower = Follower::start(&ctl, &line(&source, &target, flags));
+    let revision = put(&from, "a", "second").await;
+    follower.says(&format!("Copied revision {revision}; lag 0"));
+    assert_eq!(get(&to, "a").await, get(&from, "a").await);
+
+    put(&to, "b", "intruder").await;
+    put(&to, "extra", "intruder").await;
+    delete(&to, "c").await;
+    grant(&to, 3, 600).await;
+    delete(&from, "d").await;
+    from.lease_revoke(pb::LeaseRevokeRequest { id: 1 })
+        .await
+        .expect("revoked");
+    grant(&from, 2, 700).await;
+    let leased = pb::PutRequest {
+        lease: 2,
+        ..put_request("e", "leased")
+    };
+    from.put(leased).await.expect("a put");
+    follower.cut_over();
+    let (expected, found) = (contents(&from).await, contents(&to).await);
+    assert_eq!(found.1, expected.1);
+    assert!(found.0 > expected.0 + 1);
+    let leases = to.lease_leases(pb::LeaseLeasesRequest {}).await;
+    assert_eq!(leases.expect("a list").leases, [pb::LeaseStatus { id: 2 }]);
+}
+
+#[tokio::test]
+async fn a_prefix_is_followed_without_touching_other_keys() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let (from, to) = (connect(source.address), connect(target.address));
+    put(&to, "own", "kept").await;
+    put(&from, "in/a", "1").await;
+    let follower = Follower::start(&ctl, &line(&source, &target, "--prefix=in/"));
+    put(&from, "in/b", "2").await;
+    put(&from, "out", "3").await;
+    // The cutover must not wait for the writers of other keys.
+    let cutover = tokio::task::spawn_blocking(|| follower.cut_over());
+    while !cutover.is_finished() {
+        put(&from, "out", "4").await;
+    }
+    cutover.await.expect("a cutover");
+    let keys: Vec<_> = contents(&to).await.1.into_iter().map(|kv| kv.key).collect();
+    assert_eq!(keys, ["in/a", "in/b", "own"]);
+}
+
+#[tokio::test]
+async fn users_are_copied_before_keys_and_a_restricted_reader_cannot_expose_them() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let mut from = connect(source.address);
+    put(&from, "key", "secret").await;
+    let everything = json!({"key": b64("\0"), "range_end": b64("\0")});
+    for (path, request) in [
+        ("user/add", json!({"name": "root", "password": "pw"})),
+        ("user/grant", json!({"user": "root", "role": "root"})),
+        ("user/add", json!({"name": "app", "password": "old"})),
+        ("role/add", json!({"name": "reader"})),
+        ("role/grant", json!({"name": "reader", "perm": everything})),
+        ("user/grant", json!({"user": "app", "role": "reader"})),
+        ("enable", json!({})),
+    ] {
+        let response = post(source.address, &format!("auth/{path}"), &[], request).await;
+        assert_eq!(response.0, 200, "{response:?}");
+    }
+    ctl.fails(
+        &line(&source, &target, "--from-username=app:old"),
+        "--skip-users",
+    );
+    let flags = "--from-username=app:old --skip-users";
+    ctl.fails(&line(&source, &target, flags), "would widen access");
+    let mut to = connect(target.address);
+    assert_eq!(get(&to, "key").await, None);
+
+    let follower = Follower::start(&ctl, &line(&source, &target, "--from-username=root:pw"));
+    assert!(to.put(put_request("anonymous", "")).await.is_err());
+    from.authenticate("root", "pw").await.expect("a token");
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "app".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    let changed = from
+        .unary("/etcdserverpb.Auth/UserChangePassword", change)
+        .await;
+    let _: pb::AuthUserChangePasswordResponse = changed.expect("a new password");
+    follower.cut_over();
+    assert!(to.authenticate("app", "old").await.is_err());
+    to.authenticate("app", "new").await.expect("a token");
+    assert_eq!(get(&to, "key").await, get(&from, "key").await);
+    assert!(to.put(put_request("key", "")).await.is_err());
+}
