@@ -110,6 +110,29 @@ gate_v3_import() {
     timeout 600 "$v3_tests/import_etcd.py" "$quorate" --short
 }
 
+# migrate ARGUMENT...: runs migration.py with etcd 3.4 and 3.5 at once, since it mostly waits.
+migrate() {
+    local test=(timeout 1800 "$v3_tests/migration.py" "$quorate") older status=0
+    cached etcd-3.4 from_debian bookworm etcd-server etcd-client
+    cached etcd-sid from_debian sid etcd-server etcd-client
+    "${test[@]}" "$tools/etcd-3.4/usr/bin/etcd" --seed 0 "$@" &
+    older=$!
+    "${test[@]}" "$tools/etcd-sid/usr/bin/etcd" --seed 101 "$@" || status=$?
+    wait "$older"
+    return "$status"
+}
+
+gate_migration() {
+    migrate
+}
+
+gate_kubernetes_migration() {
+    local PATH=$PATH
+    need_etcd_3_5
+    need_kube_apiserver
+    timeout 600 "$v3_tests/kubernetes_migration.py" "$quorate" --short
+}
+
 gate_certificate_chains() {
     local PATH=$PATH
     # Debian 13's etcd is built with an older Go, which ignores some violated name constraints.
@@ -125,7 +148,8 @@ gate_v3_full() {
     need_etcd_3_5
     need_clientv3
     need_kube_apiserver
-    for test in kubernetes etcdctl import_etcd differential; do
+    for test in kubernetes kubernetes_migration etcdctl import_etcd differential; do
         timeout 1800 "$v3_tests/$test.py" "$quorate"
     done
+    migrate --seeds 6
 }

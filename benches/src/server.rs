@@ -101,6 +101,22 @@ impl Server {
         Ok(began.elapsed())
     }
 
+    /// Starts another program on the data of a killed server, with one more flag, and returns the
+    /// time until it is healthy.
+    ///
+    /// # Errors
+    /// If it is not healthy within five minutes.
+    pub fn replace(&mut self, program: &Path, flag: &str) -> io::Result<Duration> {
+        self.program = program.to_owned();
+        self.arguments.push(flag.to_owned());
+        let began = Instant::now();
+        self.revive()?;
+        (1..10).fold(self.wait_until_healthy(), |last, _| {
+            last.or_else(|_| self.wait_until_healthy())
+        })?;
+        Ok(began.elapsed())
+    }
+
     /// Kills the server with SIGKILL.
     ///
     /// # Errors

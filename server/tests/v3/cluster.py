@@ -166,6 +166,16 @@ class Member(Process):
         status = self.call("maintenance/status")
         return status.get("leader") == status["header"]["member_id"]
 
+    def wait_healthy(self):
+        """Unlike wait_ready, this needs no login."""
+
+        def is_healthy():
+            assert self.child.poll() is None, self.output()[-5000:]
+            with urllib.request.urlopen(f"{self.url}/health", timeout=TIMEOUT) as response:
+                return json.load(response)["health"] == "true"
+
+        eventually(f"member {self.name}", is_healthy)
+
     def wait_ready(self):
         def is_ready():
             assert self.child.poll() is None, self.output()

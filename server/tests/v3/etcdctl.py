@@ -160,7 +160,6 @@ def snapshot(ctl):
     lease = ctl("lease grant 600").split()[1]
     ctl(f"put saved 1 --lease {lease}")
     Etcdctl(ctl.cluster, ctl.cluster.leader().url)(f"snapshot save {directory}/file")
-    # The file has the server's own format, so quoratectl restores quorate's.
     run(f"{binary}ctl", "snapshot", "restore", directory / "file", "--data-dir", directory / "d")
     with Cluster(binary, 1, [f"--data-dir={directory}/d"]) as cluster:
         restored = Etcdctl(cluster)

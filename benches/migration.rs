@@ -1,0 +1,192 @@
+//! Times the routes from etcd and back: the cutover of `--follow`, saving and converting a snapshot,
+//! and the swap in place.
+//!
+//! `cargo bench -p quorate-benches --bench migration [-- --mib N --value-bytes N]`, after
+//! `cargo build --release`. `BENCH_QUORATE` names another server, with `quoratectl` beside it, and
+//! `BENCH_ETCD` another etcd than the one on `PATH`, with `etcdctl` beside it. Exits non-zero if a
+//! target is missed.
+#![allow(clippy::print_stdout, reason = "a bench prints")]
+
+use std::error::Error;
+use std::io::{BufRead as _, BufReader};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{self, Child, Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs};
+
+use quorate::client::GrpcClient;
+use quorate::config::Trust;
+use quorate::proto as pb;
+use quorate_benches::cluster::Cluster;
+use quorate_benches::compare::number;
+use quorate_benches::server::quorate_binary;
+
+const FILE_TIME_MAX: Duration = Duration::from_secs(30);
+const EXTRA_MIB_MAX: u64 = 256;
+const CUTOVER_MAX: Duration = Duration::from_secs(2);
+const FLAGS: [&str; 2] = ["--quota-backend-bytes=68719476736", "--log-level=error"];
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = env::args().collect();
+    if !arguments.iter().any(|argument| argument == "--bench") {
+        return Ok(());
+    }
+    let value_bytes = number(&arguments, "--value-bytes").unwrap_or(1024).max(1);
+    let bench = Bench {
+        quorate: quorate_binary()?.canonicalize()?,
+        etcd: env::var_os("BENCH_ETCD").map_or("etcd".into(), PathBuf::from),
+        scratch: env::temp_dir().join(format!("quorate-bench-{}-files", process::id())),
+        keys: (number(&arguments, "--mib").unwrap_or(1024) << 20) / value_bytes,
+        value_bytes,
+    };
+    fs::create_dir(&bench.scratch)?;
+    let result = bench.run();
+    fs::remove_dir_all(&bench.scratch)?;
+    result
+}
+
+struct Bench {
+    quorate: PathBuf,
+    etcd: PathBuf,
+    scratch: PathBuf,
+    keys: usize,
+    value_bytes: usize,
+}
+
+/// Kills a process that an error leaves behind.
+struct Guard(Child);
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Bench {
+    fn run(&self) -> Result<()> {
+        let mut source = Cluster::of_size(1, &self.etcd, "source", &FLAGS)?;
+        let mut target = Cluster::of_size(1, &self.quorate, "target", &FLAGS)?;
+        let (etcd, quorate) = (&mut source.members[0], &mut target.members[0]);
+        let started = Instant::now();
+        self.write(etcd.address, self.keys)?;
+        let (keys, bytes) = (self.keys, self.value_bytes);
+        println!(
+            "load     {:.2?} for {keys} keys of {bytes} B",
+            started.elapsed()
+        );
+        let cutover = self.follow(etcd.address, quorate.address)?;
+        self.save(etcd.address, "from-etcd")?;
+        etcd.kill()?;
+
+        // Memory that the import freed could hide what a snapshot allocates.
+        quorate.restart()?;
+        // Resets the process's peak to its current size.
+        fs::write(format!("/proc/{}/clear_refs", quorate.process()), "5")?;
+        let before = quorate.resident()?;
+        let save = self.save(quorate.address, "from-quorate")?;
+        let extra = quorate.peak()?.saturating_sub(before) >> 20;
+        let size = self.scratch.join("from-quorate").metadata()?.len() >> 20;
+        println!("save     {save:.2?} for {size} MiB, {extra} MiB of extra server memory");
+        drop(target);
+
+        let mut slowest = save;
+        for (from, to) in [("from-etcd", "backup"), ("backup", "snapshot")] {
+            let time = self.time(self.ctl().args(["snapshot", "convert", from, to]))?;
+            println!("convert  {time:.2?} to a {to}");
+            slowest = slowest.max(time);
+        }
+        let swap = etcd.replace(&self.quorate, "--import-etcd-data")?;
+        println!("swap     {swap:.2?} until the member is healthy");
+        if slowest < FILE_TIME_MAX && extra < EXTRA_MIB_MAX && cutover < CUTOVER_MAX {
+            return Ok(());
+        }
+        Err(
+            format!("the targets are {FILE_TIME_MAX:?}, {EXTRA_MIB_MAX} MiB and {CUTOVER_MAX:?}")
+                .into(),
+        )
+    }
+
+    /// Returns the time from the last write to the end of the import.
+    fn follow(&self, source: SocketAddr, target: SocketAddr) -> Result<Duration> {
+        let started = Instant::now();
+        let mut command = self.ctl();
+        command.arg(format!("--endpoints=http://{target}"));
+        command.args(["import", "--follow", &format!("--from-v3=http://{source}")]);
+        let mut import = Guard(
+            command
+                .stdout(Stdio::null())
+                .stderr(Stdio::piped())
+                .spawn()?,
+        );
+        let lines = BufReader::new(import.0.stderr.take().ok_or("no output")?).lines();
+        let (mut lines, mut said) = (lines.map_while(std::result::Result::ok), Vec::new());
+        let mut read = lines.by_ref().inspect(|line| said.push(line.clone()));
+        if !read.any(|line| line.contains("lag 0")) {
+            return Err(format!("the import failed: {said:?}").into());
+        }
+        println!("copy     {:.2?}", started.elapsed());
+        self.write(source, self.keys.min(1000))?;
+        let stopped = Instant::now();
+        self.time(Command::new("kill").args(["-INT", &import.0.id().to_string()]))?;
+        said.extend(lines);
+        if !import.0.wait()?.success() {
+            return Err(format!("the cutover failed: {said:?}").into());
+        }
+        let cutover = stopped.elapsed();
+        println!("cutover  {cutover:.2?}");
+        Ok(cutover)
+    }
+
+    /// Writes the first `keys` keys, in an order that differs from that of their names.
+    fn write(&self, server: SocketAddr, keys: usize) -> Result<()> {
+        let put = |number: usize| {
+            let put = pb::PutRequest {
+                key: format!("/registry/{:03}/item-{number:08}", number % 997).into(),
+                value: vec![b'v'; self.value_bytes].into(),
+                ..Default::default()
+            };
+            let request = Some(pb::request_op::Request::RequestPut(put));
+            pb::RequestOp { request }
+        };
+        let batch = ((1 << 20) / self.value_bytes).clamp(1, 128);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        runtime.block_on(async {
+            let client = GrpcClient::new(&format!("http://{server}"), &Trust::default())?;
+            for first in (0..keys).step_by(batch) {
+                let success = (first..keys.min(first + batch)).map(put).collect();
+                client
+                    .txn(pb::TxnRequest {
+                        success,
+                        ..Default::default()
+                    })
+                    .await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn save(&self, server: SocketAddr, file: &str) -> Result<Duration> {
+        let mut command = Command::new(self.etcd.with_file_name("etcdctl"));
+        command.arg(format!("--endpoints=http://{server}"));
+        self.time(command.args(["snapshot", "save", file]))
+    }
+
+    fn ctl(&self) -> Command {
+        Command::new(self.quorate.with_file_name("quoratectl"))
+    }
+
+    fn time(&self, command: &mut Command) -> Result<Duration> {
+        let started = Instant::now();
+        let output = command.current_dir(&self.scratch).output()?;
+        match output.status.success() {
+            true => Ok(started.elapsed()),
+            false => Err(format!("{command:?} failed: {output:?}").into()),
+        }
+    }
+}
