@@ -1,5 +1,5 @@
-//! Times the routes from etcd and back: the cutover of `--follow`, saving and converting a snapshot,
-//! and the swap in place.
+//! Times the routes from etcd and back: the cutover of `--follow`, saving and converting a
+//! snapshot, and the swap in place.
 //!
 //! `cargo bench -p quorate-benches --bench migration [-- --mib N --value-bytes N]`, after
 //! `cargo build --release`. `BENCH_QUORATE` names another server, with `quoratectl` beside it, and

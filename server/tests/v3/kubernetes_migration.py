@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Moves a kube-apiserver's data from three members of etcd 3.5 to quorate and back, by each route."""
+"""Moves a kube-apiserver's data from three etcd 3.5 members to quorate and back, by each route."""
 
 import shutil
 
@@ -110,7 +110,9 @@ def main():
     parser = argument_parser(__doc__)
     parser.add_argument("--short", action="store_true", help="test only the swap")
     arguments = parser.parse_args()
-    run_cases("migration", [swap] if arguments.short else [swap, snapshot, follow], arguments.server)
+    run_cases(
+        "migration", [swap] if arguments.short else [swap, snapshot, follow], arguments.server
+    )
 
 
 if __name__ == "__main__":

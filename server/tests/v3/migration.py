@@ -276,7 +276,9 @@ def main():
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="how many to run")
     parser.add_argument("--only", help="run only the cases with this text in their name")
-    parser.add_argument("--fixtures", type=Path, help="write fixtures to this new directory instead")
+    parser.add_argument(
+        "--fixtures", type=Path, help="write fixtures to this new directory instead"
+    )
     arguments = parser.parse_args()
     if arguments.fixtures:
         return write_fixtures(arguments.etcd, arguments.fixtures)

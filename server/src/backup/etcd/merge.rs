@@ -49,7 +49,7 @@ fn check_keys(v3: &mut V3Store, warnings: &mut Vec<String>) -> Result<(), String
     for (name, key) in &mut v3.keys {
         if !(1..=KEY_BYTES_MAX).contains(&name.len()) {
             return Err(format!(
-                "the key {} has {} bytes, and the limit is {KEY_BYTES_MAX}; delete it in etcd first",
+                "the key {} has {} bytes, above the limit of {KEY_BYTES_MAX}; delete it in etcd",
                 quoted(name),
                 name.len()
             ));

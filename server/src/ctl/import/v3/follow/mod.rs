@@ -100,9 +100,9 @@ impl Follower<'_> {
             || flags.prefix.is_empty() && !leases::list(self.target).await?.is_empty();
         if is_used && !(flags.overwrite && flags.prune) {
             return Err(unchanged(Error::new(
-                "the cluster already has keys, leases or users, and --follow replaces them with the \
-                 source's; to do so, or to resume, pass --overwrite --prune --prefix TEXT, where '' \
-                 stands for everything",
+                "the cluster already has keys, leases or users, and --follow replaces them with \
+                 the source's; to do so, or to resume, pass --overwrite --prune --prefix TEXT, \
+                 where '' stands for everything",
             )));
         }
         if is_used && count(self.source, flags.prefix).await?.1 == 0 {
@@ -111,7 +111,7 @@ impl Follower<'_> {
             )));
         }
         self.check_access().await.map_err(unchanged)?;
-        // This write comes first because it fails unless the target is quorate and the user is root.
+        // This comes first because it fails unless the target is quorate and the user is root.
         plan::store(self.target, 0, Vec::new()).await
     }
 
@@ -157,7 +157,7 @@ impl Follower<'_> {
         }
         let mut signals = Signals::new()?;
         errln!(
-            "Following changes. To cut over, wait for a lag of 0, stop the writers, and press Ctrl-C"
+            "Following changes. To cut over, wait for lag 0, stop the writers, and press Ctrl-C"
         );
         let (mut tick, mut seen) = (Instant::now(), self.mirror.revision);
         loop {
@@ -167,7 +167,8 @@ impl Follower<'_> {
                 _ = signals.recv() => break,
                 () = sleep_until(tick) => {
                     let began = Instant::now();
-                    let outcome = self.tick(std::mem::replace(&mut seen, self.mirror.revision)).await;
+                    let before = std::mem::replace(&mut seen, self.mirror.revision);
+                    let outcome = self.tick(before).await;
                     // Comparisons must leave most of the time to the events.
                     tick = Instant::now() + TICK.max(began.elapsed().min(5 * TICK));
                     outcome
@@ -250,7 +251,7 @@ impl Follower<'_> {
         let header = self.source.header(self.flags.prefix).await?;
         if header.cluster_id != self.source_id || header.revision < self.mirror.revision {
             return Err(Error::new(
-                "the source was replaced or restored; run the import again with --overwrite --prune",
+                "the source was replaced or restored; import again with --overwrite --prune",
             ));
         }
         Ok(header.revision)

@@ -175,8 +175,8 @@ impl<'a> Users<'a> {
         read.await.map_err(Error::new)?
     }
 
-    /// Roles are deleted and added again, which also revokes them from all users. Users lose the root
-    /// role last, because this process may depend on it.
+    /// Roles are deleted and added again, which also revokes them from all users. Users lose the
+    /// root role last, because this process may depend on it.
     async fn write(&self, auth: &Auth) -> Result<()> {
         let target = self.target;
         let (old_users, old_roles) = names(target).await?;
