@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, stream};
+use prost::Message as _;
 use quorate::client::GrpcClient;
 use quorate::proto as pb;
 use quorate::proto::compare::CompareResult;
@@ -93,10 +94,19 @@ pub(crate) async fn nested_txn(rig: &mut Rig, size: usize) -> Result<Measured> {
 pub(crate) async fn anonymous_txns(rig: &mut Rig, size: usize) -> Result<Measured> {
     rig.enable_auth().await?;
     let reads = txn(repeat_n(Request::RequestRange(range("a", "")), 24));
-    let request = nest(nest(nest(reads, 21), 20), 20);
+    let operation = Some(Request::RequestTxn(nest(nest(nest(reads, 21), 20), 20)));
+    // Encoded once, so that the requests arrive together. `value` has the tag of a Txn's `success`.
+    let request = pb::PutRequest {
+        value: pb::RequestOp { request: operation }.encode_to_vec().into(),
+        ..Default::default()
+    };
     let clients: Vec<_> = (0..size).map(|_| rig.connect()).collect();
     let case = async {
-        let results = join_all(clients.iter().map(|it| it.txn(request.clone()))).await;
+        let path = "/etcdserverpb.KV/Txn";
+        let calls = clients
+            .iter()
+            .map(|it| it.unary::<_, ()>(path, request.clone()));
+        let results = join_all(calls).await;
         Ok((tally(&results), ()))
     };
     rig.measure(case).await

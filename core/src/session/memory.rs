@@ -284,8 +284,8 @@ mod tests {
         let mut budget = MemoryBudget::new(TOTAL);
         budget.force(&holder(Class::Root, None, 9), 1000);
         budget.force(&ordinary("small", 0), 1500);
-        for connection in 1..=8 {
-            budget.force(&ordinary("large", connection), 520 + connection as usize);
+        for (connection, bytes) in (1..=8).zip(521..) {
+            budget.force(&ordinary("large", connection), bytes);
         }
         let start = Instant(0);
         assert!(budget.poll_evictions(start).is_empty());

@@ -11,7 +11,7 @@ use crate::protocol::{EndReason, RequestError};
 use crate::store::v3::{Batch, KeyRange, Notification, Watch, WatchUpdate};
 
 /// The memory of a watch besides its keys: its cursor, its index entries and a few unread events.
-const WATCH_BYTES: usize = 1536;
+const WATCH_BYTES: usize = 2048;
 
 /// The state of one stream.
 ///

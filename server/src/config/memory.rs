@@ -19,7 +19,7 @@ const FALLBACK_BYTES: u64 = 1 << 30;
 pub(super) fn client_bytes(text: &str) -> Result<usize, String> {
     let bytes = match values::bytes(text)? {
         0 => default_bytes(|path| fs::read_to_string(path).ok()),
-        ..BYTES_MIN => return Err("expected at least 16MiB, or 0 for the default".to_owned()),
+        1..BYTES_MIN => return Err("expected at least 16MiB, or 0 for the default".to_owned()),
         bytes => bytes,
     };
     // Sums of several sizes must not overflow.

@@ -21,7 +21,7 @@ use tracing::warn;
 const CONNECTION_BYTES: usize = 16 << 10;
 
 /// The task and state of a request or stream, besides its headers and body.
-const REQUEST_BYTES: usize = 12 << 10;
+const REQUEST_BYTES: usize = 16 << 10;
 
 /// The time between checks while memory is scarce.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -112,23 +112,31 @@ async fn a_burst_of_small_frames_keeps_the_connection() {
 }
 
 #[tokio::test]
-async fn stalled_readers_are_disconnected_when_their_responses_fill_the_budget() {
+async fn a_connection_whose_incomplete_messages_exceed_the_budget_is_closed() {
     let server = TestServer::start(&["--client-memory-bytes=16MiB"]).await;
-    let (client, stalled) = (connect(server.address), connect(server.address));
-    put(&client, "a", &"x".repeat(60_000)).await;
-    // Each is admitted for a fraction of its response.
-    let read = |_| {
-        let request = stream::iter([range_request("a", "")]);
-        stalled.streaming::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", request)
-    };
-    let responses = futures_util::future::join_all((0..500).map(read)).await;
-    let evicted = async {
-        let line = "quorate_client_memory_evictions_total 1";
-        while !server.ask("GET", "/metrics", "").await.body.contains(line) {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    timeout(TIMEOUT, evicted).await.expect("an eviction");
-    assert_eq!(get(&client, "a").await.unwrap().value.len(), 60_000);
-    drop(responses);
+    let client = connect(server.address);
+    put(&client, "a", "1").await;
+    let socket = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), socket)
+        .await
+        .unwrap();
+    let connection = tokio::spawn(connection);
+    // All streams are admitted before any of them sends data.
+    let mut streams = Vec::new();
+    for _ in 0..200 {
+        let (frames, mut receiver) = mpsc::unbounded_channel::<Result<_, Infallible>>();
+        let body = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let request = http::Request::post("http://member/etcdserverpb.Watch/Watch")
+            .header("content-type", "application/grpc")
+            .body(StreamBody::new(body));
+        streams.push((frames, sender.send_request(request.unwrap()).await.unwrap()));
+    }
+    let incomplete = Bytes::from([&[0, 0, 2, 0, 0][..], &vec![0; 100_000]].concat());
+    for (frames, _) in &streams {
+        frames.send(Ok(Frame::data(incomplete.clone()))).unwrap();
+    }
+    let _closed = timeout(TIMEOUT, connection).await.expect("an eviction");
+    let metrics = server.ask("GET", "/metrics", "").await.body;
+    assert!(metrics.contains("quorate_client_memory_evictions_total 1\n"));
+    assert_eq!(get(&client, "a").await.unwrap().value, "1");
 }
