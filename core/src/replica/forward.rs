@@ -194,6 +194,18 @@ impl Forwards {
         requests
     }
 
+    /// Removes and returns the requests that wait for `id` and were not authorized under `current`.
+    /// The others may still take effect, although an earlier submission was just refused.
+    pub(super) fn outdated(&mut self, id: &ClientRequest, current: Index) -> BTreeSet<RequestId> {
+        let awaited = self.awaited.get(&RequestKey::of(id));
+        let mut requests = awaited.cloned().unwrap_or_default();
+        requests.retain(|request| {
+            let admitted = self.open[request].command.admitted;
+            admitted.is_some_and(|at| at != current) && self.cancel(*request).is_some()
+        });
+        requests
+    }
+
     /// Whether `id` is a numbered ID from a client's own session. Only then does `Expired` mean
     /// something to the client.
     pub(super) fn is_of_client(&self, id: &ClientRequest) -> bool {
@@ -396,6 +408,17 @@ mod tests {
         );
         assert_eq!((forwards.len(), forwards.bytes()), (0, 0));
         assert_eq!(forwards.deadline(), None);
+    }
+
+    #[test]
+    fn an_outdated_copy_does_not_refuse_a_write_that_was_authorized_again() {
+        let mut forwards = forwards(0);
+        let id = ClientRequest::Opaque("x".into());
+        let again = command(Some(id.clone()));
+        forwards.add(RequestId(1), again, WriteOutcome::NotDone, Index(8));
+        assert_eq!(forwards.outdated(&id, Index(8)), [].into());
+        assert_eq!(forwards.outdated(&id, Index(9)), [RequestId(1)].into());
+        assert_eq!((forwards.len(), forwards.bytes()), (0, 0));
     }
 
     #[test]

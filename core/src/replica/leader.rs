@@ -170,7 +170,13 @@ impl Replica {
     ) {
         let is_expired = matches!(result, Err(error) if matches!(error.reason, Refusal::Expired));
         let is_of_client = self.forwards.is_of_client(id);
-        for request in self.forwards.applied(id) {
+        let requests = match result {
+            Err(error) if error.reason == Refusal::AuthChanged => {
+                self.forwards.outdated(id, self.store.auth().changed())
+            }
+            Ok(_) | Err(_) => self.forwards.applied(id),
+        };
+        for request in requests {
             if is_expired && !is_of_client {
                 // The client has no session that could expire, so report an unknown outcome. Either
                 // this copy of the write came too late and the results of the others were evicted,

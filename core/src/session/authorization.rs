@@ -24,6 +24,7 @@ const CALL_ATTEMPTS_MAX: u32 = 16;
 pub struct Authorization {
     state: State,
     attempts: u32,
+    may_have_written: bool,
 }
 
 /// What the caller of [`Authorization::poll`] does next.
@@ -38,7 +39,8 @@ pub enum Step {
     Submit(Permit),
     /// Send the result of the last submission to the client.
     Respond,
-    /// Refuse the request, and discard any result.
+    /// Discard any result, and refuse the request unless it
+    /// [may have written](Authorization::may_have_written).
     Deny(Denial),
 }
 
@@ -104,6 +106,14 @@ impl Authorization {
         verdict.map_or_else(Step::Deny, |()| Step::Respond)
     }
 
+    /// Whether a v2 write with a request ID has succeeded or has an unknown outcome. A later denial
+    /// or failed verification must then be reported as an unknown outcome, because a refusal
+    /// promises that the request had no effect.
+    #[must_use]
+    pub const fn may_have_written(&self) -> bool {
+        self.may_have_written
+    }
+
     /// Completes [`Step::Identify`]. `identity` must have been verified against `auth`.
     pub fn identified(&mut self, auth: Arc<Auth>, identity: Identity<'_>, need: Need<'_>) {
         let version = auth.changed();
@@ -154,6 +164,11 @@ impl Authorization {
             true => Err(Denial::Forbidden),
             false => Ok(()),
         };
+        self.may_have_written = matches!(need, Need::Write { has_id: true, .. })
+            && matches!(
+                completion,
+                Completion::Done | Completion::Failed(RequestError::Dropped)
+            );
         let is_unguarded = matches!(
             need,
             Need::Read(_) | Need::Watch(_) | Need::Write { has_id: true, .. }
@@ -181,4 +196,39 @@ fn is_wrong_kind(kinds: NodeKinds, operation: &Operation, refusal: &Refusal) -> 
         | Operation::Guarded { .. } => return false,
     };
     kinds.is_denial(refusal, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{Access, Delete, Path, Scope};
+
+    #[test]
+    fn only_a_write_that_succeeded_or_timed_out_may_have_written() {
+        let operation = Operation::Delete(Delete {
+            path: Path::root().child(b"a"),
+            scope: Scope::Key,
+        });
+        let need = Need::Write {
+            access: Access {
+                key: b"/a",
+                write: true,
+                recursive: false,
+            },
+            operation: &operation,
+            has_id: true,
+        };
+        for (completion, expected) in [
+            (Completion::Done, true),
+            (Completion::Failed(&RequestError::Dropped), true),
+            (Completion::Failed(&RequestError::Busy), false),
+        ] {
+            let mut authorization = Authorization::default();
+            authorization.identified(Arc::default(), Identity::Anonymous, need);
+            assert!(matches!(authorization.poll(Index::ZERO), Step::Submit(_)));
+            authorization.completed(need, completion);
+            assert_eq!(authorization.poll(Index(1)), Step::Identify);
+            assert_eq!(authorization.may_have_written(), expected, "{completion:?}");
+        }
+    }
 }

@@ -32,10 +32,22 @@ pub(crate) async fn run<V: Verifier, F: Future>(
     node: &Node,
     verifier: &V,
     need: Need<'_>,
+    submit: impl FnMut(Permit) -> F,
+    completion: fn(&F::Output) -> Completion<'_>,
+) -> Result<F::Output, V::Error> {
+    let authorization = &mut Authorization::default();
+    run_with(authorization, node, verifier, need, submit, completion).await
+}
+
+/// As [`run`], for a caller that inspects `authorization` afterwards.
+pub(crate) async fn run_with<V: Verifier, F: Future>(
+    authorization: &mut Authorization,
+    node: &Node,
+    verifier: &V,
+    need: Need<'_>,
     mut submit: impl FnMut(Permit) -> F,
     completion: fn(&F::Output) -> Completion<'_>,
 ) -> Result<F::Output, V::Error> {
-    let mut authorization = Authorization::default();
     let mut result = None;
     loop {
         match authorization.poll(node.auth_version()) {
@@ -43,9 +55,7 @@ pub(crate) async fn run<V: Verifier, F: Future>(
                 if let Some(recovered) = node.recovered_auth() {
                     Box::pin(check_recovered(node, verifier, need, recovered)).await?;
                 }
-                verifier
-                    .verify(&mut authorization, node.auth(), need)
-                    .await?;
+                verifier.verify(authorization, node.auth(), need).await?;
             }
             // Boxed to keep the future of an allowed request small.
             Step::CatchUp => Box::pin(try_catch_up(node)).await,

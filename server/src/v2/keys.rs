@@ -5,7 +5,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
-use quorate_core::session::{Completion, Need, Permit, WatchGuard};
+use quorate_core::session::{Authorization, Completion, Need, Permit, WatchGuard};
 use quorate_core::store::{
     Access, Action, Append, Body, ClientRequest, Compare, Consistency, Content, Delete, Event,
     Operation, Path, Put, Query, Response, Scope, Value, When,
@@ -17,7 +17,7 @@ use super::error::{Code, Error};
 use super::params::{self, Params};
 use super::{event_stream, headers, json, listing, watch};
 use crate::auth::authorize::{self, Denied};
-use crate::auth::driver::proposed;
+use crate::auth::driver::{proposed, run_with};
 use crate::auth::revocation::WatchAccess;
 use crate::config::LocalReads;
 use crate::http::budget::Account;
@@ -143,7 +143,12 @@ async fn write(
         let command = permit.write(client.clone()?, operation.clone());
         Ok::<_, Error>(app.node.propose(command.ok_or(Denied::Credentials)?).await)
     };
-    let result = app.authorizer(head).run(need, propose, proposed).await??;
+    let (mut state, authorizer) = (Authorization::default(), app.authorizer(head));
+    let result = run_with(&mut state, &app.node, &authorizer, need, propose, proposed).await;
+    let result = match result {
+        Err(_) if state.may_have_written() => Err(RequestError::Dropped),
+        result => result??,
+    };
     progress.answered();
     let response = result?;
     app.calendar.observe(response.header.now);

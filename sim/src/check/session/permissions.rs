@@ -14,9 +14,6 @@ use crate::check::v3::request::Access;
 
 /// A request fails as outdated only after at least this many changes to users or roles.
 const CHANGES_BEFORE_GIVING_UP: usize = 8;
-/// The submissions that a request may need beyond one per change. A forwarded write with an ID can
-/// be answered by the copies of its earlier submission.
-const SPARE_SUBMISSIONS: usize = 32;
 
 /// The member's result for one submission.
 #[derive(Clone, Debug)]
@@ -79,17 +76,8 @@ impl RequestCheck {
         self.submissions += 1;
         self.admitted = admitted;
         self.may_be_stale |= matches!(intent, Intent::Watch(..));
-        let spare = match intent {
-            Intent::Write(_, _, Some(_)) => SPARE_SUBMISSIONS,
-            Intent::Write(..)
-            | Intent::Call(_)
-            | Intent::Range(_)
-            | Intent::Edit(_)
-            | Intent::Read(..)
-            | Intent::Watch(..) => 0,
-        };
         let versions = truth.model.rights_since(self.applied).count();
-        truth.ensure(self.submissions <= versions + spare, "U4", || {
+        truth.ensure(self.submissions <= versions, "U4", || {
             format!("{intent:?} is submitted again under {versions} versions: {self:?}")
         })
     }
@@ -202,6 +190,24 @@ impl RequestCheck {
             format!(
                 "{login:?} is denied {intent:?} as {denial:?}, but not from {since} on: {self:?}"
             )
+        })
+    }
+
+    /// L5: a write that has succeeded, or still may, is not reported as denied.
+    pub(crate) fn reports_denial(
+        truth: TrueState<'_>,
+        intent: &Intent,
+        answer: Option<&Answer>,
+    ) -> Verdict {
+        let is_write = match intent {
+            Intent::Call(request) => !Access::of_v3(request).is_read(),
+            Intent::Write(..) | Intent::Edit(_) => true,
+            Intent::Range(_) | Intent::Read(..) | Intent::Watch(..) => false,
+        };
+        let result = answer.map(|it| &it.result);
+        let may_have_effect = matches!(result, Some(Ok(_) | Err(RequestError::Dropped)));
+        truth.ensure(!(is_write && may_have_effect), "L5", || {
+            format!("{intent:?} is reported as denied after {answer:?}")
         })
     }
 

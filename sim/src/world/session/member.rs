@@ -23,8 +23,8 @@ use crate::world::World;
 use crate::world::event::Event;
 use crate::world::node::Caller;
 
-/// Whether this is a task's write with an ID. Such a write may get the result of an earlier
-/// submission, which was a different command if it was authorized under other permissions.
+/// Whether this is a task's write with an ID. Such a write may get the stored response of an
+/// earlier request, which was a different command if it was authorized under other permissions.
 pub(in crate::world) fn may_share_id(letter: &Attempt) -> bool {
     task_of(letter.operation).is_some()
         && matches!(&letter.asked, Invocation::Write(command) if command.client.is_some())

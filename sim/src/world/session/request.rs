@@ -160,6 +160,10 @@ impl Request {
             }
             Step::Deny(denial) => {
                 cx.check(|truth| self.check.denies(truth, login, intent, denial))?;
+                if !self.authorization.may_have_written() {
+                    let answer = self.answer.as_ref();
+                    cx.check(|truth| RequestCheck::reports_denial(truth, intent, answer))?;
+                }
                 self.verdict = Some(Err(denial));
             }
         }
