@@ -2,7 +2,7 @@
 //!
 //! It shares only data types with the store, and keeps everything in a plain tree and in lists of
 //! all events and responses. It omits the limits that depend on encoded sizes: history by bytes or
-//! age, and responses by bytes. The simulator uses this file too.
+//! age, and responses by bytes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
