@@ -32,6 +32,9 @@ const SOURCE: &str = "etcd-transaction";
 /// In the converted directory, until [`share_passwords`] has succeeded.
 const UNSHARED: &str = "etcd-passwords";
 
+/// The peer URLs of each member, by name.
+type PeerUrls = BTreeMap<String, Vec<String>>;
+
 /// A member whose data directory was etcd's.
 pub(crate) struct Swap {
     etcd_dir: PathBuf,
@@ -158,14 +161,11 @@ impl Swap {
     }
 }
 
-/// This member's name, and the peer URLs of all members by name.
+/// This member's name, and all members.
 ///
 /// They come from etcd's data, because the `--initial-cluster` of a member lists only those that
 /// existed when it joined. The first member would otherwise form a cluster of its own.
-fn members(
-    source: &DataDir,
-    flags: &Cluster,
-) -> Result<(String, BTreeMap<String, Vec<String>>), Box<dyn Error>> {
+fn members(source: &DataDir, flags: &Cluster) -> Result<(String, PeerUrls), Box<dyn Error>> {
     let names: BTreeSet<_> = source.members.iter().map(|it| &*it.name).collect();
     let are_named = names.len() == source.members.len() && !names.contains("");
     let (mut own, mut members) = (None, BTreeMap::new());
