@@ -124,6 +124,7 @@ pub mod store;
 mod thresholds;
 pub mod time;
 pub mod wal;
+mod work;
 
 pub use bootstrap::{
     Bootstrap, BootstrapInput, BootstrapOutput, BootstrapState, Confirmation, InitialClusterError,

@@ -4,6 +4,7 @@
 //! each [`Output`] from [`Replica::poll_output`]. Nothing else changes a replica. The
 //! [crate's documentation](crate) has an example.
 
+mod budget;
 mod checkpoint;
 mod cluster;
 mod compaction;
@@ -33,6 +34,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
+use budget::Budget;
 use checkpoint::Schedule;
 use cluster::ClusterView;
 pub use compaction::AutoCompaction;
@@ -63,6 +65,7 @@ use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
 use crate::store::{Header, Store, StoreError, WatchOutput, Watches};
 use crate::time::{ClusterTime, Instant};
+use crate::work;
 
 /// The recovered state from which a replica starts.
 #[derive(Clone, Debug)]
@@ -108,6 +111,7 @@ pub struct Replica {
     openings: BTreeMap<WatchId, Header>,
     requests: Requests,
     policy: Policy,
+    budget: Budget,
     v3: V3State,
     /// Results that the released interface returns apart from their replies.
     pub(crate) unclaimed: BTreeMap<RequestId, ReplyBody>,
@@ -220,6 +224,7 @@ impl Replica {
             openings: BTreeMap::new(),
             requests: Requests::default(),
             policy: Policy::default(),
+            budget: Budget::default(),
             v3: V3State::new(seed.rotate_left(32)),
             unclaimed: BTreeMap::new(),
             checkpointed: store.applied(),
@@ -238,10 +243,12 @@ impl Replica {
 
     /// Processes one input. It never fails: a request that cannot be served gets an error reply.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
+        self.follow_clock(now);
         self.propose_due_entries(now);
         match input {
             // `poll_output` fires the timers.
             Input::Deadline => {
+                self.begin_step();
                 self.raft.resume_delivery();
                 self.record_backlog();
             }
@@ -353,6 +360,7 @@ impl Replica {
 
     /// The next output of the kinds that the released interface has too.
     pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Output> {
+        self.follow_clock(now);
         loop {
             if let Some(output) = self.outbox.pop_front() {
                 return Some(output);
@@ -392,11 +400,8 @@ impl Replica {
     /// incremental work remains, so that the driver can handle new inputs between the steps.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        // History scans, log trimming and large removals proceed in steps, between other inputs.
-        let is_behind =
-            self.watches.has_work() || self.raft.is_trimming() || self.store.has_backlog();
         let timers = [
-            is_behind.then_some(Instant::default()),
+            self.has_deferred_work().then_some(Instant::default()),
             self.raft.deadline(),
             self.expiry_deadline(),
             self.checkpoint_deadline(),
@@ -404,7 +409,6 @@ impl Replica {
             self.leader_to_ask().and(self.rounds.deadline()),
             self.leader_to_ask().and(self.member_requests.deadline()),
             self.removal_query_deadline(),
-            self.raft.is_delivery_paused().then_some(Instant::default()),
             self.drain_until,
             self.fitness.deadline(),
             self.v3.keepalives.deadline(),
@@ -535,7 +539,7 @@ impl Replica {
             RaftOutput::Commit(entries) => {
                 for entry in entries.iter() {
                     let live_bytes = self.store.live_bytes();
-                    let is_ready = self.store.prepare(entry);
+                    let is_ready = self.store.work.has_budget() && self.store.prepare(entry);
                     self.schedule
                         .freed(live_bytes.saturating_sub(self.store.live_bytes()));
                     if !is_ready {
@@ -609,7 +613,9 @@ impl Replica {
         if entry.payload.configuration().is_some() {
             self.on_membership_applied(now);
         }
-        self.schedule.applied(now, entry.weight());
+        let weight = entry.weight();
+        self.store.work.add(work::of_bytes(weight));
+        self.schedule.applied(now, weight);
         self.schedule
             .freed(live_bytes.saturating_sub(self.store.live_bytes()));
         self.watches.applied(&self.store);
@@ -661,6 +667,7 @@ impl Replica {
 
     fn reply(&mut self, request: RequestId, result: Result<Reply, RequestError>) {
         self.requests.release(request);
+        self.budget.release(request);
         if !self.reply_keepalives(request, &result) {
             self.outbox.push_back(Output::Reply { request, result });
         }

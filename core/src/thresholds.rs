@@ -32,10 +32,17 @@ pub struct Thresholds {
     pub inline_history_units: usize,
     /// TTLs below removed directories that are discarded in one step before an expiry.
     pub orphans_per_step: usize,
-    /// The most events offered to live v2 watches in one call. A v3 write can produce any number.
-    pub offered_events_max: u64,
-    /// A larger revision goes to every v3 watch that it may concern, without matching each row.
+    /// The work that each activity may do in one step: see
+    /// [`Replica::work_done`](crate::Replica::work_done).
+    pub step_work_max: u64,
+    /// If the events that wait for live watches would take more deliveries than this, the watches
+    /// of busy keys catch up from history instead.
+    pub offer_backlog_max: u64,
+    /// The most rows that are matched against a watch one by one. Beyond it, a revision goes to the
+    /// watch's reader unfiltered, and a scan consults the slice's index.
     pub matched_rows_max: usize,
+    /// A history slice gets an index by key once watches have scanned it this many times.
+    pub scans_per_index: u64,
     /// Records that a backup takes from its snapshot at a time.
     pub backup_batch: usize,
     /// The most keepalives in one log entry.
@@ -74,11 +81,13 @@ impl Default for Thresholds {
             views_max: 256,
             view_bytes_max: 128 << 20,
             view_idle_max: Duration::from_secs(60),
-            comparisons_per_unit: 64,
+            comparisons_per_unit: 16,
             inline_history_units: 16,
             orphans_per_step: 1024,
-            offered_events_max: 8192,
+            step_work_max: 16_384,
+            offer_backlog_max: 65_536,
             matched_rows_max: 256,
+            scans_per_index: 8,
             backup_batch: 256,
             keepalive_batch_max: 1024,
             keepalive_interval: Duration::from_millis(10),
@@ -109,7 +118,7 @@ impl Thresholds {
         ] {
             *size = (*size).max(1);
         }
-        self.offered_events_max = self.offered_events_max.max(1);
+        self.step_work_max = self.step_work_max.max(1);
         self.trim_step = self.trim_step.max(1);
         self
     }

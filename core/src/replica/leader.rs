@@ -24,7 +24,9 @@ impl Replica {
         if let Err(error) = self.unguard_refresh(&mut command) {
             return self.reply_applied(now, request, Err(error));
         }
-        if self.refuse_undecodable(now, request, &command) {
+        if self.refuse_undecodable(now, request, &command)
+            || self.refuse_costly(now, request, &command)
+        {
             return;
         }
         if command.operation.is_cleanup() && self.raft.is_stalled_by_full_disk() {

@@ -13,6 +13,7 @@ use crate::protocol::RequestError;
 use crate::store::{Command, Refusal, StoreError};
 use crate::thresholds::Thresholds;
 use crate::time::Instant;
+use crate::work;
 
 /// Under disk pressure, the log kept for lagging peers shrinks by this factor.
 const PRESSURE_LOG_DIVISOR: usize = 8;
@@ -34,7 +35,8 @@ pub struct Policy {
     /// As the leader, compact v3 history automatically.
     pub auto_compaction: Option<AutoCompaction>,
     /// Large removals are recorded in history in steps of about this many nodes, one step per
-    /// [`Input::Deadline`](super::Input::Deadline).
+    /// [`Input::Deadline`](super::Input::Deadline). Other work is then divided too: see
+    /// [`Thresholds::step_work_max`].
     pub removal_step: Option<NonZeroUsize>,
     /// Large events use more watch credit, which the driver must return: see
     /// [`Event::credits`](crate::store::Event::credits).
@@ -54,6 +56,11 @@ pub struct Policy {
     /// watches: see [`Impairment`](super::Impairment).
     #[serde(default)]
     pub steps_aside: bool,
+    /// A v3 transaction is refused if applying it would take more than this much work, which is
+    /// one unit per compared key. So is one that would raise the work of this member's writes in
+    /// flight beyond it.
+    #[serde(default)]
+    pub write_cost_max: Option<u64>,
     /// The sizes at which the member switches to another code path.
     #[serde(default)]
     pub thresholds: Thresholds,
@@ -74,11 +81,26 @@ impl Policy {
             watch_credit_bytes: Self::WATCH_CREDIT_BYTES,
             reserve_first_indexes: true,
             steps_aside: true,
+            write_cost_max: Some(1 << 20),
             full_disk_allowance: usize::try_from(reserve_bytes / RESERVE_DIVISOR)
                 .unwrap_or(usize::MAX),
             checkpoint_backlog_max: Some(backlog.max(CHECKPOINT_BACKLOG_BYTES)),
             ..Self::default()
         }
+    }
+
+    /// The most [work](Replica::work_done) of one step, or `None` if this policy does not divide
+    /// work. Add the work that grows with the size of one request, such as hashing its value, and a
+    /// quarter of a unit for each open watch.
+    #[must_use]
+    pub fn step_work_bound(&self, config: &Config) -> Option<u64> {
+        let (rows, limits) = (self.removal_step?.get() as u64, &self.thresholds);
+        // Five activities have a budget, and each can begin one more operation within it.
+        let entry = rows * (2 * work::ROW + limits.comparisons_per_unit as u64 * work::VISIT)
+            + u64::from(config.expiry_batch_max) * 2 * work::ROW;
+        let history = (rows + limits.inline_history_units as u64) * work::ROW;
+        let scan = (config.watch_scan_max + limits.matched_rows_max) as u64 * work::ROW;
+        Some(5 * (limits.step_work_max + 8 * work::ROW) + entry + history + scan)
     }
 }
 
@@ -94,6 +116,7 @@ impl Replica {
         self.raft
             .set_full_disk_allowance(policy.full_disk_allowance);
         self.policy = policy;
+        self.begin_step();
     }
 
     /// The policy in force.
@@ -106,6 +129,8 @@ impl Replica {
     pub(crate) fn record_backlog(&mut self) {
         self.store
             .work_off_backlog(|store| self.watches.applied(store));
+        // History has its own budget, so that entries need not wait for it.
+        self.store.work.begin_step(self.step_budget());
     }
 
     pub(crate) fn on_disk_pressure(&mut self, is_short: bool) {

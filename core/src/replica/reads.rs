@@ -8,6 +8,7 @@ use crate::protocol::{Refusal, RequestError, StoreError};
 use crate::store::v3::Call;
 use crate::store::{Consistency, Query};
 use crate::time::Instant;
+use crate::work;
 
 /// A read that has not been served.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,19 +66,20 @@ impl Replica {
 
     /// Serves one read whose index has been applied, and returns whether there was one.
     pub(super) fn serve_next_read(&mut self, now: Instant) -> bool {
-        if self.store.is_mid_entry() {
+        if self.store.is_mid_entry() || !self.budget.reads.has_budget() {
             return false;
-        }
-        if !self.store.has_backlog()
-            && let Some((request, read)) = self.requests.unpark()
-        {
-            self.serve_read(now, request, read);
-            return true;
         }
         let (applied, revision) = (self.store.applied().index, self.store.revision());
-        let Some((request, read)) = self.requests.answerable(applied, revision) else {
+        let parked = (!self.store.has_backlog()).then(|| self.requests.unpark());
+        let next = parked.flatten();
+        let Some((request, read)) = next.or_else(|| self.requests.answerable(applied, revision))
+        else {
             return false;
         };
+        self.budget.reads.add(match &read {
+            Read::V2(_) => work::ROW,
+            Read::V3 { call, .. } | Read::LeaseCheck { call, .. } => self.store.read_cost(call),
+        });
         self.serve_read(now, request, read);
         true
     }

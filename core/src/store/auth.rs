@@ -17,6 +17,7 @@ use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use permissions::{NodeKinds, Permissions};
+pub(super) use ranges::End;
 
 use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;

@@ -21,8 +21,9 @@ use super::tag::{RevisionTag, Visibility};
 use crate::ids::{ChangeId, Index, V2Index, V3Revision};
 use crate::protocol::Settings;
 use crate::time::ClusterTime;
+use crate::work;
 
-/// Work is measured in units: one per row, plus one per this many bytes hashed.
+/// A step is divided into units: one per row, plus one per this many bytes hashed.
 pub(super) const BYTES_PER_UNIT: usize = 2048;
 
 #[derive(Clone, Debug, Default)]
@@ -127,6 +128,7 @@ impl Store {
 
     /// Adds an event to history, behind any deferred work.
     pub(super) fn record(&mut self, event: Arc<Event>) {
+        self.work.add(row_work(&event));
         if self.has_backlog() {
             self.defer(Task::Event(event));
         } else {
@@ -215,9 +217,14 @@ impl Store {
     }
 
     fn record_now(&mut self, event: Arc<Event>) {
+        self.work.add(row_work(&event));
         self.tombstones.update(&mut self.tracker, &event);
         self.history.push(&mut self.tracker, event);
     }
+}
+
+fn row_work(event: &Event) -> u64 {
+    work::ROW + work::of_bytes(event.path.len() + event.payload_bytes())
 }
 
 /// Reserves `count` change IDs starting at `next`, and returns the first.

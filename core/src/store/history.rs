@@ -6,6 +6,7 @@
 //! applying entries, so replicas agree at each index. Caching is local: a closed slice may be
 //! dropped from memory once it is on disk, and is read back for watches that need it.
 
+mod key_filter;
 mod revisions;
 
 use alloc::collections::{BTreeSet, VecDeque};
@@ -16,7 +17,8 @@ use core::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-pub(super) use revisions::Segment;
+pub(super) use key_filter::KeyFilter;
+pub(super) use revisions::{Segment, SegmentRows};
 
 use super::changes::ClosedSlice;
 use super::event::{Audience, Event};
@@ -151,7 +153,7 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
 
 /// Returns the first position where the monotonic `predicate` holds. It checks two rows before the
 /// binary search, because most commands have only one.
-fn first(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
+pub(super) fn first(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
     let near = rows.iter().take(2).position(|row| predicate(row));
     near.unwrap_or_else(|| rows.partition_point(|row| !predicate(row)))
 }
@@ -164,6 +166,8 @@ struct Closed {
     revision: V3Revision,
     /// `None` if the events are only on disk.
     events: Option<SliceEvents>,
+    /// `None` if the slice was closed before this member started or installed a snapshot.
+    keys: Option<KeyFilter>,
     /// How many leading rows may be in the tables from when the slice was open.
     stored: usize,
     /// The entry that closed the slice. The first checkpoint that includes it writes the file.
@@ -178,6 +182,8 @@ struct Closed {
 #[derive(Clone, Debug, Default)]
 struct Open {
     events: Vec<Arc<Event>>,
+    /// For the [`KeyFilter`].
+    key_hashes: Vec<u64>,
     bytes: u64,
     hash: u128,
     /// Rows from here on have not been taken by a checkpoint.
@@ -193,6 +199,29 @@ pub(super) enum EventLocation<'a> {
     Hot(&'a [Arc<Event>]),
     /// In this slice, on disk.
     Cold(&'a SliceInfo),
+}
+
+/// A slice in memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Slice<'a> {
+    pub(super) rows: &'a [Arc<Event>],
+    /// The same rows, unless the slice is still open.
+    pub(super) shared: Option<&'a SliceEvents>,
+    bytes: u64,
+}
+
+impl<'a> Slice<'a> {
+    pub(super) fn closed(events: &'a SliceEvents, info: &SliceInfo) -> Self {
+        Self {
+            rows: events,
+            shared: Some(events),
+            bytes: info.bytes,
+        }
+    }
+
+    pub(super) fn mean_row_bytes(self) -> usize {
+        usize::try_from(self.bytes / self.rows.len().max(1) as u64).unwrap_or(usize::MAX)
+    }
 }
 
 /// The retained events.
@@ -247,6 +276,7 @@ impl History {
             history.closed.push_back(Closed {
                 info,
                 events: None,
+                keys: None,
                 revision: 0,
                 stored: 0,
                 closed_at: Index::ZERO,
@@ -319,6 +349,7 @@ impl History {
         tracker.add(hash);
         self.open.hash = self.open.hash.wrapping_add(hash);
         self.open.bytes += bytes;
+        self.open.key_hashes.push(KeyFilter::hash(&event.path));
         self.open.events.push(event);
     }
 
@@ -418,6 +449,21 @@ impl History {
         from(rows, index).map(EventLocation::Hot)
     }
 
+    /// The slice of the row `id`, which must be in memory.
+    pub(super) fn slice(&self, id: ChangeId) -> Slice<'_> {
+        let at = self.closed.partition_point(|slice| slice.info.last < id);
+        match self.closed.get(at) {
+            Some(Closed { info, events, .. }) => {
+                Slice::closed(events.as_ref().expect("the row is in memory"), info)
+            }
+            None => Slice {
+                rows: &self.open.events,
+                shared: None,
+                bytes: self.open.bytes,
+            },
+        }
+    }
+
     /// Takes what the next checkpoint must write: newly closed slices and new rows of the open one.
     pub(super) fn take(&mut self) -> (Vec<ClosedSlice>, Vec<Arc<Event>>) {
         let mut closed = Vec::new();
@@ -510,6 +556,7 @@ impl History {
             info,
             revision: last.v3_revision(),
             events: Some(open.events.into()),
+            keys: Some(KeyFilter::new(&open.key_hashes)),
             stored: open.stored,
             closed_at: at,
             fresh: true,

@@ -268,6 +268,7 @@ impl LoadedRows {
             tombstones,
             backlog: Backlog::default(),
             thresholds: Thresholds::default(),
+            work: crate::work::Meter::default(),
             v3: self.revisions.into_state(),
             leases: Leases::default(),
             requests: self.requests,

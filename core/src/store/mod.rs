@@ -88,6 +88,7 @@ use crate::ids::{LeaseId, LogId, NodeId, V2Index};
 use crate::membership::Configuration;
 use crate::thresholds::Thresholds;
 use crate::time::ClusterTime;
+use crate::work::{self, Meter};
 use backlog::Backlog;
 use cluster::ClusterRow;
 use history::{EventLocation, History};
@@ -133,6 +134,8 @@ pub struct Store {
     tombstones: Tombstones,
     backlog: Backlog,
     pub(crate) thresholds: Thresholds,
+    /// Counts the work of applying entries and of recording history.
+    pub(crate) work: Meter,
     v3: v3::State,
     leases: Leases,
     history: History,
@@ -174,6 +177,7 @@ impl Store {
             tombstones: Tombstones::default(),
             backlog: Backlog::default(),
             thresholds: Thresholds::default(),
+            work: Meter::default(),
             v3: v3::State::default(),
             leases: Leases::default(),
             history: History::new(),
@@ -269,6 +273,7 @@ impl Store {
             stats: self.stats,
             lease_stats: self.lease_stats,
             thresholds: self.thresholds,
+            work: self.work,
             ..state
         };
     }
@@ -412,6 +417,7 @@ impl Store {
             "the clock fell from {} to {stamp}",
             self.clock
         );
+        self.work.add(work::ROW);
         self.applied = id;
         self.clock = stamp;
         self.before = self.revision;

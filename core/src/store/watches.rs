@@ -6,24 +6,35 @@
 //! history in bounded chunks. Both paths use the same filter. v3 watches share all of this, but
 //! count revisions and are indexed by range.
 
+mod catch_up;
+mod fan_out;
 mod intervals;
+mod key_index;
 mod ranges;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
-use alloc::sync::Arc;
+use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use core::num::NonZeroUsize;
-use core::ops::Bound;
 
 use super::Store;
 use super::cold::ColdSlices;
 use super::event::Event;
-use super::history::{Change, EventLocation, HistoryLost, SliceEvents, SliceId, changes, from};
+use super::history::{Change, HistoryLost, SliceEvents, SliceId};
 use super::v3::{Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
 use crate::ids::{V2Index, WatchId};
 use crate::protocol::{EndReason, Path};
+use crate::work::Meter;
+use fan_out::FanOut;
+use key_index::KeyIndexes;
 use ranges::{Ranges, position};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Api {
+    V2,
+    V3,
+}
 
 /// The delivery state of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +66,11 @@ impl Target {
         matches!(self, Self::Range { filter, .. } if filter.matches(row))
     }
 
-    const fn is_v3(&self) -> bool {
-        matches!(self, Self::Range { .. })
+    const fn api(&self) -> Api {
+        match self {
+            Self::Path(_) => Api::V2,
+            Self::Range { .. } => Api::V3,
+        }
     }
 
     /// The oldest position from which this member can serve it.
@@ -78,6 +92,30 @@ struct Cursor {
     state: State,
     /// The slice on disk that it is reading or waiting for.
     slice: Option<SliceId>,
+    /// It lags only because the member put off its events, and has had credit since.
+    is_demoted: bool,
+}
+
+impl Cursor {
+    const fn new(filter: Target, next: V2Index, credit: u32) -> Self {
+        Self {
+            filter,
+            next,
+            credit: credit as i64,
+            state: State::Idle,
+            slice: None,
+            is_demoted: false,
+        }
+    }
+
+    /// The oldest position from which it can continue. Compaction ends only watches that lag by
+    /// their client's doing.
+    fn floor(&self, store: &Store) -> V2Index {
+        match (self.is_demoted, self.filter.api()) {
+            (true, Api::V3) => position(store.history.v3_floor.max(store.history.evicted_floor())),
+            _ => self.filter.floor(store),
+        }
+    }
 }
 
 /// The live watches of one path.
@@ -107,8 +145,13 @@ pub struct Watches {
     turn: WatchId,
     cold: ColdSlices,
     seen: V2Index,
-    /// Whether events after `seen` are still to be offered.
-    has_unoffered: bool,
+    /// Indexed by [`Api`].
+    fan_outs: [FanOut; 2],
+    /// Counts the work of catching up, and of closing streams.
+    scan_work: Meter,
+    indexes: KeyIndexes,
+    /// The last large revision that was copied from the open slice, while a watch holds it.
+    last_copy: Option<Weak<[Arc<Event>]>>,
     ranges: Ranges,
     ready: VecDeque<WatchOutput>,
     /// Watches that were closed while `ready` may still hold output for them.
@@ -134,7 +177,10 @@ impl Watches {
             turn: WatchId::ZERO,
             cold: ColdSlices::new(cold_max),
             seen: store.recorded_revision(),
-            has_unoffered: false,
+            fan_outs: Default::default(),
+            scan_work: Meter::default(),
+            indexes: KeyIndexes::default(),
+            last_copy: None,
             ranges: Ranges::default(),
             ready: VecDeque::new(),
             gone: BTreeSet::new(),
@@ -160,7 +206,7 @@ impl Watches {
         let next = since.unwrap_or(store.revision().next());
         let reason = if self.stopping {
             Some(EndReason::Stopping)
-        } else if self.cursors.len() >= self.watches_max {
+        } else if self.len() >= self.watches_max {
             Some(EndReason::Busy)
         } else {
             let oldest = store.oldest_available();
@@ -183,13 +229,7 @@ impl Watches {
             true => next.max(self.seen.next()),
             false => next,
         };
-        let cursor = Cursor {
-            filter: Target::Path(filter),
-            next,
-            credit: credit.into(),
-            state: State::Idle,
-            slice: None,
-        };
+        let cursor = Cursor::new(Target::Path(filter), next, credit);
         self.cursors.insert(watch, cursor);
         self.resume(watch);
     }
@@ -245,44 +285,23 @@ impl Watches {
         }
     }
 
-    /// Offers the store's new events to the live watches. Call this after each applied entry:
-    /// events that have left memory can only be reached by scanning history.
-    pub fn applied(&mut self, store: &Store) {
-        self.offer_revisions(store);
-        self.has_unoffered = false;
-        let last = self.seen.plus(store.thresholds.offered_events_max);
-        if self.live.is_empty() {
-            self.seen = store.recorded_revision();
-            return;
-        }
-        while self.seen < store.recorded_revision() {
-            let next = self.seen.next();
-            let place = (next >= store.oldest_available())
-                .then(|| store.place(next))
-                .flatten();
-            let Some(EventLocation::Hot(rows)) = place else {
-                self.rescan(store);
-                return;
-            };
-            for change in changes(rows) {
-                let index = change.event.id.index();
-                if index > last {
-                    self.has_unoffered = true;
-                    return;
-                }
-                if index > self.seen {
-                    self.offer(&change);
-                    self.seen = index;
-                }
-            }
-            assert!(self.seen >= next, "history has no event {next}");
-        }
+    /// Gives live delivery in each API, and catching up, this much work until the next call.
+    pub(crate) const fn begin_step(&mut self, budget: u64) {
+        self.fan_out(Api::V2).work.begin_step(budget);
+        self.fan_out(Api::V3).work.begin_step(budget);
+        self.scan_work.begin_step(budget);
+    }
+
+    pub(crate) const fn work_done(&self) -> u64 {
+        let [v2, v3] = &self.fan_outs;
+        v2.work.done() + v3.work.done() + self.scan_work.done()
     }
 
     /// Handles a replacement of the store, as by a snapshot. Every watch must scan the new store's
     /// history from its cursor.
     pub fn replaced(&mut self, store: &Store) {
         self.cold.clear();
+        self.indexes = KeyIndexes::default();
         self.rescan(store);
     }
 
@@ -292,14 +311,17 @@ impl Watches {
             if let Some(slice) = cursor.slice {
                 self.cold.leave(slice, watch);
             }
-            let unseen = match cursor.filter.is_v3() {
-                true => position(self.ranges.seen + 1),
-                false => self.seen.next(),
+            let unseen = match cursor.filter.api() {
+                Api::V2 => self.seen.next(),
+                Api::V3 => position(self.ranges.seen + 1),
             };
             if cursor.state == State::Live {
                 cursor.next = cursor.next.max(unseen);
             }
             (cursor.state, cursor.slice) = (State::Idle, None);
+        }
+        for fan_out in &mut self.fan_outs {
+            fan_out.offer = None;
         }
         self.live.clear();
         self.ranges.live = Default::default();
@@ -324,7 +346,7 @@ impl Watches {
         for watch in self.cold.arrived(slice, events) {
             // If retention dropped the slice meanwhile, its readers end as cleared instead.
             let cursor = &self.cursors[&watch];
-            if lost && cursor.next >= cursor.filter.floor(store) {
+            if lost && cursor.next >= cursor.floor(store) {
                 self.end(watch, EndReason::HistoryLost);
             } else {
                 self.settle(watch, State::Lagging);
@@ -350,6 +372,7 @@ impl Watches {
     /// Returns the next output. `None` can mean that one chunk of history held no matching event,
     /// so poll again while [`has_work`](Self::has_work) is true.
     pub fn poll(&mut self, store: &Store) -> Option<WatchOutput> {
+        self.remove_closed();
         self.applied(store);
         if self.ready.is_empty() {
             self.scan(store);
@@ -386,8 +409,8 @@ impl Watches {
     pub fn has_work(&self) -> bool {
         !self.ready.is_empty()
             || !self.lagging.is_empty()
-            || self.has_unoffered
-            || !self.ranges.ready.is_empty()
+            || self.fan_outs.iter().any(|it| it.is_behind)
+            || self.ranges.has_work()
     }
 
     /// Whether this watch is caught up and has credit.
@@ -412,133 +435,13 @@ impl Watches {
     /// The number of open watches.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.cursors.len()
+        self.cursors.len() - self.ranges.closed.len()
     }
 
     /// Whether no watch is open.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.cursors.is_empty()
-    }
-
-    /// Sends a change to the live watches that it concerns.
-    fn offer(&mut self, change: &Change<'_>) {
-        let index = change.event.id.index();
-        let mut watches = self.candidates(change);
-        watches.retain(|watch| {
-            let cursor = &self.cursors[watch];
-            cursor.next <= index && cursor.filter.matches(change)
-        });
-        for &watch in &watches {
-            self.spend(watch, change.event);
-        }
-        if !watches.is_empty() {
-            let event = change.event.to_v2();
-            self.ready.push_back(WatchOutput::Notify { watches, event });
-        }
-    }
-
-    /// The live watches that may match a change, without duplicates. The caller applies their
-    /// filters.
-    fn candidates(&self, change: &Change<'_>) -> Vec<WatchId> {
-        let mut found = Vec::new();
-        let path = &change.event.path;
-        if let Some(listeners) = self.live.get(path) {
-            found.extend(listeners.plain.iter().chain(&listeners.recursive));
-        }
-        for ancestor in path.ancestors() {
-            if let Some(listeners) = self.live.get(&ancestor) {
-                found.extend(&listeners.recursive);
-            }
-        }
-        if let (Some(first), Some(last)) = (change.gone.first(), change.gone.last()) {
-            let range = (Bound::Included(&first.path), Bound::Included(&last.path));
-            for (_, listeners) in self.live.range::<Path, _>(range) {
-                found.extend(listeners.plain.iter().chain(&listeners.recursive));
-            }
-        }
-        found
-    }
-
-    /// Lets lagging watches take turns scanning history, until there is output or about `scan_max`
-    /// events were visited.
-    fn scan(&mut self, store: &Store) {
-        let mut budget = self.scan_max;
-        while budget > 0 && self.ready.is_empty() {
-            let after = (Bound::Excluded(self.turn), Bound::Unbounded);
-            let next = self.lagging.range(after).next().or(self.lagging.first());
-            let Some(&watch) = next else {
-                return;
-            };
-            self.turn = watch;
-            let looked_at = self.scan_one(store, watch, budget);
-            budget = budget.saturating_sub(looked_at.max(1));
-        }
-    }
-
-    /// Scans history for one watch, until the budget, its credit or its slice ends. Returns the
-    /// number of events visited.
-    fn scan_one(&mut self, store: &Store, watch: WatchId, budget: usize) -> usize {
-        let cursor = self.cursors.get_mut(&watch).expect("who lags has a cursor");
-        let oldest = cursor.filter.floor(store);
-        if cursor.next < oldest {
-            self.end(watch, EndReason::Cleared { oldest });
-            return 1;
-        }
-        let cold;
-        let is_v3 = cursor.filter.is_v3();
-        let place = match is_v3 {
-            true => Some(store.place_v3(cursor.next.0.cast_signed())),
-            false => store.place(cursor.next),
-        };
-        let rows = match place {
-            Some(EventLocation::Hot(rows)) => rows,
-            Some(EventLocation::Cold(info)) => {
-                if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
-                    self.cold.leave(slice, watch);
-                }
-                cursor.slice = Some(info.id);
-                let Some(events) = self.cold.read(info.id, watch) else {
-                    self.settle(watch, State::Waiting);
-                    return 1;
-                };
-                if !info.frames(&events) {
-                    self.end(watch, EndReason::HistoryLost);
-                    return 1;
-                }
-                cold = events;
-                if is_v3 {
-                    &cold
-                } else {
-                    from(&cold, cursor.next).unwrap_or_default()
-                }
-            }
-            None => &[],
-        };
-        if is_v3 {
-            return self.scan_revisions(watch, rows, budget);
-        }
-        let mut looked_at = 0;
-        for change in changes(rows) {
-            let index = change.event.id.index();
-            let cursor = self.cursors.get_mut(&watch).expect("who lags has a cursor");
-            if index < cursor.next {
-                continue;
-            }
-            assert_eq!(index, cursor.next, "history has a gap");
-            cursor.next = index.next();
-            looked_at += 1;
-            if cursor.filter.matches(&change) {
-                let (watches, event) = (alloc::vec![watch], change.event.to_v2());
-                self.ready.push_back(WatchOutput::Notify { watches, event });
-                self.spend(watch, change.event);
-            }
-            if looked_at >= budget || self.cursors[&watch].state != State::Lagging {
-                return looked_at;
-            }
-        }
-        self.resume(watch);
-        looked_at
+        self.len() == 0
     }
 
     /// Charges a watch for an event that is sent to it.
@@ -559,19 +462,22 @@ impl Watches {
     /// Sets a watch's state from its credit and position.
     fn resume(&mut self, watch: WatchId) {
         let cursor = &self.cursors[&watch];
+        let is_offering = self.fan_outs[cursor.filter.api() as usize].offer.is_some();
         let state = match cursor.credit {
             ..=0 => State::Idle,
-            _ if cursor.next > self.seen_by(cursor) => State::Live,
+            _ if cursor.next > self.seen_by(cursor) && !is_offering => State::Live,
             _ => State::Lagging,
         };
-        self.settle(watch, state);
+        if state != State::Lagging || cursor.state != State::Lagging {
+            self.settle(watch, state);
+        }
     }
 
     /// The last position that was offered to the live watches of this cursor's API.
     const fn seen_by(&self, cursor: &Cursor) -> V2Index {
-        match cursor.filter.is_v3() {
-            true => position(self.ranges.seen),
-            false => self.seen,
+        match cursor.filter.api() {
+            Api::V2 => self.seen,
+            Api::V3 => position(self.ranges.seen),
         }
     }
 
@@ -610,7 +516,7 @@ impl Watches {
         self.settle(watch, State::Idle);
         if let Some(Target::Range { stream, .. }) = self.cursors.remove(&watch).map(|it| it.filter)
         {
-            self.ranges.streams.remove(&(stream, watch));
+            self.ranges.forget(stream, watch);
         }
     }
 
@@ -628,10 +534,11 @@ impl Watches {
         }
         let cursor = self.cursors.get_mut(&watch).expect("it was there above");
         cursor.state = state;
-        if !matches!(state, State::Lagging | State::Waiting)
-            && let Some(slice) = cursor.slice.take()
-        {
-            self.cold.leave(slice, watch);
+        if !matches!(state, State::Lagging | State::Waiting) {
+            cursor.is_demoted = false;
+            if let Some(slice) = cursor.slice.take() {
+                self.cold.leave(slice, watch);
+            }
         }
         match state {
             State::Live => match &cursor.filter {
@@ -666,6 +573,10 @@ impl Watches {
 }
 
 impl Listeners {
+    fn all(&self) -> impl Iterator<Item = &WatchId> {
+        self.plain.iter().chain(&self.recursive)
+    }
+
     fn of(&mut self, recursive: bool) -> &mut BTreeSet<WatchId> {
         if recursive {
             &mut self.recursive

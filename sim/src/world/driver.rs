@@ -30,6 +30,8 @@ use crate::world::node::{Caller, LogTask, ProcessState};
 
 /// The most turns that a replica gets to find the history that a watch needs.
 const SCANS_MAX: usize = 10;
+/// The time that a unit of counted work takes.
+const WORK_UNIT_NANOS: u64 = 200;
 
 impl World {
     pub(super) fn deliver(
@@ -233,7 +235,7 @@ impl World {
         let writes = writes.count();
         let reads = process.pending_reads();
         queues::waiting(node_index, (writes, reads), &self.options.config)?;
-        if process.replica.store().is_mid_entry() {
+        if process.replica.store().is_mid_entry() || process.replica.has_deferred_reads() {
             return Ok(());
         }
         let has = process.replica.store().revision();
@@ -497,9 +499,12 @@ impl World {
         let Some(deadline) = process.replica.deadline() else {
             return;
         };
-        // Anything already due ran in the last poll. A coarse clock can give a deadline equal to
-        // now.
-        let at = node.clock.when(deadline).max(Time(now.0 + 1_000));
+        // Anything already due ran in the last poll, and the next step begins once its work is
+        // done. A coarse clock can give a deadline equal to now.
+        let done = process.replica.work_done();
+        let work = done.saturating_sub(self.work_done.insert(node_index, done).unwrap_or(0));
+        let idle_at = Time(now.0 + 1_000 + work * WORK_UNIT_NANOS);
+        let at = node.clock.when(deadline).max(idle_at);
         let (set, number) = &mut process.alarm;
         if set.is_none_or(|set| set <= now || at < set) {
             *number += 1;

@@ -124,6 +124,8 @@ pub struct World {
     disk_copies: BTreeMap<usize, DiskCopy>,
     /// P6: the last initial member is slow.
     is_last_slow: bool,
+    /// Each node's counted work at the end of its last turn.
+    work_done: BTreeMap<usize, u64>,
     /// The clients; the last one only configures and probes.
     pub(crate) clients: Vec<Client>,
     paths: Vec<Path>,
@@ -236,6 +238,7 @@ impl World {
                 .collect(),
             disk_copies: BTreeMap::new(),
             is_last_slow,
+            work_done: BTreeMap::new(),
             clients: (0..=options.clients)
                 .map(|n| Client::new(n, &options))
                 .collect(),

@@ -43,7 +43,9 @@ fn lower_sizes(it: &mut Thresholds, draw: &mut Draw, percent: u64) {
     lower(draw, percent, &mut it.comparisons_per_unit, &[1, 2]);
     lower(draw, percent, &mut it.inline_history_units, &[1, 2, 4]);
     lower(draw, percent, &mut it.orphans_per_step, &[1, 2]);
-    lower(draw, percent, &mut it.offered_events_max, &[1, 2, 5]);
+    lower(draw, percent, &mut it.step_work_max, &[1, 12, 100]);
+    lower(draw, percent, &mut it.offer_backlog_max, &[0, 1, 4]);
+    lower(draw, percent, &mut it.scans_per_index, &[0, 1]);
     lower(draw, percent, &mut it.matched_rows_max, &[0, 1, 3]);
     lower(draw, percent, &mut it.backup_batch, &[1, 2, 7]);
     lower(draw, percent, &mut it.keepalive_batch_max, &[1, 2]);

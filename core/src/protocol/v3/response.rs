@@ -140,6 +140,8 @@ pub enum Error {
     ResultLost,
     /// The ranges of a read-only transaction return far more than the whole store.
     ResponseTooLarge,
+    /// Applying a transaction would hold up all other writes for too long.
+    TooCostly,
 }
 
 impl Error {
@@ -168,6 +170,10 @@ impl Error {
             Self::InvalidImport => (3, "imported revision or version is out of range"),
             Self::ResultLost => (14, "request timed out"),
             Self::ResponseTooLarge => (8, "txn response is too large; remove overlapping ranges"),
+            Self::TooCostly => (
+                3,
+                "txn is too costly; compare fewer keys, or move its ranges after its writes",
+            ),
         }
     }
 }

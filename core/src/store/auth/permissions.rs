@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::ranges::{RangeSet, covers};
+use super::ranges::{End, RangeSet, covers};
 use super::{Access, Auth, Role};
 use crate::protocol::{Grant, Operation, Path};
 use crate::store::Event;
@@ -17,7 +17,7 @@ pub struct Permissions<'a> {
     roles: Option<&'a [String]>,
 }
 
-impl Permissions<'_> {
+impl<'a> Permissions<'a> {
     /// Whether the user is unrestricted.
     #[must_use]
     pub const fn is_root(self) -> bool {
@@ -34,6 +34,15 @@ impl Permissions<'_> {
     #[must_use]
     pub fn can_write(self, key: &[u8], range_end: &[u8]) -> bool {
         self.covers(|role| &role.write, key, range_end)
+    }
+
+    /// The end of a writable range that contains `key`, or `None` if `key` may not be written.
+    pub(in crate::store) fn writable_until(self, key: &[u8]) -> Option<&'a End> {
+        let Some(roles) = self.roles else {
+            return Some(&End::Unbounded);
+        };
+        let roles = roles.iter().filter_map(|role| self.auth.coverage.get(role));
+        roles.filter_map(|role| role.write.end_of(key)).max()
     }
 
     fn covers(self, set: fn(&Coverage) -> &RangeSet, key: &[u8], range_end: &[u8]) -> bool {

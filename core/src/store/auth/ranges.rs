@@ -4,8 +4,9 @@ use alloc::vec::Vec;
 
 use crate::protocol::{Grant, Value};
 
+/// The upper bound of a range.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+pub(in crate::store) enum End {
     Before(Vec<u8>),
     Unbounded,
 }
@@ -48,7 +49,7 @@ impl RangeSet {
     }
 
     /// The end of the range that contains `key`.
-    fn end_of(&self, key: &[u8]) -> Option<&End> {
+    pub(super) fn end_of(&self, key: &[u8]) -> Option<&End> {
         let after = self.0.partition_point(|(start, _)| **start <= *key);
         let (_, end) = self.0[..after].last()?;
         end.is_after(key).then_some(end)

@@ -5,9 +5,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Closed, EventLocation, History, SliceEvents, SliceInfo};
+use super::{Closed, EventLocation, History, KeyFilter, SliceEvents, SliceInfo};
 use crate::ids::V3Revision;
 use crate::store::SystemTable;
+use crate::store::tag::Effect;
 use crate::store::{Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
 
@@ -16,7 +17,15 @@ const PINNED_SLICES_MAX: usize = 1024;
 
 /// Consecutive rows, in a form that outlives the store.
 #[derive(Clone, Debug)]
-pub(in crate::store) enum Segment {
+pub(in crate::store) struct Segment {
+    /// The revision at its end.
+    pub(in crate::store) last: V3Revision,
+    pub(in crate::store) keys: Option<KeyFilter>,
+    pub(in crate::store) rows: SegmentRows,
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::store) enum SegmentRows {
     Hot(SliceEvents),
     Cold(Arc<SliceInfo>),
 }
@@ -84,12 +93,14 @@ impl History {
         EventLocation::Hot(&rows[rows.partition_point(|row| row.v3_revision() < revision)..])
     }
 
-    /// Segments that include the revisions in `(after, through]`, each with its last revision.
+    /// Segments that include the revisions in `(after, through]`, oldest first. If only one `key`
+    /// is to be read, at `after`, the open slice contributes only its first event.
     pub(in crate::store) fn segments(
         &self,
         after: V3Revision,
         through: V3Revision,
-    ) -> Vec<(i64, Segment)> {
+        key: Option<&[u8]>,
+    ) -> Vec<Segment> {
         let mut segments = Vec::new();
         let mut reached = after;
         for slice in self
@@ -98,20 +109,37 @@ impl History {
         {
             if reached < through && reached < slice.revision {
                 reached = slice.revision;
-                let cold = || Segment::Cold(slice.info.clone());
-                segments.push((
-                    reached,
-                    slice.events.clone().map_or_else(cold, Segment::Hot),
-                ));
+                let cold = || SegmentRows::Cold(slice.info.clone());
+                segments.push(Segment {
+                    last: reached,
+                    keys: slice.keys.clone(),
+                    rows: slice.events.clone().map_or_else(cold, SegmentRows::Hot),
+                });
             }
         }
         if reached < through {
             let rows = &self.open.events;
             let end_of = |revision| rows.partition_point(|row| row.v3_revision() <= revision);
-            segments.push((
-                through,
-                Segment::Hot(rows[end_of(reached)..end_of(through)].into()),
-            ));
+            let span = end_of(reached)..end_of(through);
+            let rows = match key {
+                None => rows[span].into(),
+                Some(key) => {
+                    let hash = KeyFilter::hash(key);
+                    let hashes = self.open.key_hashes[span.clone()].iter().zip(&rows[span]);
+                    let events = hashes.filter(|it| *it.0 == hash).map(|it| it.1);
+                    let mut events = events.filter(|row| row.effect() != Effect::None);
+                    events
+                        .find(|row| *row.path == *key)
+                        .cloned()
+                        .into_iter()
+                        .collect()
+                }
+            };
+            segments.push(Segment {
+                last: through,
+                keys: None,
+                rows: SegmentRows::Hot(rows),
+            });
         }
         segments
     }

@@ -22,6 +22,7 @@ use crate::store::{
     Action, Applied, CachedResponse, Command, Operation, Refusal, RequestKey, Store, StoreError,
 };
 use crate::time::ClusterTime;
+use crate::work;
 
 /// How far the current entry has been applied.
 #[derive(Clone, Debug, Default)]
@@ -53,6 +54,8 @@ struct Write {
     parts: Vec<Part>,
     /// The number of finished steps, or of imported keys.
     done: usize,
+    /// The results of the keepalives in a batch so far.
+    renewed: Vec<Result<i64, Error>>,
     /// The state before the write, if a step reads an explicit revision.
     past: Option<Arc<Source>>,
 }
@@ -262,7 +265,16 @@ impl Store {
                 ttl: self.renew_lease(call, id)?,
             },
             Request::Renew(ref ids) => {
-                Reply::Renewed(ids.iter().map(|&id| self.renew_lease(call, id)).collect())
+                for &id in &ids[write.renewed.len()..] {
+                    if budget == 0 {
+                        return Ok(None);
+                    }
+                    let before = self.work.done();
+                    write.renewed.push(self.renew_lease(call, id));
+                    let rows = (self.work.done() - before) / work::ROW;
+                    budget = budget.saturating_sub(usize::try_from(rows).unwrap_or(usize::MAX));
+                }
+                Reply::Renewed(mem::take(&mut write.renewed))
             }
             Request::Revoke(id) => {
                 if self.v3.progress.revoking.is_none() {
@@ -308,7 +320,9 @@ impl Store {
             Some(steps) => steps,
             None => {
                 let comparisons = budget.saturating_mul(self.thresholds.comparisons_per_unit);
-                let Some(steps) = write.planner.plan(op, self.keyspace.all(), comparisons) else {
+                let steps = write.planner.plan(op, self.keyspace.all(), comparisons);
+                self.work.add(write.planner.visited * work::VISIT);
+                let Some(steps) = steps else {
                     return Ok(None);
                 };
                 self.check_steps(call, &steps)?;
@@ -338,6 +352,7 @@ impl Store {
             &Step::Branch { succeeded, len } => Part::Branch { succeeded, len },
             Step::Range(range) => {
                 charge(budget, &[], 0);
+                self.work.add(work::ROW);
                 match write.past.clone().filter(|_| range.revision > 0) {
                     Some(past) => Part::deferred(self.v3.revision, range.clone(), past),
                     None => self.read_current(range),
@@ -363,6 +378,10 @@ impl Store {
     fn run_delete(&mut self, write: &mut Write, delete: &Delete, budget: &mut usize) -> bool {
         let revision = self.v3.before + 1;
         let remaining = self.keyspace.all().count(&delete.keys);
+        if remaining == 0 {
+            charge(budget, &[], 0);
+            self.work.add(work::ROW);
+        }
         if write.parts.len() == write.done {
             write.parts.push(Part::Ready(OpResult::Delete {
                 revision: if remaining > 0 {

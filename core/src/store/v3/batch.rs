@@ -1,6 +1,7 @@
 //! What a v3 watch delivers.
 
 use alloc::sync::Arc;
+use core::ops::Range;
 
 use super::{KeyValue, Watch};
 use crate::ids::{V3Revision, WatchId};
@@ -47,7 +48,9 @@ pub enum WatchUpdate {
 /// The events of one or more whole revisions. The rows are shared and filtered on demand.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    pub(in crate::store) rows: SliceEvents,
+    pub(in crate::store) shared: SliceEvents,
+    /// The part of `shared` that belongs to this batch.
+    pub(in crate::store) span: Range<usize>,
     pub(in crate::store) filter: Arc<Watch>,
     pub(in crate::store) credit: u32,
 }
@@ -67,7 +70,7 @@ pub struct WatchEvent {
 impl Batch {
     /// The events in order.
     pub fn events(&self) -> impl Iterator<Item = WatchEvent> {
-        self.rows
+        self.rows()
             .iter()
             .filter(|row| self.filter.matches(row))
             .filter_map(|row| {
@@ -86,19 +89,23 @@ impl Batch {
     /// Whether the filter leaves no event, which can happen with a large revision.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.rows.iter().any(|row| self.filter.matches(row))
+        !self.rows().iter().any(|row| self.filter.matches(row))
     }
 
     /// The last revision in it.
     #[must_use]
     pub fn revision(&self) -> V3Revision {
-        self.rows.last().map_or(0, |row| row.v3_revision())
+        self.rows().last().map_or(0, |row| row.v3_revision())
     }
 
     /// The credit to return once it is consumed: about its size in bytes.
     #[must_use]
     pub const fn credit(&self) -> u32 {
         self.credit
+    }
+
+    fn rows(&self) -> &[Arc<Event>] {
+        &self.shared[self.span.clone()]
     }
 }
 

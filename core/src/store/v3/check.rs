@@ -7,11 +7,13 @@ use super::source::check_revision;
 use super::{Call, Error, KeyValue, Op, Put, Request, SharedLease};
 use crate::ids::V3Revision;
 use crate::protocol::v3::{check_key, ensure};
+use crate::store::auth::End;
 use crate::store::backup::INDEX_MAX;
 use crate::store::key::Origin;
 use crate::store::keyspace::NODE_OVERHEAD;
 use crate::store::tag::Meta;
 use crate::store::{Path, Permissions, Store, Value};
+use crate::work;
 
 impl Store {
     pub(super) fn permissions(&self, call: &Call) -> Permissions<'_> {
@@ -23,6 +25,7 @@ impl Store {
         let mut permitted_leases = BTreeSet::new();
         for step in steps {
             let Step::Put(put) = step else { continue };
+            self.work.add(work::LOOKUP);
             check_key(&put.key)?;
             if !self.permissions(call).is_root() {
                 self.check_shadowing(call, put)?;
@@ -54,26 +57,32 @@ impl Store {
     }
 
     /// Requires access to the leases in every branch of a transaction.
-    pub(crate) fn check_conditional_leases(&self, call: &Call) -> Result<(), Error> {
+    pub(crate) fn check_conditional_leases(&mut self, call: &Call) -> Result<(), Error> {
         let mut leases = call.request.conditional_leases().into_iter();
         leases.try_for_each(|lease| self.check_lease_access(call, lease))
     }
 
-    /// Requires write permission on every key of a lease.
-    pub(super) fn check_lease_access(&self, call: &Call, lease: i64) -> Result<(), Error> {
-        let permissions = self.permissions(call);
-        // Usually one grant spans all the keys, so they need not be visited.
-        let is_spanned = || {
-            let span = self.keyspace.leases.span(lease);
-            span.is_none_or(|span| permissions.can_write(&span.key, &span.end))
-        };
-        let is_allowed = permissions.is_root()
-            || is_spanned()
-            || self
-                .keyspace
-                .keys_of(lease)
-                .all(|key| permissions.can_write(key, b""));
-        ensure(is_allowed, Error::PermissionDenied)
+    /// Requires write permission on every key of a lease. It visits one key for each granted range
+    /// that holds any, because the others in that range need no check.
+    pub(super) fn check_lease_access(&mut self, call: &Call, lease: i64) -> Result<(), Error> {
+        let permissions = self.auth.permissions(call.user.as_deref());
+        if permissions.is_root() {
+            return Ok(());
+        }
+        let mut from = Value::default();
+        while let Some(key) = self.keyspace.leases.attached_from(lease, from).next() {
+            self.work.add(2 * work::LOOKUP);
+            from = match permissions.writable_until(key) {
+                Some(End::Unbounded) => break,
+                Some(End::Before(end)) => Value::new(end),
+                None if self.keyspace.lease_of(key) == lease => {
+                    return Err(Error::PermissionDenied);
+                }
+                // The key went with a v2 directory, and is not detached yet.
+                None => [&**key, &[0]].concat().into(),
+            };
+        }
+        Ok(())
     }
 
     pub(super) fn check_import(&self, revision: V3Revision, kvs: &[KeyValue]) -> Result<(), Error> {

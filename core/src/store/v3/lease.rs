@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Call, Error, KeyRange, Reply, Request, TTL_MAX};
+use super::{Call, Error, Reply, Request, TTL_MAX};
 use crate::ids::LeaseId;
 use crate::protocol::v3::ensure;
 use crate::store::SystemTable;
@@ -13,6 +13,7 @@ use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::tracker::ChangeTracker;
 use crate::store::{Command, Lease, LeaseStats, Operation, Row, RowKey, Store, Value, reserved};
 use crate::time::{ClusterTime, Duration};
+use crate::work;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(in crate::store) struct SharedLease {
@@ -146,25 +147,13 @@ impl SharedLeases {
 
     /// The keys of a lease in order, possibly with some that were just removed.
     pub(super) fn attached(&self, id: i64) -> impl Iterator<Item = &Value> {
-        let entries = self.attached.iter_from(self.rank(id));
+        self.attached_from(id, Value::default())
+    }
+
+    /// Like [`attached`](Self::attached), without the keys below `first`.
+    pub(super) fn attached_from(&self, id: i64, first: Value) -> impl Iterator<Item = &Value> {
+        let entries = self.attached.iter_from(self.attached.rank(&(id, first)));
         entries.map_while(move |((lease, key), ())| (*lease == id).then_some(key))
-    }
-
-    /// A range that contains all keys of a lease, if it has any.
-    pub(super) fn span(&self, id: i64) -> Option<KeyRange> {
-        let key = self.attached(id).next()?.clone();
-        let end = id
-            .checked_add(1)
-            .map_or(self.attached.len(), |next| self.rank(next));
-        let ((_, last), ()) = self.attached.nth(end - 1)?;
-        Some(KeyRange {
-            key,
-            end: [&**last, &[0]].concat().into(),
-        })
-    }
-
-    fn rank(&self, id: i64) -> usize {
-        self.attached.rank(&(id, Value::default()))
     }
 }
 
@@ -231,6 +220,7 @@ impl Store {
 
     /// Returns the TTL, or 0 if the lease does not exist.
     pub(super) fn renew_lease(&mut self, call: &Call, id: i64) -> Result<i64, Error> {
+        self.work.add(work::ROW);
         self.check_lease_access(call, id)?;
         let lease = self.keyspace.leases.get(id);
         self.lease_stats.renewed += u64::from(lease.is_some());

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `batch` | Watch updates |
 //! | `plan`, `check`, `apply` | Choose a write's branches, check them, and run them in steps |
+//! | `cost` | Estimate a transaction's work before it enters the log |
 //! | `mutate` | Change one key, and keep v2's view of it consistent |
 //! | `lease` | Leases and their keys |
 //! | `read`, `source`, `outcome`, `cache` | Capture what a read needs, and evaluate it later |
@@ -14,6 +15,7 @@ mod apply;
 mod batch;
 mod cache;
 mod check;
+mod cost;
 mod lease;
 mod mutate;
 mod outcome;

@@ -27,13 +27,15 @@ pub(super) struct Planner {
     used: usize,
     /// Where the interrupted comparison continues.
     resume: Option<Value>,
+    /// The keys that range comparisons have visited in the last call.
+    pub(super) visited: u64,
 }
 
 impl Planner {
     /// Compares about `budget` keys, and returns the steps once all branches are decided. Every
     /// call must get the same operation and keys.
     pub(super) fn plan(&mut self, op: &Op, keys: &Keys, mut budget: usize) -> Option<Vec<Step>> {
-        self.used = 0;
+        (self.used, self.visited) = (0, 0);
         let mut steps = Vec::with_capacity(2);
         self.walk(op, keys, &mut budget, &mut steps)?;
         Some(steps)
@@ -100,6 +102,7 @@ impl Planner {
                 self.resume = Some(name.clone());
                 return None;
             }
+            self.visited += 1;
             *budget = budget.saturating_sub(1 + key.value.len() / 1024);
             if !compare.holds(Some(key)) {
                 return Some(false);

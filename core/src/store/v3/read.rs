@@ -104,7 +104,11 @@ impl Store {
             let (keys, revision) = cache
                 .nearest(now, &range.keys, range.revision)
                 .unwrap_or((live, current));
-            self.source(keys, revision, range.revision)
+            let key = range.keys.end.is_empty().then_some(&*range.keys.key);
+            Source {
+                history: self.history.segments(range.revision, revision, key),
+                ..self.source(keys, revision, revision)
+            }
         } else {
             if range.is_page(live) {
                 cache.insert(
@@ -150,7 +154,7 @@ impl Store {
             revision,
             floor: self.v3_floor(),
             cheap_keys: self.thresholds.cheap_read_keys,
-            history: self.history.segments(oldest, revision),
+            history: self.history.segments(oldest, revision, None),
         }
     }
 }

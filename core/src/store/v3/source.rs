@@ -1,18 +1,22 @@
 //! Evaluates ranges on a snapshot of the keys, after undoing later events if necessary.
 
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
 use super::{Error, KeyRange, OpResult, Range, SortBy};
 use crate::ids::V3Revision;
 use crate::protocol::v3::ensure;
-use crate::store::history::Segment;
+use crate::store::history::{KeyFilter, Segment, SegmentRows};
 use crate::store::key::{Key, Keys};
 use crate::store::tag::Effect;
-use crate::store::{HistoryLost, SliceEvents, SliceId, Value};
+use crate::store::{Event, HistoryLost, SliceEvents, SliceId, Value};
 
 /// Reads a history slice from disk.
 pub(super) type Loader<'a> = dyn FnMut(SliceId) -> Result<SliceEvents, HistoryLost> + 'a;
+
+/// The most versions of a key that a read steps back through before it searches forward instead.
+const VERSIONS_FOLLOWED_MAX: usize = 2;
 
 /// The keys at one revision, and the history that leads back to the revisions to be read.
 #[derive(Clone, Debug)]
@@ -22,8 +26,8 @@ pub(super) struct Source {
     pub(super) floor: V3Revision,
     /// The most keys that a cheap evaluation visits.
     pub(super) cheap_keys: usize,
-    /// Oldest first, each with the revision at its end.
-    pub(super) history: Vec<(i64, Segment)>,
+    /// Oldest first.
+    pub(super) history: Vec<Segment>,
 }
 
 impl Source {
@@ -39,15 +43,17 @@ impl Source {
         if revision <= 0 || is_unchanged(&keys, range, revision) {
             return Ok(keys);
         }
-        for (_, segment) in self.history.iter().rev().take_while(|it| it.0 > revision) {
-            let rows = match segment {
-                Segment::Hot(rows) => rows.clone(),
-                // Retention may have deleted the file since the read began.
-                Segment::Cold(info) => load(info.id)
-                    .ok()
-                    .filter(|rows| info.frames(rows))
-                    .ok_or(Error::Compacted)?,
-            };
+        if range.end.is_empty() {
+            keys.set(&range.key, self.key_at(&range.key, revision, load)?);
+            return Ok(keys);
+        }
+        for segment in self
+            .history
+            .iter()
+            .rev()
+            .take_while(|it| it.last > revision)
+        {
+            let rows = segment.load(load)?;
             let end = rows.partition_point(|row| row.v3_revision() <= self.revision);
             for row in rows[..end]
                 .iter()
@@ -62,10 +68,74 @@ impl Source {
         Ok(keys)
     }
 
+    /// One key at `revision`, found without reading the slices that do not change it.
+    fn key_at(
+        &self,
+        name: &Value,
+        revision: V3Revision,
+        load: &mut Loader<'_>,
+    ) -> Result<Option<Key>, Error> {
+        let newest = self.keys.get(name).cloned();
+        // Each version names the revision of its event, which holds the version before. Unlike the
+        // filters, this also works after a restart, but it ends where the key was created.
+        let mut key = newest.clone();
+        for _ in 0..VERSIONS_FOLLOWED_MAX {
+            let meta = key.as_ref().map(Key::meta);
+            let Some(meta) = meta.filter(|it| it.create_revision <= revision) else {
+                break;
+            };
+            let row = self.first_change(name, meta.mod_revision - 1, load)?;
+            key = row.and_then(|row| row.key_before());
+            if key
+                .as_ref()
+                .is_some_and(|it| it.meta().mod_revision <= revision)
+            {
+                return Ok(key);
+            }
+        }
+        let row = self.first_change(name, revision, load)?;
+        Ok(row.map_or(newest, |row| row.key_before()))
+    }
+
+    /// The first event of a key after `revision`.
+    fn first_change(
+        &self,
+        name: &Value,
+        revision: V3Revision,
+        load: &mut Loader<'_>,
+    ) -> Result<Option<Arc<Event>>, Error> {
+        let hash = KeyFilter::hash(name);
+        let later = &self.history[self.history.partition_point(|it| it.last <= revision)..];
+        let may_change = |it: &&Segment| it.keys.as_ref().is_none_or(|it| it.may_contain(hash));
+        for segment in later.iter().filter(may_change) {
+            let rows = segment.load(load)?;
+            let found = rows[rows.partition_point(|row| row.v3_revision() <= revision)..]
+                .iter()
+                .take_while(|row| row.v3_revision() <= self.revision)
+                .find(|row| row.path.as_key() == name && row.effect() != Effect::None);
+            if found.is_some() {
+                return Ok(found.cloned());
+            }
+        }
+        Ok(None)
+    }
+
     pub(super) fn reads_disk(&self) -> bool {
-        self.history
-            .iter()
-            .any(|it| matches!(it.1, Segment::Cold(_)))
+        let mut segments = self.history.iter();
+        segments.any(|it| matches!(it.rows, SegmentRows::Cold(_)))
+    }
+}
+
+impl Segment {
+    fn load(&self, load: &mut Loader<'_>) -> Result<SliceEvents, Error> {
+        match &self.rows {
+            SegmentRows::Hot(rows) => Ok(rows.clone()),
+            // Retention may have deleted the file since the read began.
+            SegmentRows::Cold(info) => load(info.id)
+                .ok()
+                .filter(|rows| info.frames(rows))
+                .ok_or(Error::Compacted),
+        }
     }
 }
 

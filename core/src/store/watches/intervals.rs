@@ -1,89 +1,220 @@
-//! Finds the watches whose range contains a key.
+//! Finds the watches whose range contains a key, in O(log n) for each range found.
 //!
-//! A range is filed under the longest common prefix of its bounds, which all its keys share. A
-//! lookup therefore visits only the prefixes of the key, and only those of a length that is in use.
+//! Ranges form an interval tree: an AVL tree ordered by range, in which each node knows the highest
+//! end below it. Balancing by height keeps clients from choosing ranges that make it deep.
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::cmp::Ordering;
 
 use crate::ids::WatchId;
 use crate::store::Value;
 use crate::store::v3::KeyRange;
 
-type Bucket = BTreeMap<KeyRange, BTreeSet<WatchId>>;
-
-/// Buckets by prefix length, then by prefix. No map or set in it is empty.
+/// Watches by range. No set in it is empty.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Intervals(BTreeMap<usize, BTreeMap<Value, Bucket>>);
+pub(super) struct Intervals {
+    single_keys: BTreeMap<Value, BTreeSet<WatchId>>,
+    ranges: Tree,
+}
 
-/// The level of single keys, which match only as a whole.
-const EXACT: usize = usize::MAX;
+type Tree = Option<Box<Node>>;
+
+#[derive(Clone, Debug)]
+struct Node {
+    range: KeyRange,
+    watches: BTreeSet<WatchId>,
+    /// The lower and the higher ranges.
+    children: [Tree; 2],
+    height: u8,
+    /// The highest `range_end` in this subtree.
+    highest_end: Value,
+}
 
 impl Intervals {
     pub(super) fn insert(&mut self, range: &KeyRange, watch: WatchId) {
-        let (level, prefix) = slot(range);
-        let bucket = self
-            .0
-            .entry(level)
-            .or_default()
-            .entry(Value::new(prefix))
-            .or_default();
-        bucket.entry(range.clone()).or_default().insert(watch);
+        if range.end.is_empty() {
+            let watches = self.single_keys.entry(range.key.clone()).or_default();
+            watches.insert(watch);
+        } else {
+            self.ranges = Some(insert(self.ranges.take(), range, watch));
+        }
     }
 
     pub(super) fn remove(&mut self, range: &KeyRange, watch: WatchId) {
-        let (level, prefix) = slot(range);
-        if let Some(buckets) = self.0.get_mut(&level)
-            && let Some(bucket) = buckets.get_mut(prefix)
-            && let Some(watches) = bucket.get_mut(range)
-        {
+        if !range.end.is_empty() {
+            self.ranges = self.ranges.take().and_then(|it| remove(it, range, watch));
+        } else if let Some(watches) = self.single_keys.get_mut(&range.key) {
             watches.remove(&watch);
             if watches.is_empty() {
-                bucket.remove(range);
-            }
-            if bucket.is_empty() {
-                buckets.remove(prefix);
-            }
-            if buckets.is_empty() {
-                self.0.remove(&level);
+                self.single_keys.remove(&range.key);
             }
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.single_keys.is_empty() && self.ranges.is_none()
     }
 
-    pub(super) fn containing(&self, key: &[u8]) -> impl Iterator<Item = WatchId> {
-        let levels = self
-            .0
-            .range(..=key.len())
-            .chain(self.0.get_key_value(&EXACT));
-        levels
-            .filter_map(move |(&level, buckets)| buckets.get(key.get(..level).unwrap_or(key)))
-            .flatten()
-            .filter(move |(range, _)| range.contains(key))
-            .flat_map(|(_, watches)| watches.iter().copied())
-    }
-
-    /// The watches whose range overlaps `first..=last`. Visits every range.
-    pub(super) fn overlapping(&self, first: &[u8], last: &[u8]) -> impl Iterator<Item = WatchId> {
-        let ranges = self.0.values().flat_map(BTreeMap::values).flatten();
-        ranges
-            .filter(move |(range, _)| *range.key <= *last && range.reaches(first))
-            .flat_map(|(_, watches)| watches.iter().copied())
+    /// Appends the watches that contain `key` to `found`, until it holds `limit`.
+    pub(super) fn find(&self, key: &[u8], limit: usize, found: &mut Vec<WatchId>) {
+        if let Some(watches) = self.single_keys.get(key) {
+            found.extend(watches.iter().take(limit.saturating_sub(found.len())));
+        }
+        find(self.ranges.as_deref(), key, limit, found);
     }
 }
 
-fn slot(range: &KeyRange) -> (usize, &[u8]) {
-    let length = match &*range.end {
-        [] => return (EXACT, &range.key),
-        [0] => 0,
-        end => range
-            .key
-            .iter()
-            .zip(end)
-            .take_while(|(a, b)| a == b)
-            .count(),
+fn find(tree: Option<&Node>, key: &[u8], limit: usize, found: &mut Vec<WatchId>) {
+    let Some(node) = tree else { return };
+    if found.len() >= limit || bound(&node.highest_end) <= (false, key) {
+        return;
+    }
+    let [lower, higher] = &node.children;
+    find(lower.as_deref(), key, limit, found);
+    if *node.range.key <= *key {
+        if node.range.reaches(key) {
+            found.extend(node.watches.iter().take(limit - found.len()));
+        }
+        find(higher.as_deref(), key, limit, found);
+    }
+}
+
+/// Orders range ends, of which `\0` is the highest.
+fn bound(end: &[u8]) -> (bool, &[u8]) {
+    (end == [0], end)
+}
+
+fn insert(tree: Tree, range: &KeyRange, watch: WatchId) -> Box<Node> {
+    let Some(mut node) = tree else {
+        return Box::new(Node {
+            range: range.clone(),
+            watches: BTreeSet::from([watch]),
+            children: [None, None],
+            height: 1,
+            highest_end: range.end.clone(),
+        });
     };
-    (length, &range.key[..length])
+    match range.cmp(&node.range) {
+        Ordering::Equal => _ = node.watches.insert(watch),
+        order => {
+            let child = &mut node.children[usize::from(order.is_gt())];
+            *child = Some(insert(child.take(), range, watch));
+        }
+    }
+    balance(node)
+}
+
+fn remove(mut node: Box<Node>, range: &KeyRange, watch: WatchId) -> Tree {
+    match range.cmp(&node.range) {
+        Ordering::Equal => _ = node.watches.remove(&watch),
+        order => {
+            let child = &mut node.children[usize::from(order.is_gt())];
+            *child = child.take().and_then(|it| remove(it, range, watch));
+        }
+    }
+    if node.watches.is_empty() {
+        let [lower, higher] = node.children;
+        let Some(higher) = higher else { return lower };
+        let (mut successor, higher) = split_first(higher);
+        successor.children = [lower, higher];
+        node = successor;
+    }
+    Some(balance(node))
+}
+
+/// Separates the lowest node from the rest of its tree.
+fn split_first(mut node: Box<Node>) -> (Box<Node>, Tree) {
+    let Some(lower) = node.children[0].take() else {
+        let higher = node.children[1].take();
+        return (node, higher);
+    };
+    let (first, lower) = split_first(lower);
+    node.children[0] = lower;
+    (first, Some(balance(node)))
+}
+
+/// Restores the invariants of a node whose children differ in height by at most two.
+fn balance(mut node: Box<Node>) -> Box<Node> {
+    for side in [0, 1] {
+        if node.height_of(side) > node.height_of(1 - side) + 1 {
+            node.children[side] = node.children[side].take().map(|child| {
+                match child.height_of(1 - side) > child.height_of(side) {
+                    true => rotate(child, 1 - side),
+                    false => child,
+                }
+            });
+            return rotate(node, side);
+        }
+    }
+    node.summarize();
+    node
+}
+
+/// Makes the child on `side` the root.
+fn rotate(mut node: Box<Node>, side: usize) -> Box<Node> {
+    let mut root = node.children[side].take().expect("it is the higher side");
+    node.children[side] = root.children[1 - side].take();
+    node.summarize();
+    root.children[1 - side] = Some(node);
+    root.summarize();
+    root
+}
+
+impl Node {
+    fn height_of(&self, side: usize) -> u8 {
+        self.children[side].as_ref().map_or(0, |it| it.height)
+    }
+
+    fn summarize(&mut self) {
+        self.height = 1 + self.height_of(0).max(self.height_of(1));
+        let ends = self.children.iter().flatten().map(|it| &it.highest_end);
+        let highest = ends.fold(&self.range.end, |a, b| {
+            core::cmp::max_by_key(a, b, |&end| bound(end))
+        });
+        self.highest_end = highest.clone();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rng::Rng;
+
+    #[test]
+    fn lookups_agree_with_a_list() {
+        let mut rng = Rng::new(1);
+        let byte = |rng: &mut Rng| [rng.next_u64().to_le_bytes()[0] % 32];
+        let (mut intervals, mut list) = (Intervals::default(), BTreeMap::new());
+        for _ in 0..5_000 {
+            let watch = WatchId(rng.below(200));
+            if let Some(range) = list.remove(&watch) {
+                intervals.remove(&range, watch);
+            } else {
+                let (key, end) = (byte(&mut rng), byte(&mut rng));
+                let range = KeyRange::new(&key, if end[0] > 27 { &[] } else { &end });
+                intervals.insert(&range, watch);
+                list.insert(watch, range);
+            }
+            let (key, mut found) = (byte(&mut rng), Vec::new());
+            intervals.find(&key, usize::MAX, &mut found);
+            found.sort_unstable();
+            let expected = list.iter().filter(|(_, range)| range.contains(&key));
+            assert!(found.iter().eq(expected.map(|(watch, _)| watch)));
+        }
+        for (watch, range) in list {
+            intervals.remove(&range, watch);
+        }
+        assert!(intervals.is_empty());
+    }
+
+    #[test]
+    fn ascending_ranges_leave_the_tree_shallow() {
+        let mut intervals = Intervals::default();
+        for n in 0..4_000_u64 {
+            intervals.insert(&KeyRange::new(&n.to_be_bytes(), b"\0"), WatchId(n));
+        }
+        assert_eq!(intervals.ranges.map(|root| root.height), Some(12));
+    }
 }

@@ -4,32 +4,65 @@
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
-use alloc::vec::Vec;
+use core::ops::Range;
 
 use super::intervals::Intervals;
-use super::{Cursor, State, Target, Watches};
+use super::{Api, Cursor, State, Target, Watches};
 use crate::ids::{V2Index, V3Revision, WatchId};
 use crate::protocol::EndReason;
-use crate::store::history::EventLocation;
+use crate::store::history::first;
 use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
 use crate::store::{Event, SliceEvents, Store};
+use crate::work;
 
 /// The credit that a row uses besides its key and values.
-const ROW_BYTES: usize = 256;
+pub(super) const ROW_BYTES: usize = 256;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
     pub(super) live: Intervals,
     /// The last revision that was offered to live watches.
-    pub(super) seen: i64,
+    pub(super) seen: V3Revision,
     pub(super) ready: VecDeque<Notification>,
-    pub(super) streams: BTreeSet<(u64, WatchId)>,
+    streams: BTreeMap<u64, BTreeSet<WatchId>>,
+    /// The watches of closed streams that are still to be removed. They get no updates.
+    pub(super) closed: Closed,
     /// The streams that await progress, each with the watch that last held it up.
     awaiting: BTreeMap<u64, WatchId>,
+    /// Whether the budget ended before all of them were checked.
+    owes_progress: bool,
+}
+
+/// Watches by stream, and their total number.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Closed {
+    streams: BTreeMap<u64, BTreeSet<WatchId>>,
+    len: usize,
+}
+
+impl Closed {
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
 }
 
 impl Ranges {
+    pub(super) fn has_work(&self) -> bool {
+        !self.ready.is_empty() || self.closed.len > 0 || self.owes_progress
+    }
+
+    /// Takes a removed watch out of its stream.
+    pub(super) fn forget(&mut self, stream: u64, watch: WatchId) {
+        if !remove(&mut self.streams, stream, watch) {
+            self.closed.len -= usize::from(remove(&mut self.closed.streams, stream, watch));
+        }
+    }
+
     pub(super) fn send(&mut self, stream: u64, watch: Option<WatchId>, update: WatchUpdate) {
+        let closed = self.closed.streams.get(&stream).zip(watch);
+        if closed.is_some_and(|(closed, watch)| closed.contains(&watch)) {
+            return;
+        }
         self.ready.push_back(Notification {
             stream,
             watch,
@@ -58,11 +91,12 @@ impl Watches {
             "watch {watch} is in use"
         );
         self.applied(store);
+        let is_full = self.len() >= self.watches_max;
         let mut send = |update| self.ranges.send(stream, Some(watch), update);
         if self.stopping {
             return send(WatchUpdate::Ended(EndReason::Stopping));
         }
-        if self.cursors.len() >= self.watches_max || !store.has_v3() {
+        if is_full || !store.has_v3() {
             return send(WatchUpdate::Ended(EndReason::Busy));
         }
         let (revision, compact_revision) = (store.v3_revision(), store.v3_floor());
@@ -79,18 +113,10 @@ impl Watches {
         if filter.keys.end.is_empty() && key.is_some_and(|key| key.meta().mod_revision < next) {
             next = next.max(self.ranges.seen + 1);
         }
-        let cursor = Cursor {
-            filter: Target::Range {
-                stream,
-                filter: Arc::new(filter),
-            },
-            next: position(next),
-            credit: credit.into(),
-            state: State::Idle,
-            slice: None,
-        };
+        let filter = Arc::new(filter);
+        let cursor = Cursor::new(Target::Range { stream, filter }, position(next), credit);
         self.cursors.insert(watch, cursor);
-        self.ranges.streams.insert((stream, watch));
+        self.ranges.streams.entry(stream).or_default().insert(watch);
         self.resume(watch);
     }
 
@@ -102,7 +128,7 @@ impl Watches {
         let behind = self
             .cursors
             .values()
-            .filter(|it| it.filter.is_v3() && it.state != State::Live && it.next < end);
+            .filter(|it| it.filter.api() == Api::V3 && it.state != State::Live && it.next < end);
         behind.fold((0, 0), |(watches, revisions), cursor| {
             (watches + 1, revisions.saturating_add(end.0 - cursor.next.0))
         })
@@ -115,42 +141,67 @@ impl Watches {
 
     /// Closes the watches of `stream`, and drops its progress request.
     pub(crate) fn close_stream(&mut self, stream: u64) {
-        let all = (stream, WatchId::ZERO)..=(stream, WatchId(u64::MAX));
-        while let Some(&(_, watch)) = self.ranges.streams.range(all.clone()).next() {
+        self.ranges.awaiting.remove(&stream);
+        if let Some(mut watches) = self.ranges.streams.remove(&stream) {
+            let closed = &mut self.ranges.closed;
+            closed.len += watches.len();
+            closed
+                .streams
+                .entry(stream)
+                .or_default()
+                .append(&mut watches);
+        }
+        self.remove_closed();
+    }
+
+    /// Removes the watches of closed streams while the step has budget.
+    pub(super) fn remove_closed(&mut self) {
+        while self.scan_work.has_budget()
+            && let Some(&watch) = self.ranges.closed.streams.values().flatten().next()
+        {
+            self.scan_work.add(work::ROW);
             self.remove(watch);
         }
-        self.ranges.awaiting.remove(&stream);
     }
 
     /// The next update for a v3 watch. Lagging watches advance in [`poll`](Self::poll).
     pub fn poll_v3(&mut self, store: &Store) -> Option<Notification> {
-        let revision = self.ranges.seen;
-        if self.ranges.ready.is_empty() && revision == store.v3_revision() {
-            let mut awaiting = core::mem::take(&mut self.ranges.awaiting);
-            awaiting.retain(|&stream, blocker| {
-                let later = self
-                    .ranges
-                    .streams
-                    .range((stream, *blocker)..=(stream, WatchId(u64::MAX)));
-                let earlier = self
-                    .ranges
-                    .streams
-                    .range((stream, WatchId::ZERO)..(stream, *blocker));
-                let behind = later
-                    .chain(earlier)
-                    .map(|it| it.1)
-                    .find(|watch| !self.is_caught_up(*watch));
-                match behind {
-                    Some(watch) => *blocker = watch,
-                    None => self
-                        .ranges
-                        .send(stream, None, WatchUpdate::Progress { revision }),
-                }
-                behind.is_some()
-            });
-            self.ranges.awaiting = awaiting;
+        if self.ranges.ready.is_empty() {
+            self.ranges.owes_progress = false;
+            if self.ranges.seen == store.v3_revision() {
+                self.report_progress();
+            }
         }
         self.ranges.ready.pop_front()
+    }
+
+    /// Sends the requested progress to each stream whose watches have all caught up.
+    fn report_progress(&mut self) {
+        let mut awaiting = core::mem::take(&mut self.ranges.awaiting);
+        awaiting.retain(|&stream, blocker| {
+            let mut visited = 0;
+            let watches = self.ranges.streams.get(&stream).into_iter();
+            let mut watches = watches
+                .flat_map(|it| it.range(*blocker..).chain(it.range(..*blocker)))
+                .inspect(|_| visited += 1);
+            let mut behind = watches.next().copied();
+            if behind.is_some_and(|first| self.is_caught_up(first)) {
+                // Only a stream that may be ready costs more than one lookup.
+                if !self.fan_outs[Api::V3 as usize].work.has_budget() {
+                    self.ranges.owes_progress = true;
+                    return true;
+                }
+                behind = watches.copied().find(|&watch| !self.is_caught_up(watch));
+                self.fan_out(Api::V3).work.add(visited / 4);
+            }
+            let revision = self.ranges.seen;
+            match behind {
+                Some(watch) => *blocker = watch,
+                None => (self.ranges).send(stream, None, WatchUpdate::Progress { revision }),
+            }
+            behind.is_some()
+        });
+        self.ranges.awaiting = awaiting;
     }
 
     /// Whether a v3 watch has had every event, and does not start in the future.
@@ -158,102 +209,20 @@ impl Watches {
         self.owed(&self.cursors[&watch]) == position(self.ranges.seen + 1)
     }
 
-    /// Offers the new revisions to the live v3 watches.
-    pub(super) fn offer_revisions(&mut self, store: &Store) {
-        let recorded = store.recorded_v3_revision();
-        while self.ranges.seen < recorded && !self.ranges.live.is_empty() {
-            let next = self.ranges.seen + 1;
-            // Compaction does not concern a live watch, as long as history has the rows.
-            let (EventLocation::Hot(rows), true) =
-                (store.place_v3(next), next >= store.history.v3_floor)
-            else {
-                return self.rescan(store);
-            };
-            let matched_max = store.thresholds.matched_rows_max;
-            revisions(rows).for_each(|rows| self.offer_revision(rows, matched_max));
-            self.ranges.seen = rows.last().map_or(recorded, |row| row.v3_revision());
-        }
-        self.ranges.seen = recorded;
-    }
-
-    fn offer_revision(&mut self, rows: &[Arc<Event>], matched_max: usize) {
-        let revision = position(rows[0].v3_revision());
-        let mut watches = Vec::new();
-        if rows.len() <= matched_max {
-            for row in rows {
-                watches.extend(self.ranges.live.containing(&row.path));
-            }
-            watches.sort_unstable();
-            watches.dedup();
-        } else {
-            let keys = rows.iter().map(|row| &*row.path);
-            let start = (&*rows[0].path, &*rows[0].path);
-            let (first, last) =
-                keys.fold(start, |(first, last), key| (first.min(key), last.max(key)));
-            watches.extend(self.ranges.live.overlapping(first, last));
-        }
-        let mut shared = None;
-        for watch in watches {
-            let cursor = self
-                .cursors
-                .get_mut(&watch)
-                .expect("a live watch has a cursor");
-            let is_wanted =
-                rows.len() > matched_max || rows.iter().any(|row| cursor.filter.matches_v3(row));
-            if is_wanted && cursor.next <= revision {
-                cursor.next = revision.next();
-                let (rows, bytes) = shared.get_or_insert_with(|| {
-                    (
-                        SliceEvents::from(rows),
-                        rows.iter().map(|row| cost(row)).sum(),
-                    )
-                });
-                self.send_batch(watch, rows.clone(), *bytes);
-            }
-        }
-    }
-
-    /// Gives a lagging v3 watch its events among `rows`. Returns the number of rows visited.
-    pub(super) fn scan_revisions(
+    /// Sends a watch the `span` of `rows`, which takes `bytes` of its credit.
+    pub(super) fn send_batch(
         &mut self,
         watch: WatchId,
-        rows: &[Arc<Event>],
-        budget: usize,
-    ) -> usize {
-        let cursor = self
-            .cursors
-            .get_mut(&watch)
-            .expect("a lagging watch has a cursor");
-        let rows = &rows[rows.partition_point(|row| position(row.v3_revision()) < cursor.next)..];
-        if rows.is_empty() {
-            // The revision at which v3 starts has no rows.
-            cursor.next = cursor.next.max(position(self.ranges.seen + 1));
-        }
-        let (mut matched, mut bytes, mut visited) = (Vec::new(), 0, 0);
-        for rows in revisions(rows) {
-            for row in rows.iter().filter(|row| cursor.filter.matches_v3(row)) {
-                bytes += cost(row);
-                matched.push(row.clone());
-            }
-            cursor.next = position(rows[0].v3_revision()).next();
-            visited += rows.len();
-            if visited >= budget || bytes as i64 >= cursor.credit {
-                break;
-            }
-        }
-        if !matched.is_empty() {
-            self.send_batch(watch, matched.into(), bytes);
-        }
-        self.resume(watch);
-        visited
-    }
-
-    fn send_batch(&mut self, watch: WatchId, rows: SliceEvents, bytes: usize) {
+        rows: SliceEvents,
+        span: Range<usize>,
+        bytes: usize,
+    ) {
         let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
         let credit = u32::try_from(bytes).unwrap_or(u32::MAX);
         if let Target::Range { stream, filter } = &cursor.filter {
             let batch = Batch {
-                rows,
+                shared: rows,
+                span,
                 filter: filter.clone(),
                 credit,
             };
@@ -267,10 +236,24 @@ impl Watches {
     }
 }
 
-fn revisions(rows: &[Arc<Event>]) -> impl Iterator<Item = &[Arc<Event>]> {
-    rows.chunk_by(|a, b| a.v3_revision() == b.v3_revision())
+/// Removes a watch from its stream, and returns whether it was there. No stream stays empty.
+fn remove(streams: &mut BTreeMap<u64, BTreeSet<WatchId>>, stream: u64, watch: WatchId) -> bool {
+    let Some(watches) = streams.get_mut(&stream) else {
+        return false;
+    };
+    let was_there = watches.remove(&watch);
+    if watches.is_empty() {
+        streams.remove(&stream);
+    }
+    was_there
 }
 
-fn cost(row: &Event) -> usize {
+/// The rows of the first revision in `rows`.
+pub(super) fn first_revision(rows: &[Arc<Event>]) -> &[Arc<Event>] {
+    let revision = rows.first().map(|row| row.v3_revision());
+    &rows[..first(rows, |row| Some(row.v3_revision()) != revision)]
+}
+
+pub(super) fn cost(row: &Event) -> usize {
     ROW_BYTES + row.payload_bytes()
 }

@@ -1,5 +1,6 @@
 //! Tests of the v3 data model, and a store with an in-memory disk to run them on.
 
+mod bounds;
 mod cluster;
 mod history;
 mod kv;

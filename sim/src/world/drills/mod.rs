@@ -1,9 +1,10 @@
 //! Short runs of core's small machines on their own, at the start of every seed.
 //!
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
-//! does: misconfigured peers, invalid frames, and sizes exactly at a threshold.
+//! does: misconfigured peers, invalid frames, sizes exactly at a threshold, and greedy clients.
 
 mod admission;
+mod greedy;
 mod space;
 mod transfer;
 
@@ -17,5 +18,6 @@ pub(super) fn run(seed: Seed) -> Verdict {
     let draw = |drill| seed.draw(Purpose::Options, STREAM, drill);
     admission::run(&mut draw(0))?;
     transfer::run(&mut draw(1))?;
-    space::run(&mut draw(2))
+    space::run(&mut draw(2))?;
+    greedy::run(&mut draw(3))
 }

@@ -1,0 +1,275 @@
+//! Lets lagging watches take turns scanning history, in bounded steps.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::{Bound, Range};
+
+use super::ranges::{ROW_BYTES, cost, first_revision, position};
+use super::{Api, State, Target, Watches};
+use crate::ids::WatchId;
+use crate::protocol::EndReason;
+use crate::store::history::{EventLocation, Slice, changes, from};
+use crate::store::{Event, SliceEvents, Store, WatchOutput};
+use crate::work;
+
+/// What a key index says about the rows that a watch has yet to scan.
+enum Selection {
+    /// Only these rows can match.
+    Rows(Vec<Arc<Event>>),
+    /// They must be scanned.
+    All,
+    /// The index is being built.
+    Pending,
+}
+
+impl Watches {
+    /// Scans until there is v2 output, about `scan_max` rows were visited, or the step's budget is
+    /// spent.
+    pub(super) fn scan(&mut self, store: &Store) {
+        let mut budget = self.scan_max;
+        while budget > 0 && self.ready.is_empty() && self.scan_work.has_budget() {
+            let after = (Bound::Excluded(self.turn), Bound::Unbounded);
+            let next = self.lagging.range(after).next().or(self.lagging.first());
+            let Some(&watch) = next else {
+                return;
+            };
+            self.turn = watch;
+            let visited = self.scan_one(store, watch, budget);
+            self.scan_work.add(work::ROW + visited as u64 * work::VISIT);
+            budget = budget.saturating_sub(visited.max(1));
+        }
+    }
+
+    /// Scans history for one watch, until the budget, its credit or its slice ends. Returns the
+    /// number of rows visited.
+    fn scan_one(&mut self, store: &Store, watch: WatchId, budget: usize) -> usize {
+        let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
+        let (api, next) = (cursor.filter.api(), cursor.next);
+        let oldest = cursor.floor(store);
+        if next < oldest {
+            let oldest = cursor.filter.floor(store);
+            self.end(watch, EndReason::Cleared { oldest });
+            return 1;
+        }
+        let place = match api {
+            Api::V2 => store.place(next),
+            Api::V3 => Some(store.place_v3(next.0.cast_signed())),
+        };
+        let cold;
+        let (slice, rows) = match place {
+            Some(EventLocation::Hot(rows @ [first, ..])) => (store.history.slice(first.id), rows),
+            Some(EventLocation::Cold(info)) => {
+                if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
+                    self.cold.leave(slice, watch);
+                }
+                cursor.slice = Some(info.id);
+                let Some(events) = self.cold.read(info.id, watch) else {
+                    self.settle(watch, State::Waiting);
+                    return 1;
+                };
+                if !info.frames(&events) {
+                    self.end(watch, EndReason::HistoryLost);
+                    return 1;
+                }
+                cold = events;
+                let rows = match api {
+                    Api::V2 => from(&cold, next).unwrap_or_default(),
+                    Api::V3 => {
+                        &cold[cold.partition_point(|it| position(it.v3_revision()) < next)..]
+                    }
+                };
+                (Slice::closed(&cold, info), rows)
+            }
+            Some(EventLocation::Hot([])) | None => (Slice::default(), &[][..]),
+        };
+        let visited = match (self.select(store, watch, slice, rows), api) {
+            (Selection::Pending, _) => return 1,
+            (Selection::All, Api::V2) => self.scan_events(watch, rows, budget).0,
+            (Selection::All, Api::V3) => self.scan_revisions(store, watch, slice, rows, budget),
+            (Selection::Rows(selected), Api::V2) => self.skip_to_events(watch, rows, &selected),
+            (Selection::Rows(selected), Api::V3) => self.skip_to_revisions(watch, rows, &selected),
+        };
+        self.resume(watch);
+        visited
+    }
+
+    /// Consults the index of `slice` about its last `rows`, if they are many.
+    fn select(
+        &mut self,
+        store: &Store,
+        watch: WatchId,
+        slice: Slice<'_>,
+        rows: &[Arc<Event>],
+    ) -> Selection {
+        let limit = store.thresholds.matched_rows_max;
+        if rows.len() <= limit {
+            return Selection::All;
+        }
+        let index = self.indexes.of(slice.rows[0].id);
+        if !index.is_worthwhile(slice.rows, store.thresholds.scans_per_index) {
+            index.wasted += rows
+                .len()
+                .min(self.scan_max)
+                .max(first_revision(rows).len()) as u64;
+            return Selection::All;
+        }
+        if !index.complete(slice.rows, &mut self.scan_work) {
+            return Selection::Pending;
+        }
+        let selected = match &self.cursors[&watch].filter {
+            Target::Range { filter, .. } => {
+                let keys = &filter.keys;
+                index.select(rows, &keys.key, |key| keys.reaches(key), limit)
+            }
+            // A directory's removal reaches a watch through a record with the watch's own path.
+            Target::Path(filter) => {
+                let path = filter.path.as_key();
+                let is_within =
+                    |key: &[u8]| *key == **path || filter.recursive && key.starts_with(path);
+                index.select(rows, path, is_within, limit)
+            }
+        };
+        let found = selected.as_ref().map_or(limit, Vec::len);
+        self.scan_work.add(found as u64 * work::VISIT);
+        selected.map_or(Selection::All, Selection::Rows)
+    }
+
+    /// Sends a v2 watch its events among `rows`. Returns the number visited, and whether the watch
+    /// got past all of them.
+    fn scan_events(&mut self, watch: WatchId, rows: &[Arc<Event>], budget: usize) -> (usize, bool) {
+        let mut visited = 0;
+        for change in changes(rows) {
+            let index = change.event.id.index();
+            let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
+            if index < cursor.next {
+                continue;
+            }
+            if visited >= budget || cursor.state != State::Lagging {
+                return (visited, false);
+            }
+            assert_eq!(index, cursor.next, "history has a gap");
+            cursor.next = index.next();
+            visited += 1;
+            if cursor.filter.matches(&change) {
+                let (watches, event) = (alloc::vec![watch], change.event.to_v2());
+                self.ready.push_back(WatchOutput::Notify { watches, event });
+                self.scan_work.add(work::DELIVERY);
+                self.spend(watch, change.event);
+            }
+        }
+        (visited, true)
+    }
+
+    /// Moves a v2 watch through `rows`, visiting only the commands of the `selected` rows and the
+    /// last command, which shows where `rows` end.
+    fn skip_to_events(
+        &mut self,
+        watch: WatchId,
+        rows: &[Arc<Event>],
+        selected: &[Arc<Event>],
+    ) -> usize {
+        let mut visited = 0;
+        for command in selected.iter().chain(rows.last()).map(|it| it.id.revision) {
+            let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
+            cursor.next = cursor.next.max(command);
+            let start = rows.partition_point(|row| row.id.revision < command);
+            let end = rows.partition_point(|row| row.id.revision <= command);
+            let (count, is_past) = self.scan_events(watch, &rows[start..end], self.scan_max);
+            visited += count;
+            if !is_past || visited >= self.scan_max {
+                break;
+            }
+        }
+        visited
+    }
+
+    /// Sends a v3 watch its events among `rows`. Returns the number of rows visited.
+    fn scan_revisions(
+        &mut self,
+        store: &Store,
+        watch: WatchId,
+        slice: Slice<'_>,
+        rows: &[Arc<Event>],
+        budget: usize,
+    ) -> usize {
+        let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
+        if rows.is_empty() {
+            // The revision at which v3 starts has no rows.
+            cursor.next = cursor.next.max(position(self.ranges.seen + 1));
+            return 0;
+        }
+        let (revision, rows_max) = (first_revision(rows), store.thresholds.matched_rows_max);
+        if revision.len() <= rows_max {
+            return self.match_revisions(watch, rows, budget, rows_max);
+        }
+        // A large revision cannot be divided, so the watch's reader applies the filter.
+        cursor.next = position(revision[0].v3_revision()).next();
+        let bytes = revision.len() * (ROW_BYTES + slice.mean_row_bytes());
+        let (shared, span) = self.share(slice, revision);
+        self.send_batch(watch, shared, span, bytes);
+        1
+    }
+
+    /// The rows of `revision` as a part of a shared array, usually without copying them.
+    fn share(&mut self, slice: Slice<'_>, revision: &[Arc<Event>]) -> (SliceEvents, Range<usize>) {
+        let first = revision[0].id;
+        if let Some(shared) = slice.shared {
+            let start = shared.partition_point(|row| row.id < first);
+            return (shared.clone(), start..start + revision.len());
+        }
+        // The open slice has a limited size, because a huge revision closes it.
+        let copy = self.last_copy.as_ref().and_then(|it| it.upgrade());
+        let is_same = |copy: &SliceEvents| copy[0].id == first && copy.len() == revision.len();
+        let copy = copy.filter(is_same).unwrap_or_else(|| {
+            self.scan_work.add(revision.len() as u64 / 16);
+            revision.into()
+        });
+        self.last_copy = Some(Arc::downgrade(&copy));
+        (copy, 0..revision.len())
+    }
+
+    /// Moves a v3 watch through `rows`, visiting only the `selected` ones.
+    fn skip_to_revisions(
+        &mut self,
+        watch: WatchId,
+        rows: &[Arc<Event>],
+        selected: &[Arc<Event>],
+    ) -> usize {
+        let visited = self.match_revisions(watch, selected, usize::MAX, usize::MAX);
+        if let (true, Some(last)) = (visited == selected.len(), rows.last()) {
+            let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
+            cursor.next = position(last.v3_revision()).next();
+        }
+        visited
+    }
+
+    /// Sends a v3 watch its events from whole revisions of `rows`, until the budget or its credit
+    /// ends or a revision has more than `rows_max` rows. Returns the number of rows visited.
+    fn match_revisions(
+        &mut self,
+        watch: WatchId,
+        rows: &[Arc<Event>],
+        budget: usize,
+        rows_max: usize,
+    ) -> usize {
+        let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
+        let (mut matched, mut bytes, mut visited) = (Vec::new(), 0, 0);
+        while visited < budget.min(rows.len()) && (bytes as i64) < cursor.credit {
+            let revision = first_revision(&rows[visited..]);
+            if revision.len() > rows_max {
+                break;
+            }
+            for row in revision.iter().filter(|row| cursor.filter.matches_v3(row)) {
+                bytes += cost(row);
+                matched.push(row.clone());
+            }
+            cursor.next = position(revision[0].v3_revision()).next();
+            visited += revision.len();
+        }
+        if !matched.is_empty() {
+            let span = 0..matched.len();
+            self.send_batch(watch, matched.into(), span, bytes);
+        }
+        visited
+    }
+}

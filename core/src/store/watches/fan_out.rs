@@ -1,0 +1,254 @@
+//! Offers new events to the live watches, in bounded steps.
+//!
+//! An event normally goes straight to each watch that it concerns. If that would keep the events
+//! after it waiting for long, those watches become lagging instead. They then get several revisions
+//! at a time from history, and no longer delay the watches of other keys.
+
+use alloc::sync::Arc;
+use alloc::vec::{IntoIter, Vec};
+use core::ops::Bound;
+
+use super::ranges::{cost, first_revision, position};
+use super::{Api, Listeners, State, Watches};
+use crate::ids::WatchId;
+use crate::store::history::{Change, EventLocation, changes};
+use crate::store::{Event, Path, SliceEvents, Store, WatchOutput};
+use crate::work::{self, Meter};
+
+/// The watches that are made lagging after one lookup.
+const DEMOTED_PER_LOOKUP: usize = 8;
+
+/// The live delivery of one API.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FanOut {
+    /// The offer of the next event or revision, if it has begun. No watch becomes live meanwhile,
+    /// because the offer would miss it.
+    pub(super) offer: Option<Offer>,
+    /// Whether events are still to be offered.
+    pub(super) is_behind: bool,
+    pub(super) work: Meter,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Offer {
+    /// The watches that have yet to get it.
+    Direct(IntoIter<WatchId>),
+    /// The watches of this row and the later ones have yet to be made lagging.
+    Demote { row: usize },
+}
+
+/// A v2 event or a v3 revision that is to be offered.
+#[derive(Clone, Copy)]
+enum Item<'a> {
+    Event(&'a Change<'a>),
+    Revision(&'a [Arc<Event>]),
+}
+
+impl Item<'_> {
+    const fn api(self) -> Api {
+        match self {
+            Self::Event(_) => Api::V2,
+            Self::Revision(_) => Api::V3,
+        }
+    }
+
+    const fn rows(self) -> usize {
+        match self {
+            Self::Event(_) => 1,
+            Self::Revision(rows) => rows.len(),
+        }
+    }
+}
+
+impl Watches {
+    /// Offers the store's new events to the live watches, as far as the step's budget allows. Call
+    /// this after each applied entry: events that have left memory can only be reached by scanning
+    /// history.
+    pub fn applied(&mut self, store: &Store) {
+        self.fan_out(Api::V3).is_behind = !self.offer_revisions(store);
+        self.fan_out(Api::V2).is_behind = !self.offer_events(store);
+    }
+
+    pub(super) const fn fan_out(&mut self, api: Api) -> &mut FanOut {
+        &mut self.fan_outs[api as usize]
+    }
+
+    /// Returns whether the live v2 watches have caught up.
+    fn offer_events(&mut self, store: &Store) -> bool {
+        let recorded = store.recorded_revision();
+        while self.seen < recorded && !self.live.is_empty() {
+            let next = self.seen.next();
+            let place = (next >= store.oldest_available())
+                .then(|| store.place(next))
+                .flatten();
+            let Some(EventLocation::Hot(rows)) = place else {
+                self.rescan(store);
+                break;
+            };
+            for change in changes(rows) {
+                let index = change.event.id.index();
+                if index > self.seen {
+                    if !self.offer(store, Item::Event(&change), recorded.0 - index.0) {
+                        return false;
+                    }
+                    self.seen = index;
+                }
+            }
+            assert!(self.seen >= next, "history has no event {next}");
+        }
+        (self.seen, self.fan_out(Api::V2).offer) = (recorded, None);
+        true
+    }
+
+    /// Returns whether the live v3 watches have caught up.
+    fn offer_revisions(&mut self, store: &Store) -> bool {
+        let recorded = store.recorded_v3_revision();
+        while self.ranges.seen < recorded && !self.ranges.live.is_empty() {
+            let next = self.ranges.seen + 1;
+            // Compaction does not concern a live watch, as long as history has the rows.
+            let (EventLocation::Hot(rows), true) =
+                (store.place_v3(next), next >= store.history.v3_floor)
+            else {
+                self.rescan(store);
+                break;
+            };
+            let Some(revision) = rows.first().map(|row| row.v3_revision()) else {
+                break;
+            };
+            let later = (recorded - revision).cast_unsigned();
+            if !self.offer(store, Item::Revision(first_revision(rows)), later) {
+                return false;
+            }
+            self.ranges.seen = revision;
+        }
+        (self.ranges.seen, self.fan_out(Api::V3).offer) = (recorded, None);
+        true
+    }
+
+    /// Begins or continues the offer of `item`, behind which `later` items wait. Returns whether it
+    /// is complete.
+    fn offer(&mut self, store: &Store, item: Item<'_>, later: u64) -> bool {
+        let fan_out = self.fan_out(item.api());
+        if !fan_out.work.has_budget() {
+            return false;
+        }
+        let begun = fan_out.offer.take();
+        let rest = match begun.unwrap_or_else(|| self.plan(store, item, later)) {
+            Offer::Direct(mut watches) => {
+                self.deliver(item, &mut watches);
+                (watches.len() > 0).then_some(Offer::Direct(watches))
+            }
+            Offer::Demote { mut row } => {
+                self.demote(item, &mut row);
+                (row < item.rows()).then_some(Offer::Demote { row })
+            }
+        };
+        let fan_out = self.fan_out(item.api());
+        fan_out.offer = rest;
+        fan_out.offer.is_none()
+    }
+
+    /// Chooses direct delivery, unless the waiting items would take too long if all were like this.
+    fn plan(&mut self, store: &Store, item: Item<'_>, later: u64) -> Offer {
+        let thresholds = &store.thresholds;
+        if item.api() == Api::V3 && item.rows() > thresholds.matched_rows_max {
+            return Offer::Demote { row: 0 };
+        }
+        let watches_max = match (item.rows(), later) {
+            (1, 0) => usize::MAX,
+            _ => usize::try_from(thresholds.offer_backlog_max / (later + 1)).unwrap_or(usize::MAX),
+        };
+        let mut found = Vec::new();
+        for row in 0..item.rows() {
+            self.find(item, row, watches_max.saturating_add(1), &mut found);
+        }
+        // Listing watches costs far less than visiting them.
+        let cost = item.rows() as u64 * work::LOOKUP + found.len() as u64 / 16;
+        self.fan_out(item.api()).work.add(cost);
+        if found.len() > watches_max {
+            return Offer::Demote { row: 0 };
+        }
+        if item.rows() > 1 {
+            found.sort_unstable();
+            found.dedup();
+        }
+        Offer::Direct(found.into_iter())
+    }
+
+    /// Appends the live watches that one row of `item` may concern to `found`, up to `limit`.
+    fn find(&self, item: Item<'_>, row: usize, limit: usize, found: &mut Vec<WatchId>) {
+        let change = match item {
+            Item::Revision(rows) => return self.ranges.live.find(&rows[row].path, limit, found),
+            Item::Event(change) => change,
+        };
+        let path = &change.event.path;
+        let above = path.ancestors().filter_map(|above| self.live.get(&above));
+        let removed = change.gone.first().zip(change.gone.last());
+        let removed = removed.into_iter().flat_map(|(first, last)| {
+            let range = (Bound::Included(&first.path), Bound::Included(&last.path));
+            self.live.range::<Path, _>(range)
+        });
+        let watches = (self.live.get(path).into_iter().flat_map(Listeners::all))
+            .chain(above.flat_map(|listeners| &listeners.recursive))
+            .chain(removed.flat_map(|(_, listeners)| listeners.all()));
+        found.extend(watches.take(limit));
+    }
+
+    fn deliver(&mut self, item: Item<'_>, watches: &mut IntoIter<WatchId>) {
+        let mut notified = Vec::new();
+        let mut shared = None;
+        while self.fan_out(item.api()).work.has_budget()
+            && let Some(watch) = watches.next()
+        {
+            let cost_of_watch = work::DELIVERY + item.rows() as u64 / 4;
+            self.fan_out(item.api()).work.add(cost_of_watch);
+            let cursor = self.cursors.get_mut(&watch);
+            let Some(cursor) = cursor.filter(|it| it.state == State::Live) else {
+                continue;
+            };
+            match item {
+                Item::Event(change) => {
+                    if cursor.next <= change.event.id.index() && cursor.filter.matches(change) {
+                        notified.push(watch);
+                        self.spend(watch, change.event);
+                    }
+                }
+                Item::Revision(rows) => {
+                    let revision = position(rows[0].v3_revision());
+                    let matches = |row: &Arc<Event>| cursor.filter.matches_v3(row);
+                    if cursor.next <= revision && rows.iter().any(matches) {
+                        cursor.next = revision.next();
+                        let (rows, bytes) = shared.get_or_insert_with(|| {
+                            let bytes: usize = rows.iter().map(|row| cost(row)).sum();
+                            (SliceEvents::from(rows), bytes)
+                        });
+                        self.send_batch(watch, rows.clone(), 0..rows.len(), *bytes);
+                    }
+                }
+            }
+        }
+        if let (Item::Event(change), false) = (item, notified.is_empty()) {
+            self.ready.push_back(WatchOutput::Notify {
+                watches: notified,
+                event: change.event.to_v2(),
+            });
+        }
+    }
+
+    /// Makes the watches of `item` lagging. Each leaves the index, so no lookup finds it again.
+    fn demote(&mut self, item: Item<'_>, row: &mut usize) {
+        let mut found = Vec::new();
+        while *row < item.rows() && self.fan_out(item.api()).work.has_budget() {
+            self.find(item, *row, DEMOTED_PER_LOOKUP, &mut found);
+            let cost = work::LOOKUP * (1 + 2 * found.len() as u64);
+            self.fan_out(item.api()).work.add(cost);
+            *row += usize::from(found.len() < DEMOTED_PER_LOOKUP);
+            for watch in found.drain(..) {
+                let next = self.owed(&self.cursors[&watch]);
+                self.settle(watch, State::Lagging);
+                let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
+                (cursor.next, cursor.is_demoted) = (next, true);
+            }
+        }
+    }
+}

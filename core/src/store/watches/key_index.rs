@@ -1,0 +1,89 @@
+//! Indexes of history slices by key, which lagging watches share.
+//!
+//! Without them, each of many watches that resume from history would scan all of it. An index costs
+//! several scans to build, so a slice gets one only after watches have wasted that much on it.
+
+use alloc::collections::{BTreeSet, VecDeque};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use crate::ids::ChangeId;
+use crate::store::{Event, SliceId, Value};
+use crate::work::{self, Meter};
+
+/// Watches that catch up together move through the slices together, so few are in use at once.
+const INDEXES_MAX: usize = 8;
+
+/// The indexes of the slices that were scanned last, least recent first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KeyIndexes(VecDeque<KeyIndex>);
+
+#[derive(Clone, Debug)]
+pub(super) struct KeyIndex {
+    slice: SliceId,
+    rows: BTreeSet<(Value, ChangeId)>,
+    /// The rows that watches have visited without a match since the index was last complete.
+    pub(super) wasted: u64,
+}
+
+impl KeyIndexes {
+    pub(super) fn of(&mut self, slice: SliceId) -> &mut KeyIndex {
+        let found = self.0.iter().rposition(|it| it.slice == slice);
+        let index = found.and_then(|at| self.0.remove(at));
+        if self.0.len() == INDEXES_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(index.unwrap_or(KeyIndex {
+            slice,
+            rows: BTreeSet::new(),
+            wasted: 0,
+        }));
+        self.0.back_mut().expect("it was just added")
+    }
+}
+
+impl KeyIndex {
+    /// Whether the index covers `slice`, or scans have wasted `ratio` times the missing rows.
+    pub(super) fn is_worthwhile(&self, slice: &[Arc<Event>], ratio: u64) -> bool {
+        let missing = slice.len().saturating_sub(self.rows.len());
+        self.wasted >= missing as u64 * ratio
+    }
+
+    /// Adds the missing rows of `slice` while there is budget. Returns whether it covers them all.
+    pub(super) fn complete(&mut self, slice: &[Arc<Event>], work: &mut Meter) -> bool {
+        for row in slice.iter().skip(self.rows.len()) {
+            if !work.has_budget() {
+                return false;
+            }
+            work.add(work::LOOKUP);
+            self.rows.insert((row.path.as_key().clone(), row.id));
+        }
+        self.wasted = 0;
+        true
+    }
+
+    /// Selects the `rows` whose key is `first` or a later one that `is_within` accepts, in order.
+    /// `None` if the index has more than `limit` of them, so that a scan is not wasted.
+    pub(super) fn select(
+        &self,
+        rows: &[Arc<Event>],
+        first: &Value,
+        is_within: impl Fn(&[u8]) -> bool,
+        limit: usize,
+    ) -> Option<Vec<Arc<Event>>> {
+        let entries = self.rows.range((first.clone(), rows.first()?.id)..);
+        let entries = entries.take_while(|(key, _)| is_within(key));
+        let mut ids: Vec<_> = entries.take(limit + 1).map(|&(_, id)| id).collect();
+        if ids.len() > limit {
+            return None;
+        }
+        ids.sort_unstable();
+        let found = |id| rows.binary_search_by_key(id, |row| row.id).ok();
+        Some(
+            ids.iter()
+                .filter_map(found)
+                .map(|at| rows[at].clone())
+                .collect(),
+        )
+    }
+}

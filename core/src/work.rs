@@ -1,0 +1,71 @@
+//! Counts a replica's work, so that no step takes long, whatever clients request.
+//!
+//! A *step* is everything that a driver does with one reading of the clock, up to the next
+//! [`Input::Deadline`](crate::replica::Input::Deadline). Applying entries, serving reads, offering
+//! events to the watches of each API and scanning history each have their own budget per step, so
+//! that none can starve another. Work beyond a budget waits for the next step, which
+//! [`Replica::deadline`](crate::Replica::deadline) requests at once. Heartbeats, votes and
+//! replication run in between.
+//!
+//! A unit of work takes roughly 200 ns. The constants below are the costs of the basic operations.
+
+use core::fmt;
+
+/// Comparing one key, or visiting one row or watch.
+pub(crate) const VISIT: u64 = 1;
+/// Searching or changing a tree.
+pub(crate) const LOOKUP: u64 = 2;
+/// Sending one event to one watch.
+pub(crate) const DELIVERY: u64 = 4;
+/// Changing one key, recording one row in history, or serving one small read.
+pub(crate) const ROW: u64 = 8;
+
+/// The cost of encoding and hashing this many bytes.
+pub(crate) const fn of_bytes(bytes: usize) -> u64 {
+    bytes as u64 / 256
+}
+
+/// Counts one kind of work against the budget of the current step.
+#[derive(Clone, Copy)]
+pub(crate) struct Meter {
+    done: u64,
+    /// The value of `done` at which the budget is spent.
+    limit: u64,
+}
+
+impl Default for Meter {
+    /// A meter without a limit.
+    fn default() -> Self {
+        Self {
+            done: 0,
+            limit: u64::MAX,
+        }
+    }
+}
+
+impl Meter {
+    pub(crate) const fn add(&mut self, units: u64) {
+        self.done += units;
+    }
+
+    /// Whether the step may begin another operation, which can then exceed the budget.
+    pub(crate) const fn has_budget(&self) -> bool {
+        self.done < self.limit
+    }
+
+    pub(crate) const fn begin_step(&mut self, budget: u64) {
+        self.limit = self.done.saturating_add(budget);
+    }
+
+    /// All work counted so far.
+    pub(crate) const fn done(&self) -> u64 {
+        self.done
+    }
+}
+
+/// Omits the count, because the exhaustive search tells states apart by this text.
+impl fmt::Debug for Meter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Meter").field(&self.has_budget()).finish()
+    }
+}

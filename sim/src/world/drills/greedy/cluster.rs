@@ -1,0 +1,178 @@
+//! Three members on a healthy network, whose steps take time in proportion to their counted work.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+
+use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
+use quorate_core::replica::{Input, Output};
+use quorate_core::store::Store;
+use quorate_core::{
+    Config, Duration, HardState, Instant, LogId, NodeId, Policy, RecoveredState, Replica, WriteSeq,
+};
+
+use crate::check::{Violation, ensure};
+use crate::rng::Draw;
+use crate::world::node::bootstrap_record;
+
+pub(super) const MEMBERS: usize = 3;
+
+/// Members are fifty times slower than real ones, so that a load of a thousand keys or watches has
+/// the effect of a large one.
+const UNIT: Duration = Duration::from_micros(10);
+/// The duration of a step without counted work.
+const STEP_MIN: Duration = Duration::from_micros(50);
+/// The time for a message or a sync.
+const LATENCY: Duration = Duration::from_micros(300);
+/// The work that grows with the size of one request, for the largest one here.
+const REQUEST_WORK_MAX: u64 = 200;
+
+pub(super) struct Cluster {
+    pub(super) members: Vec<Member>,
+    pub(super) now: Instant,
+    pub(super) config: Config,
+    inputs: u64,
+}
+
+pub(super) struct Member {
+    pub(super) replica: Replica,
+    /// By time of arrival, then in order.
+    inbox: BTreeMap<(Instant, u64), Input>,
+    busy_until: Instant,
+}
+
+/// Production's policy, scaled down like the members' speed.
+fn policy(config: &Config) -> Policy {
+    let mut policy = Policy::production(config, 0);
+    policy.removal_step = NonZeroUsize::new(8);
+    policy.write_cost_max = Some(8_192);
+    let limits = &mut policy.thresholds;
+    (limits.step_work_max, limits.offer_backlog_max) = (128, 1_024);
+    (limits.matched_rows_max, limits.inline_history_units) = (4, 4);
+    policy
+}
+
+impl Cluster {
+    pub(super) fn new(draw: &mut Draw) -> Self {
+        let config = Config {
+            watch_scan_max: 16,
+            expiry_batch_max: 4,
+            ..Config::default()
+        };
+        let (record, now) = (bootstrap_record(MEMBERS), Instant::default());
+        let members = record.nodes().map(|(node, _)| {
+            let recovered = RecoveredState {
+                birth: record.clone(),
+                node,
+                hard_state: HardState::default(),
+                store: Store::new(),
+                log_start: LogId::ZERO,
+                entries: Vec::new(),
+                persisted: WriteSeq::ZERO,
+                held: None,
+                seed: draw.next_u64(),
+            };
+            let options = ClusterOptions::new(ClusterSecret([0; 32]));
+            let mut replica = Replica::with_cluster(config.clone(), recovered, options, now);
+            replica.handle_input(now, Input::SetPolicy(policy(&config)));
+            for (peer, identity) in record.nodes().filter(|it| it.0 != node) {
+                let connected = Input::PeerConnected {
+                    peer,
+                    disk: identity.disk,
+                    format_max: ClusterFormat::LATEST,
+                };
+                replica.handle_input(now, connected);
+            }
+            Member {
+                replica,
+                inbox: BTreeMap::new(),
+                busy_until: now,
+            }
+        });
+        Self {
+            members: members.collect(),
+            now,
+            config,
+            inputs: 0,
+        }
+    }
+
+    /// Sends a client's input to a member.
+    pub(super) fn send(&mut self, member: usize, input: Input) {
+        self.deliver(member, self.now, input);
+    }
+
+    fn deliver(&mut self, member: usize, sent: Instant, input: Input) {
+        self.inputs += 1;
+        let inbox = &mut self.members[member].inbox;
+        inbox.insert((sent + LATENCY, self.inputs), input);
+    }
+
+    /// Runs the next step of any member, as the runtime's driver does. Returns the member, and its
+    /// outputs for clients.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the rest go to clients")]
+    pub(super) fn step(&mut self) -> Result<(usize, Vec<Output>), Violation> {
+        let due = self.members.iter().map(Member::next_step);
+        let (now, index) = due.zip(0..).min().expect("there are members");
+        self.now = now;
+        let outputs = self.members[index].step(now, index, &self.config)?;
+        let (from, end) = (self.id(index), self.members[index].busy_until);
+        let mut for_clients = Vec::new();
+        for output in outputs {
+            match output {
+                Output::Persist(write) => {
+                    self.deliver(index, end, Input::Persisted { through: write.seq });
+                }
+                Output::Send { to, message } => {
+                    let to = (0..MEMBERS).find(|&it| self.id(it) == to);
+                    let to = to.expect("members send to members");
+                    self.deliver(to, end, Input::Receive { from, message });
+                }
+                other => for_clients.push(other),
+            }
+        }
+        Ok((index, for_clients))
+    }
+
+    fn id(&self, member: usize) -> NodeId {
+        self.members[member].replica.raft().id()
+    }
+}
+
+impl Member {
+    fn next_step(&self) -> Instant {
+        let arrival = self.inbox.keys().next().map(|&(at, _)| at);
+        let due = arrival.into_iter().chain(self.replica.deadline()).min();
+        due.expect("a member has timers").max(self.busy_until)
+    }
+
+    fn step(
+        &mut self,
+        now: Instant,
+        index: usize,
+        config: &Config,
+    ) -> Result<Vec<Output>, Violation> {
+        let (replica, mut outputs) = (&mut self.replica, Vec::new());
+        let mut before = replica.work_done();
+        let mut total = 0;
+        let mut check = |replica: &Replica| {
+            let work = replica.work_done() - std::mem::replace(&mut before, replica.work_done());
+            total += work;
+            let bound = replica.policy().step_work_bound(config).unwrap_or(0);
+            let bound = bound + REQUEST_WORK_MAX + replica.watches().len() as u64 / 4;
+            ensure(work <= bound, "B8", &[index], || {
+                format!("a step of n{index} does {work} units of work; the bound is {bound}")
+            })
+        };
+        while let Some(entry) = self.inbox.first_entry().filter(|it| it.key().0 <= now) {
+            replica.handle_input(now, entry.remove());
+        }
+        if replica.deadline().is_some_and(|at| at <= now) {
+            check(replica)?;
+            replica.handle_input(now, Input::Deadline);
+        }
+        outputs.extend(std::iter::from_fn(|| replica.poll_output(now)));
+        check(replica)?;
+        self.busy_until = now + STEP_MIN + UNIT * u32::try_from(total).unwrap_or(u32::MAX);
+        Ok(outputs)
+    }
+}

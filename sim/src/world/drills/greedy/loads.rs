@@ -1,0 +1,252 @@
+//! What a greedy client does: one load for each kind of work that a client can multiply.
+
+use quorate_core::replica::Input;
+use quorate_core::store::v3::{self, Call, Compare, KeyRange, Op, Relation, Request, Target, Txn};
+use quorate_core::store::{
+    AuthEdit, Command, Delete, Filter, Grant, Operation, Path, Role, Scope, User,
+};
+use quorate_core::{RequestId, V2Index, WatchId};
+
+/// The number of keys, watches or requests in a load.
+const SIZE: u64 = 1_000;
+const HOT_PUTS: u64 = 30;
+const LEASE: i64 = 1;
+const STREAM: u64 = 1;
+const USER: &str = "greedy";
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Load {
+    HotKey(Api),
+    DeleteWatchedKeys(Api),
+    ResumeWatches(Api),
+    CloseStream,
+    Writes,
+    Reads,
+    Keepalives,
+    RevokeLease,
+    Comparisons,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Api {
+    V2,
+    V3,
+}
+
+pub(super) const LOADS: [Load; 12] = [
+    Load::HotKey(Api::V2),
+    Load::HotKey(Api::V3),
+    Load::DeleteWatchedKeys(Api::V2),
+    Load::DeleteWatchedKeys(Api::V3),
+    Load::ResumeWatches(Api::V2),
+    Load::ResumeWatches(Api::V3),
+    Load::CloseStream,
+    Load::Writes,
+    Load::Reads,
+    Load::Keepalives,
+    Load::RevokeLease,
+    Load::Comparisons,
+];
+
+/// The inputs of a load. Each phase arrives at once, after the one before it is complete.
+#[derive(Default)]
+pub(super) struct Script {
+    /// The last phase is the load, and the others prepare it.
+    pub(super) phases: Vec<Vec<Input>>,
+    /// The events that the client's watches must get.
+    pub(super) events: u64,
+    /// Whether the member may refuse requests of the last phase.
+    pub(super) is_excessive: bool,
+    requests: u64,
+}
+
+impl Load {
+    pub(super) fn script(self) -> Script {
+        let mut script = Script::default();
+        let hot = |_| "/hot".to_owned();
+        let grant = Request::Grant {
+            id: LEASE,
+            ttl: 600,
+        };
+        match self {
+            Self::HotKey(api) => {
+                script.watches(api, false, hot);
+                script.calls(None, (0..HOT_PUTS).map(|_| put("/hot", 0)));
+                script.events = SIZE * HOT_PUTS;
+            }
+            Self::DeleteWatchedKeys(api) => {
+                script.keys(0);
+                script.watches(api, false, key);
+                match api {
+                    Api::V2 => script.propose(Operation::Delete(Delete {
+                        path: path("/k"),
+                        scope: Scope::Tree,
+                    })),
+                    Api::V3 => script.calls(None, [delete_all()]),
+                }
+                script.events = SIZE;
+            }
+            Self::ResumeWatches(api) => {
+                script.keys(0);
+                script.watches(api, true, key);
+                script.events = SIZE;
+            }
+            Self::CloseStream => {
+                script.watches(Api::V3, false, key);
+                let close = Input::CloseStream { stream: STREAM };
+                script.phases.push(vec![close]);
+            }
+            Self::Writes => script.keys(0),
+            Self::Reads => {
+                let read = Request::Kv(Op::Range(all_keys().into()));
+                script.calls(None, (0..SIZE).map(|_| read.clone()));
+            }
+            Self::Keepalives => {
+                script.calls(None, [grant]);
+                script.keys(LEASE);
+                script.propose(restrict_user());
+                script.calls(Some(USER), (0..SIZE / 2).map(|_| Request::KeepAlive(LEASE)));
+            }
+            Self::RevokeLease => {
+                script.calls(None, [grant]);
+                script.keys(LEASE);
+                script.calls(None, [Request::Revoke(LEASE)]);
+            }
+            Self::Comparisons => {
+                script.keys(0);
+                let counts = [200].into_iter().chain([6; 40]);
+                script.calls(None, counts.map(compare_all));
+                script.is_excessive = true;
+            }
+        }
+        script
+    }
+}
+
+impl Script {
+    fn next_request(&mut self) -> RequestId {
+        self.requests += 1;
+        RequestId(self.requests)
+    }
+
+    fn calls(&mut self, user: Option<&str>, requests: impl IntoIterator<Item = Request>) {
+        let calls = requests.into_iter().map(|request| Input::Call {
+            request: self.next_request(),
+            call: Call {
+                user: user.map(str::to_owned),
+                request,
+            },
+            admitted: None,
+        });
+        let calls = calls.collect();
+        self.phases.push(calls);
+    }
+
+    fn propose(&mut self, operation: Operation) {
+        let command = Command {
+            client: None,
+            admitted: None,
+            operation,
+        };
+        let request = self.next_request();
+        self.phases.push(vec![Input::Propose { request, command }]);
+    }
+
+    fn keys(&mut self, lease: i64) {
+        self.calls(None, (0..SIZE).map(|n| put(&key(n), lease)));
+    }
+
+    fn watches(&mut self, api: Api, from_start: bool, key: impl Fn(u64) -> String) {
+        let watches = (0..SIZE).map(|n| match api {
+            Api::V2 => Input::Watch {
+                watch: WatchId(n + 1),
+                filter: Filter {
+                    path: path(&key(n)),
+                    recursive: false,
+                },
+                // A new cluster skips the first two indexes.
+                since: from_start.then_some(V2Index(3)),
+                credit: u32::MAX,
+            },
+            Api::V3 => watch(STREAM, WatchId(n + 1), &key(n), from_start),
+        });
+        self.phases.push(watches.collect());
+    }
+}
+
+pub(super) fn watch(stream: u64, watch: WatchId, key: &str, from_start: bool) -> Input {
+    Input::WatchV3 {
+        stream,
+        watch,
+        filter: v3::Watch {
+            keys: KeyRange::new(key.as_bytes(), b""),
+            start_revision: from_start.into(),
+            ..v3::Watch::default()
+        },
+        credit: u32::MAX,
+    }
+}
+
+pub(super) fn put(key: &str, lease: i64) -> Request {
+    Request::Kv(Op::Put(v3::Put {
+        key: key.into(),
+        lease,
+        ..v3::Put::default()
+    }))
+}
+
+/// Half of the keys are in each of two directories.
+fn key(n: u64) -> String {
+    format!("/k/{}/{n}", ["a", "c"][usize::from(n % 2 == 1)])
+}
+
+fn path(key: &str) -> Path {
+    Path::new(key.as_bytes()).expect("it is a path")
+}
+
+fn all_keys() -> KeyRange {
+    KeyRange::new(b"/k/", b"/k0")
+}
+
+fn delete_all() -> Request {
+    Request::Kv(Op::Delete(v3::Delete {
+        keys: all_keys(),
+        prev_kv: false,
+    }))
+}
+
+fn compare_all(times: usize) -> Request {
+    let compare = Compare {
+        keys: all_keys(),
+        relation: Relation::Greater,
+        target: Target::Version(0),
+    };
+    Request::Kv(Op::Txn(Txn {
+        compare: vec![compare; times],
+        success: vec![Op::Delete(v3::Delete {
+            keys: KeyRange::new(b"/missing", b""),
+            prev_kv: false,
+        })],
+        failure: Vec::new(),
+    }))
+}
+
+/// Grants the user both directories, but not the keys between them.
+fn restrict_user() -> Operation {
+    let user = User {
+        password: String::new(),
+        roles: Some(vec![USER.to_owned()]),
+    };
+    let role = Role {
+        read: None,
+        write: None,
+    };
+    let grants = [(b"/k/a/", b"/k/a0"), (b"/k/c/", b"/k/c0")];
+    let grants = grants.map(|(key, end)| Grant::new(key, end, true, true));
+    Operation::Authorize(vec![
+        AuthEdit::User(USER.to_owned(), Some(user)),
+        AuthEdit::Role(USER.to_owned(), Some(role)),
+        AuthEdit::Grants(USER.to_owned(), grants.to_vec()),
+        AuthEdit::Enabled(true),
+    ])
+}
