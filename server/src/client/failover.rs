@@ -34,6 +34,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long without a response, new requests prefer other members.
 const SUSPECT_AFTER: Duration = Duration::from_secs(2);
 
+/// In TLS 1.3, a server refuses a client certificate after the handshake. If its alert arrives
+/// before the request is written, hyper discards the alert, and only another attempt can show it.
+const UNSENT_ATTEMPTS_MAX: usize = 8;
+
 /// The default time for which a failed endpoint is tried last.
 const FAILURE_WAIT: Duration = Duration::from_secs(5);
 
@@ -273,7 +277,20 @@ impl Failover {
         if let Some(http3) = &self.http3 {
             return Box::pin(http3.request(request)).await;
         }
-        match self.connector.current().request(request).await {
+        let client = self.connector.current();
+        let is_tls = request.uri().scheme_str() == Some("https");
+        let mut attempts_left = if is_tls { UNSENT_ATTEMPTS_MAX } else { 1 };
+        let result = loop {
+            attempts_left -= 1;
+            if attempts_left == 0 {
+                break client.request(request).await;
+            }
+            match client.request(request.clone()).await {
+                Err(error) if closed_before_request(&error) => {}
+                result => break result,
+            }
+        };
+        match result {
             Ok(response) => Ok(response.map(|body| body.map_err(io::Error::other).boxed())),
             Err(error) => Err(AttemptError::new(&error, !error.is_connect())),
         }
@@ -325,4 +342,12 @@ fn cannot_serve(request: &Outgoing, status: StatusCode) -> bool {
         StatusCode::SERVICE_UNAVAILABLE => health::is_probe(request.target.path()),
         _ => false,
     }
+}
+
+/// Whether the connection ended before any of the request was written.
+fn closed_before_request(error: &dyn std::error::Error) -> bool {
+    let cause = error
+        .source()
+        .and_then(|it| it.downcast_ref::<hyper::Error>());
+    cause.is_some_and(|cause| cause.is_canceled() || cause.is_closed())
 }
