@@ -9,6 +9,7 @@ use quorate_core::{Index, RequestError, Term, WatchId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::storage::files::Directory;
+use crate::storage::slice_cache::SliceCache;
 
 /// Concurrent evaluations on blocking threads, without and with history from disk.
 const SCANS_MAX: usize = 8;
@@ -64,6 +65,7 @@ pub(crate) struct V3Shared {
     term: AtomicU64,
     next_id: AtomicU64,
     pub(crate) history: Directory,
+    pub(crate) slices: SliceCache,
     pub(crate) scans: Arc<Semaphore>,
     pub(crate) disk_scans: Arc<Semaphore>,
     pub(crate) queued_scans: Semaphore,
@@ -76,6 +78,7 @@ impl V3Shared {
             term: AtomicU64::new(0),
             next_id: AtomicU64::new(FIRST_ID),
             history,
+            slices: SliceCache::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             disk_scans: Arc::new(Semaphore::new(DISK_SCANS_MAX)),
             queued_scans: Semaphore::new(QUEUED_SCANS_MAX),

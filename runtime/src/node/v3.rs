@@ -141,7 +141,8 @@ fn evaluate(
         if !is_wanted() {
             return Err(HistoryLost);
         }
-        history::read(&shared.v3.history, slice).map_err(|what| {
+        let read = || history::read(&shared.v3.history, slice);
+        shared.v3.slices.get(slice, read).map_err(|what| {
             warn!(%slice, what, "cannot read a history slice; reporting the revision as compacted");
             HistoryLost
         })

@@ -10,5 +10,6 @@ pub(crate) mod local_state;
 mod prefill;
 pub(crate) mod recovery;
 pub(crate) mod reserve;
+pub(crate) mod slice_cache;
 pub(crate) mod snapshot_source;
 pub(crate) mod tables;
