@@ -539,6 +539,7 @@ impl Replica {
             RaftOutput::Commit(entries) => {
                 for entry in entries.iter() {
                     let live_bytes = self.store.live_bytes();
+                    let had_begun = self.store.is_mid_entry();
                     let is_ready = self.store.work.has_budget() && self.store.prepare(entry);
                     self.schedule
                         .freed(live_bytes.saturating_sub(self.store.live_bytes()));
@@ -547,6 +548,11 @@ impl Replica {
                         break;
                     }
                     self.apply(now, entry);
+                    // Reads have waited for this entry, and would wait for the next one too.
+                    if had_begun && self.requests.reads() > 0 {
+                        self.raft.pause_delivery();
+                        break;
+                    }
                 }
             }
             RaftOutput::ReadReady { request, index } => {

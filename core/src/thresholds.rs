@@ -39,7 +39,8 @@ pub struct Thresholds {
     /// of busy keys catch up from history instead.
     pub offer_backlog_max: u64,
     /// The most rows that are matched against a watch one by one. Beyond it, a revision goes to the
-    /// watch's reader unfiltered, and a scan consults the slice's index.
+    /// watch's reader unfiltered, a scan consults the slice's index, and reads share the
+    /// newest rows instead of copying them.
     pub matched_rows_max: usize,
     /// A history slice gets an index by key once watches have scanned it this many times.
     pub scans_per_index: u64,

@@ -14,15 +14,20 @@ use crate::store::{Command, Operation};
 use crate::time::Instant;
 use crate::work::Meter;
 
-/// A write that costs at most this fraction of the limit is never refused as busy, so that one
-/// client's costly transactions do not fail ordinary ones.
-const CHEAP_WRITE_DIVISOR: u64 = 4096;
+/// Writes below this cost, such as those of a lock, are not counted.
+const COUNTED_COST_MIN: u64 = 1024;
+/// A write that costs at most this fraction of the limit may take the sum to twice the limit, so
+/// that one client's costly transactions do not fail ordinary ones.
+const CHEAP_WRITE_DIVISOR: u64 = 256;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Budget {
     /// The clock reading of the current step.
     step: Instant,
+    /// Reads that have waited.
     pub(super) reads: Meter,
+    /// Local reads that are served on arrival. Those beyond the budget wait.
+    pub(super) local_reads: Meter,
     /// The estimated costs of this member's costly writes in flight, and their sum.
     costs: BTreeMap<RequestId, u64>,
     cost_in_flight: u64,
@@ -43,7 +48,8 @@ impl Replica {
     /// clock.
     #[must_use]
     pub const fn work_done(&self) -> u64 {
-        self.store.work.done() + self.budget.reads.done() + self.watches.work_done()
+        let reads = self.budget.reads.done() + self.budget.local_reads.done();
+        self.store.work.done() + reads + self.watches.work_done()
     }
 
     /// Whether work is waiting for the next step.
@@ -74,6 +80,7 @@ impl Replica {
         let budget = self.step_budget();
         self.store.work.begin_step(budget);
         self.budget.reads.begin_step(budget);
+        self.budget.local_reads.begin_step(budget);
         self.watches.begin_step(budget);
     }
 
@@ -102,8 +109,10 @@ impl Replica {
             self.reply_applied(now, request, Ok(ReplyBody::V3(outcome)));
             return true;
         }
-        if cost > limit / CHEAP_WRITE_DIVISOR {
-            if self.budget.cost_in_flight + cost > limit {
+        if cost >= COUNTED_COST_MIN {
+            let is_cheap = cost <= limit / CHEAP_WRITE_DIVISOR;
+            let sum_max = limit.saturating_mul(1 + u64::from(is_cheap));
+            if self.budget.cost_in_flight + cost > sum_max {
                 self.reply(request, Err(RequestError::Busy));
                 return true;
             }

@@ -95,12 +95,12 @@ impl Policy {
     #[must_use]
     pub fn step_work_bound(&self, config: &Config) -> Option<u64> {
         let (rows, limits) = (self.removal_step?.get() as u64, &self.thresholds);
-        // Five activities have a budget, and each can begin one more operation within it.
+        // Six activities have a budget, and each can begin one more operation within it.
         let entry = rows * (2 * work::ROW + limits.comparisons_per_unit as u64 * work::VISIT)
             + u64::from(config.expiry_batch_max) * 2 * work::ROW;
         let history = (rows + limits.inline_history_units as u64) * work::ROW;
         let scan = (config.watch_scan_max + limits.matched_rows_max) as u64 * work::ROW;
-        Some(5 * (limits.step_work_max + 8 * work::ROW) + entry + history + scan)
+        Some(6 * (limits.step_work_max + 8 * work::ROW) + entry + history + scan)
     }
 }
 

@@ -6,7 +6,7 @@ use super::{Replica, ReplyBody};
 use crate::ids::{Index, RequestId, V2Index};
 use crate::protocol::{Refusal, RequestError, StoreError};
 use crate::store::v3::Call;
-use crate::store::{Consistency, Query};
+use crate::store::{Consistency, Query, Store};
 use crate::time::Instant;
 use crate::work;
 
@@ -27,6 +27,13 @@ pub(super) enum Read {
 }
 
 impl Read {
+    fn cost(&self, store: &Store) -> u64 {
+        match self {
+            Self::V2(_) => work::ROW,
+            Self::V3 { call, .. } | Self::LeaseCheck { call, .. } => store.read_cost(call),
+        }
+    }
+
     fn consistency(&self) -> Consistency {
         match self {
             Self::V2(query) => query.consistency,
@@ -53,8 +60,11 @@ impl Replica {
         }
         match read.consistency() {
             Consistency::Local { at_least }
-                if at_least <= self.store.revision() && !self.store.is_mid_entry() =>
+                if at_least <= self.store.revision()
+                    && !self.store.is_mid_entry()
+                    && self.budget.local_reads.has_budget() =>
             {
+                self.budget.local_reads.add(read.cost(&self.store));
                 self.serve_read(now, request, read);
             }
             Consistency::Local { at_least } => {
@@ -76,10 +86,7 @@ impl Replica {
         else {
             return false;
         };
-        self.budget.reads.add(match &read {
-            Read::V2(_) => work::ROW,
-            Read::V3 { call, .. } | Read::LeaseCheck { call, .. } => self.store.read_cost(call),
-        });
+        self.budget.reads.add(read.cost(&self.store));
         self.serve_read(now, request, read);
         true
     }

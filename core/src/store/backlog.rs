@@ -220,6 +220,7 @@ impl Store {
         self.work.add(row_work(&event));
         self.tombstones.update(&mut self.tracker, &event);
         self.history.push(&mut self.tracker, event);
+        self.history.end_part(self.thresholds.matched_rows_max);
     }
 }
 

@@ -184,6 +184,9 @@ struct Open {
     events: Vec<Arc<Event>>,
     /// For the [`KeyFilter`].
     key_hashes: Vec<u64>,
+    /// Shared copies of the first `rows_in_parts` events.
+    parts: Vec<Segment>,
+    rows_in_parts: usize,
     bytes: u64,
     hash: u128,
     /// Rows from here on have not been taken by a checkpoint.
@@ -287,6 +290,7 @@ impl History {
         for row in rows {
             history.push(tracker, row);
         }
+        history.end_part(0);
         history.open.fresh = history.open.events.len();
         history.open.stored = history.open.fresh;
         history

@@ -92,7 +92,7 @@ struct Cursor {
     state: State,
     /// The slice on disk that it is reading or waiting for.
     slice: Option<SliceId>,
-    /// It lags only because the member put off its events, and has had credit since.
+    /// The member has put off its events, and it has not caught up since.
     is_demoted: bool,
 }
 
@@ -150,7 +150,7 @@ pub struct Watches {
     /// Counts the work of catching up, and of closing streams.
     scan_work: Meter,
     indexes: KeyIndexes,
-    /// The last large revision that was copied from the open slice, while a watch holds it.
+    /// The last large revision that was copied from its slice, while a watch holds it.
     last_copy: Option<Weak<[Arc<Event>]>>,
     ranges: Ranges,
     ready: VecDeque<WatchOutput>,
@@ -534,11 +534,11 @@ impl Watches {
         }
         let cursor = self.cursors.get_mut(&watch).expect("it was there above");
         cursor.state = state;
-        if !matches!(state, State::Lagging | State::Waiting) {
-            cursor.is_demoted = false;
-            if let Some(slice) = cursor.slice.take() {
-                self.cold.leave(slice, watch);
-            }
+        cursor.is_demoted &= state != State::Live;
+        if !matches!(state, State::Lagging | State::Waiting)
+            && let Some(slice) = cursor.slice.take()
+        {
+            self.cold.leave(slice, watch);
         }
         match state {
             State::Live => match &cursor.filter {

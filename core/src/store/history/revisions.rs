@@ -5,10 +5,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Closed, EventLocation, History, KeyFilter, SliceEvents, SliceInfo};
+use super::{Closed, EventLocation, History, KeyFilter, Open, SliceEvents, SliceInfo};
 use crate::ids::V3Revision;
 use crate::store::SystemTable;
-use crate::store::tag::Effect;
 use crate::store::{Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
 
@@ -47,7 +46,37 @@ impl Closed {
     }
 }
 
+impl Open {
+    /// The rows that are in no part yet, if there are any.
+    fn last_part(&self, keys: Option<KeyFilter>) -> Option<Segment> {
+        let rows = &self.events[self.rows_in_parts..];
+        Some(Segment {
+            last: rows.last()?.v3_revision(),
+            keys,
+            rows: SegmentRows::Hot(rows.into()),
+        })
+    }
+}
+
 impl History {
+    /// Makes the newest rows of the open slice a part, if there are more than `rows_min`. Reads
+    /// share the parts, so that none has to copy the slice.
+    pub(in crate::store) fn end_part(&mut self, rows_min: usize) {
+        let open = &mut self.open;
+        let hashes = &open.key_hashes[open.rows_in_parts..];
+        if hashes.len() > rows_min {
+            open.parts
+                .extend(open.last_part(Some(KeyFilter::new(hashes))));
+            open.rows_in_parts = open.events.len();
+        }
+    }
+
+    /// The most references that [`segments`](Self::segments) takes.
+    pub(in crate::store) fn references(&self) -> usize {
+        let open = &self.open;
+        self.closed.len() + open.parts.len() + open.events.len() - open.rows_in_parts
+    }
+
     pub(in crate::store) fn revision_rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         self.closed.iter().filter_map(Closed::revision_row)
     }
@@ -93,13 +122,11 @@ impl History {
         EventLocation::Hot(&rows[rows.partition_point(|row| row.v3_revision() < revision)..])
     }
 
-    /// Segments that include the revisions in `(after, through]`, oldest first. If only one `key`
-    /// is to be read, at `after`, the open slice contributes only its first event.
+    /// Segments that include the revisions in `(after, through]`, oldest first.
     pub(in crate::store) fn segments(
         &self,
         after: V3Revision,
         through: V3Revision,
-        key: Option<&[u8]>,
     ) -> Vec<Segment> {
         let mut segments = Vec::new();
         let mut reached = after;
@@ -118,28 +145,14 @@ impl History {
             }
         }
         if reached < through {
-            let rows = &self.open.events;
-            let end_of = |revision| rows.partition_point(|row| row.v3_revision() <= revision);
-            let span = end_of(reached)..end_of(through);
-            let rows = match key {
-                None => rows[span].into(),
-                Some(key) => {
-                    let hash = KeyFilter::hash(key);
-                    let hashes = self.open.key_hashes[span.clone()].iter().zip(&rows[span]);
-                    let events = hashes.filter(|it| *it.0 == hash).map(|it| it.1);
-                    let mut events = events.filter(|row| row.effect() != Effect::None);
-                    events
-                        .find(|row| *row.path == *key)
-                        .cloned()
-                        .into_iter()
-                        .collect()
-                }
-            };
-            segments.push(Segment {
-                last: through,
-                keys: None,
-                rows: SegmentRows::Hot(rows),
-            });
+            let parts = &self.open.parts;
+            let parts = &parts[parts.partition_point(|it| it.last <= reached)..];
+            // A part can end inside a revision, so the one after `through` may be needed too.
+            let needed = parts.partition_point(|it| it.last <= through) + 1;
+            segments.extend(parts.iter().take(needed).cloned());
+            if needed > parts.len() {
+                segments.extend(self.open.last_part(None));
+            }
         }
         segments
     }

@@ -104,11 +104,7 @@ impl Store {
             let (keys, revision) = cache
                 .nearest(now, &range.keys, range.revision)
                 .unwrap_or((live, current));
-            let key = range.keys.end.is_empty().then_some(&*range.keys.key);
-            Source {
-                history: self.history.segments(range.revision, revision, key),
-                ..self.source(keys, revision, revision)
-            }
+            self.source(keys, revision, range.revision)
         } else {
             if range.is_page(live) {
                 cache.insert(
@@ -154,7 +150,7 @@ impl Store {
             revision,
             floor: self.v3_floor(),
             cheap_keys: self.thresholds.cheap_read_keys,
-            history: self.history.segments(oldest, revision, None),
+            history: self.history.segments(oldest, revision),
         }
     }
 }

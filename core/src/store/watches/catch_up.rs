@@ -213,11 +213,12 @@ impl Watches {
     /// The rows of `revision` as a part of a shared array, usually without copying them.
     fn share(&mut self, slice: Slice<'_>, revision: &[Arc<Event>]) -> (SliceEvents, Range<usize>) {
         let first = revision[0].id;
-        if let Some(shared) = slice.shared {
+        // An unread batch keeps its array alive, so that must not be much larger than the revision.
+        if let Some(shared) = slice.shared.filter(|it| it.len() <= 2 * revision.len()) {
             let start = shared.partition_point(|row| row.id < first);
             return (shared.clone(), start..start + revision.len());
         }
-        // The open slice has a limited size, because a huge revision closes it.
+        // The copy has a limited size, because a huge revision closes its slice and is most of it.
         let copy = self.last_copy.as_ref().and_then(|it| it.upgrade());
         let is_same = |copy: &SliceEvents| copy[0].id == first && copy.len() == revision.len();
         let copy = copy.filter(is_same).unwrap_or_else(|| {

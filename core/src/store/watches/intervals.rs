@@ -98,7 +98,7 @@ fn insert(tree: Tree, range: &KeyRange, watch: WatchId) -> Box<Node> {
     };
     match range.cmp(&node.range) {
         Ordering::Equal => _ = node.watches.insert(watch),
-        order => {
+        order @ (Ordering::Less | Ordering::Greater) => {
             let child = &mut node.children[usize::from(order.is_gt())];
             *child = Some(insert(child.take(), range, watch));
         }
@@ -109,7 +109,7 @@ fn insert(tree: Tree, range: &KeyRange, watch: WatchId) -> Box<Node> {
 fn remove(mut node: Box<Node>, range: &KeyRange, watch: WatchId) -> Tree {
     match range.cmp(&node.range) {
         Ordering::Equal => _ = node.watches.remove(&watch),
-        order => {
+        order @ (Ordering::Less | Ordering::Greater) => {
             let child = &mut node.children[usize::from(order.is_gt())];
             *child = child.take().and_then(|it| remove(it, range, watch));
         }

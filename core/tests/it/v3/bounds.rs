@@ -253,8 +253,20 @@ fn costly_transactions_are_refused_before_the_log() {
         txn((0..count).flat_map(|n| [put(&key(n), "w"), range.clone()]))
     };
     let last = member.replica.raft().last();
-    member.calls([comparing(105), pairs(600)].map(Request::Kv));
-    assert_eq!(member.replies, vec![Ok(Err(Error::TooCostly)); 2]);
+    let range = Op::Range(keys("/", "0").into());
+    let scattered = (0..5_000).map(|n| put(&key(n), "w"));
+    let of_empty_range = when(keys("e", "f"), Relation::Equal, Target::Version(0), vec![]);
+    let costly = [
+        comparing(105),
+        pairs(600),
+        txn([range.clone()].into_iter().chain(scattered)),
+        txn(vec![range; 10_000].into_iter().chain([put("x", "")])),
+        txn(vec![of_empty_range; 2_000]
+            .into_iter()
+            .chain([put("x", "")])),
+    ];
+    member.calls(costly.map(Request::Kv));
+    assert_eq!(member.replies, vec![Ok(Err(Error::TooCostly)); 5]);
     assert_eq!(member.replica.raft().last(), last);
 
     // One at a time fits, and ordinary transactions pass meanwhile.
@@ -271,6 +283,26 @@ fn costly_transactions_are_refused_before_the_log() {
     ));
     member.calls([Request::Kv(pairs(64)), Request::Kv(comparing(80))]);
     assert!(matches!(member.replies[..], [Ok(Ok(_)), Ok(Ok(_))]));
+}
+
+#[test]
+fn reads_are_served_between_long_entries() {
+    let mut member = Member::new();
+    member.put_keys(20_000, 0);
+    let read = Request::Kv(Op::Range(keys("x", "").into()));
+    member.calls(
+        vec![Request::Kv(comparing(1)); 20]
+            .into_iter()
+            .chain([read]),
+    );
+    let is_read = |it: &_| matches!(it, Ok(Ok(Reply::Kv(OpResult::Range { .. }))));
+    assert!(
+        member
+            .replies
+            .iter()
+            .position(is_read)
+            .is_some_and(|at| at <= 1)
+    );
 }
 
 #[test]

@@ -98,8 +98,13 @@ impl Load {
             }
             Self::Writes => script.keys(0),
             Self::Reads => {
-                let read = Request::Kv(Op::Range(all_keys().into()));
-                script.calls(None, (0..SIZE).map(|_| read.clone()));
+                let read = |n| {
+                    Request::Kv(Op::Range(v3::Range {
+                        serializable: n % 2 == 0,
+                        ..all_keys().into()
+                    }))
+                };
+                script.calls(None, (0..SIZE).map(read));
             }
             Self::Keepalives => {
                 script.calls(None, [grant]);
