@@ -111,9 +111,9 @@ fn run(keys: usize, rate: Option<usize>) -> io::Result<bool> {
 }
 
 fn leader(cluster: &Cluster) -> io::Result<usize> {
-    for (place, member) in cluster.members.iter().enumerate() {
+    for (position, member) in cluster.members.iter().enumerate() {
         if member.leads()? {
-            return Ok(place);
+            return Ok(position);
         }
     }
     Err(io::Error::other("no leader"))

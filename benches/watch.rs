@@ -42,9 +42,9 @@ fn live(criterion: &mut Criterion) {
                     let began = Instant::now();
                     applier.apply(&command);
                     watches.applied(&applier.store);
-                    let told = tell(&mut watches, &applier);
+                    let delivered = tell(&mut watches, &applier);
                     spent += began.elapsed();
-                    assert_eq!(told, on_key, "each once");
+                    assert_eq!(delivered, on_key, "each once");
                     count += 1;
                     if count % CHECKPOINT_PUTS == 0 {
                         applier.checkpoint();
@@ -98,16 +98,16 @@ fn open(
 
 /// Polls until the watches are idle, and returns the number of events delivered.
 fn tell(watches: &mut Watches, applier: &Applier) -> usize {
-    let mut told = 0;
+    let mut delivered = 0;
     while let Some(output) = watches.poll(&applier.store) {
         match output {
-            WatchOutput::Notify { watches, .. } => told += watches.len(),
+            WatchOutput::Notify { watches, .. } => delivered += watches.len(),
             WatchOutput::Watching { .. } | WatchOutput::Progress { .. } => {}
             WatchOutput::End { reason, .. } => panic!("ended: {reason:?}"),
             WatchOutput::ReadHistory { slice } => panic!("{slice} has left memory"),
         }
     }
-    told
+    delivered
 }
 
 criterion_group!(watch, live, lagging_follower);

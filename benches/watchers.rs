@@ -100,20 +100,20 @@ impl Tally {
         }
     }
 
-    fn fail(&self, what: String) {
-        self.failure.borrow_mut().get_or_insert(what);
+    fn fail(&self, description: String) {
+        self.failure.borrow_mut().get_or_insert(description);
         self.more.notify_one();
     }
 
     async fn until(&self, done: usize) -> io::Result<()> {
         while self.done.get() < done {
             let woken = tokio::time::timeout(Duration::from_secs(30), self.more.notified()).await;
-            if let Some(what) = self.failure.borrow().as_ref() {
-                return Err(io::Error::other(what.clone()));
+            if let Some(description) = self.failure.borrow().as_ref() {
+                return Err(io::Error::other(description.clone()));
             }
             if woken.is_err() {
-                let what = format!("only {} of {done} events reached all", self.done.get());
-                return Err(io::Error::other(what));
+                let description = format!("only {} of {done} events reached all", self.done.get());
+                return Err(io::Error::other(description));
             }
         }
         Ok(())

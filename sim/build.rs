@@ -5,8 +5,8 @@ use std::process::Command;
 fn main() {
     let git = |arguments: &[&str]| {
         let output = Command::new("git").args(arguments).output().ok()?;
-        let said = String::from_utf8(output.stdout).ok()?;
-        output.status.success().then(|| said.trim().to_owned())
+        let printed = String::from_utf8(output.stdout).ok()?;
+        output.status.success().then(|| printed.trim().to_owned())
     };
     let commit = git(&["describe", "--always", "--dirty", "--abbrev=12"]);
     let commit = commit.unwrap_or_else(|| "unknown commit".to_owned());

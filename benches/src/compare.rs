@@ -252,8 +252,8 @@ fn median(mut all: Vec<Measured>) -> Measured {
 }
 
 #[expect(clippy::print_stdout, reason = "a bench prints")]
-fn print(title: &str, whose: &str, what: &impl fmt::Display) {
-    println!("{title:<30} {whose:<7} {what}");
+fn print(title: &str, owner: &str, description: &impl fmt::Display) {
+    println!("{title:<30} {owner:<7} {description}");
 }
 
 /// The number after the argument `name`, if it was given.

@@ -261,7 +261,7 @@ mod tests {
 
     /// Encoding a message must allocate only once.
     #[test]
-    fn the_buffer_is_large_enough_at_once() {
+    fn the_buffer_is_allocated_once() {
         let command = Command {
             client: None,
             admitted: None,

@@ -38,7 +38,7 @@ fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
 }
 
 fn round_trip(u: &mut Unstructured<'_>) -> Result<()> {
-    let (place, mask): (usize, u8) = u.arbitrary()?;
+    let (position, mask): (usize, u8) = u.arbitrary()?;
     let mut message = Message::arbitrary(u)?;
     if let MessageBody::Append {
         previous, entries, ..
@@ -47,7 +47,7 @@ fn round_trip(u: &mut Unstructured<'_>) -> Result<()> {
         *entries = in_a_row(previous, entries);
     }
     let bytes = encode_message(&message);
-    broken(&bytes, place, mask);
+    broken(&bytes, position, mask);
     assert_eq!(decode_message(&bytes), Ok(message));
     Ok(())
 }
@@ -71,18 +71,22 @@ fn in_a_row(previous: &mut LogId, entries: &Entries) -> Entries {
 }
 
 /// Checks that a truncated, extended or corrupted frame is rejected.
-fn broken(frame: &[u8], place: usize, mask: u8) {
-    let place = place % frame.len();
-    let cut = decode_message(&frame[..place]).err();
-    assert_eq!(cut, Some(DecodeError::Truncated), "cut to {place} bytes");
+fn broken(frame: &[u8], position: usize, mask: u8) {
+    let position = position % frame.len();
+    let cut = decode_message(&frame[..position]).err();
+    assert_eq!(cut, Some(DecodeError::Truncated), "cut to {position} bytes");
     let mut bytes = frame.to_vec();
     bytes.push(mask);
     assert_eq!(decode_message(&bytes), Err(DecodeError::TooLong));
     bytes.pop();
-    bytes[place] ^= mask.max(1);
+    bytes[position] ^= mask.max(1);
     let error = decode_message(&bytes).err();
-    assert!(error.is_some(), "byte {place} of {} changed", frame.len());
-    if place >= HEADER_BYTES {
+    assert!(
+        error.is_some(),
+        "byte {position} of {} changed",
+        frame.len()
+    );
+    if position >= HEADER_BYTES {
         assert_eq!(error, Some(DecodeError::Checksum));
     }
 }

@@ -184,11 +184,11 @@ pub(crate) const RESTORE: &str = "Nothing was changed. Restore a backup with `qu
 
 impl Damage {
     /// Corruption that requires restoring a backup or replacing the member.
-    pub(crate) fn new(path: &Path, offset: Option<u64>, what: impl Into<String>) -> Self {
+    pub(crate) fn new(path: &Path, offset: Option<u64>, description: impl Into<String>) -> Self {
         Self {
             path: path.to_owned(),
             offset,
-            what: what.into(),
+            what: description.into(),
             advice: RESTORE,
         }
     }

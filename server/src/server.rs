@@ -194,12 +194,12 @@ impl Server {
             serving.secure(&tls, made);
         }
         router.set_starting_member(node.clone());
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         tokio::spawn(crate::peer_probe::run(node.clone()));
-        tokio::spawn(announce(node.clone(), options.clone(), tell));
+        tokio::spawn(announce(node.clone(), options.clone(), sender));
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
-            _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, told) => {}
+            _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, receiver) => {}
             ended = running.ended() => {
                 ended?;
                 return Ok(Self { serving, behind: Mode::Removed });
@@ -600,7 +600,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_member_keeps_files_for_itself() {
+    fn the_member_reserves_file_descriptors() {
         for (files, expected) in [(256, 128), (1024, 512), (20_000, 19_488)] {
             assert_eq!(connections(files).ok(), Some(expected), "{files}");
         }

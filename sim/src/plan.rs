@@ -266,8 +266,8 @@ impl fmt::Display for Plan {
 
 fn list(f: &mut fmt::Formatter<'_>, name: &str, items: &[impl Serialize]) -> fmt::Result {
     write!(f, "\"{name}\": [")?;
-    for (place, item) in items.iter().enumerate() {
-        let comma = if place == 0 { "" } else { "," };
+    for (position, item) in items.iter().enumerate() {
+        let comma = if position == 0 { "" } else { "," };
         let item = serde_json::to_string(item).map_err(|_| fmt::Error)?;
         write!(f, "{comma}\n{item}")?;
     }
@@ -402,8 +402,8 @@ mod tests {
         bad(|plan| plan.knobs.segment_bytes = 100);
         bad(|plan| plan.knobs.patience = Duration::ZERO);
         bad(|plan| plan.knobs.config.election_timeout = plan.knobs.config.heartbeat_interval);
-        let said = bad(|plan| plan.knobs.config.reads_max = 0);
-        assert_eq!(said, "reads_max is too low");
+        let error = bad(|plan| plan.knobs.config.reads_max = 0);
+        assert_eq!(error, "reads_max is too low");
         bad(|plan| plan.operations[0].wanted.seat = 9);
         assert!(Plan::parse("").is_err() && Plan::parse("{}").is_err());
     }

@@ -144,9 +144,9 @@ impl Draw {
     /// Panics if all weights are zero.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut rest = self.below(weights.iter().sum());
-        for (place, &weight) in weights.iter().enumerate() {
+        for (position, &weight) in weights.iter().enumerate() {
             if rest < weight {
-                return place;
+                return position;
             }
             rest -= weight;
         }
@@ -162,9 +162,9 @@ impl Draw {
             32, 98, 170, 247, 330, 421, 521, 632, 757, 898, 1_065, 1_263, 1_511, 1_846, 2_360,
             3_466,
         ];
-        let place = self.place(QUANTILES.len());
-        let base = QUANTILES[place];
-        let factor = if place == QUANTILES.len() - 1 && self.one_in(4) {
+        let position = self.place(QUANTILES.len());
+        let base = QUANTILES[position];
+        let factor = if position == QUANTILES.len() - 1 && self.one_in(4) {
             self.between(base, 12_000)
         } else {
             base

@@ -2,18 +2,18 @@
 
 use std::process::Command;
 
-/// Runs the simulator: it ends with `status`, and has said `words`.
+/// Runs the simulator: it ends with `status`, and has said `expected_text`.
 #[track_caller]
-fn check(arguments: &str, status: i32, words: &str) {
+fn check(arguments: &str, status: i32, expected_text: &str) {
     let mut program = Command::new(env!("CARGO_BIN_EXE_quorate-sim"));
     program.current_dir(env!("CARGO_TARGET_TMPDIR"));
     let ended = program
         .args(arguments.split(' '))
         .output()
         .expect("it runs");
-    let said = String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text");
-    assert_eq!(ended.status.code(), Some(status), "{said}");
-    assert!(said.contains(words), "{said}");
+    let printed = String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text");
+    assert_eq!(ended.status.code(), Some(status), "{printed}");
+    assert!(printed.contains(expected_text), "{printed}");
 }
 
 #[test]

@@ -101,7 +101,7 @@ fn every_profile_holds() {
 
 /// More damage than there are whole copies: members refuse to start, clusters stop, nobody lies.
 #[test]
-fn beyond_the_fault_atlas_a_cluster_stops_rather_than_lies() {
+fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
     let profile = Profile::Beyond;
     let runs: Vec<Run> = (1..=60).map(|seed| Run { profile, seed }).collect();
     let marks = Mutex::new(Marks::default());
@@ -170,13 +170,13 @@ fn kept_plans_hold() {
 /// Whether `program`, a simulator, runs `name` as this process does.
 fn alike(program: &mut Command, name: Run) -> Result<(), String> {
     program.args(["run", &name.to_string(), "--hash"]);
-    let said = program.output().expect("it runs");
+    let printed = program.output().expect("it runs");
     let here = format!("{:032x}\n", run(name, Instrumentation::default()).hash);
-    if said.status.success() && said.stdout.ends_with(here.as_bytes()) {
+    if printed.status.success() && printed.stdout.ends_with(here.as_bytes()) {
         return Ok(());
     }
     Err(format!(
-        "{name} has the hash {here} here, and there: {said:?}"
+        "{name} has the hash {here} here, and there: {printed:?}"
     ))
 }
 

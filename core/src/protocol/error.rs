@@ -71,11 +71,11 @@ impl fmt::Display for Refusal {
             Self::NotFound(path) => write!(f, "key not found: {path}"),
             Self::CompareFailed { value, modified } => {
                 write!(f, "compare failed:")?;
-                if let Some((asked, found)) = value {
-                    write!(f, " [{asked} != {found}]")?;
+                if let Some((expected, found)) = value {
+                    write!(f, " [{expected} != {found}]")?;
                 }
-                if let Some((asked, found)) = modified {
-                    write!(f, " [{asked} != {found}]")?;
+                if let Some((expected, found)) = modified {
+                    write!(f, " [{expected} != {found}]")?;
                 }
                 Ok(())
             }

@@ -138,12 +138,12 @@ impl Durability {
             return;
         }
         if matches!(body, MessageBody::PreVoteReply { .. })
-            && let Some(place) = self.pre_vote_reply(to)
+            && let Some(position) = self.pre_vote_reply(to)
         {
             // Keep only the reply for the highest term. A peer keeps sending pre-votes while this
             // member's disk is stalled.
-            if self.messages[place].1 < term {
-                self.messages[place] = (to, term, body);
+            if self.messages[position].1 < term {
+                self.messages[position] = (to, term, body);
             }
             return;
         }

@@ -144,13 +144,15 @@ impl Raft {
     /// Steps down if no quorum has responded for an election timeout (thesis §6.2), so that clients
     /// look for another leader.
     pub(super) fn on_check_quorum(&mut self, now: Instant) {
-        let heard = self.quorum_responded(now);
-        let heard = heard.expect("only a leader checks its quorum");
-        if now.since(heard) >= self.config.election_timeout {
+        let last_contact = self.quorum_responded(now);
+        let last_contact = last_contact.expect("only a leader checks its quorum");
+        if now.since(last_contact) >= self.config.election_timeout {
             self.become_follower(now, self.hard_state.term);
         } else {
-            self.timers
-                .set(Timer::CheckQuorum, heard + self.config.election_timeout);
+            self.timers.set(
+                Timer::CheckQuorum,
+                last_contact + self.config.election_timeout,
+            );
         }
     }
 
@@ -159,14 +161,17 @@ impl Raft {
         let RoleState::Leader(leadership) = &self.role else {
             return None;
         };
-        let heard = |node| {
+        let last_contact = |node| {
             if node == self.id {
                 return now;
             }
             let progress = leadership.progress.get(&node);
-            progress.map_or(Instant::default(), Progress::heard)
+            progress.map_or(Instant::default(), Progress::last_contact)
         };
-        Some(quorum::reached(self.configurations.in_force(), heard))
+        Some(quorum::reached(
+            self.configurations.in_force(),
+            last_contact,
+        ))
     }
 
     /// Becomes a follower without a known leader, in the current term or a later one.
@@ -175,7 +180,7 @@ impl Raft {
         if term > self.hard_state.term {
             self.enter_term(HardState { term, vote: None });
         }
-        self.heard = self.quorum_responded(now).or(self.heard);
+        self.last_contact = self.quorum_responded(now).or(self.last_contact);
         if let RoleState::Leader(leadership) =
             mem::replace(&mut self.role, RoleState::Follower(None))
         {
@@ -197,7 +202,7 @@ impl Raft {
     pub(super) fn follow(&mut self, now: Instant, leader: NodeId) -> Result<(), PeerFault> {
         match &mut self.role {
             RoleState::Follower(Some(following)) if following.leader == leader => {
-                following.heard = now;
+                following.last_contact = now;
             }
             RoleState::Follower(Some(_)) | RoleState::Leader(_) => {
                 // Raft §5.2, Election Safety.
@@ -211,7 +216,7 @@ impl Raft {
                 self.role = RoleState::Follower(Some(following));
             }
         }
-        self.heard = Some(now);
+        self.last_contact = Some(now);
         self.arm_election(now);
         Ok(())
     }
@@ -248,7 +253,7 @@ impl Raft {
     fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
             RoleState::Follower(Some(following)) => {
-                now.since(following.heard) < self.config.election_timeout
+                now.since(following.last_contact) < self.config.election_timeout
             }
             RoleState::Follower(None) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 false
@@ -378,14 +383,14 @@ impl Raft {
         self.durability.drop_messages();
     }
 
-    fn request_votes(&mut self, term: Term, question: &MessageBody) {
+    fn request_votes(&mut self, term: Term, request: &MessageBody) {
         let configuration = self.configurations.in_force();
         let voters: Vec<NodeId> = configuration
             .members()
             .filter(|&node| node != self.id && configuration.is_voter(node))
             .collect();
         for voter in voters {
-            self.hold(voter, term, question.clone());
+            self.hold(voter, term, request.clone());
         }
     }
 }

@@ -20,7 +20,7 @@ impl Raft {
             RoleState::Leader(leadership) => leadership.quorum_full,
             RoleState::Follower(Some(following)) => following
                 .quorum_full_until
-                .is_some_and(|until| following.heard < until),
+                .is_some_and(|until| following.last_contact < until),
             RoleState::Follower(None) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 false
             }

@@ -311,9 +311,9 @@ mod tests {
         assert_eq!(log.last(), model[last]);
         assert_eq!(log.start(), model[trimmed]);
         assert_eq!(log.bytes(), (last - trimmed) * entry(1, 1).weight());
-        for (place, &id) in model.iter().enumerate() {
-            let expected = (place >= trimmed).then_some(id.term);
-            assert_eq!(log.term_at(Index(place as u64)), expected);
+        for (position, &id) in model.iter().enumerate() {
+            let expected = (position >= trimmed).then_some(id.term);
+            assert_eq!(log.term_at(Index(position as u64)), expected);
         }
         assert_eq!(log.term_at(Index(last as u64 + 1)), None);
 

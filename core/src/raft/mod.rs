@@ -108,7 +108,7 @@ pub struct Raft {
     witnessed: BTreeMap<NodeId, PeerDurability>,
     trimming: Trimming,
     /// The last contact with a leader or, while this member was leader, with a quorum.
-    heard: Option<Instant>,
+    last_contact: Option<Instant>,
     disk_full: bool,
     allowance: Allowance,
     /// The member is shutting down and must not lead.

@@ -123,7 +123,7 @@ impl Raft {
             rollback: None,
             witnessed: BTreeMap::new(),
             trimming: Trimming::default(),
-            heard: None,
+            last_contact: None,
             disk_full: false,
             allowance: Allowance::default(),
             stopping: false,

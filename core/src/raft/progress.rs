@@ -20,7 +20,7 @@ pub(super) struct Progress {
     /// The peer lost synced entries, and does not count toward a quorum until it is repaired.
     repairing: bool,
     /// When it last responded in this term.
-    heard: Instant,
+    last_contact: Instant,
     /// The latest read round that it has acknowledged (thesis §6.4).
     round: u64,
     /// The read round and commit index last sent to it.
@@ -82,14 +82,14 @@ pub(super) enum Due {
 
 impl Progress {
     /// Starts probing a peer, assuming that its log matches the leader's up to `next`.
-    pub(super) fn new(heard: Instant, next: Index) -> Self {
+    pub(super) fn new(last_contact: Instant, next: Index) -> Self {
         Self {
             matched: Index::ZERO,
             next,
             state: State::Probe { sent: false },
             catching_up: None,
             repairing: false,
-            heard,
+            last_contact,
             round: 0,
             sent_round: 0,
             sent_committed: Index::ZERO,
@@ -98,20 +98,20 @@ impl Progress {
             sent_quorum_full: false,
             sent_trimmed: Index::ZERO,
             probed: Index::ZERO,
-            health: Health::new(heard, next),
+            health: Health::new(last_contact, next),
         }
     }
 
     /// Records a response from the peer.
     pub(super) fn on_contact(&mut self, now: Instant, round: u64) {
-        self.heard = now;
+        self.last_contact = now;
         self.health.on_response(now);
         self.round = self.round.max(round);
     }
 
     /// Records that the peer has not responded in this term.
     pub(super) fn on_silent(&mut self) {
-        self.heard = Instant::default();
+        self.last_contact = Instant::default();
     }
 
     /// Records that the peer durably holds the leader's entries through `through`.
@@ -244,7 +244,7 @@ impl Progress {
 
     /// What to send now, if anything.
     pub(super) fn due(&self, last: Index, committed: Index, round: u64) -> Option<Due> {
-        let asked = self.ping || self.sent_round < round;
+        let is_requested = self.ping || self.sent_round < round;
         match self.state {
             State::Probe { sent: false } => Some(Due::Entries),
             State::Replicate { in_flight: None } if self.next <= last => Some(Due::Entries),
@@ -252,7 +252,7 @@ impl Progress {
                 Some(Due::Bare)
             }
             State::Probe { sent: true } | State::Replicate { .. } | State::Snapshot(_) => {
-                asked.then_some(Due::Bare)
+                is_requested.then_some(Due::Bare)
             }
         }
     }
@@ -323,8 +323,8 @@ impl Progress {
         matches!(self.state, State::Snapshot(_))
     }
 
-    pub(super) fn heard(&self) -> Instant {
-        self.heard
+    pub(super) fn last_contact(&self) -> Instant {
+        self.last_contact
     }
 
     pub(super) fn round(&self) -> u64 {

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_is_won_by_a_quorum_and_lost_when_none_can_come() {
+    fn a_vote_is_won_by_a_quorum_and_lost_when_no_quorum_is_possible() {
         let mut rng = Rng::new(2);
         for _ in 0..5000 {
             let configuration = any_configuration(&mut rng);

@@ -78,11 +78,13 @@ impl Reads {
     /// Returns this member's own pending reads after leadership is lost. Peers retry theirs when
     /// they see the leader change.
     pub(super) fn into_requests(self) -> impl Iterator<Item = RequestId> {
-        let asked = self.in_flight.into_iter().flat_map(|round| round.origins);
-        asked.chain(self.waiting).filter_map(|origin| match origin {
-            ReadOrigin::Own(request) => Some(request),
-            ReadOrigin::Peer(..) => None,
-        })
+        let origins = self.in_flight.into_iter().flat_map(|round| round.origins);
+        origins
+            .chain(self.waiting)
+            .filter_map(|origin| match origin {
+                ReadOrigin::Own(request) => Some(request),
+                ReadOrigin::Peer(..) => None,
+            })
     }
 
     /// Whether a round is in flight.
@@ -107,8 +109,8 @@ impl Reads {
     }
 
     fn origins(&self) -> impl Iterator<Item = &ReadOrigin> {
-        let asked = self.in_flight.iter().flat_map(|round| &round.origins);
-        asked.chain(&self.waiting)
+        let origins = self.in_flight.iter().flat_map(|round| &round.origins);
+        origins.chain(&self.waiting)
     }
 }
 
@@ -239,11 +241,11 @@ mod tests {
         reads.push(ReadOrigin::Peer(NodeId(8), 1));
         reads.push(ReadOrigin::Peer(NodeId(7), 2));
         reads.maybe_begin(Index(1));
-        let asked = reads.finish(1).map(|round| round.origins);
+        let origins = reads.finish(1).map(|round| round.origins);
         let expected = [
             ReadOrigin::Peer(NodeId(8), 1),
             ReadOrigin::Peer(NodeId(7), 2),
         ];
-        assert_eq!(asked, Some(expected.into()));
+        assert_eq!(origins, Some(expected.into()));
     }
 }

@@ -63,7 +63,8 @@ impl Raft {
         // A write or a snapshot that does not fit shows only as a lack of progress.
         is_over_allowance
             || following.lag.is_some_and(|(at, since)| {
-                at == self.committed && following.heard >= since + self.config.election_timeout
+                at == self.committed
+                    && following.last_contact >= since + self.config.election_timeout
             })
     }
 }

@@ -27,7 +27,7 @@ pub(super) enum RoleState {
 pub(super) struct Following {
     pub(super) leader: NodeId,
     /// When it was last heard from.
-    pub(super) heard: Instant,
+    pub(super) last_contact: Instant,
     /// The highest commit index that the leader has reported.
     pub(super) committed: Index,
     /// The log is known to match the leader's through this index, so it is never truncated below
@@ -93,7 +93,7 @@ pub(super) struct Leadership {
 pub(super) struct Transfer {
     pub(super) to: NodeId,
     /// Whether `TimeoutNow` was sent to the target.
-    pub(super) told: bool,
+    pub(super) is_notified: bool,
 }
 
 impl RoleState {
@@ -113,7 +113,7 @@ impl Following {
     pub(super) fn new(leader: NodeId, now: Instant, committed: Index, persisted: Index) -> Self {
         Self {
             leader,
-            heard: now,
+            last_contact: now,
             committed,
             matched: committed,
             acknowledged: persisted,

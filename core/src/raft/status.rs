@@ -105,8 +105,8 @@ impl Raft {
     /// has been no such contact since startup.
     #[must_use]
     pub fn age(&self, now: Instant) -> Option<Duration> {
-        let heard = self.quorum_responded(now).or(self.heard);
-        heard.map(|heard| now.since(heard))
+        let last_contact = self.quorum_responded(now).or(self.last_contact);
+        last_contact.map(|last_contact| now.since(last_contact))
     }
 
     /// The last entry of its log.

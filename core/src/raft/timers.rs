@@ -80,9 +80,9 @@ mod tests {
     }
 
     #[test]
-    fn every_timer_has_a_place_of_its_own() {
-        for (place, timer) in Timer::ALL.into_iter().enumerate() {
-            assert_eq!(timer as usize, place);
+    fn every_timer_has_its_own_slot() {
+        for (position, timer) in Timer::ALL.into_iter().enumerate() {
+            assert_eq!(timer as usize, position);
         }
     }
 }

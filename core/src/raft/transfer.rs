@@ -22,7 +22,10 @@ impl Raft {
         if !is_voter || !leadership.progress.contains_key(&to) || leadership.transfer.is_some() {
             return;
         }
-        leadership.transfer = Some(Transfer { to, told: false });
+        leadership.transfer = Some(Transfer {
+            to,
+            is_notified: false,
+        });
         leadership.offered = to;
         self.timers
             .set(Timer::Transfer, now + self.config.election_timeout);
@@ -121,11 +124,11 @@ impl Raft {
         let transfer = leadership
             .transfer
             .as_mut()
-            .filter(|transfer| !transfer.told)?;
+            .filter(|transfer| !transfer.is_notified)?;
         if leadership.progress.get(&transfer.to)?.counted() < last {
             return None;
         }
-        transfer.told = true;
+        transfer.is_notified = true;
         Some((transfer.to, MessageBody::TimeoutNow))
     }
 
@@ -177,7 +180,7 @@ impl Raft {
                 let is_useless = self.disk_full && progress.health.disk_full && !self.stopping;
                 !is_useless
                     && configuration.is_voter(node)
-                    && now.since(progress.heard()) < self.config.election_timeout
+                    && now.since(progress.last_contact()) < self.config.election_timeout
             })
             .max_by_key(|(node, progress)| {
                 // Rotate, so that the previous target comes last.

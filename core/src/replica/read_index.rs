@@ -25,7 +25,7 @@ struct PendingRound {
     nonce: u64,
     reads: BTreeMap<RequestId, Read>,
     /// The term and leader that the request was last sent to.
-    told: Option<(Term, NodeId)>,
+    sent_to: Option<(Term, NodeId)>,
     /// When to resend it.
     due: Instant,
 }
@@ -53,15 +53,15 @@ impl Rounds {
             self.asked = Some(PendingRound {
                 nonce: self.nonce,
                 reads: mem::take(&mut self.waiting),
-                told: None,
+                sent_to: None,
                 due: now,
             });
         }
         let asked = self.asked.as_mut()?;
-        if asked.told == Some(leader) && asked.due > now {
+        if asked.sent_to == Some(leader) && asked.due > now {
             return None;
         }
-        asked.told = Some(leader);
+        asked.sent_to = Some(leader);
         asked.due = now + self.timeout;
         Some(asked.nonce)
     }
@@ -76,7 +76,7 @@ impl Rounds {
     /// Makes the request due immediately, because it or its reply may have been lost.
     pub(super) fn retry_now(&mut self) {
         if let Some(asked) = &mut self.asked {
-            asked.told = None;
+            asked.sent_to = None;
         }
     }
 
@@ -97,9 +97,11 @@ impl Rounds {
     pub(super) fn deadline(&self) -> Option<Instant> {
         match &self.asked {
             Some(PendingRound {
-                told: Some(_), due, ..
+                sent_to: Some(_),
+                due,
+                ..
             }) => Some(*due),
-            Some(PendingRound { told: None, .. }) => Some(Instant::default()),
+            Some(PendingRound { sent_to: None, .. }) => Some(Instant::default()),
             None if self.waiting.is_empty() => None,
             None => Some(Instant::default()),
         }

@@ -76,20 +76,25 @@ impl Requests {
             return Vec::new();
         }
         let places = self.proposals.keys();
-        let gone = places.filter(|place| place.index == at.index || place.term < at.term);
+        let gone = places.filter(|position| position.index == at.index || position.term < at.term);
         let gone: Vec<LogId> = gone.copied().collect();
         self.take(&gone)
     }
 
     /// The lowest entry, by term and then index, that has a pending proposal.
     pub(super) fn first(&self) -> Option<LogId> {
-        self.proposals.first_key_value().map(|(place, _)| *place)
+        self.proposals
+            .first_key_value()
+            .map(|(position, _)| *position)
     }
 
     /// Removes and returns the proposals through `at`, whose outcome a snapshot has made unknown.
     pub(super) fn hidden(&mut self, at: Index) -> Vec<Proposal> {
         let places = self.proposals.keys();
-        let hidden: Vec<LogId> = places.filter(|place| place.index <= at).copied().collect();
+        let hidden: Vec<LogId> = places
+            .filter(|position| position.index <= at)
+            .copied()
+            .collect();
         self.take(&hidden)
     }
 
@@ -128,8 +133,8 @@ impl Requests {
 
     /// Removes a proposal, and returns whether it was pending.
     pub(super) fn cancel_proposal(&mut self, request: RequestId) -> bool {
-        let place = self.places.remove(&request);
-        place.is_some_and(|place| self.proposals.remove(&place).is_some())
+        let position = self.places.remove(&request);
+        position.is_some_and(|position| self.proposals.remove(&position).is_some())
     }
 
     /// Removes a read, and returns whether it was pending.
@@ -205,7 +210,7 @@ impl Requests {
     fn take(&mut self, places: &[LogId]) -> Vec<Proposal> {
         let taken = places
             .iter()
-            .filter_map(|place| self.proposals.remove(place));
+            .filter_map(|position| self.proposals.remove(position));
         let taken: Vec<_> = taken.collect();
         for proposal in &taken {
             self.places.remove(&proposal.request);
@@ -238,8 +243,8 @@ mod tests {
                 scope: Scope::Key,
             }),
         });
-        for (place, number) in places.iter().zip(1..) {
-            requests.proposed(*place, RequestId(number), command.clone());
+        for (position, number) in places.iter().zip(1..) {
+            requests.proposed(*position, RequestId(number), command.clone());
         }
         requests
     }

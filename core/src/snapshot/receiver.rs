@@ -102,8 +102,8 @@ impl Receiver {
         local: &[Option<u64>],
         available: Option<u64>,
     ) -> (SnapshotHeader, Vec<u32>) {
-        let missing = header.slices.iter().enumerate().map(|(place, slice)| {
-            let is_reused = self.reuses_slices && local.get(place) == Some(&slice.bytes);
+        let missing = header.slices.iter().enumerate().map(|(position, slice)| {
+            let is_reused = self.reuses_slices && local.get(position) == Some(&slice.bytes);
             slice.bytes.filter(|_| !is_reused)
         });
         let sizes = missing.clone().map(|bytes| bytes.unwrap_or(0));
@@ -112,10 +112,10 @@ impl Receiver {
         let declined = slices_to_evict(sizes.clone(), budget, sizes.fold(0, u64::saturating_add));
         let mut build = header.clone();
         let mut skipped = Vec::new();
-        for ((place, slice), missing) in (0_u32..).zip(&mut build.slices).zip(missing) {
-            let is_declined = (place as usize) < declined;
+        for ((position, slice), missing) in (0_u32..).zip(&mut build.slices).zip(missing) {
+            let is_declined = (position as usize) < declined;
             if slice.bytes.is_some() && (is_declined || missing.is_none()) {
-                skipped.push(place);
+                skipped.push(position);
             }
             if is_declined {
                 slice.bytes = None;

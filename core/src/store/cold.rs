@@ -163,9 +163,9 @@ mod tests {
         for id in 1..=last {
             assert!(cold.read(slice(id), watch(id)).is_none());
         }
-        let asked: alloc::vec::Vec<_> = core::iter::from_fn(|| cold.ask()).collect();
-        assert_eq!(asked.len(), SLOTS, "the last one waits for its turn");
-        for &id in &asked {
+        let requested: alloc::vec::Vec<_> = core::iter::from_fn(|| cold.ask()).collect();
+        assert_eq!(requested.len(), SLOTS, "the last one waits for its turn");
+        for &id in &requested {
             cold.arrived(id, Some([].into()));
         }
         assert_eq!(cold.ask(), None, "all are being read");

@@ -293,7 +293,7 @@ impl LoadedRows {
                 found: store.hash(),
             });
         }
-        let broken = |what| inconsistent("history", what);
+        let broken = |description| inconsistent("history", description);
         store.history.check(head.revision).map_err(broken)?;
         let is_active = store.cluster_format() >= ClusterFormat::V3;
         if is_active != store.has_v3()
@@ -303,7 +303,7 @@ impl LoadedRows {
         {
             return Err(broken("inconsistent v3 revisions"));
         }
-        let broken = |(key, what): (Value, _)| inconsistent(key, what);
+        let broken = |(key, description): (Value, _)| inconsistent(key, description);
         store.keyspace.check(store.v3.revision).map_err(broken)?;
         let is_live = |key: &&Value| store.keyspace.keys().contains_key(*key);
         if let Some(key) = store.tombstones.keys().find(is_live) {

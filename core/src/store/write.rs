@@ -335,14 +335,14 @@ impl Store {
 /// Checks a key against `compare`. All conditions that are present must hold.
 pub(super) fn compare_with(row: &Key, compare: &Compare) -> Result<(), Refusal> {
     let found = &row.value;
-    let value = compare.value.as_ref().filter(|asked| *asked != found);
+    let value = compare.value.as_ref().filter(|expected| *expected != found);
     let index = row.changed().modified().index();
-    let modified = compare.modified.filter(|&asked| asked != index);
+    let modified = compare.modified.filter(|&expected| expected != index);
     if value.is_none() && modified.is_none() {
         return Ok(());
     }
     Err(Refusal::CompareFailed {
-        value: value.map(|asked| (asked.clone(), found.clone())),
-        modified: modified.map(|asked| (asked, index)),
+        value: value.map(|expected| (expected.clone(), found.clone())),
+        modified: modified.map(|expected| (expected, index)),
     })
 }

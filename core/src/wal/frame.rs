@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_counts_only_in_its_place() {
+    fn a_frame_is_valid_only_at_its_location() {
         let mut file = Vec::new();
         append(&mut file, 7, b"first");
         append(&mut file, 7, b"second, longer");

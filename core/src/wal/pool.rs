@@ -275,8 +275,8 @@ impl Pool {
     }
 
     fn retire_file<F: Files>(&mut self, disk: &mut Disk<F>, name: String) -> Result<(), WalError> {
-        let whole = disk.files.len(&name) == Ok(self.limits.segment_bytes);
-        if whole && self.spare.len() < self.limits.spare_segments {
+        let is_intact = disk.files.len(&name) == Ok(self.limits.segment_bytes);
+        if is_intact && self.spare.len() < self.limits.spare_segments {
             self.spare.push(name);
             Ok(())
         } else {

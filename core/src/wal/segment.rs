@@ -111,7 +111,8 @@ impl Image {
         let Some(frame) = frame::parse(&self.bytes, self.generation, at) else {
             return Ok(None);
         };
-        let record = Record::decode(frame.body).map_err(|what| self.damaged(at, what))?;
+        let record =
+            Record::decode(frame.body).map_err(|description| self.damaged(at, description))?;
         Ok(Some((record, frame.end)))
     }
 
@@ -144,8 +145,8 @@ impl Image {
         unread.find(|&piece| piece < end && at < piece + PIECE_BYTES)
     }
 
-    pub(super) fn damaged(&self, at: usize, what: &'static str) -> WalError {
-        WalError::damaged(&self.name, at as u64, what)
+    pub(super) fn damaged(&self, at: usize, description: &'static str) -> WalError {
+        WalError::damaged(&self.name, at as u64, description)
     }
 }
 

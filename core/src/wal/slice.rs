@@ -98,7 +98,7 @@ pub fn encode(
 pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError> {
     let name = file_name(id);
     let bytes = metadata_file::read(files, &name, BYTES_MAX)?;
-    let damaged = |at: usize, what| WalError::damaged(&name, at as u64, what);
+    let damaged = |at: usize, description| WalError::damaged(&name, at as u64, description);
     let frame_at =
         |at| frame::parse(&bytes, owner(id), at).ok_or_else(|| damaged(at, "checksum mismatch"));
 
@@ -138,7 +138,7 @@ impl SliceRecords {
 
 /// Validates the header and returns the number of records.
 fn check_header(name: &str, id: ChangeId, header: &[u8]) -> Result<u64, WalError> {
-    let damaged = |what| WalError::damaged(name, 0, what);
+    let damaged = |description| WalError::damaged(name, 0, description);
     let header: &[u8; HEADER_BYTES] = header
         .try_into()
         .map_err(|_| damaged("its header has a wrong length"))?;

@@ -46,11 +46,11 @@ fn without_a_quorum_of_free_disks_only_new_data_is_refused() {
             .unwrap();
         // Accepted before the leader learns of the full disks, so later entries queue behind it.
         let accepted = cluster.begin_write(leader, set("/early", None));
-        for &place in full {
-            cluster.step(ids[place], Input::DiskFull(true));
+        for &position in full {
+            cluster.step(ids[position], Input::DiskFull(true));
         }
-        if let Some(place) = down {
-            cluster.stop(ids[place]);
+        if let Some(position) = down {
+            cluster.stop(ids[position]);
         }
         cluster.reply(accepted).unwrap();
         cluster.run(Duration::from_millis(200));
@@ -96,13 +96,13 @@ fn without_a_quorum_of_free_disks_only_new_data_is_refused() {
 
 #[test]
 fn one_full_member_of_three_refuses_only_its_own_clients() {
-    for place in [0, 1] {
+    for position in [0, 1] {
         let mut cluster = ReplicaSet::new(3);
         let ids: [_; 3] = cluster.roles();
-        cluster.step(ids[place], Input::DiskFull(true));
+        cluster.step(ids[position], Input::DiskFull(true));
         for _ in 0..10 {
             assert_eq!(cluster.write(ids[2], set("/key", None)), Ok(()));
-            let refused = cluster.write(ids[place], set("/key", None));
+            let refused = cluster.write(ids[position], set("/key", None));
             assert_eq!(refused, Err(RequestError::DiskFull));
             cluster.run(Duration::from_millis(200));
         }

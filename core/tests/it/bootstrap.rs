@@ -70,7 +70,9 @@ const NOW: Instant = Instant(1);
 
 impl World {
     fn new(size: usize, wipes: u32, crashes: u32, challenges_max: u64) -> Self {
-        let initial_members: Vec<_> = (0..size).map(|place| initial_member(place, 0)).collect();
+        let initial_members: Vec<_> = (0..size)
+            .map(|position| initial_member(position, 0))
+            .collect();
         let listed: BTreeSet<_> = initial_members
             .iter()
             .map(|initial_member| initial_member.name.clone())
@@ -95,14 +97,14 @@ impl World {
             is_prompt: false,
             confirmable: BTreeSet::new(),
         };
-        (0..size).for_each(|place| world.poll(place));
+        (0..size).for_each(|position| world.poll(position));
         world
     }
 
     /// All relevant events that can happen next.
     fn events(&self) -> Vec<Event> {
         let mut events = Vec::new();
-        for (place, member) in self.members.iter().enumerate() {
+        for (position, member) in self.members.iter().enumerate() {
             for (other, peer) in self.members.iter().enumerate() {
                 // Two responses in transit suffice to test reordering.
                 let answers = member.handshakes.iter();
@@ -112,24 +114,24 @@ impl World {
                     .handshakes
                     .iter()
                     .any(|(_, initial_member)| *initial_member == peer.initial_member);
-                if place != other
+                if position != other
                     && member.challenges < self.challenges_max
                     && is_new
                     && on_their_way.count() < 2
-                    && !self.is_met(place, other)
+                    && !self.is_met(position, other)
                 {
-                    events.push(Event::Challenge(place, other));
+                    events.push(Event::Challenge(position, other));
                 }
             }
-            events.extend((0..member.handshakes.len()).map(|nth| Event::Answer(place, nth)));
+            events.extend((0..member.handshakes.len()).map(|nth| Event::Answer(position, nth)));
             if member.writing.is_some() {
-                events.push(Event::Persist(place));
+                events.push(Event::Persist(position));
             }
             if self.crashes_left > 0 {
-                events.push(Event::Crash(place));
+                events.push(Event::Crash(position));
             }
             if self.wipes_left > 0 {
-                events.push(Event::Wipe(place));
+                events.push(Event::Wipe(position));
             }
         }
         events.extend(self.sent.values().cloned().map(Event::Arrive));
@@ -147,23 +149,23 @@ impl World {
         digest(bootstrap) == digest(&next)
     }
 
-    /// Whether `other` has already proved its current disk to `place`.
-    fn is_met(&self, place: usize, other: usize) -> bool {
+    /// Whether `other` has already proved its current disk to `position`.
+    fn is_met(&self, position: usize, other: usize) -> bool {
         let peer = &self.members[other].initial_member;
-        self.members[place].met.get(&peer.name) == Some(&peer.disk)
+        self.members[position].met.get(&peer.name) == Some(&peer.disk)
     }
 
     fn happen(&mut self, event: Event) {
-        let place = match event {
-            Event::Challenge(place, other) => {
+        let position = match event {
+            Event::Challenge(position, other) => {
                 let initial_member = self.members[other].initial_member.clone();
-                let member = &mut self.members[place];
+                let member = &mut self.members[position];
                 member.challenges += 1;
                 member.handshakes.push((member.challenges, initial_member));
-                place
+                position
             }
-            Event::Answer(place, nth) => {
-                let member = &mut self.members[place];
+            Event::Answer(position, nth) => {
+                let member = &mut self.members[position];
                 let (challenge, initial_member) = member.handshakes.remove(nth);
                 member
                     .met
@@ -172,52 +174,52 @@ impl World {
                     challenge,
                     founder: initial_member,
                 });
-                place
+                position
             }
             Event::Arrive(packet) => {
                 self.members[packet.to].bootstrap.step(packet.input());
                 packet.to
             }
-            Event::Persist(place) => {
-                let member = &mut self.members[place];
+            Event::Persist(position) => {
+                let member = &mut self.members[position];
                 member.disk = member.writing.take().expect("only where there is a write");
                 member.bootstrap.step(BootstrapInput::Persisted);
                 if let Some(record) = &member.disk.record {
                     self.confirmable
                         .insert((member.initial_member.disk, record.hash()));
                 }
-                place
+                position
             }
-            Event::Crash(place) => {
+            Event::Crash(position) => {
                 self.crashes_left -= 1;
-                self.restart(place);
-                place
+                self.restart(position);
+                position
             }
-            Event::Wipe(place) => {
+            Event::Wipe(position) => {
                 let formatted = u128::from(self.wipes_left);
                 self.wipes_left -= 1;
-                let member = &mut self.members[place];
-                member.initial_member = initial_member(place, formatted);
+                let member = &mut self.members[position];
+                member.initial_member = initial_member(position, formatted);
                 member.disk = BootstrapState::default();
                 member.initialized = None;
-                self.restart(place);
-                place
+                self.restart(position);
+                position
             }
         };
-        self.poll(place);
+        self.poll(position);
         if self.is_prompt {
-            let member = &self.members[place];
+            let member = &self.members[position];
             if !member.handshakes.is_empty() {
-                self.happen(Event::Answer(place, 0));
+                self.happen(Event::Answer(position, 0));
             } else if member.writing.is_some() {
-                self.happen(Event::Persist(place));
+                self.happen(Event::Persist(position));
             }
         }
     }
 
-    fn restart(&mut self, place: usize) {
+    fn restart(&mut self, position: usize) {
         let listed = (0..self.members.len()).map(name).collect();
-        let member = &mut self.members[place];
+        let member = &mut self.members[position];
         member.bootstrap = start(&member.initial_member, &listed, member.disk.clone());
         member.writing = None;
         member.handshakes.clear();
@@ -226,9 +228,9 @@ impl World {
         member.initialized = None;
     }
 
-    fn poll(&mut self, place: usize) {
-        while let Some(output) = self.members[place].bootstrap.poll(NOW) {
-            let member = &mut self.members[place];
+    fn poll(&mut self, position: usize) {
+        while let Some(output) = self.members[position].bootstrap.poll(NOW) {
+            let member = &mut self.members[position];
             match output {
                 BootstrapOutput::Persist(state) => {
                     assert!(member.writing.is_none(), "two writes in flight");
@@ -244,7 +246,7 @@ impl World {
                     let to = place_of(&to);
                     let disk = member.initial_member.disk;
                     let packet = Packet {
-                        from: place,
+                        from: position,
                         disk,
                         to,
                         confirmation,
@@ -312,19 +314,19 @@ fn digest(value: &impl Hash) -> u64 {
     hasher.finish()
 }
 
-fn name(place: usize) -> String {
-    format!("n{place}")
+fn name(position: usize) -> String {
+    format!("n{position}")
 }
 
 fn place_of(name: &str) -> usize {
     name[1..].parse().expect("n and a number")
 }
 
-fn initial_member(place: usize, formatted: u128) -> MemberIdentity {
+fn initial_member(position: usize, formatted: u128) -> MemberIdentity {
     MemberIdentity {
-        name: name(place),
+        name: name(position),
         peer_urls: Vec::new(),
-        disk: DiskId(100 * (1 + place as u128) + formatted),
+        disk: DiskId(100 * (1 + position as u128) + formatted),
         key: [0; 32],
     }
 }
@@ -563,7 +565,7 @@ fn a_confirmation_is_repeated_until_initialization() {
 fn made_up_disks_do_not_fill_the_memory() {
     let listed: BTreeSet<_> = (0..2).map(name).collect();
     let mut bootstrap = start(&initial_member(0, 0), &listed, BootstrapState::default());
-    let mut said = 0;
+    let mut sent = 0;
     for formatted in 0..1000 {
         let initial_member = initial_member(7, formatted);
         let challenge = 1;
@@ -572,8 +574,8 @@ fn made_up_disks_do_not_fill_the_memory() {
             founder: initial_member,
         });
         while bootstrap.poll(NOW).is_some() {
-            said += 1;
+            sent += 1;
         }
     }
-    assert_eq!(said, 256);
+    assert_eq!(sent, 256);
 }

@@ -167,10 +167,10 @@ impl Chaos {
         } else {
             count.min(3)
         };
-        let place = usize::try_from(self.rng.below(reach as u64)).expect("small");
-        let flight = self.cluster.network[place].clone();
+        let position = usize::try_from(self.rng.below(reach as u64)).expect("small");
+        let flight = self.cluster.network[position].clone();
         if self.rng.below(10) > 0 {
-            self.cluster.network.remove(place);
+            self.cluster.network.remove(position);
         }
         if count > 200 {
             self.cluster.network.pop_front();

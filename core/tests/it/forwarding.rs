@@ -404,12 +404,12 @@ fn a_stopping_follower_waits_for_forwarded_writes() {
 
 /// A leader with a stalled disk commits only through its peers, so it should step aside.
 #[test]
-fn a_leader_whose_disk_hangs_hands_over() {
+fn a_leader_with_a_stalled_disk_transfers_leadership() {
     let mut world = World::leader();
     world.disk = false;
     world.propose(1, set("/a", None));
     world.poll();
-    let told = |world: &World| {
+    let reported = |world: &World| {
         let mut bodies = world.sent().map(|message| &message.body);
         bodies.any(|body| *body == MessageBody::TimeoutNow)
     };
@@ -426,9 +426,9 @@ fn a_leader_whose_disk_hangs_hands_over() {
     };
     beats(&mut world, 9);
     assert_eq!(outcomes(&world), [(1, Ok(()))], "the others are a majority");
-    assert!(!told(&world), "a slow disk is no reason");
+    assert!(!reported(&world), "a slow disk is no reason");
     beats(&mut world, 2);
-    assert!(told(&world));
+    assert!(reported(&world));
 }
 
 /// A leader dies before it responds. Its successor responds one election later and dies too. The

@@ -255,15 +255,15 @@ impl Model {
         let is_over = |kept: &CachedResponse| {
             !is_numbered(request) && same(&kept.request, request) && clock.since(kept.stamp) > age
         };
-        if let Some(place) = self.answers.iter().position(is_over) {
-            self.forgotten = self.forgotten.max(self.answers.remove(place).at);
+        if let Some(position) = self.answers.iter().position(is_over) {
+            self.forgotten = self.forgotten.max(self.answers.remove(position).at);
         }
         let mut answers = self.answers.iter();
-        if let Some(place) = answers.position(|kept| same(&kept.request, request)) {
-            let answer = self.answers[place].answer.clone();
+        if let Some(position) = answers.position(|kept| same(&kept.request, request)) {
+            let answer = self.answers[position].answer.clone();
             if !is_numbered(request) {
                 // A retry resets the response's age.
-                self.answers.remove(place);
+                self.answers.remove(position);
                 self.keep(request, answer.clone());
             }
             return answer.map(|(event, revision, _)| (event, revision, true));

@@ -435,7 +435,7 @@ fn s5_3_a_leader_counts_only_acknowledged_entries() {
 }
 
 #[test]
-fn s5_4_1_only_one_whose_log_is_as_new_gets_a_vote() {
+fn s5_4_1_only_a_candidate_with_an_up_to_date_log_gets_a_vote() {
     // (the voter's log, the candidate's last entry, granted)
     let cases: [(&[u64], LogId, bool); 6] = [
         (&[1, 1], id(2, 1), true),

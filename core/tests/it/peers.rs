@@ -414,8 +414,8 @@ fn a_member_elected_during_shutdown_transfers_leadership() {
     assert!(world.replica.raft().is_leader() && !world.replica.is_finished());
     // The target is the member that voted, because the other may be down.
     world.matched(1, 1, 1);
-    let told = |message: &Message| message.body == MessageBody::TimeoutNow;
-    assert_eq!(world.sent().filter(|message| told(message)).count(), 1);
+    let is_notice = |message: &Message| message.body == MessageBody::TimeoutNow;
+    assert_eq!(world.sent().filter(|message| is_notice(message)).count(), 1);
 }
 
 #[test]
@@ -563,7 +563,7 @@ fn a_term_far_beyond_all_others_is_not_followed() {
 
 /// The refusal may arrive after that member has become leader again, with a shorter log.
 #[test]
-fn an_old_leader_is_refused_at_a_place_that_any_leader_has() {
+fn an_old_leader_is_refused_even_at_an_index_that_every_leader_has() {
     let mut world = World::open(3, |opening| opening.hard_state.term = Term(7));
     world.receive(1, 3, append(id(40, 2), vec![], 0));
     world.poll();

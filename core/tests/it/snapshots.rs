@@ -62,7 +62,7 @@ fn acknowledged(world: &World) -> Option<Index> {
 }
 
 #[test]
-fn a_snapshot_takes_the_place_of_store_and_log() {
+fn a_snapshot_replaces_store_and_log() {
     let mut world = follower();
     world.disk = false;
     let received = store(8);

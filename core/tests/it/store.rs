@@ -362,8 +362,8 @@ impl ScriptRunner {
     }
 }
 
-fn say(out: &mut String, what: std::fmt::Arguments<'_>) {
-    writeln!(out, "{what}").expect("a string takes everything");
+fn say(out: &mut String, description: std::fmt::Arguments<'_>) {
+    writeln!(out, "{description}").expect("a string takes everything");
 }
 
 fn show(out: &mut String, tree: &Tree, depth: usize) {

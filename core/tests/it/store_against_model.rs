@@ -336,14 +336,14 @@ impl World {
         }
     }
 
-    fn settle(&mut self, written: bool, told: bool) {
+    fn settle(&mut self, written: bool, expected: bool) {
         let Some(changes) = self.in_flight.take() else {
             return;
         };
-        if written || told {
+        if written || expected {
             self.write(&changes);
         }
-        if told {
+        if expected {
             self.store.checkpointed(changes.applied, 0);
             let kept: Vec<_> = changes.slices.iter().map(|info| info.id).collect();
             self.slices.retain(|id, _| kept.contains(id));
@@ -457,8 +457,8 @@ impl World {
             }
             WatchOutput::Progress { watch, next } => {
                 let watched = &self.watched[&watch];
-                let told = self.expected(watched, next);
-                assert_eq!(watched.got, told, "{watch} is not as far as {next}");
+                let expected = self.expected(watched, next);
+                assert_eq!(watched.got, expected, "{watch} is not as far as {next}");
             }
             WatchOutput::End {
                 watch,
@@ -466,16 +466,16 @@ impl World {
                 resume,
             } => {
                 let watched = self.watched.remove(&watch).expect("ended who watches");
-                let told = self.expected(&watched, resume);
+                let expected = self.expected(&watched, resume);
                 match reason {
                     EndReason::Cleared { oldest } => {
                         assert_eq!(oldest, self.store.oldest());
                         assert!(resume < oldest, "{watch} was cleared for nothing");
-                        assert_eq!(watched.got, told, "{watch} resumes elsewhere");
+                        assert_eq!(watched.got, expected, "{watch} resumes elsewhere");
                     }
                     EndReason::HistoryLost => {
                         assert!(self.lose);
-                        assert_eq!(watched.got, told, "{watch} resumes elsewhere");
+                        assert_eq!(watched.got, expected, "{watch} resumes elsewhere");
                     }
                     EndReason::Busy => assert!(self.watched.len() >= WATCHES_MAX),
                     EndReason::Stopping => panic!("nobody stops here"),

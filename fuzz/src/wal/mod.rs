@@ -59,8 +59,8 @@ fn any_files(data: &[u8]) {
 
     let names = [slice::file_name(id), "version".into()];
     for name in names {
-        let place = usize::from(data.first().copied().unwrap_or(0)) % files.bytes(&name).len();
-        files.flip(&name, place, data.get(1).map_or(1, |&mask| mask.max(1)));
+        let position = usize::from(data.first().copied().unwrap_or(0)) % files.bytes(&name).len();
+        files.flip(&name, position, data.get(1).map_or(1, |&mask| mask.max(1)));
     }
     assert!(
         slice::read(&files, id).is_err(),
@@ -76,8 +76,8 @@ fn any_files(data: &[u8]) {
         metadata_file::store(&mut files, name, &[]).expect("there is room");
         files.cut(name, 0);
         files.cut(name, data.len());
-        for (place, &byte) in data.iter().enumerate() {
-            files.flip(name, place, byte);
+        for (position, &byte) in data.iter().enumerate() {
+            files.flip(name, position, byte);
         }
     }
     assert!(
@@ -235,8 +235,8 @@ impl Harness {
             Action::Reopen => self.is_sealed = was_sealed,
             Action::Fill { spare } => {
                 let files = wal.files_mut();
-                let room = files.used() + u64::from(*spare);
-                files.set_capacity(Some(room));
+                let capacity = files.used() + u64::from(*spare);
+                files.set_capacity(Some(capacity));
                 let mut next = state;
                 let write = next.write(&WriteKind::long());
                 allowed.push(next);
@@ -256,11 +256,11 @@ impl Harness {
 
     fn came_to(&mut self, allowed: &[State], found: &Recovered) {
         assert_eq!((&found.damage, found.held), (&None, None), "no damage");
-        let place = allowed.iter().rposition(|state| state.is_in(found));
-        let place = place.unwrap_or_else(|| panic!("{found:#?} is none of {allowed:#?}"));
+        let position = allowed.iter().rposition(|state| state.is_in(found));
+        let position = position.unwrap_or_else(|| panic!("{found:#?} is none of {allowed:#?}"));
         self.is_sealed = false;
         // The intermediate states were durable too: a batch that spans segments is synced in parts.
-        self.states.extend_from_slice(&allowed[1..=place]);
+        self.states.extend_from_slice(&allowed[1..=position]);
     }
 
     fn last(&self) -> &State {

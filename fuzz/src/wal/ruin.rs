@@ -52,9 +52,9 @@ pub(super) fn examine(
     // One corruption cannot destroy both a write and all evidence of it, but several can.
     let is_certain = corruptions.is_empty() || (corruptions.len() == 1 && life.is_sealed);
     let states = &life.states;
-    let place = states.iter().rposition(|state| state.is_at(&recovered));
-    let place = place.unwrap_or_else(|| panic!("a write that never was: {recovered:#?}"));
-    let known = &states[place];
+    let position = states.iter().rposition(|state| state.is_at(&recovered));
+    let position = position.unwrap_or_else(|| panic!("a write that never was: {recovered:#?}"));
+    let known = &states[position];
     if is_certain {
         assert_eq!(known.seq, life.last().seq, "the last write is forgotten");
     }
@@ -85,7 +85,7 @@ pub(super) fn examine(
         }
     }
     wal.resume().expect("the rest of the disk is well");
-    life.states.truncate(place + 1);
+    life.states.truncate(position + 1);
     life.states.push(State::from(recovered));
     go_on(wal, life, writes);
     true

@@ -122,8 +122,8 @@ impl State {
         if id == self.start {
             return Some(&self.entries);
         }
-        let place = self.entries.iter().position(|entry| entry.id == id)?;
-        Some(&self.entries[place + 1..])
+        let position = self.entries.iter().position(|entry| entry.id == id)?;
+        Some(&self.entries[position + 1..])
     }
 }
 

@@ -74,8 +74,9 @@ impl WatchStreams {
         let Some(Stream::Requested { credit, started }) = self.open.remove(&watch) else {
             return;
         };
-        let room = usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
-        let (channel, receiver) = mpsc::channel(room.min(mpsc_max()));
+        let capacity =
+            usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
+        let (channel, receiver) = mpsc::channel(capacity.min(mpsc_max()));
         self.open
             .insert(watch, Stream::Started(Outbox::new(credit), channel));
         let watcher = Watcher::new(watch, receiver, Arc::clone(&self.shared), credit);

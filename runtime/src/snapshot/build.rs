@@ -200,10 +200,10 @@ impl Iterator for &mut Rows<'_> {
     }
 }
 
-fn damaged(what: impl Into<String>) -> BuildError {
+fn damaged(description: impl Into<String>) -> BuildError {
     BuildError {
         refusal: SnapshotRefusal::Damaged,
-        what: what.into(),
+        what: description.into(),
     }
 }
 

@@ -86,8 +86,8 @@ enum StreamError {
 }
 
 impl StreamError {
-    fn invalid(what: impl ToString) -> Self {
-        Self::Refused(SnapshotRefusal::Damaged, what.to_string())
+    fn invalid(description: impl ToString) -> Self {
+        Self::Refused(SnapshotRefusal::Damaged, description.to_string())
     }
 }
 
@@ -159,15 +159,15 @@ impl Incoming {
                 self.suspend(job);
                 Err(error)
             }
-            Err(StreamError::Refused(reason, what)) => {
+            Err(StreamError::Refused(reason, description)) => {
                 // The builder ends with its channel, and knows why a write failed.
                 drop(job.parts);
-                let what = match job.built.await {
+                let description = match job.built.await {
                     Ok(Err(error)) if reason == SnapshotRefusal::Disk => error.what,
-                    Ok(Ok(_) | Err(_)) | Err(_) => what,
+                    Ok(Ok(_) | Err(_)) | Err(_) => description,
                 };
                 self.lock().receiver.on_aborted();
-                Err(StreamError::Refused(reason, what))
+                Err(StreamError::Refused(reason, description))
             }
         }
     }
@@ -234,8 +234,8 @@ impl Incoming {
             let part = part.map_err(StreamError::invalid)?;
             let is_end = part == Part::End;
             if parts.send(part).await.is_err() {
-                let what = "cannot write snapshot".to_owned();
-                return Err(StreamError::Refused(SnapshotRefusal::Disk, what));
+                let description = "cannot write snapshot".to_owned();
+                return Err(StreamError::Refused(SnapshotRefusal::Disk, description));
             }
             if is_end {
                 return Ok(());
@@ -318,23 +318,23 @@ impl Incoming {
     ///
     /// That snapshot has not been received. Core installs only snapshots that it was given.
     pub(crate) fn install(&self, last: LogId) -> Result<Installed, StartError> {
-        let Some((whole, before)) = self.take_verified(last) else {
+        let Some((snapshot, before)) = self.take_verified(last) else {
             panic!("{last} never arrived");
         };
         let generation = before + 1;
         let paths = self.paths(generation);
-        let switched = self.switch(&paths, &whole.slices, generation);
+        let switched = self.switch(&paths, &snapshot.slices, generation);
         let mut state = self.lock();
         if let Err(error) = switched {
-            state.verified = Some(whole);
+            state.verified = Some(snapshot);
             return Err(error);
         }
         state.generation = generation;
         state.receiver.on_installed();
         Ok(Installed {
-            tables: whole.tables,
+            tables: snapshot.tables,
             directory: paths.tables,
-            summary: whole.summary,
+            summary: snapshot.summary,
             superseded: self.layout.tables(before),
         })
     }
@@ -350,12 +350,12 @@ impl Incoming {
 
     /// Removes the received snapshot at `last`, which core does not need. Blocks.
     pub(crate) fn discard(&self, last: LogId) {
-        let Some((whole, generation)) = self.take_verified(last) else {
+        let Some((snapshot, generation)) = self.take_verified(last) else {
             return;
         };
         info!(%last, "discarding an unneeded snapshot");
         // Closes its tables.
-        drop(whole);
+        drop(snapshot);
         self.paths(generation + 1).clear();
         self.lock().receiver.on_discarded();
     }

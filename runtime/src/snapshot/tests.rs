@@ -469,7 +469,7 @@ async fn converse(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<SnapshotRepl
 }
 
 #[test]
-fn lies_are_refused() {
+fn falsified_snapshots_are_refused() {
     let sender = Sender::new(600);
     let source = sender.source();
     let header = source.header().clone();
@@ -494,8 +494,8 @@ fn lies_are_refused() {
     flipped[2][middle] ^= 1;
     let changed_row = whole(&|_, frame| match frame {
         SnapshotFrame::Rows(mut rows) => {
-            let place = rows.len() / 2;
-            rows[place].1 = Value::from("another");
+            let position = rows.len() / 2;
+            rows[position].1 = Value::from("another");
             Some(SnapshotFrame::Rows(rows))
         }
         SnapshotFrame::Header(_) | SnapshotFrame::Slice { .. } | SnapshotFrame::End { .. } => {

@@ -76,8 +76,8 @@ impl Traffic {
             && let Some(follower) = self.followers.get_mut(&from)
         {
             follower.answered += 1;
-            if let Some(asked) = follower.asked.take() {
-                follower.latency.add(now.since(asked));
+            if let Some(sent_at) = follower.asked.take() {
+                follower.latency.add(now.since(sent_at));
             }
         }
     }

@@ -62,8 +62,9 @@ impl DataDir {
             }
             Some(_) | None => None,
         };
-        let what = "does not match the identity file, or the ticket file is missing";
-        enrollment.ok_or_else(|| Damage::new(&self.path().join(BOOTSTRAP), None, what).into())
+        let description = "does not match the identity file, or the ticket file is missing";
+        enrollment
+            .ok_or_else(|| Damage::new(&self.path().join(BOOTSTRAP), None, description).into())
     }
 
     /// Initializes this directory with a join ticket. Returns false, and changes nothing, if the

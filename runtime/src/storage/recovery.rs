@@ -143,7 +143,7 @@ pub(crate) fn load(tables: &Tables) -> Result<Store, String> {
         Store::load(rows)
     };
     match broken {
-        Some(what) => Err(what),
+        Some(description) => Err(description),
         None => loaded.map_err(|error| error.to_string()),
     }
 }

@@ -132,13 +132,13 @@ impl Reader<'_> {
 }
 
 impl CheckpointReader for Reader<'_> {
-    fn read_slice(&mut self, place: usize, offset: u64, length: usize) -> Result<Value, String> {
+    fn read_slice(&mut self, position: usize, offset: u64, length: usize) -> Result<Value, String> {
         self.check_view()?;
-        let file = self.source.files.get(place).and_then(Option::as_ref);
-        let file = file.ok_or_else(|| format!("there is no slice {place}"))?;
+        let file = self.source.files.get(position).and_then(Option::as_ref);
+        let file = file.ok_or_else(|| format!("there is no slice {position}"))?;
         let mut chunk = vec![0; length];
         let read = file.read_exact_at(&mut chunk, offset);
-        read.map_err(|error| format!("slice {place}: {error}"))?;
+        read.map_err(|error| format!("slice {position}: {error}"))?;
         Ok(Value::new(&chunk))
     }
 

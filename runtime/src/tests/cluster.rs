@@ -34,19 +34,19 @@ impl ThreeMembers {
         }
     }
 
-    fn directory(&self, place: usize) -> std::path::PathBuf {
-        self.scratch.path().join(self.names[place])
+    fn directory(&self, position: usize) -> std::path::PathBuf {
+        self.scratch.path().join(self.names[position])
     }
 
-    fn options(&self, place: usize) -> Options {
+    fn options(&self, position: usize) -> Options {
         let pairs = self.names.iter().zip(&self.listen);
-        let base = options(&self.directory(place));
+        let base = options(&self.directory(position));
         Options {
-            name: self.names[place].to_owned(),
+            name: self.names[position].to_owned(),
             cluster: pairs
                 .map(|(name, listen)| ((*name).to_owned(), vec![format!("http://{listen}")]))
                 .collect(),
-            peer_listen: vec![self.listen[place]],
+            peer_listen: vec![self.listen[position]],
             core: Config {
                 heartbeat_interval: Duration::from_millis(20),
                 election_timeout: Duration::from_millis(200),
@@ -57,11 +57,11 @@ impl ThreeMembers {
     }
 
     /// Starts a member, as soon as its directory and its port are free.
-    async fn start(&self, place: usize) -> Result<Member, StartError> {
+    async fn start(&self, position: usize) -> Result<Member, StartError> {
         let end = StdInstant::now() + TIMEOUT;
         loop {
             match start_in(
-                self.options(place),
+                self.options(position),
                 ExtendedOptions::default(),
                 DiskSpace::default(),
             )
@@ -109,9 +109,9 @@ async fn leader(members: &[Member]) -> usize {
         }
         let ids: Vec<NodeId> = members.iter().map(|(node, _)| node.id()).collect();
         if let (1, Some(Some(leader))) = (known.len(), known.first())
-            && let Some(place) = ids.iter().position(|id| id == leader)
+            && let Some(position) = ids.iter().position(|id| id == leader)
         {
-            return place;
+            return position;
         }
         assert!(StdInstant::now() < end, "no leader: {known:?}");
         pause().await;
@@ -122,8 +122,8 @@ async fn leader(members: &[Member]) -> usize {
 async fn write(members: &[Member], key: &str, value: &str) {
     let end = StdInstant::now() + TIMEOUT;
     loop {
-        let place = leader(members).await;
-        match put(&members[place].0, key, value).await {
+        let position = leader(members).await;
+        match put(&members[position].0, key, value).await {
             Ok(_) => return,
             Err(error) => assert!(StdInstant::now() < end, "{error}"),
         }
@@ -241,8 +241,8 @@ async fn a_member_wiped_after_bootstrap_gets_advice() {
         .map(drop)
         .expect_err("another disk");
     let error = error.to_string();
-    for words in ["member c has already", "member remove", "member add"] {
-        assert!(error.contains(words), "{error}");
+    for expected_text in ["member c has already", "member remove", "member add"] {
+        assert!(error.contains(expected_text), "{error}");
     }
     let two = [a, b];
     write(&two, "/k", "v").await;

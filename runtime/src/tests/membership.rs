@@ -143,7 +143,7 @@ impl Host {
     }
 }
 
-async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+async fn eventually<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let attempts = async {
         loop {
             match attempt().await {
@@ -153,7 +153,7 @@ async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) 
         }
     };
     let result = timeout(TIMEOUT, attempts).await;
-    result.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+    result.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 async fn three() -> [Host; 3] {

@@ -8,7 +8,7 @@ use crate::WatchError;
 use crate::storage::files::disk_usage;
 use crate::testing::Scratch;
 
-async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -16,7 +16,7 @@ async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     };
     tokio::time::timeout(Duration::from_secs(120), waiting)
         .await
-        .expect(what);
+        .expect(description);
 }
 
 /// Writes a value that makes a checkpoint due, and waits for one.

@@ -202,8 +202,8 @@ fn mailbox(address: &str) -> Option<(String, &str)> {
 fn uri_host(uri: &str) -> Option<&str> {
     let (scheme, rest) = uri.split_once(':')?;
     let authority = rest.strip_prefix("//")?.split(['/', '?', '#']).next()?;
-    let place = authority.rsplit('@').next()?;
-    let (host, port) = place.split_once(':').unwrap_or((place, ""));
+    let address = authority.rsplit('@').next()?;
+    let (host, port) = address.split_once(':').unwrap_or((address, ""));
     let is_plain = !scheme.contains(['/', '?', '#']) && !authority.contains(['\\', '[']);
     let is_name = !host.is_empty() && !host.contains('%') && host.parse::<IpAddr>().is_err();
     let has_valid_port = port.bytes().all(|byte| byte.is_ascii_digit());

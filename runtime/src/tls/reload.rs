@@ -84,9 +84,9 @@ impl<S: Source> Reloader<S> {
                 self.current.store(Arc::clone(&made));
                 Some(made)
             }
-            Err(what) => {
+            Err(description) => {
                 warn!(
-                    "the {name} have changed and are not usable; keeping the previous ones: {what}"
+                    "the {name} have changed and are not usable; keeping the previous ones: {description}"
                 );
                 None
             }

@@ -94,7 +94,7 @@ pub(super) async fn connect(
     host: &str,
     address: SocketAddr,
 ) -> Result<quinn::Connection, Failure> {
-    let lost = |what: &str| Failure::Lost(what.to_owned());
+    let lost = |description: &str| Failure::Lost(description.to_owned());
     let endpoint = network
         .endpoint_for(address)
         .ok_or_else(|| lost("this host does not support the address family"))?;
@@ -155,18 +155,18 @@ pub(super) async fn resolve<'a>(
     };
     let (host, port) =
         host_and_port(url).ok_or_else(|| error("a peer URL must be http(s)://HOST:PORT"))?;
-    let place = match host.contains(':') {
+    let address = match host.contains(':') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     };
-    let asking = network.names.addresses(&place);
-    let what = match timeout(network.limits.dial_timeout, asking).await {
+    let asking = network.names.addresses(&address);
+    let description = match timeout(network.limits.dial_timeout, asking).await {
         Ok(Ok(found)) => return Ok((host, found)),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "DNS lookup timed out".to_owned(),
     };
-    match network.names.known(&place) {
-        known if known.is_empty() => Err(error(&what)),
+    match network.names.known(&address) {
+        known if known.is_empty() => Err(error(&description)),
         known => Ok((host, known)),
     }
 }

@@ -130,14 +130,14 @@ pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
 /// Limits the number of unauthenticated connections. Above half the limit, a client must first
 /// validate its address with a QUIC retry, so that spoofed packets cannot take the rest.
 fn admit(network: &Network, incoming: Incoming) -> Option<(Incoming, OwnedSemaphorePermit)> {
-    let room = &network.handshakes;
-    let is_crowded = room.available_permits() * 2 < network.limits.handshakes;
+    let permits = &network.handshakes;
+    let is_crowded = permits.available_permits() * 2 < network.limits.handshakes;
     if is_crowded && incoming.may_retry() {
         // Fails only if `may_retry` is false.
         let _ = incoming.retry();
         return None;
     }
-    match Arc::clone(room).try_acquire_owned() {
+    match Arc::clone(permits).try_acquire_owned() {
         Ok(permit) => Some((incoming, permit)),
         Err(_) => {
             network.count_drop("handshake", "full");
@@ -206,8 +206,8 @@ struct HelloTimeoutGuard(Option<quinn::Connection>);
 impl Drop for HelloTimeoutGuard {
     fn drop(&mut self) {
         if let Some(connection) = self.0.take() {
-            let words = "no hello received in time";
-            close(&connection, &Failure::refused(Reason::HelloTimeout, words));
+            let reason = "no hello received in time";
+            close(&connection, &Failure::refused(Reason::HelloTimeout, reason));
         }
     }
 }

@@ -116,18 +116,18 @@ impl Versions {
         }
     }
 
-    pub(super) fn check(self, what: &str, own: Self) -> Result<(), Failure> {
+    pub(super) fn check(self, description: &str, own: Self) -> Result<(), Failure> {
         if self.lowest <= own.highest && own.lowest <= self.highest {
             return Ok(());
         }
-        Err(self.mismatch(what, own))
+        Err(self.mismatch(description, own))
     }
 
-    pub(super) fn mismatch(self, what: &str, own: Self) -> Failure {
+    pub(super) fn mismatch(self, description: &str, own: Self) -> Failure {
         Failure::refused(
             Reason::Version,
             format!(
-                "{what} versions {} to {} and {} to {} do not overlap: upgrade the older member, \
+                "{description} versions {} to {} and {} to {} do not overlap: upgrade the older member, \
                  or drop its --cluster-format",
                 self.lowest, self.highest, own.lowest, own.highest
             ),
@@ -240,8 +240,8 @@ async fn read(
     let signed = signed(connection, role, bytes)?;
     let key = UnparsedPublicKey::new(&ED25519, hello.founder.key);
     if key.verify(&signed, signature).is_err() {
-        let words = "the hello is not signed with its sender's key for this connection";
-        return Err(Failure::refused(Reason::Signature, words));
+        let reason = "the hello is not signed with its sender's key for this connection";
+        return Err(Failure::refused(Reason::Signature, reason));
     }
     Ok(hello)
 }

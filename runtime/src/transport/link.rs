@@ -369,13 +369,13 @@ impl Link {
 
     /// Sends each forwarded message on its own stream, with limits on their number and size.
     async fn write_forwards(self: Arc<Self>) -> Result<(), Failure> {
-        let room = Arc::new(Semaphore::new(FORWARD_BYTES));
+        let permits = Arc::new(Semaphore::new(FORWARD_BYTES));
         let mut tasks = JoinSet::new();
         loop {
             for message in self.forwards.take(WRITE_BYTES).await {
                 let frame = codec::encode_peer_message(&message);
                 let bytes = frame.len().clamp(FORWARD_BYTES / FORWARDS, FORWARD_BYTES);
-                let permit = acquire(&room, bytes, FORWARD_BYTES).await?;
+                let permit = acquire(&permits, bytes, FORWARD_BYTES).await?;
                 self.peer.counts.sent.inc();
                 self.peer.counts.sent_bytes.inc_by(count(frame.len()));
                 tasks.spawn(forward(self.connection.clone(), frame, permit));
@@ -499,10 +499,10 @@ impl Link {
     async fn take_control(&self, control: Control, bytes: usize) -> Result<(), Failure> {
         match control {
             Control::Confirm(confirmation) => {
-                let room = &self.peer.waiting_controls;
+                let permits = &self.peer.waiting_controls;
                 // Charge a minimum size, because even a small confirmation costs the driver work.
                 let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
-                let permit = acquire(room, bytes, CONTROL_BYTES).await?;
+                let permit = acquire(permits, bytes, CONTROL_BYTES).await?;
                 self.network.receiver.receive(Arrival::Confirmation {
                     from: self.peer.name.clone(),
                     disk: self.disk,
@@ -550,8 +550,8 @@ impl Link {
         let length = codec::frame_bytes(&header).map_err(wrong)?;
         let length = length.ok_or_else(|| Failure::malformed("truncated frame header"))?;
         if length > FORWARD_BYTES_MAX {
-            let words = format!("forwarded message is too large: {length} bytes");
-            return Err(Failure::malformed(words));
+            let reason = format!("forwarded message is too large: {length} bytes");
+            return Err(Failure::malformed(reason));
         }
         if self.network.member(self).is_none() {
             // A non-member must not use the budget of the member with the same name.

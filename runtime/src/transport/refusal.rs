@@ -84,14 +84,14 @@ impl Reason {
     }
 
     fn code(self) -> VarInt {
-        let place = Self::ALL.iter().position(|reason| *reason == self);
-        let place = place.and_then(|place| u32::try_from(place).ok());
-        VarInt::from_u32(CODE_REFUSED + place.unwrap_or_default())
+        let position = Self::ALL.iter().position(|reason| *reason == self);
+        let position = position.and_then(|position| u32::try_from(position).ok());
+        VarInt::from_u32(CODE_REFUSED + position.unwrap_or_default())
     }
 
     fn of_code(code: VarInt) -> Option<Self> {
-        let place = code.into_inner().checked_sub(u64::from(CODE_REFUSED))?;
-        Self::ALL.get(usize::try_from(place).ok()?).copied()
+        let position = code.into_inner().checked_sub(u64::from(CODE_REFUSED))?;
+        Self::ALL.get(usize::try_from(position).ok()?).copied()
     }
 
     /// Classifies a TLS alert (RFC 8446 §6). 42 and 46 have many causes, which `text` tells apart.
@@ -109,22 +109,22 @@ impl Reason {
         }
     }
 
-    /// Describes a TLS failure. `whose` names the owner of the certificate, such as "the peer's".
-    fn tls_message(self, whose: &str, what: &str) -> String {
-        let words = match self {
+    /// Describes a TLS failure. `owner` names the owner of the certificate, such as "the peer's".
+    fn tls_message(self, owner: &str, description: &str) -> String {
+        let message = match self {
             Self::NoCertificate => {
-                format!("{whose} certificate is missing: none was sent, but one is required")
+                format!("{owner} certificate is missing: none was sent, but one is required")
             }
             Self::UnknownCa => format!(
-                "{whose} certificate is signed by a CA that --peer-trusted-ca-file does not hold"
+                "{owner} certificate is signed by a CA that --peer-trusted-ca-file does not hold"
             ),
-            Self::Expired => format!("{whose} certificate is expired or not yet valid"),
+            Self::Expired => format!("{owner} certificate is expired or not yet valid"),
             Self::WrongHost => format!(
-                "{whose} certificate is not for the host of the peer URL or of \
+                "{owner} certificate is not for the host of the peer URL or of \
                  --peer-cert-allowed-hostname"
             ),
             Self::WrongName => {
-                format!("{whose} certificate has a common name that is not allowed")
+                format!("{owner} certificate has a common name that is not allowed")
             }
             Self::Alpn => "the other side speaks another protocol (ALPN)".to_owned(),
             Self::HelloTimeout
@@ -135,12 +135,12 @@ impl Reason {
             | Self::Cluster
             | Self::Identity
             | Self::Removed
-            | Self::Tls => format!("{whose} TLS handshake failed"),
+            | Self::Tls => format!("{owner} TLS handshake failed"),
         };
-        if what.is_empty() {
-            words
+        if description.is_empty() {
+            message
         } else {
-            format!("{words} ({})", explain(what))
+            format!("{message} ({})", explain(description))
         }
     }
 }
@@ -153,10 +153,10 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    pub(super) fn new(reason: Reason, words: impl Into<String>) -> Self {
+    pub(super) fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             reason,
-            words: words.into(),
+            words: message.into(),
         }
     }
 
@@ -180,12 +180,12 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    pub(super) fn refused(reason: Reason, words: impl Into<String>) -> Self {
-        Self::Refused(Refusal::new(reason, words))
+    pub(super) fn refused(reason: Reason, message: impl Into<String>) -> Self {
+        Self::Refused(Refusal::new(reason, message))
     }
 
-    pub(super) fn malformed(words: impl Into<String>) -> Self {
-        Self::refused(Reason::Malformed, words)
+    pub(super) fn malformed(message: impl Into<String>) -> Self {
+        Self::refused(Reason::Malformed, message)
     }
 }
 
@@ -211,11 +211,11 @@ impl From<ConnectionError> for Failure {
                 }
             }
             ConnectionError::ApplicationClosed(told) => {
-                let words = String::from_utf8_lossy(&told.reason);
+                let message = String::from_utf8_lossy(&told.reason);
                 match Reason::of_code(told.error_code) {
-                    Some(reason) => Self::RefusedByPeer(Refusal::new(reason, words)),
+                    Some(reason) => Self::RefusedByPeer(Refusal::new(reason, message)),
                     None if told.error_code == CODE_DUPLICATE => Self::Duplicate,
-                    None => Self::Lost(format!("closed by the peer: {words}")),
+                    None => Self::Lost(format!("closed by the peer: {message}")),
                 }
             }
             ConnectionError::VersionMismatch
@@ -286,7 +286,7 @@ impl fmt::Display for Failure {
             Self::Refused(refusal) => write!(f, "refused: {}", refusal.words),
             Self::RefusedByPeer(refusal) => write!(f, "the peer refused: {}", refusal.words),
             Self::Duplicate => f.write_str("duplicate connection"),
-            Self::Lost(words) => f.write_str(words),
+            Self::Lost(message) => f.write_str(message),
         }
     }
 }
@@ -328,19 +328,19 @@ impl RefusalLog {
             return;
         }
         let peer = about;
-        let words = &refusal.words;
+        let message = &refusal.words;
         if by == "this" {
-            warn!(%peer, reason, "refused a peer connection: {words}");
+            warn!(%peer, reason, "refused a peer connection: {message}");
         } else {
-            warn!(%peer, reason, "a peer refused the connection: {words}");
+            warn!(%peer, reason, "a peer refused the connection: {message}");
         }
     }
 
     /// Logs that all attempts to reach a peer have failed.
-    pub(super) fn unreachable(&self, peer: &str, cause: &'static str, words: &str) {
+    pub(super) fn unreachable(&self, peer: &str, cause: &'static str, message: &str) {
         let about = RemoteName::Peer(peer.to_owned());
         if self.throttle.allow((about, "dial", cause)) {
-            warn!(peer, cause, "cannot reach a peer: {words}");
+            warn!(peer, cause, "cannot reach a peer: {message}");
         }
     }
 }

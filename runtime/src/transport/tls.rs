@@ -167,10 +167,11 @@ impl Material {
 
 /// Generates a self-signed certificate, with configurations that do not verify the peer's.
 fn self_made() -> Result<TlsConfigs, String> {
-    let what = |e: rcgen::Error| format!("cannot generate a certificate: {e}");
-    let key = rcgen::KeyPair::generate().map_err(what)?;
-    let params = rcgen::CertificateParams::new(vec![PLACEHOLDER_NAME.to_owned()]).map_err(what)?;
-    let cert = params.self_signed(&key).map_err(what)?;
+    let description = |e: rcgen::Error| format!("cannot generate a certificate: {e}");
+    let key = rcgen::KeyPair::generate().map_err(description)?;
+    let params =
+        rcgen::CertificateParams::new(vec![PLACEHOLDER_NAME.to_owned()]).map_err(description)?;
+    let cert = params.self_signed(&key).map_err(description)?;
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let any = Arc::new(AnyCertificate(provider()));
     let client = client_builder()?

@@ -279,8 +279,8 @@ impl Discovery {
             self.url,
             index + 1
         );
-        let asked = self.follow(Method::GET, &wait, "", WATCH_TIMEOUT);
-        if !matches!(asked.await, Ok(answer) if answer.status == StatusCode::OK) {
+        let response = self.follow(Method::GET, &wait, "", WATCH_TIMEOUT);
+        if !matches!(response.await, Ok(answer) if answer.status == StatusCode::OK) {
             sleep(PAUSE).await;
         }
     }
@@ -290,8 +290,8 @@ impl Discovery {
         let url = format!("{}{path}", self.url);
         let mut pause = PAUSE;
         loop {
-            let asked = self.follow(method.clone(), &url, form, TIMEOUT);
-            let reason = match asked.await {
+            let response = self.follow(method.clone(), &url, form, TIMEOUT);
+            let reason = match response.await {
                 Ok(answer) if !answer.status.is_server_error() => return Ok(answer),
                 Ok(answer) => answer.status.to_string(),
                 Err(error) => error,

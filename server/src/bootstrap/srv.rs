@@ -84,7 +84,7 @@ pub(super) async fn initial_members(
 
 fn cluster_of(cluster: &Cluster, domain: &str, found: Found) -> Result<Cluster, UsageError> {
     let scheme = cluster.scheme();
-    let member = |place: String| (place.clone(), vec![format!("{scheme}://{place}")]);
+    let member = |address: String| (address.clone(), vec![format!("{scheme}://{address}")]);
     let members = found.places.into_iter().map(member).collect();
     cluster.founded_by(members, found.own, format!("--discovery-srv {domain}"))
 }
@@ -146,19 +146,20 @@ async fn targets(
 
 /// Finds the entry of `places` that matches one of `urls`, by host name or else by address.
 async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String, SrvError> {
-    let told: Vec<_> = urls
+    let advertised: Vec<_> = urls
         .iter()
         .filter_map(|url| url.split_once("://"))
         .collect();
     let is_told = |place: &&String| {
-        told.iter()
+        advertised
+            .iter()
             .any(|(_, host)| host.eq_ignore_ascii_case(place))
     };
     if let Some(own) = places.iter().find(is_told) {
         return Ok(own.clone());
     }
     let mut addresses: Vec<SocketAddr> = Vec::new();
-    for (_, host) in told {
+    for (_, host) in advertised {
         addresses.extend(resolve(host).await?);
     }
     for place in places {
@@ -179,11 +180,11 @@ async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String,
     ))))
 }
 
-async fn resolve(place: &str) -> Result<Vec<SocketAddr>, SrvError> {
-    match lookup_host(place).await {
+async fn resolve(address: &str) -> Result<Vec<SocketAddr>, SrvError> {
+    match lookup_host(address).await {
         Ok(addresses) => Ok(addresses.collect()),
         Err(error) => Err(SrvError::Passing(format!(
-            "{place} cannot be resolved: {error}"
+            "{address} cannot be resolved: {error}"
         ))),
     }
 }

@@ -78,8 +78,8 @@ impl Endpoints {
 
     /// Records a timeout, a connection error or a server error.
     pub(super) fn failed(&mut self, url: &Url, now: Instant) {
-        if let Some(place) = self.all.iter().position(|one| one.url == *url) {
-            let mut endpoint = self.all.remove(place);
+        if let Some(position) = self.all.iter().position(|one| one.url == *url) {
+            let mut endpoint = self.all.remove(position);
             endpoint.failed = Some(now);
             self.all.push(endpoint);
         }

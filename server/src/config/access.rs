@@ -56,13 +56,13 @@ impl Hosts {
 /// Normalizes an origin to the form that browsers send: lower case, without the default port.
 pub(crate) fn origin(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
-    let (scheme, place) = text.trim_end_matches('/').split_once("://")?;
+    let (scheme, address) = text.trim_end_matches('/').split_once("://")?;
     let usual = match scheme {
         "http" => ":80",
         "https" => ":443",
         _ => return None,
     };
-    let place = place.strip_suffix(usual).unwrap_or(place);
-    let is_place = !place.is_empty() && !place.contains(['/', '*', ' ']);
-    is_place.then(|| format!("{scheme}://{place}"))
+    let address = address.strip_suffix(usual).unwrap_or(address);
+    let is_place = !address.is_empty() && !address.contains(['/', '*', ' ']);
+    is_place.then(|| format!("{scheme}://{address}"))
 }

@@ -230,9 +230,9 @@ used.value, lost.origin, lost.value));
     /// Maps an enumerated flag's value to one of `meanings`, which are in the table's order.
     pub(super) fn one_of<T, const N: usize>(&self, name: &str, meanings: [T; N]) -> T {
         let mut words = row(name).words().expect("a flag with words");
-        let place = words.position(|word| word == self.text(name));
-        let place = place.expect("a value that was checked");
-        let meaning = meanings.into_iter().nth(place);
+        let position = words.position(|word| word == self.text(name));
+        let position = position.expect("a value that was checked");
+        let meaning = meanings.into_iter().nth(position);
         meaning.expect("as many meanings as words")
     }
 

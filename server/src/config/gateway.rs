@@ -187,16 +187,16 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
 /// Parses an endpoint: `host`, `host:port` or a member's client URL.
 pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
     let wrong = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
-    let place = match text.split_once("://") {
-        Some(("http" | "https", place)) => place.trim_end_matches('/'),
+    let position = match text.split_once("://") {
+        Some(("http" | "https", position)) => position.trim_end_matches('/'),
         Some(_) => return Err(wrong("expected HOST:PORT")),
         None => text,
     };
-    let (host, port) = match place.rsplit_once(':') {
+    let (host, port) = match position.rsplit_once(':') {
         // A bare IPv6 address has colons but no port.
-        Some((host, _)) if host.contains(':') && !host.ends_with(']') => (place, None),
+        Some((host, _)) if host.contains(':') && !host.ends_with(']') => (position, None),
         Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
-        Some(_) | None => (place, None),
+        Some(_) | None => (position, None),
     };
     let host = host.trim_start_matches('[').trim_end_matches(']');
     if host.is_empty() || host.contains(['/', ' ', '=']) {
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn unsupported_settings_are_refused_in_one_line() {
-        for (line, words) in [
+        for (line, expected_text) in [
             ("stop", "'stop'"),
             ("start --endpoint=a", "'--endpoints'"),
             ("start --endpoints=a:b", "a:b: invalid port"),
@@ -281,7 +281,7 @@ mod tests {
         ] {
             let error = asked(line).expect_err(line).to_string();
             assert!(
-                error.contains(words) && !error.contains('\n'),
+                error.contains(expected_text) && !error.contains('\n'),
                 "{line}: {error}"
             );
         }

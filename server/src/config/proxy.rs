@@ -86,10 +86,10 @@ pub(super) fn is_wanted(flags: &Flags) -> bool {
     flags.text("proxy") != "off"
 }
 
-fn trust(flags: &Flags, whose: &str) -> Result<Trust, UsageError> {
-    let file = |which: &str| flags.path(&format!("{whose}{which}"));
+fn trust(flags: &Flags, owner: &str) -> Result<Trust, UsageError> {
+    let file = |which: &str| flags.path(&format!("{owner}{which}"));
     Ok(Trust {
-        pair: pair(flags, &format!("{whose}client-"))?.or(pair(flags, whose)?),
+        pair: pair(flags, &format!("{owner}client-"))?.or(pair(flags, owner)?),
         trusted_ca: file("trusted-ca-file").or_else(|| file("ca-file")),
     })
 }

@@ -303,7 +303,7 @@ fn a_host_may_be_named_here_and_given_as_an_address_there() {
 }
 
 #[test]
-fn a_cluster_that_contradicts_itself_is_not_founded() {
+fn an_inconsistent_initial_cluster_is_refused() {
     check_initial_members_refused(
         &of_three(&["--initial-advertise-peer-urls=http://h:9"]),
         "--initial-cluster has http://h:1,http://h:4 for this member, \"a\", but \

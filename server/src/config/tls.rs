@@ -40,14 +40,17 @@ impl ClientTls {
         flags: &Flags,
         listen: &[Listen],
         metrics: &[Listen],
-        told: &[String],
+        advertised: &[String],
         warnings: &mut Vec<String>,
     ) -> Result<Option<Self>, UsageError> {
         let ca_file = flags.path("ca-file");
         let auto_tls = flags.is_on("auto-tls");
         let tls = Self {
             pair: pair(flags, "")?,
-            hosts: told.iter().filter_map(|url| secure_host(url)).collect(),
+            hosts: advertised
+                .iter()
+                .filter_map(|url| secure_host(url))
+                .collect(),
             client_cert_auth: flags.is_on("client-cert-auth") || ca_file.is_some(),
             trusted_ca: flags.path("trusted-ca-file").or(ca_file),
             allowed_host: flags.read_given("client-cert-allowed-hostname", host_name)?,
@@ -154,11 +157,11 @@ pub(super) fn first_given<const N: usize>(
     flags.find_map(|(flag, given)| given.then_some(flag))
 }
 
-/// The certificate and key flags with the prefix `whose`, which must be set together.
-pub(super) fn pair(flags: &Flags, whose: &str) -> Result<Option<(PathBuf, PathBuf)>, UsageError> {
-    let file = |which| flags.path(&format!("{whose}{which}-file"));
+/// The certificate and key flags with the prefix `owner`, which must be set together.
+pub(super) fn pair(flags: &Flags, owner: &str) -> Result<Option<(PathBuf, PathBuf)>, UsageError> {
+    let file = |which| flags.path(&format!("{owner}{which}-file"));
     let lonely = |given, missing| {
-        let text = format!("--{whose}{given}-file needs --{whose}{missing}-file");
+        let text = format!("--{owner}{given}-file needs --{owner}{missing}-file");
         Err(UsageError::new(text))
     };
     match (file("cert"), file("key")) {

@@ -163,8 +163,8 @@ pub(super) fn has_address(url: &str) -> bool {
 }
 
 fn address(url: &str) -> Option<IpAddr> {
-    let (_, place) = url.split_once("://")?;
-    let (host, _) = place.rsplit_once(':')?;
+    let (_, position) = url.split_once("://")?;
+    let (host, _) = position.rsplit_once(':')?;
     host_address(host)
 }
 

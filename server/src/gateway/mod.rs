@@ -301,9 +301,9 @@ impl Relay {
         if self.pool().must_prove(endpoint) {
             self.prover.check(&endpoint.target).await?;
         }
-        let place = endpoint.place();
+        let address = endpoint.place();
         let connecting = async {
-            let addresses = addresses(&self.names, self.own, &place).await?;
+            let addresses = addresses(&self.names, self.own, &address).await?;
             Ok::<_, EndpointError>(tcp::connect(addresses).await?)
         };
         in_time(connecting).await
@@ -322,8 +322,8 @@ enum EndpointError {
 /// Whether every endpoint resolves to the gateway itself. A slow or failed lookup counts as no.
 async fn lead_back(names: &DnsCache, own: SocketAddr, endpoints: &[Endpoint]) -> bool {
     for endpoint in endpoints {
-        let place = endpoint.place();
-        let found = timeout(CONNECT_TIMEOUT, addresses(names, own, &place)).await;
+        let address = endpoint.place();
+        let found = timeout(CONNECT_TIMEOUT, addresses(names, own, &address)).await;
         if !matches!(found, Ok(Err(EndpointError::Itself))) {
             return false;
         }
@@ -348,8 +348,8 @@ async fn addresses(
 /// # Errors
 ///
 /// The lookup or the connection failed or timed out.
-async fn connect(place: &str) -> Result<TcpStream, String> {
-    let connecting = async { tcp::connect(lookup_host(place).await?).await };
+async fn connect(address: &str) -> Result<TcpStream, String> {
+    let connecting = async { tcp::connect(lookup_host(address).await?).await };
     in_time(connecting).await
 }
 

@@ -127,8 +127,8 @@ impl Dns {
             what,
         };
         // Without a final dot, the search domains of resolv.conf apply.
-        let asked = timeout(TIMEOUT, self.0.srv_lookup(name.as_str()));
-        let found = match asked.await {
+        let response = timeout(TIMEOUT, self.0.srv_lookup(name.as_str()));
+        let found = match response.await {
             Err(_) => return Err(unknown(format!("timed out after {TIMEOUT:?}"))),
             // A server that is not authoritative for the name responds with REFUSED.
             Ok(Err(NetError::Dns(

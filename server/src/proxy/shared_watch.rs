@@ -255,8 +255,8 @@ impl Channel {
         if next < state.from {
             return Poll::Ready(None);
         }
-        let place = state.recent.partition_point(|&(index, _)| index < next);
-        if let Some(event) = state.recent.get(place) {
+        let position = state.recent.partition_point(|&(index, _)| index < next);
+        if let Some(event) = state.recent.get(position) {
             return Poll::Ready(Some(event.clone()));
         }
         if state.is_over {

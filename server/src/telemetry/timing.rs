@@ -203,8 +203,8 @@ mod tests {
 
     #[test]
     fn kinds_stand_at_their_numbers() {
-        for (place, kind) in Kind::ALL.into_iter().enumerate() {
-            assert_eq!(kind as usize, place);
+        for (position, kind) in Kind::ALL.into_iter().enumerate() {
+            assert_eq!(kind as usize, position);
         }
     }
 }

@@ -182,10 +182,10 @@ impl Error {
 
     /// The error for a watch that starts before the oldest retained event.
     #[must_use]
-    pub fn cleared(oldest: V2Index, asked: V2Index, index: V2Index) -> Self {
+    pub fn cleared(oldest: V2Index, requested: V2Index, index: V2Index) -> Self {
         Self {
             code: Code::EventIndexCleared,
-            cause: format!("the requested history has been cleared [{oldest}/{asked}]").into(),
+            cause: format!("the requested history has been cleared [{oldest}/{requested}]").into(),
             index,
         }
     }

@@ -193,15 +193,15 @@ fn path(key: &[u8]) -> Result<Path, Error> {
 /// user rather than the authenticated one, so it does not change if authentication is enabled
 /// between two attempts.
 fn client_request(head: &Parts) -> Result<Option<ClientRequest>, Error> {
-    let who = authorize::claimed(head);
-    let who = who.as_deref();
+    let user_name = authorize::claimed(head);
+    let user_name = user_name.as_deref();
     if let Some(key) = head.headers.get(headers::IDEMPOTENCY_KEY) {
         let most = ClientRequest::OPAQUE_BYTES_MAX;
         if key.is_empty() || key.len() > most {
             let cause = format!("Idempotency-Key must have 1 to {most} bytes");
             return Err(Error::new(Code::InvalidField, cause));
         }
-        let sum = digest_for(who, key.as_bytes());
+        let sum = digest_for(user_name, key.as_bytes());
         return Ok(Some(ClientRequest::Opaque(Value::new(sum.as_ref()))));
     }
     let Some(request) = head.headers.get(headers::REQUEST) else {
@@ -211,7 +211,7 @@ fn client_request(head: &Parts) -> Result<Option<ClientRequest>, Error> {
         let cause = "X-Quorate-Request must be SESSION:SEQUENCE:ACKED";
         Error::new(Code::InvalidField, cause)
     })?;
-    let sum = digest_for(who, &session.to_le_bytes());
+    let sum = digest_for(user_name, &session.to_le_bytes());
     let client = sum.as_ref().first_chunk().expect("32 bytes");
     Ok(Some(ClientRequest::Numbered {
         client: u64::from_le_bytes(*client),
@@ -228,12 +228,12 @@ fn numbers(text: &HeaderValue) -> Option<[u64; 3]> {
 }
 
 /// Hashes a request ID with its user, so that one user cannot read another's cached response.
-fn digest_for(who: Option<&str>, name: &[u8]) -> digest::Digest {
+fn digest_for(user_name: Option<&str>, name: &[u8]) -> digest::Digest {
     // No user has the empty name, so it can stand for anonymous requests.
-    let who = who.unwrap_or_default();
+    let user_name = user_name.unwrap_or_default();
     let mut sum = digest::Context::new(&digest::SHA256);
-    sum.update(&(who.len() as u64).to_le_bytes());
-    sum.update(who.as_bytes());
+    sum.update(&(user_name.len() as u64).to_le_bytes());
+    sum.update(user_name.as_bytes());
     sum.update(name);
     sum.finish()
 }

@@ -46,8 +46,8 @@ pub(crate) enum Form {
 
 impl Form {
     /// Selects the format from a request's parameters and headers.
-    pub(crate) fn of(params: &Params, asked: &HeaderMap) -> Self {
-        if event_stream::is_wanted(asked) {
+    pub(crate) fn of(params: &Params, request_headers: &HeaderMap) -> Self {
+        if event_stream::is_wanted(request_headers) {
             Self::Events
         } else if params.stream {
             Self::Documents
@@ -81,9 +81,9 @@ pub async fn serve(
     app: &App,
     path: Path,
     params: &Params,
-    asked: &HeaderMap,
+    request_headers: &HeaderMap,
 ) -> Result<Reply, Error> {
-    serve_restricted(app, path, params, asked, NodeKinds::ALL).await
+    serve_restricted(app, path, params, request_headers, NodeKinds::ALL).await
 }
 
 /// Like [`serve`], for a client that may read only these kinds of node at `path`.
@@ -91,7 +91,7 @@ pub(super) async fn serve_restricted(
     app: &App,
     path: Path,
     params: &Params,
-    asked: &HeaderMap,
+    request_headers: &HeaderMap,
     kinds: NodeKinds,
 ) -> Result<Reply, Error> {
     let denied_key = kinds.hidden_key(&path);
@@ -99,10 +99,10 @@ pub(super) async fn serve_restricted(
         path,
         recursive: params.recursive,
     };
-    let form = Form::of(params, asked);
+    let form = Form::of(params, request_headers);
     if form == Form::Events {
         // A browser reconnects to its original URL, so `Last-Event-ID` overrides `waitIndex`.
-        let since = event_stream::resumed(asked)?.or(params.wait_index);
+        let since = event_stream::resumed(request_headers)?.or(params.wait_index);
         return Ok(serve_events(app, filter, since, params.heartbeat, denied_key).await);
     }
     // Only a server error makes clients try another member.
@@ -118,7 +118,7 @@ pub(super) async fn serve_restricted(
     let (header, watcher) = standing.map_err(refusal)?;
     let stream = WatchStream::new(app, watcher, form, params.heartbeat, denied_key);
     let reply = begun(app, &header, reply::JSON, stream);
-    if asked
+    if request_headers
         .get(headers::EVENTS)
         .is_some_and(|events| events == "none")
     {

@@ -162,9 +162,9 @@ async fn an_idempotency_key_is_scoped_to_its_user() {
     // Proxies use another form of request ID, and forward the requests of many users.
     let name = ("X-Quorate-Request", "7:1:0");
     let mut answers = Vec::new();
-    for who in [ROOT, ROOT, ALICE] {
+    for credentials in [ROOT, ROOT, ALICE] {
         let answer = client
-            .ask_with("PUT", hers, &[who, name, form], "value=1")
+            .ask_with("PUT", hers, &[credentials, name, form], "value=1")
             .await;
         answers.push(answer.index());
     }
@@ -235,13 +235,13 @@ async fn a_lagging_member_admits_no_revoked_user() {
 type WriteLog = Vec<(Instant, Instant, u16)>;
 
 async fn hammer(mut client: Client, stop: Arc<AtomicBool>) -> WriteLog {
-    let mut told = WriteLog::new();
+    let mut write_log = WriteLog::new();
     while !stop.load(Ordering::Relaxed) {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let answer = client.ask("PUT", "/v2/keys/k", "value=x").await;
-        told.push((asked, Instant::now(), answer.status));
+        write_log.push((sent_at, Instant::now(), answer.status));
     }
-    told
+    write_log
 }
 
 #[tokio::test]
@@ -251,8 +251,8 @@ async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
     people(&mut root).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = Vec::new();
-    for place in [0, 0, 1, 1, 2, 2] {
-        let client = cluster.client(place).await;
+    for position in [0, 0, 1, 1, 2, 2] {
+        let client = cluster.client(position).await;
         clients.push(tokio::spawn(hammer(client, Arc::clone(&stop))));
     }
     // Between the response to enabling and the request to disable, no guest write may succeed.
@@ -277,20 +277,20 @@ async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
         open.push((since, Instant::now()));
     }
     stop.store(true, Ordering::Relaxed);
-    let within = |spans: &[(Instant, Instant)], asked, heard| {
+    let within = |spans: &[(Instant, Instant)], sent_at, received_at| {
         spans
             .iter()
-            .any(|&(since, until)| since <= asked && heard <= until)
+            .any(|&(since, until)| since <= sent_at && received_at <= until)
     };
     let (mut refused, mut done) = (0, 0);
     for client in clients {
-        for (asked, heard, status) in client.await.expect("it does not panic") {
+        for (sent_at, received_at, status) in client.await.expect("it does not panic") {
             assert!(matches!(status, 200 | 201 | 401), "{status}");
-            if within(&closed, asked, heard) {
+            if within(&closed, sent_at, received_at) {
                 assert_eq!(status, 401, "let in while users count");
                 refused += 1;
             }
-            done += u32::from(within(&open, asked, heard) && status != 401);
+            done += u32::from(within(&open, sent_at, received_at) && status != 401);
         }
     }
     assert!(refused > 0 && done > 0, "{refused} refused, {done} done");

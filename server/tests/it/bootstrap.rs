@@ -25,13 +25,13 @@ async fn members_find_each_other_by_a_discovery_service() {
         .says(0, "waiting for other members to register")
         .await;
     cluster.kill(0);
-    for place in 0..3 {
-        cluster.run(place);
+    for position in 0..3 {
+        cluster.run(position);
     }
     cluster.leader().await;
     write(&cluster, "together").await;
-    for place in 0..3 {
-        has(&cluster, place, "together").await;
+    for position in 0..3 {
+        has(&cluster, position, "together").await;
     }
 
     let scratch = Scratch::new();
@@ -61,12 +61,12 @@ async fn members_find_each_other_by_a_discovery_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_is_none_ends_the_member_at_once() {
+async fn an_invalid_token_stops_the_member_at_once() {
     let service = TestServer::start(&[]).await;
     let scratch = Scratch::new();
-    let refused = |token: &str, words: &[&str]| {
+    let refused = |token: &str, expected_text: &[&str]| {
         let flag = format!("--discovery={token}");
-        check_refused(&scratch.join("data"), &[&flag], words);
+        check_refused(&scratch.join("data"), &[&flag], expected_text);
     };
     let base = format!("http://{}/v2/keys/made", service.address);
     refused(&base, &[&base, "_config/size does not exist"]);
@@ -162,10 +162,10 @@ fn only_one_bootstrap_method_is_accepted() {
     let scratch = Scratch::new();
     let both = ["--discovery=http://a:1/b", "--discovery-srv=example.com"];
     let mut command = command(&scratch.join("data"), &both);
-    let said = command.output().expect("the program runs").stderr;
-    let said = String::from_utf8(said).expect("UTF-8");
+    let stderr = command.output().expect("the program runs").stderr;
+    let stderr = String::from_utf8(stderr).expect("UTF-8");
     assert!(
-        said.contains("--discovery and --discovery-srv are mutually exclusive"),
-        "{said}"
+        stderr.contains("--discovery and --discovery-srv are mutually exclusive"),
+        "{stderr}"
     );
 }

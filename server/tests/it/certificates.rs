@@ -187,7 +187,7 @@ fn a_ca_is_trusted_only_within_its_validity_period() {
 }
 
 #[test]
-fn any_list_can_revoke_a_pinned_self_signed_certificate() {
+fn any_crl_can_revoke_a_pinned_self_signed_certificate() {
     let chain = file("revoked").certificates().expect("a chain");
     let (_, revoked) = x509_parser::parse_x509_certificate(&chain[0]).expect("a certificate");
     let key = KeyPair::generate().expect("a key");
@@ -203,7 +203,7 @@ fn any_list_can_revoke_a_pinned_self_signed_certificate() {
 }
 
 #[test]
-fn a_list_belongs_to_the_ca_that_signed_it_however_it_spells_the_name() {
+fn a_crl_belongs_to_its_signer_regardless_of_name_encoding() {
     let [own_key, other_key, key] = [(); 3].map(|()| KeyPair::generate().expect("a key"));
     let ca = |name: DnValue| {
         let mut params = CertificateParams::default();
@@ -260,7 +260,7 @@ fn a_list_belongs_to_the_ca_that_signed_it_however_it_spells_the_name() {
 }
 
 #[test]
-fn a_list_that_matches_no_ca_is_logged() {
+fn a_crl_that_matches_no_ca_is_logged() {
     for (list, is_logged) in [("ca.crl", false), ("ca-same-name.crl", true)] {
         let crl = format!("--client-crl-file={}", path(list));
         let scratch = Scratch::new();

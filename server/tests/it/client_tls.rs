@@ -243,12 +243,18 @@ struct Load {
 }
 
 impl Load {
-    /// Writes until `end` is set, on one connection or, if `anew`, on a new one each time.
-    async fn ask_on(&self, caller: Caller, to: SocketAddr, anew: bool, end: watch::Receiver<bool>) {
+    /// Writes until `end` is set, on one connection or, if `reconnects`, on a new one each time.
+    async fn ask_on(
+        &self,
+        caller: Caller,
+        to: SocketAddr,
+        reconnects: bool,
+        end: watch::Receiver<bool>,
+    ) {
         let mut kept = None;
         while !*end.borrow() {
             let asked = async {
-                if anew || kept.is_none() {
+                if reconnects || kept.is_none() {
                     let stream = caller.connect(to).await.map_err(|e| e.to_string())?;
                     kept = Some(Requests::over(stream).await.map_err(|e| e.to_string())?);
                 }
@@ -283,7 +289,7 @@ async fn certificates_are_replaced_without_a_failed_request() {
     let load = Arc::new(Load::default());
     let (end, ended) = watch::channel(false);
     let mut workers = Vec::new();
-    for (protocol, anew) in [
+    for (protocol, reconnects) in [
         ("http/1.1", false),
         ("http/1.1", true),
         ("h2", false),
@@ -293,7 +299,7 @@ async fn certificates_are_replaced_without_a_failed_request() {
         caller.protocols = vec![protocol.as_bytes().to_vec()];
         let (load, ended) = (Arc::clone(&load), ended.clone());
         workers.push(tokio::spawn(async move {
-            load.ask_on(caller, address, anew, ended).await;
+            load.ask_on(caller, address, reconnects, ended).await;
         }));
     }
     load.further(100).await;
@@ -372,17 +378,20 @@ async fn broken_files_change_nothing_and_are_named_once() {
     let half = &pair.0[..pair.0.len() / 2];
     files.replace("cert", half);
     server.signal("-HUP");
-    let said = server.says("are not usable");
+    let logged = server.says("are not usable");
     assert!(
-        said.contains(&files.path("cert").display().to_string()),
-        "{said}"
+        logged.contains(&files.path("cert").display().to_string()),
+        "{logged}"
     );
     assert_eq!(shows().await, old);
     // The new certificate is complete, but its key is not in place yet.
     files.replace("cert", &pair.0);
     server.signal("-HUP");
-    let said = server.says("are not usable");
-    assert!(said.contains("not the key of the certificate"), "{said}");
+    let logged = server.says("are not usable");
+    assert!(
+        logged.contains("not the key of the certificate"),
+        "{logged}"
+    );
     assert_eq!(shows().await, old);
     files.replace("key", &pair.1);
     server.signal("-HUP");
@@ -408,10 +417,10 @@ async fn a_refused_client_is_logged_once_with_the_reason() {
     let mut caller = files.caller();
     caller.host = "etcd.example";
     assert!(caller.connect(server.address).await.is_err());
-    let said = server.says("rejected this server");
+    let logged = server.says("rejected this server");
     assert!(
-        said.contains("etcd.example") && said.contains("localhost"),
-        "{said}"
+        logged.contains("etcd.example") && logged.contains("localhost"),
+        "{logged}"
     );
     let (_, rest) = server.end("-TERM");
     assert!(!rest.contains("sent no certificate"), "{rest}");
@@ -470,7 +479,7 @@ async fn files_that_cannot_be_served_are_named_at_the_start() {
     };
     let nameless = |params: &mut CertificateParams| params.subject_alt_names.clear();
     let elsewhere = |params: &mut CertificateParams| params.subject_alt_names.truncate(1);
-    for (pair, words) in [
+    for (pair, expected_text) in [
         (files.authority.sign("server", past), "renew it"),
         (
             files.authority.sign("server", nameless),
@@ -484,8 +493,8 @@ async fn files_that_cannot_be_served_are_named_at_the_start() {
         files.give(&pair);
         let told = "--advertise-client-urls=https://localhost:2379";
         let flags = [&flags[..], &[told]].concat();
-        let (server, said) = Process::start_with_flags(&data, &flags);
-        assert!(said.contains(words), "{said}");
+        let (server, logged) = Process::start_with_flags(&data, &flags);
+        assert!(logged.contains(expected_text), "{logged}");
         let mut client = Client::connect(server.address).await;
         assert_eq!(client.ask("GET", "/v2/keys/a", "").await.status, 400);
     }

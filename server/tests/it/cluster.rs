@@ -9,14 +9,14 @@ use crate::support::cluster::{Cluster, TIMEOUT, has, write};
 async fn three_processes_are_one_cluster() {
     let mut cluster = Cluster::start(3, &[]).await;
     write(&cluster, "one").await;
-    for place in 0..3 {
-        let age = has(&cluster, place, "one").await;
+    for position in 0..3 {
+        let age = has(&cluster, position, "one").await;
         assert!(u128::from(age) < TIMEOUT.as_millis());
-        let answer = cluster.ask(place, "GET", "/v2/members", "").await;
+        let answer = cluster.ask(position, "GET", "/v2/members", "").await;
         let found: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
         let found = found["members"].as_array().expect("members");
         let urls: BTreeSet<_> = found.iter().map(|m| m["peerURLs"][0].as_str()).collect();
-        let peers = (0..3).map(|place| format!("http://{}", cluster.peers(place)));
+        let peers = (0..3).map(|position| format!("http://{}", cluster.peers(position)));
         let peers: Vec<_> = peers.collect();
         assert_eq!(urls, peers.iter().map(|url| Some(url.as_str())).collect());
     }
@@ -24,9 +24,9 @@ async fn three_processes_are_one_cluster() {
     let answer = cluster.ask(leader, "GET", "/v2/stats/leader", "").await;
     let stats: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
     assert_eq!(stats["followers"].as_object().expect("followers").len(), 2);
-    for (place, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
+    for (position, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
         let says = || async {
-            let answer = cluster.ask(place, "GET", "/v2/stats/self", "").await;
+            let answer = cluster.ask(position, "GET", "/v2/stats/self", "").await;
             answer.body.contains(rate).then_some(())
         };
         cluster.until(rate, says).await;
@@ -43,8 +43,13 @@ async fn three_processes_are_one_cluster() {
     write(&cluster, "three").await;
     cluster.run(leader);
     has(&cluster, leader, "three").await;
-    for place in 0..3 {
-        assert_eq!(cluster.stop(place).await, Some(0), "{}", cluster.log(place));
+    for position in 0..3 {
+        assert_eq!(
+            cluster.stop(position).await,
+            Some(0),
+            "{}",
+            cluster.log(position)
+        );
     }
 }
 
@@ -53,7 +58,7 @@ async fn a_bootstrapping_member_names_missing_peers_and_can_be_stopped() {
     let mut cluster = Cluster::new(3, &["--log-format=json"]);
     cluster.run(1);
     cluster.says(1, "waiting for m0, m2").await;
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     assert_eq!(cluster.stop(1).await, Some(0), "{}", cluster.log(1));
-    assert!(asked.elapsed() < Duration::from_secs(2), "at once");
+    assert!(sent_at.elapsed() < Duration::from_secs(2), "at once");
 }

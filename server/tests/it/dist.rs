@@ -88,11 +88,11 @@ fn metrics_are_found_in_expressions() {
 async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
     let cluster = Cluster::start(3, &["--metrics=extensive"]).await;
     let mut members = Vec::new();
-    for place in 0..3 {
-        cluster.ask(place, "GET", "/v2/keys/missing", "").await;
+    for position in 0..3 {
+        cluster.ask(position, "GET", "/v2/keys/missing", "").await;
         // The round-trip time is sampled only once a second.
         let scrape = || async {
-            let answer = cluster.ask(place, "GET", "/metrics", "").await;
+            let answer = cluster.ask(position, "GET", "/metrics", "").await;
             let metrics = Exposition::parse(&answer.body);
             let way = metrics.labels("etcd_network_peer_round_trip_time_seconds_count");
             way.is_some().then_some(metrics)

@@ -142,21 +142,21 @@ async fn a_late_reconnect_gets_an_error_and_then_live_events() {
     let mut client = server.client().await;
     let headers = [EVENTS, ("Last-Event-ID", "3")];
     assert_eq!(client.open_with(ALL, &headers).await.status, 200);
-    let told = client.piece().await.expect("a first block");
+    let chunk = client.piece().await.expect("a first block");
     let expected = concat!(
         "retry: 1000\nevent: cleared\nid: 12\n",
         r#"data: {"errorCode":401,"message":"The event in requested index is outdated and "#,
         r#"cleared","cause":"the requested history has been cleared [8/4]","index":12}"#,
         "\n\n"
     );
-    assert_eq!(told, expected);
+    assert_eq!(chunk, expected);
     put(server.address, "a").await;
     let event = client.piece().await.expect("an event");
     assert!(event.starts_with("id: 13\n"), "{event}");
 }
 
 #[tokio::test]
-async fn silent_watches_give_signs_of_life() {
+async fn idle_watches_send_keepalives() {
     let server = TestServer::start(&[]).await;
     let stream = format!("{ALL}&stream=true");
     let mut watches = Vec::new();

@@ -219,8 +219,8 @@ async fn name(client: SocketAddr, listener: TcpListener) {
     let length = members.len();
     let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{members}");
     while let Ok((mut asker, _)) = listener.accept().await {
-        let mut question = [0; 1024];
-        if matches!(asker.read(&mut question).await, Ok(1..)) {
+        let mut request = [0; 1024];
+        if matches!(asker.read(&mut request).await, Ok(1..)) {
             let _ = asker.write_all(answer.as_bytes()).await;
         }
     }

@@ -40,13 +40,15 @@ fn free_address() -> SocketAddr {
     }
 }
 
-async fn until(what: &str, condition: impl AsyncFn() -> bool) {
+async fn until(description: &str, condition: impl AsyncFn() -> bool) {
     let poll = async {
         while !condition().await {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), poll).await.expect(what);
+    timeout(Duration::from_secs(60), poll)
+        .await
+        .expect(description);
 }
 
 /// A CA and its files. In flags, `@` stands for their directory.

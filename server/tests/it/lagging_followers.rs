@@ -46,19 +46,19 @@ async fn outrun(cluster: &Cluster, lagging_follower: usize, reached: u64, filler
     );
 }
 
-async fn number(cluster: &Cluster, place: usize, name: &str) -> u64 {
-    cluster.raft(place, name).await.as_u64().expect(name)
+async fn number(cluster: &Cluster, position: usize, name: &str) -> u64 {
+    cluster.raft(position, name).await.as_u64().expect(name)
 }
 
 fn all_logs(cluster: &Cluster) -> String {
-    (0..3).map(|place| cluster.log(place)).collect()
+    (0..3).map(|position| cluster.log(position)).collect()
 }
 
 /// Waits until all members have the same applied index and state hash.
 async fn agree(cluster: &Cluster) {
-    let state = |place| async move {
-        let applied = cluster.raft(place, "applied").await;
-        (applied, cluster.raft(place, "stateHash").await)
+    let state = |position| async move {
+        let applied = cluster.raft(position, "applied").await;
+        (applied, cluster.raft(position, "stateHash").await)
     };
     let same = || async {
         let first = state(0).await;
@@ -67,8 +67,8 @@ async fn agree(cluster: &Cluster) {
     cluster.until("one state", same).await;
 }
 
-fn tables(cluster: &Cluster, place: usize) -> Vec<String> {
-    let entries = fs::read_dir(cluster.data_dir(place)).expect("a directory");
+fn tables(cluster: &Cluster, position: usize) -> Vec<String> {
+    let entries = fs::read_dir(cluster.data_dir(position)).expect("a directory");
     let names = entries.map(|entry| entry.expect("an entry").file_name());
     let names = names.map(|name| name.to_string_lossy().into_owned());
     names.filter(|name| name.starts_with("tables.")).collect()
@@ -131,10 +131,10 @@ async fn the_largest_values_reach_a_lagging_follower() {
 #[tokio::test]
 async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
     let (mut cluster, lagging_follower) = with_lagging_follower().await;
-    for words in ["peer connected", "receiving snapshot", "receiving snapshot"] {
+    for expected_text in ["peer connected", "receiving snapshot", "receiving snapshot"] {
         let since = cluster.log(lagging_follower).len();
         cluster.run(lagging_follower);
-        cluster.logs(lagging_follower, since, words).await;
+        cluster.logs(lagging_follower, since, expected_text).await;
         cluster.kill(lagging_follower);
     }
     cluster.run(lagging_follower);
@@ -171,23 +171,26 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
         assert_eq!(cluster.ended(wiped).await, Some(1));
         let log = cluster.log(wiped);
         let last = log[since..].lines().last().unwrap_or_default();
-        for words in [
+        for expected_text in [
             "quorate: ",
             "wiped or replaced",
             "`member remove`",
             "`member add`",
         ] {
-            assert!(last.contains(words), "{words:?} not in {last:?}");
+            assert!(
+                last.contains(expected_text),
+                "{expected_text:?} not in {last:?}"
+            );
         }
     }
     write(&cluster, "two").await;
     let name = format!("m{wiped}");
-    for place in (0..3).filter(|place| *place != wiped) {
-        has(&cluster, place, "two").await;
-        let log = cluster.log(place);
-        let told = log
+    for position in (0..3).filter(|position| *position != wiped) {
+        has(&cluster, position, "two").await;
+        let log = cluster.log(position);
+        let logged = log
             .lines()
             .filter(|line| line.contains("different data directory") && line.contains(&name));
-        assert_eq!(told.count(), 1, "{log}");
+        assert_eq!(logged.count(), 1, "{log}");
     }
 }

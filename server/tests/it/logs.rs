@@ -92,7 +92,7 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     let socket = UnixDatagram::bind(&path).expect("a socket");
     let timeout = Some(Duration::from_secs(20));
     socket.set_read_timeout(timeout).expect("a patient socket");
-    let told = || {
+    let logged = || {
         let mut text = [0; 256];
         let length = socket.recv(&mut text).expect("a word in time");
         String::from_utf8(text[..length].to_vec()).expect("UTF-8")
@@ -100,11 +100,11 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     let mut command = command(&scratch.join("data"), &[]);
     command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
     let mut server = command.spawn().expect("it runs");
-    assert!(told().starts_with("READY=1\n"));
+    assert!(logged().starts_with("READY=1\n"));
     let id = server.id().to_string();
     let sent = Command::new("kill").args(["-TERM", &id]).status();
     assert!(sent.expect("kill").success());
-    assert!(told().starts_with("STOPPING=1\n"));
+    assert!(logged().starts_with("STOPPING=1\n"));
     assert!(server.wait().expect("it ends").success());
 }
 

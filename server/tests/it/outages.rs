@@ -147,24 +147,29 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
     let mut cluster = Cluster::start(3, &[]).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..6)
-        .map(|place| {
-            let (stop, address) = (Arc::clone(&stop), cluster.addresses()[place % 3]);
-            thread::spawn(move || write_until(&stop, address, place))
+        .map(|position| {
+            let (stop, address) = (Arc::clone(&stop), cluster.addresses()[position % 3]);
+            thread::spawn(move || write_until(&stop, address, position))
         })
         .collect();
     let mut stopped = Vec::new();
     // Stop the current leader, then a follower, then the leader again.
     for round in 0..3 {
         tokio::time::sleep(Duration::from_millis(700)).await; // the length of the load
-        let place = match round {
+        let position = match round {
             0 | 2 => cluster.leader().await,
             _ => (cluster.leader().await + 1) % 3,
         };
         let from = Instant::now();
-        assert_eq!(cluster.stop(place).await, Some(0), "{}", cluster.log(place));
-        stopped.push((place, from, Instant::now()));
-        cluster.run(place);
-        cluster.serves(place).await;
+        assert_eq!(
+            cluster.stop(position).await,
+            Some(0),
+            "{}",
+            cluster.log(position)
+        );
+        stopped.push((position, from, Instant::now()));
+        cluster.run(position);
+        cluster.serves(position).await;
     }
     stop.store(true, Ordering::SeqCst);
     let addresses = cluster.addresses();
@@ -173,8 +178,8 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
     let mut times = Vec::new();
     for (through, writes) in writes.iter().enumerate() {
         for write in writes {
-            let own = stopped.iter().any(|&(place, from, to)| {
-                place == through % 3 && write.ended >= from && write.began <= to + SLACK
+            let own = stopped.iter().any(|&(position, from, to)| {
+                position == through % 3 && write.ended >= from && write.began <= to + SLACK
             });
             match &write.failed {
                 None => times.push(write.ended),
@@ -209,14 +214,14 @@ struct Write {
     failed: Option<String>,
 }
 
-fn write_until(stop: &AtomicBool, address: SocketAddr, place: usize) -> Vec<Write> {
+fn write_until(stop: &AtomicBool, address: SocketAddr, position: usize) -> Vec<Write> {
     let mut writes = Vec::new();
     for number in 0_u64.. {
         if stop.load(Ordering::SeqCst) {
             break;
         }
         let began = Instant::now();
-        let target = format!("/v2/keys/{place}/{number}");
+        let target = format!("/v2/keys/{position}/{number}");
         let result = ask(address, "PUT", &target, "value=1");
         let failed = match &result {
             Ok(answer) if answer.status == 201 => None,

@@ -9,21 +9,21 @@ use crate::support::authority::{self, Authority, Pair};
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, has, write};
 
-/// Installs a certificate and its key for member `place`.
-fn give(cluster: &Cluster, place: usize, (cert, key): Pair) {
-    replace(cluster, &format!("m{place}.key"), &key);
-    replace(cluster, &format!("m{place}.crt"), &cert);
+/// Installs a certificate and its key for member `position`.
+fn give(cluster: &Cluster, position: usize, (cert, key): Pair) {
+    replace(cluster, &format!("m{position}.key"), &key);
+    replace(cluster, &format!("m{position}.crt"), &cert);
 }
 
 fn replace(cluster: &Cluster, name: &str, text: &str) {
     authority::replace(&cluster.path(name), text);
 }
 
-fn flags(cluster: &Cluster, place: usize) -> Vec<String> {
+fn flags(cluster: &Cluster, position: usize) -> Vec<String> {
     let path = |name: String| cluster.path(&name).display().to_string();
     vec![
-        format!("--peer-cert-file={}", path(format!("m{place}.crt"))),
-        format!("--peer-key-file={}", path(format!("m{place}.key"))),
+        format!("--peer-cert-file={}", path(format!("m{position}.crt"))),
+        format!("--peer-key-file={}", path(format!("m{position}.key"))),
         format!("--peer-trusted-ca-file={}", path("ca.crt".to_owned())),
         "--peer-client-cert-auth".to_owned(),
         "--peer-cert-allowed-cn=quorate".to_owned(),
@@ -35,20 +35,25 @@ async fn secured() -> (Cluster, Authority) {
     let mut cluster = Cluster::new(3, &["--log-format=json"]).secured();
     let authority = Authority::new("one");
     replace(&cluster, "ca.crt", &authority.pem());
-    for place in 0..3 {
-        give(&cluster, place, authority.sign("quorate", |_| {}));
-        cluster.set_flags(place, flags(&cluster, place));
-        cluster.run(place);
+    for position in 0..3 {
+        give(&cluster, position, authority.sign("quorate", |_| {}));
+        cluster.set_flags(position, flags(&cluster, position));
+        cluster.run(position);
     }
     cluster.leader().await;
     (cluster, authority)
 }
 
 /// Restarts a member and waits until it has caught up.
-async fn restart(cluster: &mut Cluster, place: usize, value: &str) {
-    assert_eq!(cluster.stop(place).await, Some(0), "{}", cluster.log(place));
-    cluster.run(place);
-    has(cluster, place, value).await;
+async fn restart(cluster: &mut Cluster, position: usize, value: &str) {
+    assert_eq!(
+        cluster.stop(position).await,
+        Some(0),
+        "{}",
+        cluster.log(position)
+    );
+    cluster.run(position);
+    has(cluster, position, value).await;
 }
 
 /// Writes until `end` is set. Returns the numbers of writes and of failures.
@@ -74,14 +79,14 @@ async fn certificates_and_authorities_are_rolled_without_a_failed_write() {
     let follower = (leader + 1) % 3;
     // The files apply only to new connections, so a follower reconnects after each step.
     for (bundle, signer) in [(both.as_str(), &old), (&both, &new), (&new.pem(), &new)] {
-        let since: Vec<_> = (0..3).map(|place| cluster.log(place).len()).collect();
+        let since: Vec<_> = (0..3).map(|position| cluster.log(position).len()).collect();
         replace(&cluster, "ca.crt", bundle);
-        for place in 0..3 {
-            give(&cluster, place, signer.sign("quorate", |_| {}));
+        for position in 0..3 {
+            give(&cluster, position, signer.sign("quorate", |_| {}));
         }
-        for (place, since) in since.into_iter().enumerate() {
-            let words = "have changed: new connections use them";
-            cluster.logs(place, since, words).await;
+        for (position, since) in since.into_iter().enumerate() {
+            let expected_text = "have changed: new connections use them";
+            cluster.logs(position, since, expected_text).await;
         }
         restart(&mut cluster, follower, "k").await;
     }
@@ -129,9 +134,9 @@ async fn an_unverified_peer_is_refused_and_logged() {
         cluster.run(stray);
         // Both sides log the reason: one operator can fix the certificate, the other sees the
         // attempt.
-        let words = format!("\"reason\":\"{reason}\"");
-        cluster.logs(other, 0, &words).await;
-        cluster.logs(stray, since, &words).await;
+        let expected_text = format!("\"reason\":\"{reason}\"");
+        cluster.logs(other, 0, &expected_text).await;
+        cluster.logs(stray, since, &expected_text).await;
         let name = format!("quorate_peer_refused_total{{reason=\"{reason}\",by=\"this\"}}");
         let counted = || async { cluster.counts(other, &name).await.then_some(()) };
         cluster.until(&name, counted).await;
@@ -156,17 +161,17 @@ async fn an_unverified_peer_is_refused_and_logged() {
 #[tokio::test]
 async fn members_generate_certificates_without_peer_verification() {
     let mut cluster = Cluster::new(3, &["--peer-auto-tls"]).secured();
-    for place in 0..3 {
-        cluster.run(place);
+    for position in 0..3 {
+        cluster.run(position);
     }
     cluster.leader().await;
     write(&cluster, "k").await;
-    for place in 0..3 {
-        has(&cluster, place, "k").await;
+    for position in 0..3 {
+        has(&cluster, position, "k").await;
         assert!(
-            cluster.log(place).contains("--peer-auto-tls"),
+            cluster.log(position).contains("--peer-auto-tls"),
             "{}",
-            cluster.log(place)
+            cluster.log(position)
         );
     }
 }

@@ -21,7 +21,8 @@ use crate::support::process::Process;
 
 /// The `--initial-cluster` flag with the members' peer URLs.
 fn named(cluster: &Cluster, size: usize) -> String {
-    let members = (0..size).map(|place| format!("m{place}=http://{}", cluster.peers(place)));
+    let members =
+        (0..size).map(|position| format!("m{position}=http://{}", cluster.peers(position)));
     let members: Vec<_> = members.collect();
     format!("--initial-cluster={}", members.join(","))
 }
@@ -117,8 +118,8 @@ async fn members_may_fail_and_come_back() {
         let queue = proxy.ask("GET", "/v2/keys/q", "").await.body;
         assert_eq!(queue.matches("\"value\"").count(), 20, "{queue}");
     }
-    for place in (0..3).filter(|&place| place != leader) {
-        cluster.kill(place);
+    for position in (0..3).filter(|&position| position != leader) {
+        cluster.kill(position);
     }
     for proxy in [&proxy, &reader, &proxy] {
         let refused = proxy.ask("GET", "/v2/keys/q", "").await;
@@ -134,8 +135,8 @@ async fn members_may_fail_and_come_back() {
     let events = [("Accept", "text/event-stream")];
     let put_off = browser.open_with("/v2/keys/q?wait=true", &events).await;
     assert_eq!(put_off.status, 200);
-    for place in 0..3 {
-        cluster.run(place);
+    for position in 0..3 {
+        cluster.run(position);
     }
     for proxy in [&proxy, &reader] {
         let served = || async {
@@ -315,12 +316,12 @@ async fn browsers_share_watches_too() {
         browser
             .open_with(target, &[events, ("Last-Event-ID", last)])
             .await;
-        let mut told = browser.piece().await.expect("the beginning");
+        let mut chunk = browser.piece().await.expect("the beginning");
         if last == "10" {
-            assert_eq!(told, "retry: 1000\nid: 10\n\n");
-            told = browser.piece().await.expect("an event");
+            assert_eq!(chunk, "retry: 1000\nid: 10\n\n");
+            chunk = browser.piece().await.expect("an event");
         }
-        assert!(told.starts_with(first), "{told}");
+        assert!(chunk.starts_with(first), "{chunk}");
     }
 }
 
@@ -441,16 +442,16 @@ async fn a_watch_survives_its_member() {
     stream.open("/v2/keys/k?wait=true&stream=true").await;
     other.open("/v2/keys/k?wait=true&stream=true").await;
     for round in 0..6 {
-        let place = round % 3;
-        cluster.kill(place);
+        let position = round % 3;
+        cluster.kill(position);
         let value = format!("round {round}");
         write(&cluster, &value).await;
         for stream in [&mut stream, &mut other] {
             let event = stream.piece().await.expect("an event");
             assert!(event.contains(&format!("\"value\":\"{value}\"")), "{event}");
         }
-        cluster.run(place);
-        cluster.serves(place).await;
+        cluster.run(position);
+        cluster.serves(position).await;
     }
 }
 
@@ -473,14 +474,14 @@ async fn a_watch_of_a_quiet_key_survives_its_member_and_history() {
     }
     drop(other);
     let mut watched = Vec::new();
-    for place in 0..3 {
-        let stats = cluster.ask(place, "GET", "/v2/stats/store", "").await;
-        watched.extend((!stats.body.contains("\"watchers\":0")).then_some(place));
+    for position in 0..3 {
+        let stats = cluster.ask(position, "GET", "/v2/stats/store", "").await;
+        watched.extend((!stats.body.contains("\"watchers\":0")).then_some(position));
     }
-    for place in watched {
-        cluster.kill(place);
-        cluster.run(place);
-        cluster.serves(place).await;
+    for position in watched {
+        cluster.kill(position);
+        cluster.run(position);
+        cluster.serves(position).await;
     }
     let written = proxy.ask("PUT", "/v2/keys/quiet", "value=1").await;
     assert_eq!(written.status, 201, "{written:?}");
@@ -496,8 +497,8 @@ async fn a_member_that_hangs_is_left_before_its_client_gives_up() {
         let answer = proxy.ask("GET", "/v2/config/local/proxy", "").await.body;
         let addresses = cluster.addresses().into_iter().enumerate();
         let places = addresses.filter_map(|(member, address)| {
-            let place = answer.find(&format!("{address}\""))?;
-            Some((place, member))
+            let position = answer.find(&format!("{address}\""))?;
+            Some((position, member))
         });
         places.min().map(|(_, member)| member)
     };
@@ -536,9 +537,9 @@ async fn the_proxy_never_forwards_to_itself() {
     let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = port.local_addr().expect("an address");
     drop(port);
-    let told = format!("--advertise-client-urls=http://{address}");
+    let chunk = format!("--advertise-client-urls=http://{address}");
     let peers = "--listen-peer-urls=http://127.0.0.1:0";
-    let member = Process::start(&scratch.join("member"), &[&told, peers]);
+    let member = Process::start(&scratch.join("member"), &[&chunk, peers]);
     let listen = format!("--listen-client-urls=http://{address}");
     let named = format!("--initial-cluster=a=http://{}", member.address);
     let proxy = Process::start(&scratch.join("proxy"), &["--proxy=on", &listen, &named]);

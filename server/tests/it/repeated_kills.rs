@@ -75,9 +75,9 @@ async fn a_storm_of_kills_loses_nothing_and_doubles_nothing() {
     let mut cluster = Cluster::start(3, &[]).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
-        .map(|place| {
+        .map(|position| {
             let (stop, addresses) = (Arc::clone(&stop), cluster.addresses());
-            thread::spawn(move || Writer::new(place, addresses).write_until(&stop))
+            thread::spawn(move || Writer::new(position, addresses).write_until(&stop))
         })
         .collect();
 
@@ -126,16 +126,16 @@ async fn kill_and_restart(
             0 => vec![0, 1, 2],
             _ => vec![dice.below(3)],
         };
-        for &place in &victims {
+        for &position in &victims {
             timeline.push((Instant::now(), AvailabilityChange::Killed));
-            cluster.kill(place);
+            cluster.kill(position);
         }
-        for &place in &victims {
-            cluster.run(place);
+        for &position in &victims {
+            cluster.run(position);
         }
         let cluster = &*cluster;
-        let back = victims.iter().map(|&place| async move {
-            cluster.serves(place).await;
+        let back = victims.iter().map(|&position| async move {
+            cluster.serves(position).await;
             (Instant::now(), AvailabilityChange::Serves)
         });
         timeline.extend(futures(back.collect()).await);
@@ -366,8 +366,8 @@ impl Writer {
     }
 
     fn somebody(&mut self) -> SocketAddr {
-        let place = self.dice.below(self.addresses.len());
-        self.addresses[place]
+        let position = self.dice.below(self.addresses.len());
+        self.addresses[position]
     }
 }
 

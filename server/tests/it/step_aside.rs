@@ -62,9 +62,9 @@ async fn a_member_whose_peers_are_dead_keeps_its_watches_and_lets_requests_wait(
     for peer in [1, 2] {
         cluster.kill(peer);
     }
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     assert_eq!(cluster.ask(0, "GET", "/v2/keys/k", "").await.status, 500);
-    assert!(asked.elapsed() > Duration::from_secs(5));
+    assert!(sent_at.elapsed() > Duration::from_secs(5));
     assert!(!cluster.counts(0, GAUGE).await);
 
     for peer in [1, 2] {

@@ -83,11 +83,11 @@ async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
     let mut poll = server.client().await;
     poll.open("/v2/keys/a?wait=true").await;
     server.stop().await;
-    let told = stream.piece().await.expect("a last word");
-    assert!(told.starts_with("{\"errorCode\":400"), "{told}");
+    let chunk = stream.piece().await.expect("a last word");
+    assert!(chunk.starts_with("{\"errorCode\":400"), "{chunk}");
     assert!(
-        told.contains("waitIndex=4") && told.ends_with("\"index\":4}\n"),
-        "{told}"
+        chunk.contains("waitIndex=4") && chunk.ends_with("\"index\":4}\n"),
+        "{chunk}"
     );
     assert_eq!(stream.piece().await, None);
     assert!(poll.is_closed().await, "cut off, to be asked again");

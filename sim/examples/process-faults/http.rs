@@ -90,7 +90,10 @@ impl Lines {
 }
 
 /// Repeats `attempt` until it returns a value.
-pub(crate) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> crate::Result<T> {
+pub(crate) fn wait_for<T>(
+    description: &str,
+    mut attempt: impl FnMut() -> Option<T>,
+) -> crate::Result<T> {
     let started = Instant::now();
     while started.elapsed() < RECOVERY_TIMEOUT {
         if let Some(value) = attempt() {
@@ -98,5 +101,5 @@ pub(crate) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) ->
         }
         thread::sleep(Duration::from_millis(20));
     }
-    Err(format!("timed out after {RECOVERY_TIMEOUT:?} waiting for {what}").into())
+    Err(format!("timed out after {RECOVERY_TIMEOUT:?} waiting for {description}").into())
 }

@@ -126,13 +126,13 @@ impl CheckedRoster {
             let bound = self.known.iter().position(|peer| peer.id == id);
             let is_named = |peer: &Known| peer.id.is_none() && peer.name == member.name;
             match bound.or_else(|| self.known.iter().position(is_named)) {
-                Some(place) => self.known[place].id = id,
+                Some(position) => self.known[position].id = id,
                 None => self.known.push(Known::new(&member.name, id, urls, true)),
             }
-            if let Some(place) = bound
+            if let Some(position) = bound
                 && self.directory.peers.get(&node) != Some(member)
             {
-                self.known[place].urls.clone_from(urls);
+                self.known[position].urls.clone_from(urls);
             }
         }
         self.directory.peers.clone_from(peers);

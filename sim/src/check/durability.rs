@@ -136,11 +136,11 @@ pub struct Durability {
 }
 
 impl Durability {
-    /// Creates empty images for `node_indexes` nodes.
+    /// Creates empty images for `node_count` nodes.
     #[must_use]
-    pub fn new(node_indexes: usize) -> Self {
+    pub fn new(node_count: usize) -> Self {
         Self {
-            images: vec![Image::default(); node_indexes],
+            images: vec![Image::default(); node_count],
         }
     }
 
@@ -555,9 +555,9 @@ mod tests {
         assert_eq!(disks.clone().comes_back(0, found.clone(), &handed), Ok(()));
         let forgotten = disks.clone().comes_back(0, before, &handed);
         assert_eq!(id_of(&forgotten), "R11", "it was durable");
-        let mut told = found;
-        told.written(&installs);
-        assert_eq!(disks.comes_back(0, told, &handed), Ok(()));
+        let mut reported = found;
+        reported.written(&installs);
+        assert_eq!(disks.comes_back(0, reported, &handed), Ok(()));
         let mut longer = Image::default();
         longer.written(&write(1, &[id(1, 1), id(2, 2), id(2, 3)]));
         longer.switched(id(2, 2));

@@ -78,17 +78,17 @@ pub const fn told(message: &Message) -> Term {
 }
 
 impl Election {
-    /// Creates an empty history for `node_indexes` nodes.
+    /// Creates an empty history for `node_count` nodes.
     #[must_use]
-    pub fn new(node_indexes: usize) -> Self {
+    pub fn new(node_count: usize) -> Self {
         Self {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
             candidates: BTreeMap::new(),
-            ballots: vec![HardState::default(); node_indexes],
-            promised: vec![Term::ZERO; node_indexes],
-            terms: vec![Term::ZERO; node_indexes],
-            grants: vec![(Term::ZERO, BTreeSet::new()); node_indexes],
+            ballots: vec![HardState::default(); node_count],
+            promised: vec![Term::ZERO; node_count],
+            terms: vec![Term::ZERO; node_count],
+            grants: vec![(Term::ZERO, BTreeSet::new()); node_count],
         }
     }
 
@@ -262,7 +262,7 @@ fn terms_rise(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let term = raft.hard_state().term;
     checks.election.term(node_index, term)?;
     if raft.role() == Role::Candidate {
-        Election::campaigns(node_index, term, checks.node_indexes[node_index].stops_in)?;
+        Election::campaigns(node_index, term, checks.records[node_index].stops_in)?;
     }
     Ok(())
 }
@@ -306,10 +306,7 @@ fn votes_respect_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     if !checks.counts || std::mem::replace(&mut election.ballots[node_index], ballot) == ballot {
         return Ok(());
     }
-    match ballot
-        .vote
-        .filter(|_| !checks.node_indexes[node_index].loaded)
-    {
+    match ballot.vote.filter(|_| !checks.records[node_index].loaded) {
         Some(id) if id == raft.id() => {
             election.candidates.insert((ballot.term, id), raft.last());
             Ok(())
@@ -436,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn r3_a_later_term_that_is_not_heeded() {
+    fn r3_a_later_term_that_is_ignored() {
         assert_eq!(Election::learns(0, Term(3), Term(4)), Ok(()));
         assert_eq!(Election::learns(0, Term(4), Term(4)), Ok(()));
         assert_eq!(id_of(&Election::learns(0, Term(5), Term(4))), "R3");

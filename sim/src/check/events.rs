@@ -51,8 +51,9 @@ impl Events {
         model: &Model,
     ) -> Verdict {
         let Some(event) = event.filter(|event| event.id.index().0 == index) else {
-            let what = format!("n{node_index} has the wrong event at v2 index {index}: {event:?}");
-            return Err(Violation::new("E3", &[node_index], what));
+            let description =
+                format!("n{node_index} has the wrong event at v2 index {index}: {event:?}");
+            return Err(Violation::new("E3", &[node_index], description));
         };
         if let Some((other, first)) = self.first.get(&index) {
             return ensure(first == event, "E3", &[*other, node_index], || {
@@ -88,10 +89,10 @@ impl Events {
                 | Action::Delete
                 | Action::CompareAndDelete => "E5",
             };
-            let what = format!(
+            let description = format!(
                 "at v2 index {index}, n{node_index} has {event:?}; the model has {change:?}"
             );
-            return Err(Violation::new(id, &[node_index], what));
+            return Err(Violation::new(id, &[node_index], description));
         }
         let stamp = entry.map(|entry| entry.stamp);
         ensure(stamp == Some(event.at), "E5", &[node_index], || {
@@ -194,7 +195,7 @@ fn place(index: u64) -> usize {
 fn events_are_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store) = (apply.node_index, apply.replica.store());
     let counter = store.revision();
-    let before = std::mem::replace(&mut checks.node_indexes[node_index].counter, counter);
+    let before = std::mem::replace(&mut checks.records[node_index].counter, counter);
     if apply.origin != Origin::Log {
         return Ok(());
     }

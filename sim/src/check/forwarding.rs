@@ -206,11 +206,11 @@ impl Forwarding {
         let Some(((_, waiting), (node_index, request))) = through.next() else {
             return Ok(());
         };
-        let what = format!(
+        let description = format!(
             "n{node_index} releases responses through {acked} of session {session} in \
              write {number}, but still waits for {waiting} ({request})"
         );
-        Err(Violation::new("L4", &[*node_index], what))
+        Err(Violation::new("L4", &[*node_index], description))
     }
 }
 
@@ -315,15 +315,15 @@ mod tests {
         let command = named(DRAWN, 1, 0);
         let request = [Forwarded { ticket: 1, command }];
         let mut names = Forwarding::default();
-        let mut says = |now, term| names.repeats(Time(now), 0, Term(term), &request, pause);
-        assert_eq!(says(1, 1), Ok(()));
-        assert_eq!(says(11, 1), Ok(()));
+        let mut verdict = |now, term| names.repeats(Time(now), 0, Term(term), &request, pause);
+        assert_eq!(verdict(1, 1), Ok(()));
+        assert_eq!(verdict(11, 1), Ok(()));
         for time in 12..12 + u64::from(EARLY_MAX) {
-            assert_eq!(says(time, 1), Ok(()), "now and then");
+            assert_eq!(verdict(time, 1), Ok(()), "now and then");
         }
-        assert_eq!(says(16, 2), Ok(()), "another leader");
-        assert_eq!(says(16, 1), Ok(()));
-        let flood = (16..).map(|time| says(time, 1)).take(5).last();
+        assert_eq!(verdict(16, 2), Ok(()), "another leader");
+        assert_eq!(verdict(16, 1), Ok(()));
+        let flood = (16..).map(|time| verdict(time, 1)).take(5).last();
         assert_eq!(flood.as_ref().map(id_of), Some("B5"));
     }
 

@@ -19,16 +19,16 @@ pub struct Lead {
     pub since: Time,
 }
 
-/// Checks that a leader still has contact with a quorum. `heard` holds the time it last heard from
+/// Checks that a leader still has contact with a quorum. `last_contact` holds the time it last heard from
 /// each member, and `now` for itself. `unit` is the longest election timeout, E.
 ///
 /// # Errors
 /// Fails with V8 if it has not heard from a quorum for 2 E.
-pub fn deposed(now: Time, lead: Lead, heard: &[Time], unit: Duration) -> Verdict {
-    let mut newest = heard.to_vec();
+pub fn deposed(now: Time, lead: Lead, last_contact: &[Time], unit: Duration) -> Verdict {
+    let mut newest = last_contact.to_vec();
     newest.sort_unstable_by(|one, other| other.cmp(one));
     // The oldest contact within the most recently heard majority.
-    let quorum = newest[heard.len() / 2];
+    let quorum = newest[last_contact.len() / 2];
     let since = lead.since.max(quorum);
     ensure(now.since(since) <= unit * 2, "V8", &[lead.seat], || {
         format!(
@@ -122,9 +122,9 @@ mod tests {
 
     #[test]
     fn v8_an_isolated_leader() {
-        let at = |heard: &[u64], since| {
-            let heard: Vec<Time> = heard.iter().map(|&time| Time(time)).collect();
-            deposed(Time(100), lead(since), &heard, UNIT)
+        let at = |last_contact: &[u64], since| {
+            let last_contact: Vec<Time> = last_contact.iter().map(|&time| Time(time)).collect();
+            deposed(Time(100), lead(since), &last_contact, UNIT)
         };
         assert_eq!(at(&[100, 80, 0], 5), Ok(()), "it and one other of three");
         assert_eq!(at(&[100, 9, 9], 80), Ok(()), "it has not led for long");
@@ -151,10 +151,11 @@ mod tests {
         let seconds = Duration::from_secs;
         assert_eq!(aged(0, seconds(9), seconds(9)), Ok(()));
         assert_eq!(id_of(&aged(0, seconds(8), seconds(9))), "L6");
-        let says = |before, now: Option<u64>| remembers(0, Some(Instant(before)), now.map(Instant));
-        assert_eq!(says(7, Some(7)), Ok(()));
-        assert_eq!(id_of(&says(7, Some(6))), "L6");
-        assert_eq!(id_of(&says(7, None)), "L6");
+        let verdict =
+            |before, now: Option<u64>| remembers(0, Some(Instant(before)), now.map(Instant));
+        assert_eq!(verdict(7, Some(7)), Ok(()));
+        assert_eq!(id_of(&verdict(7, Some(6))), "L6");
+        assert_eq!(id_of(&verdict(7, None)), "L6");
         assert_eq!(fresh(0, Some(seconds(1)), seconds(1)), Ok(()));
         assert_eq!(id_of(&fresh(0, Some(seconds(2)), seconds(1))), "V3");
         assert_eq!(id_of(&fresh(0, None, seconds(1))), "V3");

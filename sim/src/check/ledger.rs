@@ -61,8 +61,8 @@ impl Ledger {
     /// The entry at `index`, once committed.
     #[must_use]
     pub fn get(&self, index: Index) -> Option<&Committed> {
-        let place = usize::try_from(index.0.checked_sub(1)?).ok()?;
-        self.entries.get(place)
+        let position = usize::try_from(index.0.checked_sub(1)?).ok()?;
+        self.entries.get(position)
     }
 
     /// The hash of all entries through `index`, or zero for the empty log.

@@ -143,8 +143,8 @@ impl ClientHistory {
         let Payload::Command(command) = payload else {
             return Ok(());
         };
-        let asked = as_asked(command);
-        let counts = self.counts.entry(encoded(&asked)).or_default();
+        let invocation = as_asked(command);
+        let counts = self.counts.entry(encoded(&invocation)).or_default();
         counts.done += u64::from(done);
         let counts = *counts;
         if let (Some((session, number, _)), true) = (drawn(command), done) {
@@ -155,7 +155,7 @@ impl ClientHistory {
         ensure(counts.handed_in > 0, "L5", &[], || {
             format!("{command:?} was committed but never requested")
         })?;
-        balanced(&asked, counts)
+        balanced(&invocation, counts)
     }
 
     /// Checks the response of `seat` to `operation`.
@@ -867,8 +867,8 @@ mod tests {
         assert_eq!(drops(&fixture, first), Ok(()));
         assert_eq!(id_of(&drops(&fixture, second)), "L5", "it was done");
         assert_eq!(fixture.answers(3, &Err(RequestError::Dropped)), Ok(()));
-        let told = fixture.answers(3, &refused_at(4, Refusal::Expired));
-        assert_eq!(id_of(&told), "L5");
+        let verdict = fixture.answers(3, &refused_at(4, Refusal::Expired));
+        assert_eq!(id_of(&verdict), "L5");
     }
 
     #[test]

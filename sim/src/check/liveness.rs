@@ -179,8 +179,10 @@ pub fn whole(node_index: usize, owes: Option<Index>, has: Index) -> Verdict {
 pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
     let node_index: Vec<usize> = waiting.iter().map(|(node_index, _)| *node_index).collect();
     ensure(waiting.is_none(), "V5", &node_index, || {
-        let what = waiting.map(|(_, what)| what).unwrap_or_default();
-        format!("a request never got a response: {what}")
+        let description = waiting
+            .map(|(_, description)| description)
+            .unwrap_or_default();
+        format!("a request never got a response: {description}")
     })
 }
 
@@ -380,7 +382,7 @@ fn snapshots_end_pending_requests(_: &mut Checks, step: &Step<'_>) -> Verdict {
 }
 
 fn closed_logs_do_not_grow(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let state = &mut checks.node_indexes[step.node_index];
+    let state = &mut checks.records[step.node_index];
     let was_closed = std::mem::replace(&mut state.closed, step.replica.is_closed());
     if was_closed && step.leads.is_none() {
         rests(

@@ -64,14 +64,14 @@ pub struct Marks {
 }
 
 impl Logs {
-    /// Empty logs of `node_indexes` nodes.
+    /// Empty logs of `node_count` nodes.
     #[must_use]
-    pub fn new(node_indexes: usize) -> Self {
+    pub fn new(node_count: usize) -> Self {
         Self {
             known: BTreeMap::new(),
-            mirrors: vec![Mirror::default(); node_indexes],
-            marks: vec![Marks::default(); node_indexes],
-            cuts: vec![None; node_indexes],
+            mirrors: vec![Mirror::default(); node_count],
+            marks: vec![Marks::default(); node_count],
+            cuts: vec![None; node_count],
         }
     }
 

@@ -219,7 +219,7 @@ fn is_itself(closed: &ClosedSlice) -> bool {
 }
 
 fn unsaved_entries_are_noted(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let upkeep = &mut checks.node_indexes[apply.node_index].upkeep;
+    let upkeep = &mut checks.records[apply.node_index].upkeep;
     if apply.origin != Origin::Log {
         upkeep.installs();
         return Ok(());
@@ -241,7 +241,7 @@ fn nothing_is_put_off(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
         || rest.replica.raft().is_installing()
         || rest.replica.store().has_backlog();
     let (upkeep, steady) = (
-        &mut checks.node_indexes[rest.node_index].upkeep,
+        &mut checks.records[rest.node_index].upkeep,
         checks.suspended,
     );
     upkeep.rests(rest.node_index, rest.now, steady, blocks, &checks.config)
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn d9_a_log_that_rests_without_a_seal() {
+    fn d9_an_idle_log_without_a_seal() {
         let write = |term, entries: &[Entry]| Write {
             seq: WriteSeq(1),
             hard_state: HardState {
@@ -394,13 +394,13 @@ mod tests {
         }
         let closed = store.take_changes().closed.remove(0);
         assert_eq!(closes(0, &closed), Ok(()));
-        let says = |change: fn(&mut SliceInfo)| {
+        let verdict = |change: fn(&mut SliceInfo)| {
             let mut closed = closed.clone();
             change(Arc::make_mut(&mut closed.info));
             id_of(&closes(0, &closed))
         };
-        assert_eq!(says(|info| info.bytes -= 1), "W6");
-        assert_eq!(says(|info| info.at = ClusterTime(1)), "W6");
-        assert_eq!(says(|info| info.rows += 1), "W6");
+        assert_eq!(verdict(|info| info.bytes -= 1), "W6");
+        assert_eq!(verdict(|info| info.at = ClusterTime(1)), "W6");
+        assert_eq!(verdict(|info| info.rows += 1), "W6");
     }
 }

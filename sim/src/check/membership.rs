@@ -201,7 +201,7 @@ pub(crate) fn acknowledged(
 
 fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft) = (step.node_index, step.replica.raft());
-    for entry in checks.node_indexes[node_index].new_entries(raft) {
+    for entry in checks.records[node_index].new_entries(raft) {
         let Some(new) = entry.payload.configuration() else {
             continue;
         };
@@ -231,11 +231,7 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 fn latest_configuration_is_active(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft) = (step.node_index, step.replica.raft());
     let (start, last) = (raft.log_start().index, raft.last());
-    if checks.node_indexes[node_index]
-        .bounds
-        .replace((start, last))
-        == Some((start, last))
-    {
+    if checks.records[node_index].bounds.replace((start, last)) == Some((start, last)) {
         return Ok(());
     }
     let term_at = |index| raft.entry(index).map(|entry| entry.id.term);

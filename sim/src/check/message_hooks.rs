@@ -207,16 +207,16 @@ impl Checks {
             return Ok(());
         }
         self.names.replies(node_index, request);
-        self.node_indexes[node_index]
+        self.records[node_index]
             .quota
             .responds(node_index, request, result)?;
-        let welcome = self.node_indexes[node_index].welcome.remove(&request);
+        let welcome = self.records[node_index].welcome.remove(&request);
         match result {
             Ok(Response { header, body }) => {
                 if matches!(body, Body::Changed(_) | Body::Done) {
                     self.answers.answers(now, node_index, header.applied.index);
                 }
-                let reported = &mut self.node_indexes[node_index].reported;
+                let reported = &mut self.records[node_index].reported;
                 let mut shows = |path: &Path, node: &NodeState| match node.lease {
                     Some(lease) => reported.shows(node_index, path, lease, header.now),
                     None => Ok(()),
@@ -227,7 +227,7 @@ impl Checks {
                     Body::Found(tree) => each_node(tree, &mut shows),
                 }
             }
-            Err(RequestError::Busy) if self.node_indexes[node_index].is_lagging => Ok(()),
+            Err(RequestError::Busy) if self.records[node_index].is_lagging => Ok(()),
             Err(RequestError::Busy) => match open {
                 Some(open) => queues::refused(node_index, "reads", open, self.config.reads_max),
                 None => queues::took_in(node_index, welcome),
@@ -255,7 +255,7 @@ impl Checks {
         &mut self,
         operation: u64,
         node_index: usize,
-        asked: &Invocation,
+        invocation: &Invocation,
         result: &Result<Response, RequestError>,
     ) -> Verdict {
         if !self.on {
@@ -263,7 +263,7 @@ impl Checks {
         }
         let (ledger, model) = (&self.ledger, &self.model);
         self.witness
-            .overhears(operation, node_index, asked, result, ledger, model)
+            .overhears(operation, node_index, invocation, result, ledger, model)
     }
 
     /// Checks an event delivered to `watch`.
@@ -308,12 +308,7 @@ impl Checks {
         if let (EndReason::HistoryLost, Some((node_index, _))) =
             (reason, self.streams.joined(watch))
         {
-            watch::lost(
-                node_index,
-                watch,
-                resume,
-                self.node_indexes[node_index].oldest,
-            )?;
+            watch::lost(node_index, watch, resume, self.records[node_index].oldest)?;
         }
         self.streams.ends(watch, reason, resume, &self.model)
     }
@@ -361,7 +356,7 @@ impl Checks {
             messages: self.messages(core) - before.messages,
             entries: self.ledger.last().0 - before.committed.0,
         };
-        traffic::quiet(core, self.node_indexes.len(), traffic, &self.config)
+        traffic::quiet(core, self.records.len(), traffic, &self.config)
     }
 
     fn messages(&self, core: &[usize]) -> u64 {

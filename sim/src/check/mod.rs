@@ -133,7 +133,7 @@ pub struct Checks {
     answers: Answers,
     /// When a leader applied entries, in which term, and the stamp of the last one.
     leader_progress: Vec<(Time, Term, ClusterTime)>,
-    node_indexes: Vec<NodeRecord>,
+    records: Vec<NodeRecord>,
     machines: Vec<Machine>,
     /// The limits of all members.
     config: Config,
@@ -262,7 +262,7 @@ impl Checks {
         grain: Duration,
         config: Config,
     ) -> Self {
-        let node_indexes = ids.len();
+        let node_count = ids.len();
         let window = 2 * config.election_timeout;
         Self {
             on,
@@ -274,22 +274,22 @@ impl Checks {
             model: Model::new(),
             witness: ClientHistory::default(),
             names: Forwarding::default(),
-            questions: ReadRounds::new(node_indexes),
+            questions: ReadRounds::new(node_count),
             streams: Streams::default(),
             v3: v3::State::default(),
-            election: Election::new(node_indexes),
-            logs: Logs::new(node_indexes),
-            durability: Durability::new(node_indexes),
+            election: Election::new(node_count),
+            logs: Logs::new(node_count),
+            durability: Durability::new(node_count),
             states: States::default(),
             events: Events::default(),
             windows: Windows::default(),
             heard: BTreeMap::new(),
             orders: Orders::default(),
-            outages: Outages::new(node_indexes),
+            outages: Outages::new(node_count),
             answers: Answers::default(),
             leader_progress: Vec::new(),
-            node_indexes: vec![NodeRecord::default(); node_indexes],
-            machines: vec![Machine::default(); node_indexes],
+            records: vec![NodeRecord::default(); node_count],
+            machines: vec![Machine::default(); node_count],
             config,
             initial_members,
             ids,
@@ -327,7 +327,7 @@ impl Checks {
     #[must_use]
     pub fn has_waited(&self, node_index: usize, now: Time) -> bool {
         let timeout = (self.config.election_timeout / 2).saturating_sub(self.grain);
-        self.drifts || now.since(self.node_indexes[node_index].stops_at) >= timeout
+        self.drifts || now.since(self.records[node_index].stops_at) >= timeout
     }
 
     /// From now on whole stores are compared with the model after every step.
@@ -374,13 +374,13 @@ impl Checks {
         self.questions.restarts(node_index);
         self.names.starts(node_index);
         let found = Image::recovered(hard_state, applied, start, entries).owing(held);
-        let handed = &self.node_indexes[node_index].handed;
+        let handed = &self.records[node_index].handed;
         self.durability
             .comes_back(node_index, found.clone(), handed)?;
         self.election
             .restarted(node_index, found.hard_state().term)?;
-        let upkeep = self.node_indexes[node_index].upkeep.restarted(hard_state);
-        self.node_indexes[node_index] = NodeRecord {
+        let upkeep = self.records[node_index].upkeep.restarted(hard_state);
+        self.records[node_index] = NodeRecord {
             loaded: true,
             handed: found,
             upkeep,
@@ -405,7 +405,7 @@ impl Checks {
 
     /// A node steps aside, or no longer does.
     pub(crate) fn steps_aside(&mut self, node_index: usize, impairment: Option<Impairment>) {
-        self.node_indexes[node_index].is_lagging = impairment == Some(Impairment::Lagging);
+        self.records[node_index].is_lagging = impairment == Some(Impairment::Lagging);
     }
 
     /// A node stops.
@@ -425,7 +425,7 @@ impl Checks {
         input: &Input,
         replica: &Replica,
     ) {
-        let state = &mut self.node_indexes[node_index];
+        let state = &mut self.records[node_index];
         let counter = replica.store().revision();
         match input {
             Input::Watch { watch, credit, .. } => {

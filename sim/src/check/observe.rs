@@ -24,7 +24,7 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        let (raft, state) = (replica.raft(), &mut self.node_indexes[node_index]);
+        let (raft, state) = (replica.raft(), &mut self.records[node_index]);
         let leads = raft.is_leader().then_some(raft.hard_state().term);
         let led = std::mem::replace(&mut state.leads, leads);
         let installs = self.logs.is_replaced(node_index, raft.log_start());
@@ -110,7 +110,7 @@ impl Checks {
     }
 
     fn follow_log(&mut self, step: &Step<'_>) -> Verdict {
-        let (replica, state) = (step.replica, &mut self.node_indexes[step.node_index]);
+        let (replica, state) = (step.replica, &mut self.records[step.node_index]);
         let (raft, applied) = (replica.raft(), replica.store().applied().index);
         let log = (raft.log_start().index, raft.committed(), raft.last().index);
         if log == (state.start, state.committed, state.last) && applied == state.applied {
@@ -130,7 +130,7 @@ impl Checks {
     fn follow_store(&mut self, step: &Step<'_>) -> Verdict {
         let (index, state) = (
             step.replica.store().applied().index,
-            &mut self.node_indexes[step.node_index],
+            &mut self.records[step.node_index],
         );
         if index == state.applied && !state.loaded || step.replica.store().is_mid_entry() {
             return Ok(());
@@ -152,7 +152,7 @@ impl Checks {
         };
         enforce!(self, apply, &apply);
         let apart = if self.closely { 1 } else { AUDIT_EVERY };
-        let audited = &mut self.node_indexes[step.node_index].audited;
+        let audited = &mut self.records[step.node_index].audited;
         if index.0 >= audited.0 + apart || origin != Origin::Log {
             let since = std::mem::replace(audited, index);
             enforce!(self, audit, &Apply { since, ..apply });

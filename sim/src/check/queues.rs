@@ -55,9 +55,9 @@ pub fn within(
         ("B4", "reads", queues.reads, config.reads_max),
         ("B4", "watches", queues.watches, config.watches_max),
     ];
-    for (id, what, many, most) in limits {
+    for (id, description, many, most) in limits {
         ensure(many <= most, id, &[node_index], || {
-            format!("n{node_index} has {many} {what}; the limit is {most}")
+            format!("n{node_index} has {many} {description}; the limit is {most}")
         })?;
     }
     Ok(())
@@ -132,9 +132,9 @@ pub fn takes_in(node_index: usize, entry: &Entry) -> Verdict {
 ///
 /// # Errors
 /// Fails with B4 if they are below the limit, less the slots that may be reserved.
-pub fn refused(node_index: usize, what: &str, open: usize, most: usize) -> Verdict {
+pub fn refused(node_index: usize, description: &str, open: usize, most: usize) -> Verdict {
     ensure(open >= most - most / 4, "B4", &[node_index], || {
-        format!("n{node_index} reports busy with only {open} of {most} {what}")
+        format!("n{node_index} reports busy with only {open} of {most} {description}")
     })
 }
 
@@ -200,7 +200,7 @@ pub fn answers(
 }
 
 fn full_leaders_refuse(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (raft, state) = (step.replica.raft(), &checks.node_indexes[step.node_index]);
+    let (raft, state) = (step.replica.raft(), &checks.records[step.node_index]);
     if !step.still_leads() || !state.full {
         return Ok(());
     }
@@ -211,7 +211,7 @@ fn full_leaders_refuse(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 
 fn queues_are_bounded(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft, queues) = (step.node_index, step.replica.raft(), step.replica.queues());
-    let (state, config) = (&mut checks.node_indexes[node_index], &checks.config);
+    let (state, config) = (&mut checks.records[node_index], &checks.config);
     if let Some(before) = state.passed_on.take() {
         let most = config.uncommitted_bytes_max;
         takes_on(node_index, before, queues.forwarded_bytes, most)?;
@@ -241,14 +241,14 @@ fn watches_are_bounded(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if !rest.replica.watches().has_work() {
         watches(rest.node_index, &rest.replica.queues())?;
     }
-    if checks.node_indexes[rest.node_index].replaced {
+    if checks.records[rest.node_index].replaced {
         return Ok(());
     }
     slices(rest.node_index, rest.reading, checks.config.cold_slices_max)
 }
 
 fn saved_history_leaves_memory(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
-    if !std::mem::take(&mut checks.node_indexes[rest.node_index].saved) {
+    if !std::mem::take(&mut checks.records[rest.node_index].saved) {
         return Ok(());
     }
     let (store, checkpointed) = (rest.replica.store(), rest.replica.checkpointed().index);

@@ -17,7 +17,7 @@ pub(super) const RULES: Rules = Rules {
 /// Tracks the read-index requests that leaders receive and the rounds that followers confirm.
 #[derive(Clone, Debug)]
 pub struct ReadRounds {
-    node_indexes: Vec<NodeRecord>,
+    records: Vec<NodeRecord>,
     /// The number of requests so far.
     count: u64,
 }
@@ -37,24 +37,24 @@ struct NodeRecord {
 }
 
 impl ReadRounds {
-    /// Creates empty state for `node_indexes` nodes.
+    /// Creates empty state for `node_count` nodes.
     #[must_use]
-    pub fn new(node_indexes: usize) -> Self {
+    pub fn new(node_count: usize) -> Self {
         Self {
-            node_indexes: vec![NodeRecord::default(); node_indexes],
+            records: vec![NodeRecord::default(); node_count],
             count: 0,
         }
     }
 
     /// Records a restart of `seat`.
     pub fn restarts(&mut self, node_index: usize) {
-        self.node_indexes[node_index] = NodeRecord::default();
+        self.records[node_index] = NodeRecord::default();
     }
 
     /// Records that `seat`, the leader of `term`, received a read-index request from `from`.
     pub fn asks(&mut self, node_index: usize, term: Term, from: NodeId) {
         self.count += 1;
-        if let Some(NodeRecord { asked, .. }) = self.node_indexes[node_index].of(term) {
+        if let Some(NodeRecord { asked, .. }) = self.records[node_index].of(term) {
             let is_first = !asked.contains_key(&from);
             asked.insert(from, is_first.then_some(self.count));
         }
@@ -64,24 +64,24 @@ impl ReadRounds {
     pub fn answers(&mut self, node_index: usize, term: Term, to: NodeId) {
         if let Some(NodeRecord {
             asked, answered, ..
-        }) = self.node_indexes[node_index].of(term)
-            && let Some(place) = asked.get(&to).copied().flatten()
+        }) = self.records[node_index].of(term)
+            && let Some(position) = asked.get(&to).copied().flatten()
         {
             asked.remove(&to);
-            *answered = place.max(*answered);
+            *answered = position.max(*answered);
         }
     }
 
     /// Records that `seat` received `round` from the leader of `term`.
     pub fn hears(&mut self, node_index: usize, term: Term, round: u64) {
-        if let Some(NodeRecord { heard, .. }) = self.node_indexes[node_index].of(term) {
+        if let Some(NodeRecord { heard, .. }) = self.records[node_index].of(term) {
             *heard = round.max(*heard);
         }
     }
 
     /// Records that `seat` confirmed `round` to the leader of `term`.
     pub fn vouches(&mut self, node_index: usize, term: Term, round: u64) {
-        if let Some(NodeRecord { told, .. }) = self.node_indexes[node_index].of(term) {
+        if let Some(NodeRecord { told, .. }) = self.records[node_index].of(term) {
             *told = round.max(*told);
         }
     }
@@ -100,13 +100,14 @@ impl ReadRounds {
     }
 
     fn owes_nothing(&mut self, node_index: usize, term: Term, follows: bool) -> Verdict {
-        let of = &mut self.node_indexes[node_index];
+        let of = &mut self.records[node_index];
         if of.term != term {
             return Ok(());
         }
         let answered = std::mem::take(&mut of.answered);
         let mut asked = of.asked.iter();
-        let overtaken = asked.find(|(_, place)| place.is_some_and(|place| place < answered));
+        let overtaken =
+            asked.find(|(_, position)| position.is_some_and(|position| position < answered));
         ensure(overtaken.is_none(), "V3", &[node_index], || {
             format!("n{node_index} serves later read-index requests before {overtaken:?}")
         })?;

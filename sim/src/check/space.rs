@@ -70,13 +70,13 @@ pub fn sent_all(node_index: usize, sending: usize) -> Verdict {
     })
 }
 
-/// Compares the log size that a member reports, `said`, with the actual one.
+/// Compares the log size that a member reports, `reported`, with the actual one.
 ///
 /// # Errors
 /// Fails with B2 if they differ, since the member would trim too much or too little.
-pub fn counted(node_index: usize, said: usize, weighs: usize) -> Verdict {
-    ensure(said == weighs, "B2", &[node_index], || {
-        format!("n{node_index} accounts {said} bytes for a log of {weighs}")
+pub fn counted(node_index: usize, reported: usize, weighs: usize) -> Verdict {
+    ensure(reported == weighs, "B2", &[node_index], || {
+        format!("n{node_index} accounts {reported} bytes for a log of {weighs}")
     })
 }
 
@@ -198,10 +198,7 @@ pub fn snapshots(node_index: usize, waiting: usize) -> Verdict {
 }
 
 fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (raft, state) = (
-        step.replica.raft(),
-        &mut checks.node_indexes[step.node_index],
-    );
+    let (raft, state) = (step.replica.raft(), &mut checks.records[step.node_index]);
     let Some(needless) = state.needless.take_if(|_| !raft.is_trimming()) else {
         return Ok(());
     };
@@ -220,7 +217,7 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     if step.elected().is_some() {
         checks.heard.retain(|(of, _), _| *of != node_index);
     }
-    let (state, start) = (&checks.node_indexes[node_index], raft.log_start().index);
+    let (state, start) = (&checks.records[node_index], raft.log_start().index);
     let has_trimmed = state.start != start && !state.loaded && !state.installed;
     if !has_trimmed || step.leads != step.led {
         return Ok(());

@@ -100,12 +100,13 @@ impl Kept {
         (by_count, seen): (u64, u64),
     ) -> Verdict {
         let too_old = |slice: &SliceInfo| self.clock.since(slice.at) > limits.history_age;
-        let wrong = |what: &str| {
+        let wrong = |description: &str| {
             let (oldest, first) = (self.oldest, self.slices.first());
             let at = format!("{} of {} bytes", self.revision, self.bytes);
-            let what =
-                format!("n{node_index} at {at} retains history from {oldest}, {first:?}: {what}");
-            Err(Violation::new("W6", &[node_index], what))
+            let description = format!(
+                "n{node_index} at {at} retains history from {oldest}, {first:?}: {description}"
+            );
+            Err(Violation::new("W6", &[node_index], description))
         };
         let closed: u64 = self.slices.iter().map(|slice| slice.bytes).sum();
         let open = self.bytes.checked_sub(closed);
@@ -362,7 +363,8 @@ impl States {
         let known = members.iter();
         let known = known.map(|(node, member)| (*node, &member.name, &member.client_urls));
         let expected = model.members(applied);
-        let expected = expected.map(|said| (said.member, &said.name, &said.client_urls));
+        let expected =
+            expected.map(|reported| (reported.member, &reported.name, &reported.client_urls));
         ensure(known.eq(expected), "E5", &[node_index], || {
             let expected: Vec<_> = model.members(applied).collect();
             format!(
@@ -413,12 +415,12 @@ fn stores_agree(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 fn statistics_count_all(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store) = (apply.node_index, apply.replica.store());
     let tally = Tally::of(store.stats());
-    let before = std::mem::replace(&mut checks.node_indexes[node_index].tally, tally);
+    let before = std::mem::replace(&mut checks.records[node_index].tally, tally);
     if apply.origin != Origin::Disk {
         counts_on(node_index, &before, &tally)?;
     }
     let uncounted = States::uncounted(store, &checks.model);
-    let before = std::mem::replace(&mut checks.node_indexes[node_index].uncounted, uncounted);
+    let before = std::mem::replace(&mut checks.records[node_index].uncounted, uncounted);
     if apply.origin == Origin::Log {
         counts_all(node_index, before, uncounted)?;
     }
@@ -437,7 +439,7 @@ fn the_past_is_the_models(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 }
 
 fn history_keeps_its_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let (model, state) = (&checks.model, &mut checks.node_indexes[apply.node_index]);
+    let (model, state) = (&checks.model, &mut checks.records[apply.node_index]);
     if apply.index >= model.configured()
         && let Some(by_count) = model.counted(apply.index)
         && let Some(seen) = model.revision_at(Index(apply.index.0.saturating_sub(1)))

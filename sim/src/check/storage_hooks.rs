@@ -28,14 +28,14 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        let handed = &mut self.node_indexes[node_index].handed;
+        let handed = &mut self.records[node_index].handed;
         if let Some(first) = write.entries.first() {
             let there = handed.term_at(first.id.index);
             self.logs.overwrites(node_index, first.id, there)?;
         }
         handed.written(write);
-        self.node_indexes[node_index].upkeep.writes();
-        self.node_indexes[node_index].switching |= write.install.is_some();
+        self.records[node_index].upkeep.writes();
+        self.records[node_index].switching |= write.install.is_some();
         if self.counts {
             let machine = &mut self.machines[node_index];
             machine.longest = space::weight(write).max(machine.longest);
@@ -49,8 +49,8 @@ impl Checks {
     pub fn durable(&mut self, node_index: usize, writes: &[Write]) {
         for write in writes {
             self.durability.image_mut(node_index).written(write);
-            self.node_indexes[node_index].upkeep.written(write);
-            self.node_indexes[node_index].switching &= write.install.is_none();
+            self.records[node_index].upkeep.written(write);
+            self.records[node_index].switching &= write.install.is_none();
             let machine = &mut self.machines[node_index];
             if self.counts {
                 machine.written.adds(write);
@@ -113,7 +113,7 @@ impl Checks {
         if !self.on {
             return Ok(());
         }
-        let state = &mut self.node_indexes[node_index];
+        let state = &mut self.records[node_index];
         state.upkeep.saves(node_index, now, &self.config)?;
         ensure(!state.switching, "E4", &[node_index], || {
             format!("n{node_index} takes a checkpoint while installing a snapshot")

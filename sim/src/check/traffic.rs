@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn b6_a_cluster_that_chatters() {
         let config = Config::default();
-        let said = |core: &[usize], messages, entries| {
+        let verdict = |core: &[usize], messages, entries| {
             let span = Duration::from_secs(10);
             let traffic = Traffic {
                 span,
@@ -270,13 +270,13 @@ mod tests {
         };
         // A heartbeat each 40 ms to two peers, and their answers.
         let idle = 252 * 4;
-        assert_eq!(said(&[0, 1, 2], idle, 0), Ok(()));
-        assert_eq!(id_of(&said(&[0, 1, 2], idle + 1, 0)), "B6");
-        assert_eq!(said(&[0, 1, 2], idle + 5 * 8, 5), Ok(()));
-        assert_eq!(id_of(&said(&[0, 1, 2], idle + 5 * 8 + 1, 5)), "B6");
+        assert_eq!(verdict(&[0, 1, 2], idle, 0), Ok(()));
+        assert_eq!(id_of(&verdict(&[0, 1, 2], idle + 1, 0)), "B6");
+        assert_eq!(verdict(&[0, 1, 2], idle + 5 * 8, 5), Ok(()));
+        assert_eq!(id_of(&verdict(&[0, 1, 2], idle + 5 * 8 + 1, 5)), "B6");
         // One member is outside the majority, and requests votes twice a second.
         let fewer = 252 * 3 + 22 * 2;
-        assert_eq!(said(&[0, 1], fewer, 0), Ok(()));
-        assert_eq!(id_of(&said(&[0, 1], fewer + 1, 0)), "B6");
+        assert_eq!(verdict(&[0, 1], fewer, 0), Ok(()));
+        assert_eq!(id_of(&verdict(&[0, 1], fewer + 1, 0)), "B6");
     }
 }

@@ -179,9 +179,9 @@ impl CheckedReceiver {
         }
     }
 
-    fn ensure(&self, holds: bool, what: impl FnOnce() -> String) -> Verdict {
+    fn ensure(&self, holds: bool, description: impl FnOnce() -> String) -> Verdict {
         ensure(holds, "H2", &[self.node_index], || {
-            format!("a snapshot receiver {}", what())
+            format!("a snapshot receiver {}", description())
         })
     }
 
@@ -237,15 +237,15 @@ impl CheckedReceiver {
         available: Option<u64>,
     ) -> (Partial, Option<SnapshotHeader>) {
         let (mut build, mut skipped, mut bytes) = (header.clone(), Vec::new(), 0);
-        for (place, file) in build.slices.iter_mut().enumerate().rev() {
+        for (position, file) in build.slices.iter_mut().enumerate().rev() {
             let Some(length) = file.bytes else {
                 continue;
             };
-            let is_reused = local[place] == Some(length) && !self.has_failed;
+            let is_reused = local[position] == Some(length) && !self.has_failed;
             bytes += if is_reused { 0 } else { length };
             let fits = available.is_none_or(|available| 2 * bytes <= available);
             if is_reused || !fits {
-                skipped.insert(0, u32::try_from(place).expect("few slices"));
+                skipped.insert(0, u32::try_from(position).expect("few slices"));
             }
             file.bytes = fits.then_some(length);
         }
@@ -283,12 +283,12 @@ impl CheckedReceiver {
             }
             SnapshotFrame::Header(_) | SnapshotFrame::End { .. } => Cursor::End,
         });
-        self.receiver.on_frame(frame).map_err(|what| {
-            let what = format!(
-                "n{} rejects a valid snapshot frame: {what}",
+        self.receiver.on_frame(frame).map_err(|description| {
+            let description = format!(
+                "n{} rejects a valid snapshot frame: {description}",
                 self.node_index
             );
-            Violation::new("R15", &[self.node_index], what)
+            Violation::new("R15", &[self.node_index], description)
         })
     }
 
@@ -378,9 +378,9 @@ pub(crate) fn verification_is_strict(
     altered[1].last.term.0 += 1;
     altered[2].last.index.0 += 1;
     let mut is_strict = true;
-    for (place, file) in header.slices.iter().enumerate().rev().take(3) {
+    for (position, file) in header.slices.iter().enumerate().rev().take(3) {
         altered.push(header.clone());
-        altered.last_mut().expect("pushed").slices.remove(place);
+        altered.last_mut().expect("pushed").slices.remove(position);
         for wrong in [None, Some(SliceSum::default())] {
             let sum_of = |id| if id == file.id { wrong } else { sum_of(id) };
             is_strict &= header.verify(store, sum_of).is_err() == file.bytes.is_some();

@@ -109,11 +109,11 @@ pub struct Outages {
 }
 
 impl Outages {
-    /// Creates a record in which none of the `node_indexes` members has started.
+    /// Creates a record in which none of the `node_count` members has started.
     #[must_use]
-    pub fn new(node_indexes: usize) -> Self {
+    pub fn new(node_count: usize) -> Self {
         Self {
-            up: vec![false; node_indexes],
+            up: vec![false; node_count],
             over: Vec::new(),
             since: Time(0),
         }
@@ -231,7 +231,7 @@ impl Reported {
 ///
 /// The client counts from the response, which comes after the timestamp. The leader that commits
 /// the grant knows this delay and postpones expiry by it, up to `window`. A later leader postpones
-/// by up to half of `window`. If another member responded (`told`), the leader cannot know the
+/// by up to half of `window`. If another member responded (`responded_at`), the leader cannot know the
 /// extra delay and allows for up to twice its own commit time.
 ///
 /// # Errors
@@ -241,7 +241,7 @@ pub fn expired(
     lease: Lease,
     ledger: &Ledger,
     expiry: &Committed,
-    told: impl Fn(&Committed) -> Option<Time>,
+    responded_at: impl Fn(&Committed) -> Option<Time>,
     grain: Duration,
     window: Duration,
 ) -> Verdict {
@@ -257,9 +257,10 @@ pub fn expired(
     let lived = expiry.committed.since(begun.stamped);
     let is_same = begun.id.term == expiry.id.term;
     let committed = granting.committed.since(begun.stamped);
-    let told = told(begun).map_or(committed, |told| told.since(begun.stamped));
+    let responded_at =
+        responded_at(begun).map_or(committed, |responded_at| responded_at.since(begun.stamped));
     let late = if is_same {
-        least_shown(told.clamp(committed, 2 * committed).min(window))
+        least_shown(responded_at.clamp(committed, 2 * committed).min(window))
     } else {
         committed.min(window / 2)
     };
@@ -550,14 +551,14 @@ fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
         .leases(Index(commit.index.0 - 1))
         .filter(|&(id, _)| v3.lease(commit.index, id).is_none());
     for (path, lease) in ttls.chain(leases.map(|(id, lease)| (Lease::label(id), lease))) {
-        let told = |begun: &Committed| {
+        let responded_at = |begun: &Committed| {
             let leader = checks.election.leader(begun.id.term)?;
             // C5: a leader whose clock stood still took longer than it knows.
             let is_known = checks.suspended <= begun.stamped;
-            let told = checks.answers.elsewhere(lease.by, leader);
-            told.filter(|_| is_known)
+            let responded_at = checks.answers.elsewhere(lease.by, leader);
+            responded_at.filter(|_| is_known)
         };
-        expired(&path, lease, ledger, entry, told, grain, window)?;
+        expired(&path, lease, ledger, entry, responded_at, grain, window)?;
     }
     Ok(())
 }
@@ -695,13 +696,21 @@ mod tests {
     fn t1_early_after_a_response_from_another_member() {
         let path = Path::root().child(b"a");
         // Stamped at 100, committed at 120.
-        let at = |time, told: u64| {
+        let at = |time, responded_at: u64| {
             let mut ledger = Ledger::default();
             ledger.push(committed(1, 0, 100, 120));
             let expiry = committed(2, 0, 0, time);
             let (grain, window) = (Duration::from_nanos(1), Duration::from_nanos(100));
-            let told = |_: &Committed| Some(Time(told));
-            expired(&path, lease(50), &ledger, &expiry, told, grain, window)
+            let responded_at = |_: &Committed| Some(Time(responded_at));
+            expired(
+                &path,
+                lease(50),
+                &ledger,
+                &expiry,
+                responded_at,
+                grain,
+                window,
+            )
         };
         assert_eq!(at(180, 130), Ok(()));
         assert_eq!(id_of(&at(176, 130)), "T1");

@@ -42,12 +42,12 @@ pub fn ensure(
     holds: bool,
     id: &'static str,
     nodes: &[usize],
-    what: impl FnOnce() -> String,
+    description: impl FnOnce() -> String,
 ) -> Verdict {
     if holds {
         Ok(())
     } else {
-        Err(Violation::new(id, nodes, what()))
+        Err(Violation::new(id, nodes, description()))
     }
 }
 

@@ -169,14 +169,14 @@ impl Streams {
         model: &Model,
     ) -> Verdict {
         let Some((of, stream)) = self.find(watch) else {
-            let what = format!("{watch} is not open: {event:?}");
-            return Err(Violation::new("W1", &[], what));
+            let description = format!("{watch} is not open: {event:?}");
+            return Err(Violation::new("W1", &[], description));
         };
         let node_index = of.node_index;
         let index = event.id.index().0;
         let Some(change) = model.change_at(index) else {
-            let what = format!("{watch} receives uncommitted {event:?}");
-            return Err(Violation::new("W2", &[node_index], what));
+            let description = format!("{watch} receives uncommitted {event:?}");
+            return Err(Violation::new("W2", &[node_index], description));
         };
         let is_replay = index <= of.history;
         let is_same = original.is_none_or(|original| original == event);
@@ -194,16 +194,16 @@ impl Streams {
             || format!("{watch} of {filter:?} receives unrelated {event:?}"),
         )?;
         let Some(next) = stream.next else {
-            let what = format!("{watch} has not begun: {event:?}");
-            return Err(Violation::new("W1", &[node_index], what));
+            let description = format!("{watch} has not begun: {event:?}");
+            return Err(Violation::new("W1", &[node_index], description));
         };
         ensure(
-            stream.asked.is_none_or(|asked| index >= asked),
+            stream.asked.is_none_or(|requested| index >= requested),
             "W7",
             &[node_index],
             || {
-                let asked = stream.asked;
-                format!("{watch} of {filter:?} starts at {asked:?} but receives {index}")
+                let requested = stream.asked;
+                format!("{watch} of {filter:?} starts at {requested:?} but receives {index}")
             },
         )?;
         let id = if is_replay && next > of.history {
@@ -240,8 +240,8 @@ impl Streams {
 
     fn marks_in_order(&mut self, watch: WatchId, mark: V2Index, model: &Model) -> Verdict {
         let Some((of, Stream { filter, next, .. })) = self.find(watch) else {
-            let what = format!("closed {watch} receives progress {mark}");
-            return Err(Violation::new("W1", &[], what));
+            let description = format!("closed {watch} receives progress {mark}");
+            return Err(Violation::new("W1", &[], description));
         };
         // The member has already reported the watch as caught up through `looked`.
         let from = next.unwrap_or_default().max(of.looked + 1);
@@ -351,8 +351,8 @@ impl Streams {
         model: &Model,
     ) -> Verdict {
         let Some((of, stream)) = self.find(watch) else {
-            let what = format!("{watch} is ended ({reason:?}) and is not open");
-            return Err(Violation::new("W1", &[], what));
+            let description = format!("{watch} is ended ({reason:?}) and is not open");
+            return Err(Violation::new("W1", &[], description));
         };
         let Some(next) = stream.next else {
             // A watch from now that never began: its start is the resume index.
@@ -458,8 +458,8 @@ fn gap(
     (from, to): (u64, u64),
     missed: &Change,
 ) -> Violation {
-    let what = format!("{watch} of {filter:?} skipped {missed:?} between {from} and {to}");
-    Violation::new(id, &[of.node_index], what)
+    let description = format!("{watch} of {filter:?} skipped {missed:?} between {from} and {to}");
+    Violation::new(id, &[of.node_index], description)
 }
 
 fn streams_cross_snapshots(checks: &mut Checks, step: &Step<'_>) -> Verdict {

@@ -212,7 +212,7 @@ fn shrink(
         )?;
         return Ok(true);
     };
-    let told = |shrink: &Shrink| {
+    let on_progress = |shrink: &Shrink| {
         let Plan {
             run,
             knobs,
@@ -228,8 +228,8 @@ fn shrink(
             shrink.tries()
         );
     };
-    told(&shrink);
-    shrink.run(told);
+    on_progress(&shrink);
+    shrink.run(on_progress);
     write_plan(out, &shrink.plan, output)?;
     let lines = Instrumentation {
         lines: LAST,
@@ -254,11 +254,11 @@ fn run_one(
 ) -> io::Result<bool> {
     let options = subject.options();
     if let Some(node) = node.filter(|&node| node >= options.nodes()) {
-        let what = format!(
+        let description = format!(
             "invalid --node {node}: the last node is {}",
             options.nodes() - 1
         );
-        return Err(io::Error::other(what));
+        return Err(io::Error::other(description));
     }
     writeln!(out, "{options}")?;
     let begun = Instant::now();
@@ -362,8 +362,8 @@ fn run_many(
         None => (None, from),
     };
     if from.checked_add(seeds).is_none() {
-        let what = format!("--from {from} plus --seeds {seeds} overflows 64 bits");
-        return Err(io::Error::other(what));
+        let description = format!("--from {from} plus --seeds {seeds} overflows 64 bits");
+        return Err(io::Error::other(description));
     }
     let progress = Progress::new(seeds);
     let failed = |failure: &Failure| {

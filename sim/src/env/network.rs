@@ -51,10 +51,10 @@ const MILLI: u64 = 1_000_000;
 #[derive(Debug)]
 pub struct Network {
     seed: Seed,
-    node_indexes: usize,
+    node_count: usize,
     /// The longest election timeout, which is the unit for partition durations.
     unit: Duration,
-    /// Per directed link, `from * node_indexes + to`.
+    /// Per directed link, `from * node_count + to`.
     links: Vec<Link>,
     cuts: Vec<Cut>,
 }
@@ -100,17 +100,22 @@ pub(crate) struct Cut {
 }
 
 impl Network {
-    /// The network of `node_indexes` nodes.
+    /// The network of `node_count` nodes.
     #[must_use]
-    pub fn new(seed: Seed, node_indexes: usize, fates: &mut FaultSchedule, unit: Duration) -> Self {
-        let links = (0..node_indexes * node_indexes).map(|link| {
-            let place = Place::Link(link / node_indexes, link % node_indexes);
+    pub fn new(
+        seed: Seed,
+        node_count: usize,
+        schedule: &mut FaultSchedule,
+        unit: Duration,
+    ) -> Self {
+        let links = (0..node_count * node_count).map(|link| {
+            let place = Place::Link(link / node_count, link % node_count);
             let mut draw = seed.draw(Purpose::Message, link as u64, 0);
-            Link::new(fates.at(place, 0), &mut draw)
+            Link::new(schedule.at(place, 0), &mut draw)
         });
         Self {
             seed,
-            node_indexes,
+            node_count,
             unit,
             links: links.collect(),
             cuts: Vec::new(),
@@ -124,9 +129,9 @@ impl Network {
         from: usize,
         to: usize,
         kind: u8,
-        fates: &mut FaultSchedule,
+        schedule: &mut FaultSchedule,
     ) -> Arrivals {
-        let name = from * self.node_indexes + to;
+        let name = from * self.node_count + to;
         let link = &mut self.links[name];
         link.sent += 1;
         let mut draw = self.seed.draw(Purpose::Message, name as u64, link.sent);
@@ -137,7 +142,7 @@ impl Network {
             };
         }
         let link = &mut self.links[name];
-        let mut here = fates.at(Place::Link(from, to), link.sent);
+        let mut here = schedule.at(Place::Link(from, to), link.sent);
         let chance = |here: &FaultSite<'_>, draw: &mut Draw, fault, full| {
             draw.percent(here.dials().scale(fault, full))
         };
@@ -200,7 +205,7 @@ impl Network {
         lane: Lane,
         bytes: usize,
     ) -> Option<Duration> {
-        match &mut self.links[from * self.node_indexes + to].bandwidth {
+        match &mut self.links[from * self.node_count + to].bandwidth {
             None => Some(Duration::ZERO),
             Some(link) if link.backlog(now, lane) > self.unit * 4 => None,
             Some(link) => Some(link.transmit(now, lane, bytes)),
@@ -224,7 +229,7 @@ impl Network {
     /// The fault that blocks a packet of `kind` now, if any.
     #[must_use]
     pub fn cut(&self, now: Time, from: usize, to: usize, kind: u8) -> Option<Fault> {
-        let link = from * self.node_indexes + to;
+        let link = from * self.node_count + to;
         self.cuts
             .iter()
             .find(|cut| cut.stops(now, link, kind))
@@ -259,20 +264,20 @@ impl Network {
     /// Whether a packet sent at `sent` was lost to a connection reset.
     #[must_use]
     pub fn was_reset(&self, from: usize, to: usize, sent: Time) -> bool {
-        sent < self.links[from * self.node_indexes + to].reset
+        sent < self.links[from * self.node_count + to].reset
     }
 
     /// Resets the connection between two nodes (N11).
     pub fn reset(&mut self, now: Time, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
-            self.links[from * self.node_indexes + to].reset = now;
+            self.links[from * self.node_count + to].reset = now;
         }
     }
 
     /// The arrival time of a stream chunk sent now. Streams are reliable, so chunks are only
     /// delayed.
     pub fn stream(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
-        let link = &self.links[from * self.node_indexes + to];
+        let link = &self.links[from * self.node_count + to];
         let way = link.base + Duration::from_nanos(draw.skewed(nanos(link.mean)));
         link.lets_through(now + way)
     }
@@ -292,17 +297,17 @@ impl Network {
         self.cuts.retain(|cut| cut.until > now);
         // 1–100 E, mostly short.
         let held = Duration::from_nanos(draw.skewed(nanos(self.unit) * 6) + nanos(self.unit));
-        let drawn = draw.place(self.node_indexes);
+        let drawn = draw.place(self.node_count);
         let node = victim.unwrap_or(drawn);
         let mut kind = None;
         let mut period = None;
         let links: Vec<bool> = match fault {
             Fault::N6 => {
                 let side: Vec<bool> = match draw.below(3) {
-                    0 => (0..self.node_indexes)
+                    0 => (0..self.node_count)
                         .map(|node_index| node_index == node)
                         .collect(),
-                    1 => (0..self.node_indexes).map(|_| draw.percent(50)).collect(),
+                    1 => (0..self.node_count).map(|_| draw.percent(50)).collect(),
                     _ => self.halves(node),
                 };
                 self.links_where(|from, to| side[from] != side[to])
@@ -331,7 +336,7 @@ impl Network {
                 period = Some(Duration::from_nanos(
                     draw.between(MILLI, nanos(self.unit) / 2),
                 ));
-                let peer = (node + 1 + draw.place(self.node_indexes - 1)) % self.node_indexes;
+                let peer = (node + 1 + draw.place(self.node_count - 1)) % self.node_count;
                 self.links_where(|from, to| {
                     (from, to) == (node, peer) || (from, to) == (peer, node)
                 })
@@ -429,10 +434,10 @@ impl Network {
     }
 
     fn halves(&self, first: usize) -> Vec<bool> {
-        (0..self.node_indexes)
+        (0..self.node_count)
             .map(|node_index| {
-                (node_index + self.node_indexes - first) % self.node_indexes
-                    < self.node_indexes.div_ceil(2)
+                (node_index + self.node_count - first) % self.node_count
+                    < self.node_count.div_ceil(2)
             })
             .collect()
     }
@@ -442,9 +447,8 @@ impl Network {
     }
 
     fn pairs(&self) -> impl Iterator<Item = (usize, usize, usize)> + use<> {
-        let node_indexes = self.node_indexes;
-        (0..node_indexes * node_indexes)
-            .map(move |link| (link, link / node_indexes, link % node_indexes))
+        let node_count = self.node_count;
+        (0..node_count * node_count).map(move |link| (link, link / node_count, link % node_count))
     }
 }
 
@@ -562,15 +566,15 @@ mod tests {
     use crate::faults::kind::Intensities;
 
     fn network(dials: &Intensities) -> (Network, FaultSchedule) {
-        let mut fates = FaultSchedule::of_chance(dials.clone());
-        let network = Network::new(Seed::new(1), 3, &mut fates, Duration::from_secs(1));
-        (network, fates)
+        let mut schedule = FaultSchedule::of_chance(dials.clone());
+        let network = Network::new(Seed::new(1), 3, &mut schedule, Duration::from_secs(1));
+        (network, schedule)
     }
 
     fn arrivals(dials: &Intensities, count: usize) -> usize {
-        let (mut network, mut fates) = network(dials);
+        let (mut network, mut schedule) = network(dials);
         (0..count)
-            .map(|_| network.send(Time(0), 0, 1, 0, &mut fates).times().len())
+            .map(|_| network.send(Time(0), 0, 1, 0, &mut schedule).times().len())
             .sum()
     }
 

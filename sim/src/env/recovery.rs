@@ -67,8 +67,8 @@ pub fn recover(
         store.slices().map(|info| info.id).collect(),
     );
     if (applied, &listed) != (tables.applied, &tables.slices) {
-        let what = format!("the tables hold {applied} and {listed:?}, not {tables:?}");
-        return Err(Refusal::Broken(what));
+        let description = format!("the tables hold {applied} and {listed:?}, not {tables:?}");
+        return Err(Refusal::Broken(description));
     }
     let is_alone =
         |log: &[Entry]| Membership::recovered(bootstrap, &store, log).is_sole_voter(node);
@@ -110,7 +110,7 @@ fn open_log(
     impaired: bool,
     is_alone: &dyn Fn(&[Entry]) -> bool,
 ) -> Result<Log, Refusal> {
-    let broken = |what: String| Err(Refusal::Broken(what));
+    let broken = |description: String| Err(Refusal::Broken(description));
     let mut files = SimFiles::new(disk.clone());
     let (mut wal, recovered) = Wal::recover(files.clone(), limits).map_err(Refusal::of_log)?;
     if let Some(damage) = &recovered.damage

@@ -78,10 +78,10 @@ impl SnapshotData {
     pub fn damage(&mut self, draw: &mut Draw) -> bool {
         let before = self.clone();
         if !self.files.is_empty() && draw.percent(40) {
-            let place = draw.place(self.files.len());
-            let bytes = &mut self.files[place].1;
+            let position = draw.place(self.files.len());
+            let bytes = &mut self.files[position].1;
             match draw.below(3) {
-                0 => drop(self.files.remove(place)),
+                0 => drop(self.files.remove(position)),
                 1 => bytes.truncate(draw.place(bytes.len())),
                 _ => flip(bytes, draw),
             }
@@ -122,9 +122,9 @@ impl SnapshotData {
 }
 
 impl CheckpointReader for &SnapshotData {
-    fn read_slice(&mut self, place: usize, offset: u64, length: usize) -> Result<Value, String> {
+    fn read_slice(&mut self, position: usize, offset: u64, length: usize) -> Result<Value, String> {
         let start = usize::try_from(offset).expect("slices are small");
-        let file = self.files.get(place);
+        let file = self.files.get(position);
         let bytes = file.and_then(|(_, bytes)| bytes.get(start..start + length));
         bytes.map(Value::new).ok_or_else(|| "no such data".into())
     }
@@ -178,11 +178,11 @@ impl Outgoing {
     ) -> Result<SnapshotFrame, Violation> {
         let frame = framer.next_frame(&self.header, &mut &*self.data);
         let frame = frame.unwrap_or_else(|| Err("it stops before the end".into()));
-        frame.map_err(|what| {
+        frame.map_err(|description| {
             Violation::new(
                 "H1",
                 &[node_index],
-                format!("cannot send a snapshot: {what}"),
+                format!("cannot send a snapshot: {description}"),
             )
         })
     }

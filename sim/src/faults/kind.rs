@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_stands_in_one_table() {
+    fn every_kind_is_in_one_table() {
         let mut ids: Vec<_> = kinds().map(|kind| kind.fault).collect();
         assert_eq!(ids.len(), KINDS);
         ids.sort();

@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn places_close_ranks_when_a_node_is_gone() {
+    fn node_indexes_shift_when_a_node_is_removed() {
         assert_eq!(Place::Link(0, 2).without(1), Some(Place::Link(0, 1)));
         assert_eq!(Place::Link(0, 2).without(2), None);
         assert_eq!(Place::Node(0).without(1), Some(Place::Node(0)));

@@ -86,11 +86,11 @@ impl Shrink {
         }
     }
 
-    /// Minimizes the plan, calling `told` after each round.
+    /// Minimizes the plan, calling `on_progress` after each round.
     ///
     /// Each round removes smaller pieces than the one before. Most of a plan goes in large pieces,
     /// and every removal speeds up later attempts.
-    pub fn run(&mut self, told: impl Fn(&Self)) {
+    pub fn run(&mut self, on_progress: impl Fn(&Self)) {
         self.with_early_checkpoints();
         self.with_shorter_runs();
         let mut parts = 4;
@@ -106,7 +106,7 @@ impl Shrink {
             self.without_history(parts);
             self.with_earlier_faults();
             self.with_plain_knobs();
-            told(self);
+            on_progress(self);
             let is_whole = parts >= longest(&self.plan);
             if is_whole && self.plan == before || self.is_over() {
                 return;
@@ -170,13 +170,13 @@ impl Shrink {
     fn take(&mut self, candidates: Candidates) -> Option<usize> {
         let found = self.first(&candidates, |plan| {
             let name = xxh3_128(plan.to_string().as_bytes());
-            let in_vain = || self.in_vain.lock().expect("no thread panics with it");
-            if in_vain().contains(&name) {
+            let failed_attempts = || self.in_vain.lock().expect("no thread panics with it");
+            if failed_attempts().contains(&name) {
                 return None;
             }
             let found = self.failed(replanned(&patient(plan), self.look));
             if found.is_none() {
-                in_vain().insert(name);
+                failed_attempts().insert(name);
             }
             found
         });

@@ -86,7 +86,7 @@ impl Totals {
 }
 
 /// Runs the seeds `from..from + seeds` of `profile` on all processors. Without a profile,
-/// [`default_run`] picks each run. Calls `failed` for each failure and `told` after each seed. With
+/// [`default_run`] picks each run. Calls `failed` for each failure and `on_progress` after each seed. With
 /// `fail_fast`, stops at the first failure.
 pub fn sweep(
     profile: Option<Profile>,
@@ -94,7 +94,7 @@ pub fn sweep(
     seeds: u64,
     fail_fast: bool,
     failed: impl Fn(&Failure) + Sync,
-    told: impl Fn(&Totals) + Sync,
+    on_progress: impl Fn(&Totals) + Sync,
 ) -> Totals {
     let next = AtomicU64::new(0);
     let totals = Mutex::new(Totals::default());
@@ -124,7 +124,7 @@ pub fn sweep(
                     }
                     let mut totals = totals.lock().expect("no thread panics with it");
                     totals.add(&report, real);
-                    told(&totals);
+                    on_progress(&totals);
                 }
             });
         }

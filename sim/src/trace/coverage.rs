@@ -259,11 +259,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mark_has_a_place_and_a_name_of_its_own() {
+    fn every_mark_has_a_unique_index_and_name() {
         let names: BTreeSet<_> = TABLE.iter().map(|row| row.name).collect();
         assert_eq!(names.len(), TABLE.len());
-        for (place, row) in TABLE.iter().enumerate() {
-            assert_eq!(row.mark as usize, place);
+        for (position, row) in TABLE.iter().enumerate() {
+            assert_eq!(row.mark as usize, position);
             assert_eq!(row.name.parse(), Ok(row.mark));
             let is_kebab = |c: char| c.is_ascii_lowercase() || c == '-';
             assert!(row.name.chars().all(is_kebab), "{}", row.name);

@@ -93,8 +93,8 @@ mod tests {
             hash(1, 1, 2, 1),
             hash(1, 1, 1, 2),
         ];
-        for (place, one) in all.iter().enumerate() {
-            assert!(!all[..place].contains(one));
+        for (position, one) in all.iter().enumerate() {
+            assert!(!all[..position].contains(one));
         }
     }
 }

@@ -21,8 +21,8 @@ const LONGEST: usize = 240;
 pub fn asked(asked: &Invocation) -> (String, String, bool) {
     match asked {
         Invocation::Write(command) => {
-            let (what, key) = self::command(command);
-            (what, key, !Access::of(asked).is_read())
+            let (description, key) = self::command(command);
+            (description, key, !Access::of(asked).is_read())
         }
         Invocation::Read(query) => (question(query), query.path.to_string(), false),
     }
@@ -31,10 +31,10 @@ pub fn asked(asked: &Invocation) -> (String, String, bool) {
 /// A command's description and key.
 #[must_use]
 pub fn command(command: &Command) -> (String, String) {
-    let (what, key) = match &command.operation {
+    let (description, key) = match &command.operation {
         Operation::Put(put) => {
             let path = &put.path;
-            let mut what = match (&put.when, &put.content) {
+            let mut description = match (&put.when, &put.content) {
                 (_, Content::Kept) => format!("refresh {path}"),
                 (When::Always, Content::Directory) => format!("mkdir {path}"),
                 (When::Always, Content::Value(value)) => format!("set {path} = {value}"),
@@ -46,27 +46,27 @@ pub fn command(command: &Command) -> (String, String) {
                 (When::Matches(_), Content::Directory) => format!("swap {path}/"),
             };
             if let When::Matches(compare) = &put.when {
-                what += &condition(compare);
+                description += &condition(compare);
             }
-            (what, path)
+            (description, path)
         }
         Operation::Append(append) => {
             let directory = &append.directory;
-            let what = match &append.value {
+            let description = match &append.value {
                 Some(value) => format!("post {directory}/… = {value}"),
                 None => format!("post {directory}/…/"),
             };
-            (what, directory)
+            (description, directory)
         }
         Operation::Delete(delete) => {
             let path = &delete.path;
-            let what = match &delete.scope {
+            let description = match &delete.scope {
                 Scope::Key => format!("delete {path}"),
                 Scope::EmptyDirectory => format!("rmdir {path}"),
                 Scope::Tree => format!("delete {path}/**"),
                 Scope::Matches(compare) => format!("delete {path}{}", condition(compare)),
             };
-            (what, path)
+            (description, path)
         }
         Operation::V3(call) => return (cut(format!("v3 {:?}", call.request)), String::new()),
         Operation::Guarded { .. } => return ("guarded write".to_owned(), String::new()),
@@ -75,7 +75,10 @@ pub fn command(command: &Command) -> (String, String) {
         Operation::Authorize(edits) => return (cut(format!("authorize {edits:?}")), String::new()),
     };
     let lives = command.granted().map(|ttl| format!(" for {ttl:?}"));
-    (cut(what + lives.as_deref().unwrap_or("")), key.to_string())
+    (
+        cut(description + lives.as_deref().unwrap_or("")),
+        key.to_string(),
+    )
 }
 
 fn condition(compare: &Compare) -> String {

@@ -47,14 +47,20 @@ impl Log {
     }
 
     /// Logs an event that concerns `nodes`.
-    pub fn line(&mut self, now: Time, step: u64, nodes: &[usize], what: impl FnOnce() -> String) {
+    pub fn line(
+        &mut self,
+        now: Time,
+        step: u64,
+        nodes: &[usize],
+        description: impl FnOnce() -> String,
+    ) {
         if let Self::Keep(most, lines) = self {
             if lines.len() == *most {
                 lines.pop_front();
             }
             lines.push_back(Line {
                 nodes: nodes.to_vec(),
-                text: format!("{step:>8} {now} {}", what()),
+                text: format!("{step:>8} {now} {}", description()),
             });
         }
     }

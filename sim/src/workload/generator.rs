@@ -627,7 +627,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_meet_and_the_first_ones_are_hot() {
+    fn keys_collide_and_the_first_ones_are_hot() {
         let mut draw = Seed::new(1).draw(Purpose::Workload, 0, 0);
         let mix = Mix {
             keys: 100,
@@ -643,8 +643,8 @@ mod tests {
 
     #[test]
     fn every_kind_can_be_drawn() {
-        for (place, (kind, _)) in Kind::ALL.iter().enumerate() {
-            assert_eq!(*kind as usize, place);
+        for (position, (kind, _)) in Kind::ALL.iter().enumerate() {
+            assert_eq!(*kind as usize, position);
         }
     }
 }

@@ -119,7 +119,9 @@ impl Bootstrapping {
     fn new(draw: &mut Draw) -> Self {
         let size = *draw.pick(&[1, 2, 2, 3, 3, 3, 4, 5]);
         let now = Instant(1);
-        let initial_members: Vec<_> = (0..size).map(|place| initial_member(place, 0)).collect();
+        let initial_members: Vec<_> = (0..size)
+            .map(|position| initial_member(position, 0))
+            .collect();
         let listed: BTreeSet<_> = initial_members.iter().map(|own| own.name.clone()).collect();
         let member = |own: MemberIdentity| Member {
             bootstrap: start(&own, &listed, BootstrapState::default(), now),
@@ -152,8 +154,8 @@ impl Bootstrapping {
     }
 
     fn run(&mut self, draw: &mut Draw) -> Verdict {
-        for place in 0..self.members.len() {
-            self.poll(place)?;
+        for position in 0..self.members.len() {
+            self.poll(position)?;
         }
         let events = if self.is_late {
             LATE_EVENTS_MAX
@@ -174,56 +176,58 @@ impl Bootstrapping {
     /// Runs one random event.
     fn happen(&mut self, draw: &mut Draw) -> Verdict {
         self.events += 1;
-        let place = draw.place(self.members.len());
+        let position = draw.place(self.members.len());
         match draw.below(20) {
             0 if self.may_wipe() && draw.one_in(2) => {
                 self.wipes_left -= 1;
                 // Wiping a member that has already bootstrapped is the hardest case.
                 let initialized =
-                    (0..self.members.len()).find(|&place| self.members[place].disk.born);
-                let place = initialized.filter(|_| draw.percent(50)).unwrap_or(place);
+                    (0..self.members.len()).find(|&position| self.members[position].disk.born);
+                let position = initialized.filter(|_| draw.percent(50)).unwrap_or(position);
                 let formatted = self.wipes - self.wipes_left;
-                let member = &mut self.members[place];
-                let own = std::mem::replace(&mut member.own, initial_member(place, formatted));
+                let member = &mut self.members[position];
+                let own = std::mem::replace(&mut member.own, initial_member(position, formatted));
                 let disk = std::mem::take(&mut member.disk);
-                self.replaced_disks.push((place, own, disk));
-                self.restart(place)
+                self.replaced_disks.push((position, own, disk));
+                self.restart(position)
             }
             0 if self.returns && !self.replaced_disks.is_empty() => {
-                let (place, own, disk) = self
+                let (position, own, disk) = self
                     .replaced_disks
                     .remove(draw.place(self.replaced_disks.len()));
-                let member = &mut self.members[place];
+                let member = &mut self.members[position];
                 (member.own, member.disk) = (own, disk);
                 self.returned = true;
-                self.restart(place)
+                self.restart(position)
             }
             1 if self.crashes_left > 0 => {
                 self.crashes_left -= 1;
                 // The write in flight may have completed without being acknowledged.
                 if draw.percent(50) {
-                    self.write(place);
+                    self.write(position);
                 }
-                self.restart(place)
+                self.restart(position)
             }
             2 => {
                 self.now = self.now + INTERVAL;
-                self.members[place].bootstrap.step(BootstrapInput::Deadline);
-                self.poll(place)
+                self.members[position]
+                    .bootstrap
+                    .step(BootstrapInput::Deadline);
+                self.poll(position)
             }
             3..8 => {
-                self.challenge(place, draw.place(self.members.len()));
+                self.challenge(position, draw.place(self.members.len()));
                 Ok(())
             }
             8..11 => {
-                let answers = self.members[place].answers.len();
+                let answers = self.members[position].answers.len();
                 if answers == 0 {
                     return Ok(());
                 }
                 let nth = draw.place(answers);
-                self.answer(place, nth)
+                self.answer(position, nth)
             }
-            11..14 => self.persist(place),
+            11..14 => self.persist(position),
             _ if self.packets.is_empty() => Ok(()),
             _ => {
                 let nth = self.next_packet(draw);
@@ -263,22 +267,24 @@ impl Bootstrapping {
     fn quiet_round(&mut self) -> Verdict {
         self.now = self.now + INTERVAL;
         let mut heard = self.packets.len();
-        for place in 0..self.members.len() {
+        for position in 0..self.members.len() {
             self.events += 1;
             for other in 0..self.members.len() {
                 let peer = &self.members[other].own;
-                if self.members[place].met.get(&peer.name) != Some(&peer.disk) {
-                    self.challenge(place, other);
+                if self.members[position].met.get(&peer.name) != Some(&peer.disk) {
+                    self.challenge(position, other);
                 }
             }
-            while !self.members[place].answers.is_empty() {
-                self.answer(place, 0)?;
+            while !self.members[position].answers.is_empty() {
+                self.answer(position, 0)?;
             }
-            self.members[place].bootstrap.step(BootstrapInput::Deadline);
-            self.poll(place)?;
+            self.members[position]
+                .bootstrap
+                .step(BootstrapInput::Deadline);
+            self.poll(position)?;
             // One write stores the record, and a second that all members have confirmed it.
-            self.persist(place)?;
-            self.persist(place)?;
+            self.persist(position)?;
+            self.persist(position)?;
             // Responses trigger no further messages, so this terminates.
             while heard < self.packets.len() {
                 let packet = self.packets[heard].clone();
@@ -289,18 +295,18 @@ impl Bootstrapping {
         Ok(())
     }
 
-    fn challenge(&mut self, place: usize, other: usize) {
-        if place == other {
+    fn challenge(&mut self, position: usize, other: usize) {
+        if position == other {
             return;
         }
         let peer = self.members[other].own.clone();
-        let member = &mut self.members[place];
+        let member = &mut self.members[position];
         member.challenges += 1;
         member.answers.push((member.challenges, peer));
     }
 
-    fn answer(&mut self, place: usize, nth: usize) -> Verdict {
-        let member = &mut self.members[place];
+    fn answer(&mut self, position: usize, nth: usize) -> Verdict {
+        let member = &mut self.members[position];
         let (challenge, initial_member) = member.answers.remove(nth);
         member
             .met
@@ -309,7 +315,7 @@ impl Bootstrapping {
             challenge,
             founder: initial_member,
         });
-        self.poll(place)
+        self.poll(position)
     }
 
     fn arrive(&mut self, packet: Packet) -> Verdict {
@@ -327,19 +333,19 @@ impl Bootstrapping {
         self.poll(to)
     }
 
-    fn persist(&mut self, place: usize) -> Verdict {
-        if !self.write(place) {
+    fn persist(&mut self, position: usize) -> Verdict {
+        if !self.write(position) {
             return Ok(());
         }
-        self.members[place]
+        self.members[position]
             .bootstrap
             .step(BootstrapInput::Persisted);
-        self.poll(place)
+        self.poll(position)
     }
 
     /// Completes the write in flight, and returns whether there was one.
-    fn write(&mut self, place: usize) -> bool {
-        let member = &mut self.members[place];
+    fn write(&mut self, position: usize) -> bool {
+        let member = &mut self.members[position];
         let Some(state) = member.writing.take() else {
             return false;
         };
@@ -350,26 +356,26 @@ impl Bootstrapping {
         true
     }
 
-    fn restart(&mut self, place: usize) -> Verdict {
-        let member = &mut self.members[place];
+    fn restart(&mut self, position: usize) -> Verdict {
+        let member = &mut self.members[position];
         member.bootstrap = start(&member.own, &self.listed, member.disk.clone(), self.now);
         member.writing = None;
         member.answers.clear();
         member.challenges = 0;
         member.met.clear();
         member.initialized = None;
-        self.poll(place)
+        self.poll(position)
     }
 
-    fn poll(&mut self, place: usize) -> Verdict {
-        while let Some(output) = self.members[place].bootstrap.poll(self.now) {
-            let member = &mut self.members[place];
+    fn poll(&mut self, position: usize) -> Verdict {
+        while let Some(output) = self.members[position].bootstrap.poll(self.now) {
+            let member = &mut self.members[position];
             match output {
                 BootstrapOutput::Persist(state) => {
                     assert!(member.writing.is_none(), "two writes in flight");
                     let was_initialized = member.disk.born;
                     let same = member.disk.record == state.record;
-                    ensure(!was_initialized || same, ID, &[place], || {
+                    ensure(!was_initialized || same, ID, &[position], || {
                         format!(
                             "already bootstrapped with {:?}, but writes {state:?}",
                             member.disk.record
@@ -381,14 +387,14 @@ impl Bootstrapping {
                     let on_disk = member.disk.record.as_ref().map(BootstrapRecord::hash);
                     let initialized = member.disk.born || !confirmation.born;
                     let said = on_disk == Some(confirmation.hash) && initialized;
-                    ensure(said, ID, &[place], || {
+                    ensure(said, ID, &[position], || {
                         format!(
-                            "n{place} confirms {confirmation:?}, but its disk has {:?}",
+                            "n{position} confirms {confirmation:?}, but its disk has {:?}",
                             member.disk
                         )
                     })?;
                     let packet = Packet {
-                        from: place,
+                        from: position,
                         disk: member.own.disk,
                         to: place_of(&to),
                         confirmation,
@@ -398,8 +404,8 @@ impl Bootstrapping {
                 BootstrapOutput::Born(record) => {
                     let disk = &member.disk;
                     let knows = disk.born && disk.record.as_ref() == Some(&record);
-                    ensure(knows, ID, &[place], || {
-                        format!("n{place} serves with {record:?}; its disk has {disk:?}")
+                    ensure(knows, ID, &[position], || {
+                        format!("n{position} serves with {record:?}; its disk has {disk:?}")
                     })?;
                     member.initialized = Some(record);
                 }
@@ -457,10 +463,10 @@ impl Bootstrapping {
                 .iter()
                 .map(|m| m.bootstrap.waiting_for())
                 .collect();
-            let what = format!("no member finished bootstrap; waiting for {waiting:?}");
-            return Err(Violation::new(ID, &[], what));
+            let description = format!("no member finished bootstrap; waiting for {waiting:?}");
+            return Err(Violation::new(ID, &[], description));
         };
-        for (place, member) in self.members.iter().enumerate() {
+        for (position, member) in self.members.iter().enumerate() {
             let left_out = InitialClusterError::NotFounded {
                 member: member.own.name.clone(),
             };
@@ -470,10 +476,10 @@ impl Bootstrapping {
             } else {
                 member.initialized.is_none() && member.errors.contains(&left_out)
             };
-            ensure(right, ID, &[place], || {
+            ensure(right, ID, &[position], || {
                 let (initialized, errors) = (&member.initialized, &member.errors);
                 format!(
-                    "peers bootstrapped with {record:?}; n{place} has {initialized:?} and \
+                    "peers bootstrapped with {record:?}; n{position} has {initialized:?} and \
                      {errors:?}"
                 )
             })?;
@@ -482,8 +488,8 @@ impl Bootstrapping {
     }
 }
 
-fn name(place: usize) -> String {
-    format!("n{place}")
+fn name(position: usize) -> String {
+    format!("n{position}")
 }
 
 fn place_of(name: &str) -> usize {
@@ -491,11 +497,11 @@ fn place_of(name: &str) -> usize {
 }
 
 /// A member whose disk has been formatted `formatted` times before.
-fn initial_member(place: usize, formatted: u64) -> MemberIdentity {
+fn initial_member(position: usize, formatted: u64) -> MemberIdentity {
     MemberIdentity {
-        name: name(place),
+        name: name(position),
         peer_urls: Vec::new(),
-        disk: DiskId(u128::from(formatted) + 100 * (1 + place as u128)),
+        disk: DiskId(u128::from(formatted) + 100 * (1 + position as u128)),
         key: [0; 32],
     }
 }

@@ -28,7 +28,7 @@ const FIRST_ENTRIES: u64 = 2;
 pub(crate) struct CoverageTracker {
     /// The marks reached so far.
     pub marks: Marks,
-    node_indexes: Vec<NodeRecord>,
+    records: Vec<NodeRecord>,
     /// The last entry and the number of changes examined, and the first entry of the latest term.
     seen: (Index, usize, LogId),
     /// The term in which each request was last forwarded, by node, incarnation and request.
@@ -89,9 +89,9 @@ pub(super) struct Heard {
 }
 
 impl CoverageTracker {
-    pub(super) fn new(node_indexes: usize) -> Self {
+    pub(super) fn new(node_count: usize) -> Self {
         Self {
-            node_indexes: vec![NodeRecord::default(); node_indexes],
+            records: vec![NodeRecord::default(); node_count],
             ..Self::default()
         }
     }
@@ -161,7 +161,7 @@ impl CoverageTracker {
                 let by_lease = message.term > after.term && !transfer;
                 marks.add_if(by_lease, Mark::VoteRefusedByLease);
             }
-            MessageBody::TimeoutNow => self.node_indexes[to].asked = message.term.next(),
+            MessageBody::TimeoutNow => self.records[to].asked = message.term.next(),
             MessageBody::PreVote { .. }
             | MessageBody::Heartbeat { .. }
             | MessageBody::HeartbeatReply { .. }
@@ -184,34 +184,34 @@ impl CoverageTracker {
 
     /// Records a write that a member submits to its disk.
     fn writes(&mut self, node_index: usize, write: &Write) {
-        let node_index = &mut self.node_indexes[node_index];
+        let record = &mut self.records[node_index];
         if write.install.is_some() {
-            node_index.handed.clear();
-            node_index.configurations.clear();
+            record.handed.clear();
+            record.configurations.clear();
         }
         let Some(first) = write.entries.first() else {
             return;
         };
-        node_index.just_installed = false;
-        let truncated = node_index.cut_configurations(first.id.index);
+        record.just_installed = false;
+        let truncated = record.cut_configurations(first.id.index);
         self.marks
             .add_if(truncated > 0, Mark::ConfigurationTruncated);
         let changes = write
             .entries
             .iter()
             .filter(|entry| entry.payload.configuration().is_some());
-        node_index
+        record
             .configurations
             .extend(changes.map(|entry| entry.id.index));
-        let kept = node_index
+        let kept = record
             .handed
             .partition_point(|id| id.index < first.id.index);
-        let gone = node_index.handed.split_off(kept);
-        node_index
+        let gone = record.handed.split_off(kept);
+        record
             .handed
             .extend(write.entries.iter().map(|entry| entry.id));
         self.marks.add_if(gone.len() >= 2, Mark::TwoTruncated);
-        let own = gone.iter().any(|id| node_index.led.contains(&id.term));
+        let own = gone.iter().any(|id| record.led.contains(&id.term));
         self.marks.add_if(own, Mark::LeaderTruncated);
         let has = |is: fn(&Entry) -> bool| write.entries.iter().any(is);
         let both = has(is_refresh) && has(is_expiry);
@@ -221,7 +221,7 @@ impl CoverageTracker {
     /// Records that `writes` became durable.
     pub(super) fn durable(&mut self, node_index: usize, writes: &[Write]) {
         if writes.iter().any(|write| write.install.is_some()) {
-            self.node_indexes[node_index].installing = false;
+            self.records[node_index].installing = false;
         }
     }
 
@@ -232,15 +232,15 @@ impl CoverageTracker {
 
     /// Records that a snapshot replaced a member's tables, before the WAL records it.
     pub(super) fn installed(&mut self, node_index: usize, process: &Process) {
-        let node_index = &mut self.node_indexes[node_index];
+        let record = &mut self.records[node_index];
         let has_watches = !process.watches.is_empty();
         self.marks.add_if(has_watches, Mark::InstalledUnderWatches);
         self.marks
-            .add_if(node_index.just_installed, Mark::InstalledTwice);
-        node_index.just_installed = true;
-        node_index.installing = true;
-        node_index.installed = Some(process.replica.store().revision());
-        node_index.across.extend(process.watches.keys());
+            .add_if(record.just_installed, Mark::InstalledTwice);
+        record.just_installed = true;
+        record.installing = true;
+        record.installed = Some(process.replica.store().revision());
+        record.across.extend(process.watches.keys());
     }
 
     /// Adds the marks for a member's response.
@@ -259,7 +259,7 @@ impl CoverageTracker {
                 let is_late = passed_on.is_some_and(|passed_on| passed_on < term);
                 marks.add_if(is_late, Mark::ForwardOutlivesLeader);
                 if let (Body::Changed(event), true) = (&response.body, is_write) {
-                    let installed = self.node_indexes[node_index].installed;
+                    let installed = self.records[node_index].installed;
                     let is_old = installed.is_some_and(|at| event.id.index() <= at);
                     marks.add_if(is_old, Mark::RetryAfterSnapshot);
                 }
@@ -318,41 +318,41 @@ impl CoverageTracker {
     }
 
     /// Adds the marks for a member's state after an event.
-    fn stands(&mut self, place: usize, node: &Node) {
+    fn stands(&mut self, position: usize, node: &Node) {
         let incarnation = node.incarnation;
         let marks = &mut self.marks;
         let Some(process) = node.process() else {
-            self.node_indexes[place].standing = None;
+            self.records[position].standing = None;
             return;
         };
         let (raft, store) = (process.replica.raft(), process.replica.store());
         let (role, term) = (raft.role(), raft.hard_state().term);
-        let node_index = &mut self.node_indexes[place];
+        let record = &mut self.records[position];
         let (impaired, full) = (node.is_impaired(), process.disk_full);
         let (reads, oldest) = (raft.reads(), store.oldest());
-        let before = node_index.standing.replace((role, term));
-        if node_index.incarnation == incarnation {
+        let before = record.standing.replace((role, term));
+        if record.incarnation == incarnation {
             let steps_down = matches!(before, Some((Role::Leader, _))) && role != Role::Leader;
             let in_term = before.is_some_and(|(_, before)| before == term);
             marks.add_if(steps_down && in_term, Mark::QuorumLost);
-            marks.add_if(steps_down && node_index.reads > 0, Mark::ReadDropped);
-            marks.add_if(node_index.impaired && !impaired, Mark::DamageRecovered);
-            marks.add_if(node_index.full && !full, Mark::FullRecovered);
-            marks.add_if(oldest > node_index.oldest, Mark::HistoryMoved);
+            marks.add_if(steps_down && record.reads > 0, Mark::ReadDropped);
+            marks.add_if(record.impaired && !impaired, Mark::DamageRecovered);
+            marks.add_if(record.full && !full, Mark::FullRecovered);
+            marks.add_if(oldest > record.oldest, Mark::HistoryMoved);
         }
-        node_index.incarnation = incarnation;
-        (node_index.impaired, node_index.full) = (impaired, full);
-        (node_index.reads, node_index.oldest) = (reads, oldest);
+        record.incarnation = incarnation;
+        (record.impaired, record.full) = (impaired, full);
+        (record.reads, record.oldest) = (reads, oldest);
         if before == Some((role, term)) {
             return;
         }
         if role == Role::Leader {
-            marks.add_if(node_index.asked == term, Mark::HandedOver);
-            node_index.led.insert(term);
+            marks.add_if(record.asked == term, Mark::HandedOver);
+            record.led.insert(term);
         }
-        let others = self.node_indexes.iter().enumerate();
-        let others = others.filter(|(other, _)| *other != place);
-        let mut others = others.filter_map(|(_, node_index)| node_index.standing);
+        let others = self.records.iter().enumerate();
+        let others = others.filter(|(other, _)| *other != position);
+        let mut others = others.filter_map(|(_, record)| record.standing);
         let is_like = |standing| standing == (role, term);
         match role {
             Role::Leader => {
@@ -386,10 +386,7 @@ impl CoverageTracker {
         let writing = process.writing.iter().flat_map(|writing| &writing.writes);
         marks.add_if(writing.clone().next().is_some(), Mark::CrashInLogWrite);
         marks.add_if(process.switching.is_some(), Mark::CrashInSwitch);
-        marks.add_if(
-            self.node_indexes[node_index].installing,
-            Mark::CrashInInstall,
-        );
+        marks.add_if(self.records[node_index].installing, Mark::CrashInInstall);
         marks.add_if(process.checkpoint.is_some(), Mark::CrashInCheckpoint);
         marks.add_if(!process.storing.is_empty(), Mark::CrashWhileStoring);
         marks.add_if(sends, Mark::CrashWhileSending);
@@ -404,42 +401,42 @@ impl CoverageTracker {
     /// Adds the marks after a crash. The fault counters `before` and `after` show what was lost.
     fn crashed(&mut self, node_index: usize, was_due: bool, before: &Counters, after: &Counters) {
         let lost = |fault| after.of(fault) > before.of(fault);
-        let node_index = &mut self.node_indexes[node_index];
+        let record = &mut self.records[node_index];
         let (torn, reordered) = (lost(Fault::D4), lost(Fault::D5));
         let any = torn || reordered || lost(Fault::D3);
         let both = was_due && any;
         self.marks.add_if(both, Mark::AcknowledgedInFlight);
-        *node_index = NodeRecord {
-            torn: node_index.torn || torn,
-            failed: node_index.failed,
-            reordered: node_index.reordered || reordered,
-            led: std::mem::take(&mut node_index.led),
-            configurations: std::mem::take(&mut node_index.configurations),
+        *record = NodeRecord {
+            torn: record.torn || torn,
+            failed: record.failed,
+            reordered: record.reordered || reordered,
+            led: std::mem::take(&mut record.led),
+            configurations: std::mem::take(&mut record.configurations),
             ..NodeRecord::default()
         };
     }
 
     /// Records a failed fsync (D11).
     pub(super) fn failed(&mut self, node_index: usize) {
-        self.node_indexes[node_index].failed = true;
+        self.records[node_index].failed = true;
     }
 
     /// Adds the marks for a completed recovery.
     pub(super) fn started(&mut self, node_index: usize, replica: &Replica) {
         let raft = replica.raft();
-        let node_index = &mut self.node_indexes[node_index];
-        let lost = node_index.cut_configurations(raft.last().index.next());
+        let record = &mut self.records[node_index];
+        let lost = record.cut_configurations(raft.last().index.next());
         self.marks
             .add_if(lost >= 2, Mark::TwoConfigurationsTruncated);
-        let torn = std::mem::take(&mut node_index.torn);
-        let failed = std::mem::take(&mut node_index.failed);
+        let torn = std::mem::take(&mut record.torn);
+        let failed = std::mem::take(&mut record.failed);
         self.marks.add_if(failed, Mark::SyncErrorRecovered);
         self.marks.add_if(torn, Mark::TornRecovered);
-        let reordered = std::mem::take(&mut node_index.reordered);
+        let reordered = std::mem::take(&mut record.reordered);
         self.marks.add_if(reordered, Mark::ReorderedRecovered);
         let indexes = raft.log_start().index.0 + 1..=raft.last().index.0;
         let entries = indexes.filter_map(|index| raft.entry(Index(index)));
-        node_index.handed = entries.map(|entry| entry.id).collect();
+        record.handed = entries.map(|entry| entry.id).collect();
     }
 
     /// Records a one-way partition that lasts until the other members have healed.
@@ -512,7 +509,7 @@ impl World {
                 marking.begun.insert(*watch);
             }
             Output::Notify { watches, .. } => {
-                let across = &marking.node_indexes[node_index].across;
+                let across = &marking.records[node_index].across;
                 let goes_on = watches.iter().any(|watch| across.contains(watch));
                 marking.marks.add_if(goes_on, Mark::WatchAcrossSnapshot);
             }

@@ -89,8 +89,8 @@ impl World {
                 Ok(())
             }
             Err(error) => {
-                let what = format!("WAL error at n{node_index}: {error}");
-                Err(Violation::new("wal", &[node_index], what))
+                let description = format!("WAL error at n{node_index}: {error}");
+                Err(Violation::new("wal", &[node_index], description))
             }
         }
     }

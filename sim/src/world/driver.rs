@@ -55,8 +55,8 @@ impl World {
         let message = match decode_message(packet) {
             Ok(message) => message,
             Err(error) => {
-                let what = format!("cannot decode a message from n{from} to n{to}: {error}");
-                return Err(Violation::new("codec", &[from, to], what));
+                let description = format!("cannot decode a message from n{from} to n{to}: {error}");
+                return Err(Violation::new("codec", &[from, to], description));
             }
         };
         if self.refuse_removed(from, to)? || !self.admits(from, to, &message.body)? {
@@ -69,9 +69,9 @@ impl World {
         let Some(process) = self.nodes[to].process_mut() else {
             return Ok(());
         };
-        let what = || format!("n{to} < n{from} @{} {:?}", message.term, message.body);
+        let description = || format!("n{to} < n{from} @{} {:?}", message.term, message.body);
         self.log
-            .line(self.now, self.trace.steps(), &[to, from], what);
+            .line(self.now, self.trace.steps(), &[to, from], description);
         self.watchdog.hears(self.now, to, from);
         let replica = &process.replica;
         let before = if replica.membership().is_removed(from_id) {
@@ -421,8 +421,9 @@ impl World {
             } if self.expects_unknown_peers(node_index) => Ok(()),
             Output::Fault { peer, fault } => {
                 // All peers here are honest.
-                let what = format!("n{node_index} reports a protocol violation by {peer}: {fault}");
-                Err(Violation::new("peer-fault", &[node_index], what))
+                let description =
+                    format!("n{node_index} reports a protocol violation by {peer}: {fault}");
+                Err(Violation::new("peer-fault", &[node_index], description))
             }
             Output::WatchUpdate(notification) => self.on_v3_update(node_index, &notification),
             Output::Impairment(impairment) => {
@@ -564,8 +565,8 @@ impl World {
 /// Corrupts a frame by flipping one bit (N13).
 fn with_a_bit_flipped(packet: &[u8], how: u64) -> Vec<u8> {
     let mut bytes = packet.to_vec();
-    let place = usize::try_from(how >> 3).unwrap_or(0) % bytes.len().max(1);
-    if let Some(byte) = bytes.get_mut(place) {
+    let position = usize::try_from(how >> 3).unwrap_or(0) % bytes.len().max(1);
+    if let Some(byte) = bytes.get_mut(position) {
         *byte ^= 1 << (how & 7);
     }
     bytes

@@ -312,11 +312,11 @@ impl World {
         self.checks.suspends(until);
         self.nodes[node_index].paused_until = until;
         // It does not know how long it was suspended, and may not hear from its peers at once.
-        let told = until + Duration::from_nanos(draw.below(2 * nanos(unit)));
+        let notified_at = until + Duration::from_nanos(draw.below(2 * nanos(unit)));
         match draw.below(3) {
             0 => {}
-            1 => self.network.cut_off(node_index, self.now, told),
-            _ => self.network.clog(node_index, told),
+            1 => self.network.cut_off(node_index, self.now, notified_at),
+            _ => self.network.clog(node_index, notified_at),
         }
     }
 
@@ -423,9 +423,9 @@ impl World {
         self.network.reset(self.now, node_index, other);
         for (node_index, peer) in [(node_index, other), (other, node_index)] {
             let after = Duration::from_nanos(draw.below(2 * nanos(self.options.unit())));
-            let told = self.now + after.min(after * u32::from(draw.percent(80)));
+            let notified_at = self.now + after.min(after * u32::from(draw.percent(80)));
             self.queue.push(
-                told,
+                notified_at,
                 Event::GaveUp {
                     seat: node_index,
                     peer,

@@ -193,7 +193,7 @@ impl World {
         }
         let slow = seed.draw(Purpose::DiskLatency, u64::MAX, 0).place(members);
         let ids = node_ids(&options);
-        let node_indexes = ids.len();
+        let node_count = ids.len();
         let nodes = ids.iter().enumerate().map(|(node_index, &id)| {
             let mut draw = seed.draw(Purpose::Clock, node_index as u64, 0);
             let clock = Clock::new(
@@ -225,15 +225,15 @@ impl World {
             now: Time(0),
             queue: Agenda::default(),
             trace: Trace::new(),
-            network: Network::new(seed, node_indexes, &mut fates, options.unit()),
+            network: Network::new(seed, node_count, &mut fates, options.unit()),
             nodes,
-            hosts: (0..node_indexes).map(|_| None).collect(),
-            evicted: vec![BTreeSet::new(); node_indexes],
+            hosts: (0..node_count).map(|_| None).collect(),
+            evicted: vec![BTreeSet::new(); node_count],
             state_hashes: BTreeMap::new(),
-            roster: Roster::new(&bootstrap, node_indexes),
+            roster: Roster::new(&bootstrap, node_count),
             operator: Operator::default(),
             sessions: session::Sessions::default(),
-            versions: (0..node_indexes)
+            versions: (0..node_count)
                 .map(|node_index| Version::initial(&options, node_index))
                 .collect(),
             disk_copies: BTreeMap::new(),
@@ -260,8 +260,8 @@ impl World {
             installed: 0,
             transfers: BTreeMap::new(),
             parcels: Vec::new(),
-            watchdog: Watchdog::new(node_indexes),
-            marking: CoverageTracker::new(node_indexes),
+            watchdog: Watchdog::new(node_count),
+            marking: CoverageTracker::new(node_count),
             heal: None,
             finished: false,
             unwanted: None,
@@ -358,8 +358,8 @@ impl World {
             ));
         };
         if self.trace.steps() > STEPS_MAX {
-            let what = format!("livelock: still running after {} steps", self.trace.steps());
-            return Err(Violation::new("V1", &[], what));
+            let description = format!("livelock: still running after {} steps", self.trace.steps());
+            return Err(Violation::new("V1", &[], description));
         }
         assert!(time >= self.now, "time goes back");
         if self.heal.is_some() && matches!(&due, Due::Event(event) if event.is_of_chaos()) {

@@ -77,9 +77,9 @@ impl World {
             match self.after_power_cut(node_index, count, None) {
                 Ok(image) => images.push(image),
                 Err(refusal) => {
-                    let what =
+                    let description =
                         format!("n{node_index} could not start after a power cut: {refusal:?}");
-                    return Err(Violation::new("R11", &[node_index], what));
+                    return Err(Violation::new("R11", &[node_index], description));
                 }
             }
         }

@@ -305,9 +305,9 @@ impl World {
             .process_mut()
             .expect("it just replied");
         let Some(caller) = process.requests.remove(&request) else {
-            let what =
+            let description =
                 format!("n{node_index} responds to {request}, which is not pending: {result:?}");
-            return Err(Violation::new("L3", &[node_index], what));
+            return Err(Violation::new("L3", &[node_index], description));
         };
         match result {
             Ok(reply) if is_deferred(&reply) => {

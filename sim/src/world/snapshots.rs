@@ -141,9 +141,10 @@ impl World {
                 self.sweep_slices(node_index);
                 return self.conclude_transfer(node_index, number, Err(SnapshotRefusal::Damaged));
             }
-            Err(what) => {
-                let what = format!("n{node_index} rejects an intact snapshot: {what}");
-                return Err(Violation::new("R15", &[node_index], what));
+            Err(description) => {
+                let description =
+                    format!("n{node_index} rejects an intact snapshot: {description}");
+                return Err(Violation::new("R15", &[node_index], description));
             }
         };
         self.checks
@@ -275,9 +276,9 @@ impl World {
             .iter()
             .position(|parcel| parcel.tables.applied == last);
         let place = place.ok_or_else(|| {
-            let what =
+            let description =
                 format!("n{node_index} refers to a snapshot of {last} that it never received");
-            Violation::new("R15", &[node_index], what)
+            Violation::new("R15", &[node_index], description)
         })?;
         Ok(process.received.remove(place))
     }
@@ -298,8 +299,8 @@ fn verify(
     let present = header.slices.iter().filter(|file| file.bytes.is_some());
     let sums: BTreeMap<_, _> = present.filter_map(|file| sum(file.id)).collect();
     let sum_of = |id| sums.get(&id).copied();
-    if let Err(what) = header.verify(&store, sum_of) {
-        return Ok(Err(what));
+    if let Err(description) = header.verify(&store, sum_of) {
+        return Ok(Err(description));
     }
     verification_is_strict(node_index, header, &store, sum_of)?;
     Ok(Ok(store))

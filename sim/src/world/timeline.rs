@@ -261,8 +261,12 @@ impl World {
     pub(super) fn record_injection(&mut self, fault: Fault, node_index: usize) {
         let is_moment = fault.kind().shown == Shown::AtOnce;
         if let Some(film) = self.scene.film().filter(|_| is_moment) {
-            let what = fault.kind().what;
-            film.mark(Sign::Strike, Some(node_index), format!("{fault} {what}"));
+            let description = fault.kind().what;
+            film.mark(
+                Sign::Strike,
+                Some(node_index),
+                format!("{fault} {description}"),
+            );
         }
     }
 
@@ -480,10 +484,10 @@ fn see_disk(film: &mut Recording, node_index: usize, node: &Node) {
 }
 
 /// Describes which peers `cut` keeps `seat` from sending to or receiving from.
-fn seen_from(cut: &Cut, node_index: usize, node_indexes: usize) -> Option<String> {
-    let others = || (0..node_indexes).filter(|&other| other != node_index);
-    let out = |other: &usize| cut.links[node_index * node_indexes + other];
-    let into = |other: &usize| cut.links[other * node_indexes + node_index];
+fn seen_from(cut: &Cut, node_index: usize, node_count: usize) -> Option<String> {
+    let others = || (0..node_count).filter(|&other| other != node_index);
+    let out = |other: &usize| cut.links[node_index * node_count + other];
+    let into = |other: &usize| cut.links[other * node_count + node_index];
     let names = |of: &dyn Fn(&usize) -> bool| {
         let names: Vec<_> = others()
             .filter(of)

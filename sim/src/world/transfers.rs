@@ -180,8 +180,8 @@ impl World {
         let node = &self.nodes[from];
         let data = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
         let data = data.map_err(|error| {
-            let what = format!("n{from} lists a missing slice: {error:?}");
-            Violation::new("R15", &[from], what)
+            let description = format!("n{from} lists a missing slice: {error:?}");
+            Violation::new("R15", &[from], description)
         })?;
         // D10: the sender cannot read its own tables.
         let fails = draw.percent(self.fates.dials.scale(Fault::D10, 25));

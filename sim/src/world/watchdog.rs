@@ -16,7 +16,7 @@ use crate::world::event::Event;
 /// The observed leaders and their contact with peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Watchdog {
-    node_indexes: Vec<NodeRecord>,
+    records: Vec<NodeRecord>,
     /// The number of faults that can delay an election, at the last check.
     disturbances: u64,
     /// The last check that found a fault other than a single bad disk.
@@ -42,10 +42,10 @@ struct NodeRecord {
 }
 
 impl Watchdog {
-    pub(super) fn new(node_indexes: usize) -> Self {
-        let node_index = NodeRecord {
+    pub(super) fn new(node_count: usize) -> Self {
+        let record = NodeRecord {
             leads: None,
-            heard: vec![Time(0); node_indexes],
+            heard: vec![Time(0); node_count],
             still: Time(0),
             writing: None,
             full: None,
@@ -53,7 +53,7 @@ impl Watchdog {
             told: None,
         };
         Self {
-            node_indexes: vec![node_index; node_indexes],
+            records: vec![record; node_count],
             disturbances: 0,
             disturbed: Time(0),
         }
@@ -61,22 +61,22 @@ impl Watchdog {
 
     /// A message of `from` reaches `seat`.
     pub(super) fn hears(&mut self, now: Time, node_index: usize, from: usize) {
-        self.node_indexes[node_index].heard[from] = now;
+        self.records[node_index].heard[from] = now;
     }
 
     /// C7: a timer of `seat` fires late.
     pub(super) fn oversleeps(&mut self, node_index: usize, until: Time) {
-        let still = &mut self.node_indexes[node_index].still;
+        let still = &mut self.records[node_index].still;
         *still = (*still).max(until);
     }
 
     /// A process starts.
     pub(super) fn starts(&mut self, node_index: usize) {
-        self.node_indexes[node_index].leads = None;
-        self.node_indexes[node_index].writing = None;
-        self.node_indexes[node_index].full = None;
-        self.node_indexes[node_index].told = None;
-        self.node_indexes[node_index].still = Time(0);
+        self.records[node_index].leads = None;
+        self.records[node_index].writing = None;
+        self.records[node_index].full = None;
+        self.records[node_index].told = None;
+        self.records[node_index].still = Time(0);
     }
 }
 
@@ -98,7 +98,7 @@ impl World {
                     .watches_meet(node_index, &process.replica, reads)?;
             }
             self.look_at_age(node_index)?;
-            let state = &self.watchdog.node_indexes[node_index];
+            let state = &self.watchdog.records[node_index];
             let Some((term, since)) = state.leads else {
                 continue;
             };
@@ -124,7 +124,7 @@ impl World {
             .expect("a leader runs")
             .replica
             .raft();
-        let mut heard = self.watchdog.node_indexes[leader].heard.clone();
+        let mut heard = self.watchdog.records[leader].heard.clone();
         heard[leader] = self.now;
         let heard_since = |id, since| {
             self.node_index_of(id)
@@ -153,10 +153,10 @@ impl World {
             let told = self
                 .age(node_index)
                 .map(|age| Instant(local.0 - nanos(age)));
-            let before = std::mem::replace(&mut self.watchdog.node_indexes[node_index].told, told);
+            let before = std::mem::replace(&mut self.watchdog.records[node_index].told, told);
             remembers(node_index, before, told)?;
         }
-        let heard = self.watchdog.node_indexes[node_index].heard.iter().max();
+        let heard = self.watchdog.records[node_index].heard.iter().max();
         let (Some(&heard), Some(age)) = (heard, self.age(node_index)) else {
             return Ok(());
         };
@@ -187,7 +187,7 @@ impl World {
             .filter(|(other, _)| *other != node_index);
         let is_ahead = others.all(|(_, last)| *last < lasts[node_index]);
         let node = &self.nodes[node_index];
-        let state = &mut self.watchdog.node_indexes[node_index];
+        let state = &mut self.watchdog.records[node_index];
         state.still = state.still.max(node.paused_until);
         if is_ahead {
             state.ahead = self.now;
@@ -215,7 +215,7 @@ impl World {
     fn look_at_disturbances(&mut self) {
         let disturbances = disturbances(&self.fates.counters);
         let hangs = |node_index: &usize| {
-            let NodeRecord { writing, full, .. } = &self.watchdog.node_indexes[*node_index];
+            let NodeRecord { writing, full, .. } = &self.watchdog.records[*node_index];
             let is_slow = |since| self.now.since(since) > self.options.unit() / 4;
             full.is_some() || writing.is_some_and(|(_, since)| is_slow(since))
         };

@@ -217,8 +217,8 @@ impl World {
         for client in clients {
             let streams: Vec<u64> = self.clients[client].streams.keys().copied().collect();
             let one = draw.place(streams.len().max(1));
-            for (place, &stream) in streams.iter().enumerate() {
-                if fault != Fault::K6 || place == one {
+            for (position, &stream) in streams.iter().enumerate() {
+                if fault != Fault::K6 || position == one {
                     self.cut_stream(client, stream)?;
                     let at = self.now + Duration::from_millis(draw.between(1, slowest));
                     self.queue.push(at, Event::Open { client, stream });

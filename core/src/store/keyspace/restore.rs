@@ -47,7 +47,7 @@ impl Keyspace {
         // Adjacent nodes usually share a parent, so count them in runs.
         let mut family: (&[u8], u64) = (b"", 0);
         for (key, found) in self.nodes() {
-            let broken = |what| Err((key.clone(), what));
+            let broken = |description| Err((key.clone(), description));
             if Path::from_key(key.clone()).is_none() {
                 return broken("not a clean path");
             }

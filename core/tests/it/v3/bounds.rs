@@ -180,7 +180,7 @@ fn watches_that_resume_together_share_the_scan() {
 }
 
 #[test]
-fn compaction_spares_a_watch_whose_events_the_member_put_off() {
+fn compaction_spares_a_watch_with_deferred_events() {
     let mut member = Member::new();
     member.put_keys(1_000, 0);
     member.watch_keys(1_000, 0);

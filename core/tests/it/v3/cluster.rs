@@ -227,7 +227,7 @@ fn cleanup_works_on_a_full_disk_and_over_the_quota() {
 }
 
 #[test]
-fn automatic_compaction_keeps_what_it_promises() {
+fn automatic_compaction_keeps_the_configured_history() {
     let periodic = AutoCompaction::Periodic(Duration::from_secs(10));
     for (mode, floors) in [(periodic, [0, 4]), (AutoCompaction::Revisions(1), [3, 3])] {
         let mut cluster = ReplicaSet::new(3);

@@ -325,9 +325,9 @@ fn a_pending_repair_survives_more_corruption() {
     let files = wal.into_files();
     let name = "wal.0000000001";
     let places: Vec<usize> = offsets(&files, name).into_iter().step_by(8).collect();
-    let again = |files: &MemoryFiles, place| {
+    let again = |files: &MemoryFiles, position| {
         let mut files = files.clone();
-        files.flip(name, place, 0x20);
+        files.flip(name, position, 0x20);
         Wal::recover(files, TINY).unwrap().1
     };
     let mut damaged = 0;

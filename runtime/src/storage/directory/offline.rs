@@ -84,7 +84,7 @@ fn load_copy(tables: &Path, copy: &Path) -> Result<Store, String> {
     let opened = Tables::open(copy).map_err(|error| error.what);
     opened
         .and_then(|tables| load(&tables))
-        .map_err(|what| format!("{original}: {what}"))
+        .map_err(|description| format!("{original}: {description}"))
 }
 
 /// Leaves out the journal, which is large but unused. `verify` creates an empty one.

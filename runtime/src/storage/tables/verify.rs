@@ -75,8 +75,8 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
     let path = directory.join(format!("v{number}"));
     let manifest = read(&path)?;
     if xxh3_128(&manifest) != sum {
-        let what = format!("checksum does not match {}", current.display());
-        return Err(Damage::new(&path, None, what).into());
+        let description = format!("checksum does not match {}", current.display());
+        return Err(Damage::new(&path, None, description).into());
     }
     let Some(tables) = listed_tables(&manifest) else {
         return Err(Damage::new(&path, None, "unknown manifest format").into());

@@ -332,9 +332,9 @@ async fn members_bootstrap_over_one_connection() {
     assert_eq!(b.next_handshake().await.1, a.me());
     a.connected("b").await;
     b.connected("a").await;
-    let said = confirmation(&record);
-    a.transport().confirm("b".to_owned(), said.clone());
-    let expected = ("a".to_owned(), a.me().disk, said);
+    let sent = confirmation(&record);
+    a.transport().confirm("b".to_owned(), sent.clone());
+    let expected = ("a".to_owned(), a.me().disk, sent);
     assert_eq!(next_confirmation(&mut b).await, expected);
 
     // Members have no IDs before they are initialized.
@@ -387,14 +387,14 @@ async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
     let mut wiped = Member::new("b");
     wiped.knows(&[&a.me()]);
     wiped.start();
-    let question = Confirmation {
+    let request = Confirmation {
         hash: 5,
         record: None,
         born: false,
     };
     wiped.connected("a").await;
-    wiped.transport().confirm("a".to_owned(), question.clone());
-    let expected = ("b".to_owned(), wiped.me().disk, question.clone());
+    wiped.transport().confirm("a".to_owned(), request.clone());
+    let expected = ("b".to_owned(), wiped.me().disk, request.clone());
     assert_eq!(next_confirmation(&mut a).await, expected);
     let answer = Confirmation {
         born: true,
@@ -413,8 +413,8 @@ async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
     b.start();
     b.initialize(&record);
     check_connected(&mut a, &mut b, &record).await;
-    wiped.transport().confirm("a".to_owned(), question.clone());
-    assert_eq!(next_confirmation(&mut a).await.2, question);
+    wiped.transport().confirm("a".to_owned(), request.clone());
+    assert_eq!(next_confirmation(&mut a).await.2, request);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -473,9 +473,9 @@ async fn hosts_are_names_or_addresses_of_either_family() {
         Handle::current(),
     );
     b.transport = Some(started.expect("it starts"));
-    let heard = b.transport().local_addresses();
-    assert!(heard.iter().any(|address| address.is_ipv4()));
-    for address in heard {
+    let addresses = b.transport().local_addresses();
+    assert!(addresses.iter().any(|address| address.is_ipv4()));
+    for address in addresses {
         // Not every system has a host name for the IPv6 loopback address.
         let url = match address {
             SocketAddr::V4(_) => format!("http://localhost:{}", address.port()),

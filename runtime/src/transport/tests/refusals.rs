@@ -98,9 +98,9 @@ async fn check_hello(
     change: impl FnOnce(&mut RawClient, &Member),
 ) {
     let ([mut a, mut c], record) = victim().await;
-    let mut rogue = RawClient::new(&a);
-    change(&mut rogue, &a);
-    let (connection, _) = rogue.greet(&a).await;
+    let mut raw_client = RawClient::new(&a);
+    change(&mut raw_client, &a);
+    let (connection, _) = raw_client.greet(&a).await;
     a.has_refused(reason).await;
     let words = words(&connection).await;
     assert!(words.contains(part), "{words}");
@@ -110,8 +110,8 @@ async fn check_hello(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hello_in_order_is_let_in() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = RawClient::new(&a);
-    let (connection, hello) = rogue.greet(&a).await;
+    let raw_client = RawClient::new(&a);
+    let (connection, hello) = raw_client.greet(&a).await;
     let hello = hello.expect("nothing is wrong with it");
     assert_eq!(hello.founder, a.me());
     assert_eq!(hello.cluster, Some(record.hash()));
@@ -121,60 +121,64 @@ async fn a_hello_in_order_is_let_in() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_token_is_refused() {
-    check_hello("token", "--initial-cluster-token", |rogue, _| {
-        rogue.hello.token = "other".to_owned();
+    check_hello("token", "--initial-cluster-token", |raw_client, _| {
+        raw_client.hello.token = "other".to_owned();
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_cluster_is_refused() {
-    check_hello("cluster", "cluster ID mismatch", |rogue, _| {
-        rogue.hello.cluster = Some(1);
+    check_hello("cluster", "cluster ID mismatch", |raw_client, _| {
+        raw_client.hello.cluster = Some(1);
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_did_not_sign_is_refused() {
-    check_hello("signature", "not signed", |rogue, _| {
-        rogue.hello.founder.key = Identity::generate().public_key().expect("a key");
+    check_hello("signature", "not signed", |raw_client, _| {
+        raw_client.hello.founder.key = Identity::generate().public_key().expect("a key");
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copied_directory_is_refused() {
-    check_hello("identity", "a copy of the data directory", |rogue, a| {
-        rogue.hello.founder.disk = a.me().disk;
-    })
+    check_hello(
+        "identity",
+        "a copy of the data directory",
+        |raw_client, a| {
+            raw_client.hello.founder.disk = a.me().disk;
+        },
+    )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_initial_member_without_its_key_is_refused() {
-    check_hello("identity", "not its identity", |rogue, a| {
+    check_hello("identity", "not its identity", |raw_client, a| {
         let peers = a.transport().network.all_peers();
         let c = peers.iter().find_map(|peer| peer.member());
         let c = c.expect("c is connected");
-        rogue.hello.founder.disk = c.disk;
-        rogue.hello.founder.name = "c".to_owned();
+        raw_client.hello.founder.disk = c.disk;
+        raw_client.hello.founder.name = "c".to_owned();
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_is_not_listed_is_refused() {
-    check_hello("identity", "not a member known to a", |rogue, _| {
-        rogue.hello.founder.name = "nobody".to_owned();
+    check_hello("identity", "not a member known to a", |raw_client, _| {
+        raw_client.hello.founder.name = "nobody".to_owned();
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namesake_is_refused() {
-    check_hello("identity", "also named a", |rogue, _| {
-        rogue.hello.founder.name = "a".to_owned();
+    check_hello("identity", "also named a", |raw_client, _| {
+        raw_client.hello.founder.name = "a".to_owned();
     })
     .await;
 }
@@ -182,14 +186,25 @@ async fn a_namesake_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hello_of_another_connection_or_role_is_refused() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = RawClient::new(&a);
-    let first = rogue.connect(&a).await.expect("let in");
-    let second = rogue.connect(&a).await.expect("let in");
-    let replayed = seal(&first, Role::Dialer, &rogue.hello, &rogue.identity).expect("sealed");
+    let raw_client = RawClient::new(&a);
+    let first = raw_client.connect(&a).await.expect("let in");
+    let second = raw_client.connect(&a).await.expect("let in");
+    let replayed = seal(
+        &first,
+        Role::Dialer,
+        &raw_client.hello,
+        &raw_client.identity,
+    )
+    .expect("sealed");
     say(&second, &replayed).await;
     until(|| a.refused("signature", "this") == 1).await;
-    let third = rogue.connect(&a).await.expect("let in");
-    let reflected = seal(&third, Role::Acceptor, &rogue.hello, &rogue.identity);
+    let third = raw_client.connect(&a).await.expect("let in");
+    let reflected = seal(
+        &third,
+        Role::Acceptor,
+        &raw_client.hello,
+        &raw_client.identity,
+    );
     say(&third, &reflected.expect("sealed")).await;
     until(|| a.refused("signature", "this") == 2).await;
     check_connected(&mut a, &mut c, &record).await;
@@ -198,17 +213,17 @@ async fn a_hello_of_another_connection_or_role_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_for_a_hello_is_refused() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = RawClient::new(&a);
+    let raw_client = RawClient::new(&a);
     let too_long = [Kind::Hello.byte(), 0xff, 0xff, 0xff, 0xff, 1, 2, 3];
     let means_nothing = [&[Kind::Hello.byte(), 4, 0, 0, 0, 1, 1, 1, 1][..], &[0; 64]].concat();
     let cases: [&[u8]; 5] = [b"", b"GET / HTTP/1.1\r\n", b"h", &too_long, &means_nothing];
     for (count, bytes) in (1..).zip(cases) {
-        let connection = rogue.connect(&a).await.expect("let in");
+        let connection = raw_client.connect(&a).await.expect("let in");
         say(&connection, bytes).await;
         until(|| a.refused("malformed", "this") == count).await;
     }
     let later = [&[Kind::Hello.byte(), 2, 0, 0, 0, 9, 9][..], &[0; 64]].concat();
-    let connection = rogue.connect(&a).await.expect("let in");
+    let connection = raw_client.connect(&a).await.expect("let in");
     say(&connection, &later).await;
     a.has_refused("version").await;
     check_connected(&mut a, &mut c, &record).await;
@@ -217,11 +232,11 @@ async fn garbage_for_a_hello_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_hello_times_out() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = RawClient::new(&a);
-    let connection = rogue.connect(&a).await.expect("let in");
+    let raw_client = RawClient::new(&a);
+    let connection = raw_client.connect(&a).await.expect("let in");
     a.has_refused("hello_timeout").await;
     assert!(words(&connection).await.contains("no hello"));
-    let connection = rogue.connect(&a).await.expect("let in");
+    let connection = raw_client.connect(&a).await.expect("let in");
     let (mut send, _receive) = connection.open_bi().await.expect("there is room");
     send.write_all(b"h").await.expect("it is taken");
     until(|| a.refused("hello_timeout", "this") == 2).await;
@@ -231,7 +246,7 @@ async fn a_missing_hello_times_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_on_a_stream_ends_the_connection() {
     let ([mut a, mut c], record) = victim().await;
-    let rogue = RawClient::new(&a);
+    let raw_client = RawClient::new(&a);
     let mut flipped = quorate_core::codec::encode_message(&message(1));
     *flipped.last_mut().expect("bytes") ^= 1;
     let no_kind = quorate_core::codec::encode_frame(b'x', &7_u8);
@@ -248,7 +263,7 @@ async fn garbage_on_a_stream_ends_the_connection() {
         (b'f', &too_long),
     ];
     for (count, (kind, bytes)) in (1..).zip(cases) {
-        let (connection, hello) = rogue.greet(&a).await;
+        let (connection, hello) = raw_client.greet(&a).await;
         hello.expect("let in");
         let mut stream = connection.open_uni().await.expect("there is room");
         let _ = stream.write_all(&[&[kind], bytes].concat()).await;
@@ -257,11 +272,11 @@ async fn garbage_on_a_stream_ends_the_connection() {
         assert!(!words.is_empty());
     }
     // A bidirectional stream must be a snapshot, and a second `r` stream is never allowed.
-    let (connection, hello) = rogue.greet(&a).await;
+    let (connection, hello) = raw_client.greet(&a).await;
     hello.expect("let in");
     say(&connection, b"x").await;
     until(|| a.refused("malformed", "this") == 9).await;
-    let (connection, hello) = rogue.greet(&a).await;
+    let (connection, hello) = raw_client.greet(&a).await;
     hello.expect("let in");
     for _ in 0..2 {
         let mut stream = connection.open_uni().await.expect("there is room");
@@ -276,7 +291,7 @@ async fn garbage_on_a_stream_ends_the_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_alpn_is_refused() {
     let ([mut a, mut c], record) = victim().await;
-    let mut rogue = RawClient::new(&a);
+    let mut raw_client = RawClient::new(&a);
     for alpn in [Some(b"h3".to_vec()), None] {
         let made = rcgen::generate_simple_self_signed(vec!["x".to_owned()]).expect("made");
         let mut roots = rustls::RootCertStore::empty();
@@ -288,8 +303,8 @@ async fn another_alpn_is_refused() {
         let mut tls = tls.with_root_certificates(roots).with_no_client_auth();
         tls.alpn_protocols = alpn.into_iter().collect();
         let client = QuicClientConfig::try_from(tls).expect("TLS 1.3");
-        rogue.client = Arc::new(client);
-        let error = rogue.connect(&a).await.map(|_| ());
+        raw_client.client = Arc::new(client);
+        let error = raw_client.connect(&a).await.map(|_| ());
         error.expect_err("it is refused");
     }
     until(|| a.refused("alpn", "this") == 2).await;
@@ -369,9 +384,9 @@ async fn garbage_datagrams_are_ignored() {
     }
     check_connected(&mut a, &mut c, &record).await;
     // New connections are still accepted.
-    let rogue = RawClient::new(&a);
+    let raw_client = RawClient::new(&a);
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
-    rogue.greet(&a).await.1.expect("let in");
+    raw_client.greet(&a).await.1.expect("let in");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -380,18 +395,18 @@ async fn a_crowd_of_the_unproved_is_bounded() {
     a.expects(&Member::new("b").me());
     a.limits().handshakes = 4;
     a.start();
-    let rogue = RawClient::new(&a);
+    let raw_client = RawClient::new(&a);
     let mut held = Vec::new();
     for _ in 0..4 {
-        held.push(rogue.connect(&a).await.expect("let in"));
+        held.push(raw_client.connect(&a).await.expect("let in"));
     }
-    let fifth = rogue.connect(&a).await.map(|_| ());
+    let fifth = raw_client.connect(&a).await.map(|_| ());
     fifth.expect_err("there is no room");
     assert!(a.dropped("handshake", "full") > 0);
     let gone = held.pop().expect("four");
     gone.close(0_u32.into(), b"");
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
-    let (_connection, hello) = rogue.greet(&a).await;
+    let (_connection, hello) = raw_client.greet(&a).await;
     hello.expect("there is room, and its address is proved by a retry");
 }
 
@@ -415,18 +430,18 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
     })
     .await;
 
-    let mut rogue = RawClient::new(&a);
-    rogue.hello.cluster = Some(record.hash());
+    let mut raw_client = RawClient::new(&a);
+    raw_client.hello.cluster = Some(record.hash());
     let node = NodeId(9);
-    let own = PeerId::new(node, &rogue.hello.founder);
+    let own = PeerId::new(node, &raw_client.hello.founder);
     let mut greet = async |voucher| {
         let node = Some(node);
-        rogue.hello.extension = Some(Extension {
+        raw_client.hello.extension = Some(Extension {
             node,
             voucher,
             ..Extension::default()
         });
-        rogue.greet(&a).await.0
+        raw_client.greet(&a).await.0
     };
     let wrong_secret = voucher(ClusterSecret([8; 32]), &own);
     let mut other = own;
@@ -453,8 +468,8 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_format_1_peer_is_refused_after_activation() {
-    check_hello("version", "upgrade the older member", |rogue, a| {
-        rogue.hello.formats.highest = 1;
+    check_hello("version", "upgrade the older member", |raw_client, a| {
+        raw_client.hello.formats.highest = 1;
         a.transport().set_state(ClusterFormat::V2, true);
     })
     .await;

@@ -124,7 +124,7 @@ async fn check_server(of_a: PeerTls, of_b: &Files, reason: &'static str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_of_one_ca_meet() {
+async fn members_of_one_ca_connect() {
     let ca = Ca::new("ca");
     let [of_a, of_b] = [(), ()].map(|()| {
         let mut files = Files::new(&ca, &ca.sign(|_| {}));
@@ -149,14 +149,14 @@ async fn no_certificate_is_refused() {
 async fn another_ca_is_refused() {
     let (ca, other) = (Ca::new("ca"), Ca::new("other"));
     let files = Files::new(&ca, &ca.sign(|_| {}));
-    let strange = Files::new(&ca, &other.sign(|_| {}));
-    check_client(&files, strange.tls(), "tls_unknown_ca").await;
-    check_server(strange.tls(), &files, "tls_unknown_ca").await;
+    let untrusted = Files::new(&ca, &other.sign(|_| {}));
+    check_client(&files, untrusted.tls(), "tls_unknown_ca").await;
+    check_server(untrusted.tls(), &files, "tls_unknown_ca").await;
     check_server(PeerTls::SelfMade, &files, "tls_unknown_ca").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_out_of_its_time_is_refused() {
+async fn a_certificate_outside_its_validity_period_is_refused() {
     let ca = Ca::new("ca");
     let files = Files::new(&ca, &ca.sign(|_| {}));
     let expired = ca.sign(|params| params.not_after = date_time_ymd(2001, 1, 1));
@@ -215,7 +215,7 @@ async fn refusals_state_the_actual_and_expected_values() {
     let elsewhere = Files::new(&ca, &elsewhere);
     let expired = ca.sign(|params| params.not_after = date_time_ymd(2001, 1, 1));
     let expired = Files::new(&ca, &expired);
-    let strange = Files::new(&Ca::new("other"), &Ca::new("other").sign(|_| {}));
+    let untrusted = Files::new(&Ca::new("other"), &Ca::new("other").sign(|_| {}));
 
     // Check the message that the dialer gets, whichever side refuses.
     let cn = ["common name", "\"member\"", "\"king\""];
@@ -229,7 +229,7 @@ async fn refusals_state_the_actual_and_expected_values() {
     let none = ["this member's certificate is missing"];
     check_message(&good().tls(), &PeerTls::SelfMade, false, &none).await;
     let authority = ["the peer's certificate", "--peer-trusted-ca-file"];
-    check_message(&strange.tls(), &good().tls(), true, &authority).await;
+    check_message(&untrusted.tls(), &good().tls(), true, &authority).await;
 }
 
 /// Checks that B's dial to A is refused, by B if `by_dialer` and otherwise by A, with a message
@@ -239,18 +239,18 @@ async fn check_message(of_a: &PeerTls, of_b: &PeerTls, by_dialer: bool, parts: &
     let network = &b.transport().network;
     let peer = &network.all_peers()[0];
     let failure = dial(network, peer, "127.0.0.1", a.address()).await;
-    let words = match failure.map(|_| ()) {
+    let message = match failure.map(|_| ()) {
         Err(Failure::Refused(refusal)) if by_dialer => refusal.words,
         Err(Failure::RefusedByPeer(refusal)) if !by_dialer => refusal.words,
         other => panic!("not as expected: {other:?}"),
     };
     for part in parts {
-        assert!(words.contains(part), "{part} is not in: {words}");
+        assert!(message.contains(part), "{part} is not in: {message}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
+async fn certificates_rotated_under_load_apply_only_to_new_connections() {
     let ca = Ca::new("ca");
     let of_a = Files::new(&ca, &ca.sign(|_| {}));
     let of_b = Files::new(&ca, &ca.sign(|_| {}));
@@ -303,14 +303,14 @@ async fn files_rolled_under_load_break_nothing_and_count_for_new_connections() {
             }
         }
     };
-    let words = timeout(TIMEOUT, refused).await.expect("it is refused");
-    assert!(words.contains("--peer-trusted-ca-file"), "{words}");
+    let message = timeout(TIMEOUT, refused).await.expect("it is refused");
+    assert!(message.contains("--peer-trusted-ca-file"), "{message}");
     link.connection.close(0_u32.into(), b"");
     check_connected(&mut a, &mut b, &record).await;
 }
 
 #[test]
-fn files_that_are_wrong_are_named() {
+fn errors_name_the_invalid_file() {
     let ca = Ca::new("ca");
     let load =
         |files: &Files| super::super::tls::Credentials::load(files.tls(), Default::default());

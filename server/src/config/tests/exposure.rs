@@ -58,7 +58,7 @@ fn a_variable_may_narrow_the_file_but_not_widen_it() {
 }
 
 #[test]
-fn a_variable_may_set_what_the_file_leaves_open() {
+fn a_variable_may_set_a_flag_that_the_file_omits() {
     let file = File::new("open.yml", "name: a");
     let variables = [("ETCD_LISTEN_CLIENT_URLS", "http://0.0.0.0:1")];
     let given = options(&[&file.flag()], &variables);

@@ -230,8 +230,8 @@ fn names(out: &mut Vec<u8>, names: Option<&[String]>) {
         return out.extend_from_slice(b"null");
     };
     out.push(b'[');
-    for (place, name) in names.iter().enumerate() {
-        if place > 0 {
+    for (position, name) in names.iter().enumerate() {
+        if position > 0 {
             out.push(b',');
         }
         json::string(out, name.as_bytes());

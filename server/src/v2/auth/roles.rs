@@ -70,8 +70,8 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
     shown.sort_unstable();
     shown.dedup();
     let mut out = b"{\"roles\":[".to_vec();
-    for (place, name) in shown.into_iter().enumerate() {
-        if place > 0 {
+    for (position, name) in shown.into_iter().enumerate() {
+        if position > 0 {
             out.push(b',');
         }
         write(&mut out, auth, name);
@@ -199,7 +199,7 @@ fn merge(
                 let text = format!("auth: Granting duplicate {kind} permission {pattern}");
                 return Err(Failure::new(StatusCode::CONFLICT, text));
             }
-            Err(place) => patterns.insert(place, pattern.clone()),
+            Err(position) => patterns.insert(position, pattern.clone()),
         }
     }
     patterns.retain(|pattern| !revoke.iter().flatten().any(|revoked| revoked == pattern));

@@ -135,12 +135,12 @@ fn change(name: &str, user: &User, wanted: &RequestBody) -> Result<Change, Failu
                     "auth: Granting duplicate role {role} for user {name}"
                 ));
             }
-            Err(place) => roles.insert(place, role.clone()),
+            Err(position) => roles.insert(position, role.clone()),
         }
     }
     for role in &wanted.revoke {
         match roles.binary_search(role) {
-            Ok(place) => drop(roles.remove(place)),
+            Ok(position) => drop(roles.remove(position)),
             Err(_) => {
                 return conflict(format!(
                     "auth: Revoking ungranted role {role} for user {name}"

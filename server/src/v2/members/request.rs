@@ -84,8 +84,8 @@ fn check_url(url: &str) -> Result<(), String> {
             .next()
             .is_some_and(|first| first.contains(':'))
     {
-        let what = "first path segment in URL cannot contain colon";
-        return Err(format!("parse {url:?}: {what}"));
+        let description = "first path segment in URL cannot contain colon";
+        return Err(format!("parse {url:?}: {description}"));
     }
     let scheme = format!("URL scheme must be http, https, unix, or unixs: {url}");
     let (kind, rest) = url.split_once("://").ok_or_else(|| scheme.clone())?;
@@ -139,7 +139,7 @@ mod tests {
         ] {
             assert_eq!(check_url(good), Ok(()), "{good}");
         }
-        for (url, words) in [
+        for (url, expected_text) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: "),
             (
                 "ftp://127.0.0.1:9",
@@ -155,7 +155,7 @@ mod tests {
             ),
             ("http://127.0.0.1:9/path", "URL must not contain a path: "),
         ] {
-            assert_eq!(check_url(url), Err(format!("{words}{url}")));
+            assert_eq!(check_url(url), Err(format!("{expected_text}{url}")));
         }
     }
 

@@ -104,7 +104,7 @@ async fn imports_serve_what_etcd_served() {
 }
 
 #[test]
-fn a_torn_last_write_is_dropped_but_earlier_damage_is_refused() {
+fn a_torn_last_write_is_dropped_but_earlier_corruption_is_refused() {
     let ctl = Ctl::new();
     let directory = copy_fixture("killed", ctl.path("etcd"));
     let intact = fs::read(directory.join(WAL)).expect("the fixture");

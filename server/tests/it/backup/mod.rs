@@ -68,9 +68,9 @@ impl Ctl {
     #[track_caller]
     fn fails(&self, line: &str, reason: &str) {
         let output = self.command(line).output().expect("quoratectl runs");
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.code() == Some(1) && said.contains(reason),
+            output.status.code() == Some(1) && stderr.contains(reason),
             "{line}: {output:?}"
         );
     }

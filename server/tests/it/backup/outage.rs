@@ -122,7 +122,7 @@ fn a_stopped_members_directory_is_read_without_a_change() {
 }
 
 #[tokio::test]
-async fn watches_that_saw_lost_writes_are_told_after_a_forced_recovery() {
+async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
     let mut cluster = Cluster::start(3, &[]).await;
     let addresses = cluster.addresses();
     let (survivor, other) = (connect(addresses[0]), connect(addresses[1]));

@@ -35,14 +35,17 @@ async fn diagnoses(ctl: &Ctl, command: &str, code: i32, cause: &str, fix: &str) 
 /// Makes each advertised peer port act like a firewall that passes TCP and drops UDP, and starts
 /// the members on other ports.
 fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, UdpSocket); 2] {
-    [0, 1].map(|place| {
-        let port = cluster.peers(place);
+    [0, 1].map(|position| {
+        let port = cluster.peers(position);
         let sockets = (
             TcpListener::bind(port).expect("TCP"),
             UdpSocket::bind(port).expect("UDP"),
         );
-        cluster.set_flags(place, vec!["--listen-peer-urls=http://127.0.0.1:0".into()]);
-        cluster.run(place);
+        cluster.set_flags(
+            position,
+            vec!["--listen-peer-urls=http://127.0.0.1:0".into()],
+        );
+        cluster.run(position);
         sockets
     })
 }

@@ -21,7 +21,7 @@ fn is_transient(response: &Response) -> bool {
     let reason = response.header("X-Quorate-Reason").unwrap_or_default();
     ["quorum", "caught up"]
         .iter()
-        .any(|words| reason.contains(words))
+        .any(|expected_text| reason.contains(expected_text))
 }
 
 impl Cluster {

@@ -83,8 +83,8 @@ pub(super) async fn the_first_in_line_holds_a_lock(store: Store) {
             let mine = store.post("/line/waiting", "value=&ttl=60").await.node.key;
             loop {
                 let line = store.get("/line/waiting?sorted=true").await;
-                let place = line.node.nodes.iter().position(|node| node.key == mine);
-                let Some(before) = place.expect("it waits").checked_sub(1) else {
+                let position = line.node.nodes.iter().position(|node| node.key == mine);
+                let Some(before) = position.expect("it waits").checked_sub(1) else {
                     break;
                 };
                 let before = &line.node.nodes[before].key;

@@ -75,24 +75,24 @@ impl Cluster {
     }
 
     /// Makes a member join the running cluster at its next start.
-    pub(crate) fn set_joining(&mut self, place: usize) {
-        self.members[place]
+    pub(crate) fn set_joining(&mut self, position: usize) {
+        self.members[position]
             .flags
             .push("--initial-cluster-state=existing".to_owned());
     }
 
     /// Selects the binary for a member's next start. `None` is the one under test.
-    pub(crate) fn set_program(&mut self, place: usize, program: Option<PathBuf>) {
-        self.members[place].program = program;
+    pub(crate) fn set_program(&mut self, position: usize, program: Option<PathBuf>) {
+        self.members[position].program = program;
     }
 
     /// Gives a member another peer port for its next start.
-    pub(crate) fn change_peer_port(&mut self, place: usize) {
-        self.members[place].peers = free_port();
+    pub(crate) fn change_peer_port(&mut self, position: usize) {
+        self.members[position].peers = free_port();
     }
 
-    pub(crate) fn peer_url(&self, place: usize) -> String {
-        format!("{}://{}", self.scheme, self.peers(place))
+    pub(crate) fn peer_url(&self, position: usize) -> String {
+        format!("{}://{}", self.scheme, self.peers(position))
     }
 
     /// Uses `https` peer URLs. The members' flags must supply the TLS settings.
@@ -108,8 +108,8 @@ impl Cluster {
     }
 
     /// Sets one member's own flags, for its next start.
-    pub(crate) fn set_flags(&mut self, place: usize, flags: Vec<String>) {
-        self.members[place].flags = flags;
+    pub(crate) fn set_flags(&mut self, position: usize, flags: Vec<String>) {
+        self.members[position].flags = flags;
     }
 
     /// A path in this cluster's scratch directory.
@@ -117,34 +117,34 @@ impl Cluster {
         self.scratch.join(name)
     }
 
-    pub(crate) fn data_dir(&self, place: usize) -> &Path {
-        &self.members[place].data_dir
+    pub(crate) fn data_dir(&self, position: usize) -> &Path {
+        &self.members[position].data_dir
     }
 
     /// A member's peer address.
-    pub(crate) fn peers(&self, place: usize) -> SocketAddr {
-        self.members[place].peers
+    pub(crate) fn peers(&self, position: usize) -> SocketAddr {
+        self.members[position].peers
     }
 
     /// Like [`Cluster::new`], but starts the members and waits for a leader.
     pub(crate) async fn start(size: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::new(size, flags);
-        for place in 0..size {
-            cluster.run(place);
+        for position in 0..size {
+            cluster.run(position);
         }
         cluster.leader().await;
         cluster
     }
 
     /// Starts a stopped member, without waiting for it to serve.
-    pub(crate) fn run(&mut self, place: usize) {
+    pub(crate) fn run(&mut self, position: usize) {
         let all = self.members.iter();
         let scheme = self.scheme;
         let all = all.map(|member| format!("{}={scheme}://{}", member.name, member.peers));
         let all = all.collect::<Vec<_>>().join(",");
         let way = self.way.clone();
         let way = way.unwrap_or_else(|| format!("--initial-cluster={all}"));
-        let member = &mut self.members[place];
+        let member = &mut self.members[position];
         assert!(member.process.is_none(), "{} runs", member.name);
         let log = File::options().create(true).append(true).open(&member.log);
         let mut command = command(&member.data_dir, &[]);
@@ -170,51 +170,55 @@ impl Cluster {
     }
 
     /// Kills a member with SIGKILL, and waits until it is dead.
-    pub(crate) fn kill(&mut self, place: usize) {
-        let mut process = self.members[place].process.take().expect("it runs");
+    pub(crate) fn kill(&mut self, position: usize) {
+        let mut process = self.members[position].process.take().expect("it runs");
         process.kill().expect("killed");
         process.wait().expect("dead");
     }
 
     /// Sends SIGTERM to a member, waits for it to exit and returns its status.
-    pub(crate) async fn stop(&mut self, place: usize) -> Option<i32> {
-        let process = self.members[place].process.as_ref().expect("it runs");
+    pub(crate) async fn stop(&mut self, position: usize) -> Option<i32> {
+        let process = self.members[position].process.as_ref().expect("it runs");
         let id = process.id().to_string();
         let sent = Command::new("kill").args(["-TERM", &id]).status();
         assert!(sent.expect("kill").success());
-        self.ended(place).await
+        self.ended(position).await
     }
 
     /// Waits for a member to exit and returns its status.
-    pub(crate) async fn ended(&mut self, place: usize) -> Option<i32> {
+    pub(crate) async fn ended(&mut self, position: usize) -> Option<i32> {
         // The process stays registered until it exits, so that a failing test still kills it.
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let process = self.members[place].process.as_mut().expect("it runs");
+            let process = self.members[position].process.as_mut().expect("it runs");
             if let Some(status) = process.try_wait().expect("a child") {
-                self.members[place].process = None;
+                self.members[position].process = None;
                 return status.code();
             }
-            assert!(Instant::now() < deadline, "no exit:\n{}", self.log(place));
+            assert!(
+                Instant::now() < deadline,
+                "no exit:\n{}",
+                self.log(position)
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Pauses a member with SIGSTOP.
-    pub(crate) async fn put_to_sleep(&self, place: usize) {
-        let id = self.signal(place, "-STOP");
+    pub(crate) async fn put_to_sleep(&self, position: usize) {
+        let id = self.signal(position, "-STOP");
         // The signal is asynchronous, so wait until all threads have stopped.
         let sleeps = || async { is_stopped(id).then_some(()) };
         self.until("a member sleeps", sleeps).await;
     }
 
     /// Resumes a paused member.
-    pub(crate) fn wake(&self, place: usize) {
-        self.signal(place, "-CONT");
+    pub(crate) fn wake(&self, position: usize) {
+        self.signal(position, "-CONT");
     }
 
-    fn signal(&self, place: usize, signal: &str) -> u32 {
-        let process = self.members[place].process.as_ref().expect("it runs");
+    fn signal(&self, position: usize, signal: &str) -> u32 {
+        let process = self.members[position].process.as_ref().expect("it runs");
         let id = process.id();
         let sent = Command::new("kill")
             .args([signal, &id.to_string()])
@@ -229,21 +233,21 @@ impl Cluster {
     }
 
     /// Waits until a member serves a local read.
-    pub(crate) async fn serves(&self, place: usize) {
-        let address = self.members[place].clients;
-        let question = || async move {
+    pub(crate) async fn serves(&self, position: usize) {
+        let address = self.members[position].clients;
+        let probe = || async move {
             let mut client = Client::try_connect(address).await?;
             client.try_ask("GET", "/v2/keys/?quorum=false").await
         };
-        self.until("a member serves", question).await;
+        self.until("a member serves", probe).await;
     }
 
     /// Waits until all members have the same applied index and state hash, and returns both.
     pub(crate) async fn agreement(&self) -> (u64, u64) {
-        let question = || async {
+        let probe = || async {
             let mut states = BTreeSet::new();
-            for place in 0..self.members.len() {
-                let metrics = self.ask(place, "GET", "/metrics", "").await.body;
+            for position in 0..self.members.len() {
+                let metrics = self.ask(position, "GET", "/metrics", "").await.body;
                 let number = |name: &str| {
                     let line = metrics.lines().find_map(|line| line.strip_prefix(name));
                     let number = line.and_then(|rest| rest.trim().parse::<u64>().ok());
@@ -256,26 +260,26 @@ impl Cluster {
             }
             states.first().copied().filter(|_| states.len() == 1)
         };
-        self.until("all agree", question).await
+        self.until("all agree", probe).await
     }
 
     /// What a member has logged so far.
-    pub(crate) fn log(&self, place: usize) -> String {
-        fs::read_to_string(&self.members[place].log).expect("a log")
+    pub(crate) fn log(&self, position: usize) -> String {
+        fs::read_to_string(&self.members[position].log).expect("a log")
     }
 
-    /// Waits until a member's log contains `words`.
-    pub(crate) async fn says(&self, place: usize, words: &str) {
-        let said = || {
-            let log = self.log(place);
-            async move { log.contains(words).then_some(()) }
+    /// Waits until a member's log contains `expected_text`.
+    pub(crate) async fn says(&self, position: usize, expected_text: &str) {
+        let logged = || {
+            let log = self.log(position);
+            async move { log.contains(expected_text).then_some(()) }
         };
-        self.until(words, said).await;
+        self.until(expected_text, logged).await;
     }
 
     /// Connects to a member, retrying until it listens.
-    pub(crate) async fn client(&self, place: usize) -> Client {
-        let address = self.members[place].clients;
+    pub(crate) async fn client(&self, position: usize) -> Client {
+        let address = self.members[position].clients;
         self.until("a connection", || Client::try_connect(address))
             .await
     }
@@ -283,35 +287,35 @@ impl Cluster {
     /// Sends one request to a member on a new connection.
     pub(crate) async fn ask(
         &self,
-        place: usize,
+        position: usize,
         method: &str,
         target: &str,
         form: &str,
     ) -> Response {
-        self.client(place).await.ask(method, target, form).await
+        self.client(position).await.ask(method, target, form).await
     }
 
     /// A field of the Raft state in a member's `/debug/vars`.
-    pub(crate) async fn raft(&self, place: usize, name: &str) -> serde_json::Value {
-        let answer = self.ask(place, "GET", "/debug/vars", "").await;
+    pub(crate) async fn raft(&self, position: usize, name: &str) -> serde_json::Value {
+        let answer = self.ask(position, "GET", "/debug/vars", "").await;
         let vars: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
         vars["quorate"]["raft"][name].clone()
     }
 
     /// Whether a member's series `name`, including its exact labels, is non-zero.
-    pub(crate) async fn counts(&self, place: usize, name: &str) -> bool {
-        let answer = self.ask(place, "GET", "/metrics", "").await;
+    pub(crate) async fn counts(&self, position: usize, name: &str) -> bool {
+        let answer = self.ask(position, "GET", "/metrics", "").await;
         let value = answer.body.lines().find_map(|line| line.strip_prefix(name));
         value.is_some_and(|value| value.trim() != "0")
     }
 
-    /// Waits until a member's log contains `words` after the byte offset `since`.
-    pub(crate) async fn logs(&self, place: usize, since: usize, words: &str) {
+    /// Waits until a member's log contains `expected_text` after the byte offset `since`.
+    pub(crate) async fn logs(&self, position: usize, since: usize, expected_text: &str) {
         let says = || {
-            let log = self.log(place);
-            async move { log[since..].contains(words).then_some(()) }
+            let log = self.log(position);
+            async move { log[since..].contains(expected_text).then_some(()) }
         };
-        self.until(words, says).await;
+        self.until(expected_text, says).await;
     }
 
     /// Waits until all running members agree on a running leader, and returns its number.
@@ -319,23 +323,23 @@ impl Cluster {
         self.until("a leader", || self.known_leader()).await
     }
 
-    /// Polls `question` until it returns a value.
+    /// Polls `probe` until it returns a value.
     ///
     /// # Panics
     ///
     /// After [`TIMEOUT`], with the members' logs in the message.
-    pub(crate) async fn until<T, F>(&self, what: &str, mut question: impl FnMut() -> F) -> T
+    pub(crate) async fn until<T, F>(&self, description: &str, mut probe: impl FnMut() -> F) -> T
     where
         F: Future<Output = Option<T>>,
     {
         let end = Instant::now() + TIMEOUT;
         loop {
-            if let Some(answer) = question().await {
+            if let Some(answer) = probe().await {
                 return answer;
             }
             if Instant::now() >= end {
-                let logs = (0..self.members.len()).map(|place| self.log(place));
-                panic!("not in time: {what}\n{}", logs.collect::<String>());
+                let logs = (0..self.members.len()).map(|position| self.log(position));
+                panic!("not in time: {description}\n{}", logs.collect::<String>());
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -343,16 +347,16 @@ impl Cluster {
 
     async fn known_leader(&self) -> Option<usize> {
         let (mut known, mut leads) = (BTreeSet::new(), None);
-        for (place, member) in self.members.iter().enumerate() {
+        for (position, member) in self.members.iter().enumerate() {
             if member.process.is_none() {
                 continue;
             }
-            let answer = self.ask(place, "GET", "/v2/stats/self", "").await;
+            let answer = self.ask(position, "GET", "/v2/stats/self", "").await;
             let this: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
             let leader = this["leaderInfo"]["leader"].as_str().unwrap_or_default();
             known.insert(leader.to_owned());
             if !leader.is_empty() && this["id"] == *leader {
-                leads = Some(place);
+                leads = Some(position);
             }
         }
         leads.filter(|_| known.len() == 1)
@@ -383,15 +387,15 @@ fn free_port() -> SocketAddr {
 }
 
 /// Waits until a local read on a member returns `value`, and returns that read's age.
-pub(crate) async fn has(cluster: &Cluster, place: usize, value: &str) -> u64 {
+pub(crate) async fn has(cluster: &Cluster, position: usize, value: &str) -> u64 {
     let expected = format!("\"value\":\"{value}\"");
-    let question = || async {
+    let probe = || async {
         let target = "/v2/keys/k?quorum=false";
-        let answer = cluster.ask(place, "GET", target, "").await;
+        let answer = cluster.ask(position, "GET", target, "").await;
         let age = answer.header("X-Quorate-Age-Ms")?.parse().ok()?;
         answer.body.contains(&expected).then_some(age)
     };
-    cluster.until(value, question).await
+    cluster.until(value, probe).await
 }
 
 /// Whether all threads of a process are stopped.
@@ -406,17 +410,17 @@ fn is_stopped(process: u32) -> bool {
 
 /// Writes through the leader.
 pub(crate) async fn write(cluster: &Cluster, value: &str) {
-    let question = || async { put(cluster, cluster.leader().await, value).await };
-    cluster.until(value, question).await;
+    let probe = || async { put(cluster, cluster.leader().await, value).await };
+    cluster.until(value, probe).await;
 }
 
 /// Writes through any member.
-pub(crate) async fn write_through(cluster: &Cluster, place: usize, value: &str) {
-    cluster.until(value, || put(cluster, place, value)).await;
+pub(crate) async fn write_through(cluster: &Cluster, position: usize, value: &str) {
+    cluster.until(value, || put(cluster, position, value)).await;
 }
 
-async fn put(cluster: &Cluster, place: usize, value: &str) -> Option<()> {
+async fn put(cluster: &Cluster, position: usize, value: &str) -> Option<()> {
     let form = format!("value={value}");
-    let answer = cluster.ask(place, "PUT", "/v2/keys/k", &form).await;
+    let answer = cluster.ask(position, "PUT", "/v2/keys/k", &form).await;
     matches!(answer.status, 200 | 201).then_some(())
 }

@@ -28,12 +28,12 @@ impl Process {
             .spawn()
             .expect("the program runs");
         let mut log = BufReader::new(child.stderr.take().expect("its log"));
-        let (mut said, mut line) = (String::new(), String::new());
+        let (mut stderr, mut line) = (String::new(), String::new());
         let address = loop {
-            said.push_str(&line);
+            stderr.push_str(&line);
             line.clear();
             let read = log.read_line(&mut line).expect("a log");
-            assert!(read > 0, "it ended: {said}");
+            assert!(read > 0, "it ended: {stderr}");
             if let Some((_, rest)) = line.split_once("\"address\":\"") {
                 let (address, _) = rest.split_once('"').expect("an address");
                 break address.parse().expect("an address");
@@ -44,7 +44,7 @@ impl Process {
             log,
             address,
         };
-        (this, said)
+        (this, stderr)
     }
 
     pub(crate) fn signal(&self, signal: &str) {
@@ -53,13 +53,13 @@ impl Process {
         assert!(sent.expect("kill").success());
     }
 
-    /// Waits for a log line that contains `words`, and returns it.
-    pub(crate) fn says(&mut self, words: &str) -> String {
+    /// Waits for a log line that contains `expected_text`, and returns it.
+    pub(crate) fn says(&mut self, expected_text: &str) -> String {
         loop {
             let mut line = String::new();
             let read = self.log.read_line(&mut line).expect("a log");
-            assert!(read > 0, "it ended before it said {words:?}");
-            if line.contains(words) {
+            assert!(read > 0, "it ended before it said {expected_text:?}");
+            if line.contains(expected_text) {
                 return line;
             }
         }
@@ -96,17 +96,20 @@ pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {
 /// Checks that startup fails with status 1, and returns the last line of its output.
 fn refused(data_dir: &Path, flags: &[&str]) -> String {
     let output = command(data_dir, flags).output().expect("the program runs");
-    let said = String::from_utf8(output.stderr).expect("UTF-8");
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    let lines = said.lines().filter(|line| line.starts_with("quorate: "));
-    assert_eq!(lines.count(), 1, "{said}");
-    said.lines().last().expect("a line").to_owned()
+    let stderr = String::from_utf8(output.stderr).expect("UTF-8");
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let lines = stderr.lines().filter(|line| line.starts_with("quorate: "));
+    assert_eq!(lines.count(), 1, "{stderr}");
+    stderr.lines().last().expect("a line").to_owned()
 }
 
 #[track_caller]
 pub(crate) fn check_refused(data_dir: &Path, flags: &[&str], expected: &[&str]) {
-    let said = refused(data_dir, flags);
-    for words in expected {
-        assert!(said.contains(words), "{words:?} not in {said:?}");
+    let stderr = refused(data_dir, flags);
+    for expected_text in expected {
+        assert!(
+            stderr.contains(expected_text),
+            "{expected_text:?} not in {stderr:?}"
+        );
     }
 }

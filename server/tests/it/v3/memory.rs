@@ -28,13 +28,13 @@ async fn used_bytes(server: &TestServer) -> u64 {
     metric(server, "quorate_client_memory_used_bytes").await
 }
 
-async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+async fn eventually(description: &str, condition: impl AsyncFn() -> bool) {
     let wait = async {
         while !condition().await {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(TIMEOUT, wait).await.expect(what);
+    timeout(TIMEOUT, wait).await.expect(description);
 }
 
 /// A new connection with the session's token.

@@ -74,15 +74,15 @@ fn text(
     let blocked: Vec<&Op> = stuck.blocked.iter().map(|&op| &prepared.ops[op]).collect();
     let is_of_a_directory = blocked.iter().any(|op| is_wide(&records[op.record]));
     let id = if is_of_a_directory { "L2" } else { "L1" };
-    let mut what = format!(
+    let mut description = format!(
         "the history of {top} is not linearizable: after {} operations, none of these fits:",
         stuck.placed
     );
     for op in &blocked {
         match &op.answer {
-            Answer::Gap(index, paths) => gap(&mut what, prepared, *index, paths),
+            Answer::Gap(index, paths) => gap(&mut description, prepared, *index, paths),
             Answer::Found(_) | Answer::Changed(_) | Answer::Refused(_) | Answer::Unseen(_) => {
-                line(&mut what, &records[op.record]);
+                line(&mut description, &records[op.record]);
             }
         }
     }
@@ -100,20 +100,20 @@ fn text(
     before.sort_by_key(|op| (op.returned.min(u64::MAX - 1), op.record));
     before.dedup_by_key(|op| op.record);
     let from = before.len().saturating_sub(BEFORE_MAX);
-    what.push_str("\n  last operations on this path, its ancestors and descendants:");
+    description.push_str("\n  last operations on this path, its ancestors and descendants:");
     for op in &before[from..] {
-        line(&mut what, &records[op.record]);
+        line(&mut description, &records[op.record]);
     }
-    (id, what)
+    (id, description)
 }
 
-fn line(what: &mut String, record: &Record) {
+fn line(description: &mut String, record: &Record) {
     let end = record
         .answer
         .as_ref()
         .map_or_else(|| "never".to_owned(), |(at, _)| at.to_string());
     let _ = write!(
-        what,
+        description,
         "\n    client {} from {} to {end}: {}\n      {}",
         record.client,
         record.invoked,
@@ -122,13 +122,18 @@ fn line(what: &mut String, record: &Record) {
     );
 }
 
-fn gap(what: &mut String, prepared: &Prepared, index: u64, paths: &[(PathId, Option<Shown>)]) {
+fn gap(
+    description: &mut String,
+    prepared: &Prepared,
+    index: u64,
+    paths: &[(PathId, Option<Shown>)],
+) {
     let _ = write!(
-        what,
+        description,
         "\n    the unknown write at index {index}, observed as"
     );
     for &(path, _) in paths {
-        let _ = write!(what, " {}", prepared.names.place(path).path);
+        let _ = write!(description, " {}", prepared.names.place(path).path);
     }
 }
 

@@ -78,18 +78,18 @@ impl History {
     }
 
     /// Records an invocation or a retry. A retried read counts as a new read.
-    pub fn asks(&mut self, now: Time, operation: u64, asked: &Invocation) {
+    pub fn asks(&mut self, now: Time, operation: u64, invocation: &Invocation) {
         if !self.on {
             return;
         }
         let place = *self.places.entry(operation).or_insert(self.records.len());
         if let Some(record) = self.records.get_mut(place) {
-            if let Invocation::Read(_) = asked {
+            if let Invocation::Read(_) = invocation {
                 record.invoked = now;
             }
             return;
         }
-        if let Invocation::Write(command) = asked {
+        if let Invocation::Write(command) = invocation {
             self.longest = self.longest.max(command.weight());
             if let Operation::Configure(settings) = &command.operation {
                 self.limit(settings);
@@ -97,7 +97,7 @@ impl History {
         }
         self.records.push(Record {
             client: operation >> 32,
-            asked: asked.clone(),
+            asked: invocation.clone(),
             invoked: now,
             answer: None,
             handed_in: 0,

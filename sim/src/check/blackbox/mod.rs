@@ -109,8 +109,8 @@ pub fn judge(
             Outcome::Undecided => tally.undecided += 1,
             Outcome::Illegal(_) => {
                 let path = prepared.names.place(top).path.clone();
-                let (id, what) = explain::told(history, clocks, whole, &path);
-                return Err(Violation::new(id, &[], what));
+                let (id, description) = explain::told(history, clocks, whole, &path);
+                return Err(Violation::new(id, &[], description));
             }
         }
     }

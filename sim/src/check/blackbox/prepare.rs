@@ -193,12 +193,12 @@ impl Binder<'_> {
         let record = &history.records()[place];
         match &record.asked {
             Invocation::Read(query) => {
-                if let Some((_, said)) = &record.answer
+                if let Some((_, response)) = &record.answer
                     && query.consistency == Consistency::Linearizable
                 {
                     let path = self.names.path(&query.path);
                     let recursive = query.recursive;
-                    let answer = self.answer(None, said);
+                    let answer = self.answer(None, response);
                     self.known
                         .push((place, Ask::Get { path, recursive }, answer));
                 }
@@ -209,12 +209,12 @@ impl Binder<'_> {
 
     fn read_command(&mut self, place: usize, record: &Record, command: &Command) {
         let times = self.history.unseen(record, command);
-        let ask = record.answer.as_ref().and_then(|(_, said)| {
-            let child = child_of(&command.operation, said);
-            Some((self.ask(record, command, child.as_ref())?, said))
+        let ask = record.answer.as_ref().and_then(|(_, response)| {
+            let child = child_of(&command.operation, response);
+            Some((self.ask(record, command, child.as_ref())?, response))
         });
-        if let Some((ask, said)) = ask {
-            let answer = self.answer(Some(&ask), said);
+        if let Some((ask, response)) = ask {
+            let answer = self.answer(Some(&ask), response);
             if let Answer::Changed(changed) = &answer {
                 self.indexes.insert(changed.index);
             }
@@ -327,8 +327,8 @@ impl Binder<'_> {
         }
     }
 
-    fn answer(&mut self, ask: Option<&Ask>, said: &ClientResponse) -> Answer {
-        match said {
+    fn answer(&mut self, ask: Option<&Ask>, response: &ClientResponse) -> Answer {
+        match response {
             Ok(Body::Found(tree)) => {
                 let mut found = Vec::new();
                 self.flatten(tree, &mut found);
@@ -396,13 +396,13 @@ impl Binder<'_> {
         let Some(compare) = ask.and_then(Ask::compare) else {
             return Reason::Strange;
         };
-        let value = value.as_ref().map(|(asked, found)| {
-            let asked = self.names.value(asked);
-            (asked, self.names.value(found))
+        let value = value.as_ref().map(|(expected, found)| {
+            let expected = self.names.value(expected);
+            (expected, self.names.value(found))
         });
-        let modified = modified.map(|(asked, found)| (asked.0, found.0));
-        let repeats = value.is_none_or(|(asked, _)| compare.value == Some(asked))
-            && modified.is_none_or(|(asked, _)| compare.modified == Some(asked));
+        let modified = modified.map(|(expected, found)| (expected.0, found.0));
+        let repeats = value.is_none_or(|(expected, _)| compare.value == Some(expected))
+            && modified.is_none_or(|(expected, _)| compare.modified == Some(expected));
         if !repeats {
             return Reason::Strange;
         }
@@ -697,7 +697,7 @@ impl Binder<'_> {
 
     fn answered(&mut self, record: usize, ask: Ask, answer: Answer) {
         let of = &self.history.records()[record];
-        let Some((at, said)) = &of.answer else {
+        let Some((at, response)) = &of.answer else {
             return;
         };
         if let (
@@ -712,7 +712,7 @@ impl Binder<'_> {
             self.parts(record, found);
             return;
         }
-        let pin = match said {
+        let pin = match response {
             Ok(Body::Changed(event)) => Some(pin(event.id.index().0, false)),
             Err(error) => Some(pin(error.revision.0, true)),
             Ok(Body::Done | Body::Found(_)) => None,
@@ -802,8 +802,8 @@ fn first_of_each<'a>(seen: impl Iterator<Item = &'a UnattributedValue>) -> Vec<U
 }
 
 /// The key that an acknowledged append created.
-fn child_of(operation: &Operation, said: &ClientResponse) -> Option<Path> {
-    let (Operation::Append(append), Ok(Body::Changed(event))) = (operation, said) else {
+fn child_of(operation: &Operation, response: &ClientResponse) -> Option<Path> {
+    let (Operation::Append(append), Ok(Body::Changed(event))) = (operation, response) else {
         return None;
     };
     let name = format!("{:020}", event.id.index().0);

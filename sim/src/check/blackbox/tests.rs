@@ -80,12 +80,12 @@ impl TestHistory {
     }
 
     /// Records an operation and its response.
-    fn tells(&mut self, from: u64, to: u64, asked: Invocation, said: Option<ClientResponse>) {
+    fn tells(&mut self, from: u64, to: u64, asked: Invocation, response: Option<ClientResponse>) {
         self.told += 1;
         let operation = self.told;
         self.history.asks(Time(from), operation, &asked);
         self.history.hands_in(operation);
-        let Some(said) = said else {
+        let Some(response) = response else {
             return;
         };
         let header = Header {
@@ -98,7 +98,7 @@ impl TestHistory {
             revision: V2Index::ZERO,
             now: ClusterTime::ZERO,
         };
-        let result = said
+        let result = response
             .map(|body| Response { header, body })
             .map_err(|error| RequestError::Store { header, error });
         self.history.returns(Time(to), operation, &result);
@@ -106,8 +106,8 @@ impl TestHistory {
 
     /// Applies and records an acknowledged write.
     fn write(&mut self, from: u64, to: u64, operation: Operation) {
-        let said = self.done(&operation);
-        self.tells(from, to, write(operation), Some(said));
+        let response = self.done(&operation);
+        self.tells(from, to, write(operation), Some(response));
     }
 
     /// Records a write without a response.
@@ -117,8 +117,8 @@ impl TestHistory {
 
     /// Records a read of the current state.
     fn read(&mut self, from: u64, to: u64, path: &str) {
-        let said = self.found(path, true);
-        self.tells(from, to, read(path), Some(said));
+        let response = self.found(path, true);
+        self.tells(from, to, read(path), Some(response));
     }
 
     fn verdict(&self) -> Verdict {
@@ -510,7 +510,7 @@ fn l1_an_unseen_write_is_needed() {
 fn l1_a_write_with_an_id_applies_once() {
     for (named, expected) in [(false, "holds"), (true, "L2")] {
         let mut fixture = TestHistory::new();
-        let said = fixture.done(&append("/d", "1"));
+        let response = fixture.done(&append("/d", "1"));
         fixture.done(&append("/d", "1")).expect("done");
         let command = Command {
             client: named.then_some(ClientRequest::Numbered {
@@ -521,7 +521,7 @@ fn l1_a_write_with_an_id_applies_once() {
             admitted: None,
             operation: append("/d", "1"),
         };
-        fixture.tells(10, 20, Invocation::Write(command.into()), Some(said));
+        fixture.tells(10, 20, Invocation::Write(command.into()), Some(response));
         fixture.history.hands_in(1);
         fixture.read(30, 40, "/d");
         assert_eq!(fixture.id(), expected);
@@ -551,13 +551,16 @@ fn a_failure_names_the_shortest_beginning() {
     fixture.tells(41, 50, read("/a"), Some(old));
     fixture.write(51, 60, set("/a", "late"));
     fixture.write(51, 60, set("/b", "apart"));
-    let what = fixture.verdict().expect_err("a stale read").what;
-    assert!(what.contains("history of /a"), "{what}");
+    let description = fixture.verdict().expect_err("a stale read").what;
+    assert!(description.contains("history of /a"), "{description}");
     assert!(
-        what.contains("from 0.000000s to 0.000000s: recursive read of /a"),
-        "{what}"
+        description.contains("from 0.000000s to 0.000000s: recursive read of /a"),
+        "{description}"
     );
-    assert!(!what.contains("late") && !what.contains("apart"), "{what}");
+    assert!(
+        !description.contains("late") && !description.contains("apart"),
+        "{description}"
+    );
 }
 
 #[test]
@@ -704,7 +707,7 @@ fn gossip(draw: &mut Draw) -> TestHistory {
             write(operation.clone())
         };
         let is_done = !draw.percent(10);
-        let mut said = if is_read {
+        let mut response = if is_read {
             Some(fixture.found(path, true))
         } else if is_done {
             Some(fixture.done(&operation))
@@ -714,13 +717,13 @@ fn gossip(draw: &mut Draw) -> TestHistory {
         if !is_read && is_done && draw.percent(8) {
             fixture.done(&operation).ok();
         }
-        answers.extend(said.clone());
+        answers.extend(response.clone());
         if draw.percent(20) && !answers.is_empty() {
-            said = Some(answers[draw.place(answers.len())].clone());
+            response = Some(answers[draw.place(answers.len())].clone());
         }
-        said = said.filter(|_| !draw.percent(if is_read { 0 } else { lost }));
+        response = response.filter(|_| !draw.percent(if is_read { 0 } else { lost }));
         let from = time - draw.below(9);
-        fixture.tells(from, time + draw.below(15), asked, said);
+        fixture.tells(from, time + draw.below(15), asked, response);
         if draw.percent(8) {
             fixture.history.hands_in(fixture.told);
         }

@@ -56,7 +56,7 @@ impl Checks {
         let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
         let (new, changes) = (
             raft.membership(),
-            &mut self.node_indexes[node_index].decisions.changes,
+            &mut self.records[node_index].decisions.changes,
         );
         if changes
             .latest
@@ -68,7 +68,7 @@ impl Checks {
         {
             self.check_transition(step, &Members::of(&old), &Members::of(new))?;
         }
-        let member = &mut self.node_indexes[node_index].decisions;
+        let member = &mut self.records[node_index].decisions;
         let (now, changes) = (member.now(), &mut member.changes);
         changes.clock = now;
         if new.format() < ClusterFormat::LATEST {
@@ -111,7 +111,7 @@ impl Checks {
         if new.format > old.format && activated == *new {
             return self.check_activation(step, new.format);
         }
-        let changes = &self.node_indexes[node_index].decisions.changes;
+        let changes = &self.records[node_index].decisions.changes;
         let requested = changes
             .local
             .iter()
@@ -146,7 +146,7 @@ impl Checks {
         configuration: &Configuration,
         since: Time,
     ) -> Verdict {
-        let peers = &self.node_indexes[node_index].decisions.peers;
+        let peers = &self.records[node_index].decisions.peers;
         let is_healthy = |id| {
             let peer = peers.get(id);
             id == self.ids[node_index]
@@ -162,10 +162,7 @@ impl Checks {
 
     /// G3: a promoted learner responds, can store entries, and has all but the most recent ones.
     fn check_promotion(&self, step: &Step<'_>, id: NodeId) -> Verdict {
-        let (node_index, member) = (
-            step.node_index,
-            &self.node_indexes[step.node_index].decisions,
-        );
+        let (node_index, member) = (step.node_index, &self.records[step.node_index].decisions);
         let (now, timeout, peer) = (
             member.now(),
             self.config.election_timeout,
@@ -199,10 +196,10 @@ impl Checks {
     fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
         let (node_index, member, raft) = (
             step.node_index,
-            &self.node_indexes[step.node_index].decisions,
+            &self.records[step.node_index].decisions,
             step.replica.raft(),
         );
-        let appended = self.node_indexes[node_index]
+        let appended = self.records[node_index]
             .new_entries(raft)
             .find(|it| it.payload.configuration().is_some());
         let is_new = appended.is_some_and(|entry| entry.id.index <= BOOTSTRAP_INDEX);
@@ -239,7 +236,7 @@ impl Checks {
         body: &MessageBody,
         replica: &Replica,
     ) -> Verdict {
-        let changes = &mut self.node_indexes[node_index].decisions.changes;
+        let changes = &mut self.records[node_index].decisions.changes;
         if let MessageBody::Membership(MembershipMessage::Refused { token, error }) = body
             && let Some((change, since)) = changes.forwarded.get(token).cloned()
         {
@@ -305,7 +302,7 @@ impl Checks {
         error: &MembershipError,
         replica: &Replica,
     ) -> Verdict {
-        let (raft, member) = (replica.raft(), &self.node_indexes[node_index].decisions);
+        let (raft, member) = (replica.raft(), &self.records[node_index].decisions);
         let old = Members::of(raft.membership());
         let is_justified = match (error, old.after(change)) {
             _ if !raft.is_leader() => false,
@@ -343,7 +340,7 @@ impl Checks {
 
     /// Whether `id` is silent, repairs its log, or has a full disk and a backlog that may not fit.
     fn may_be_unavailable(&self, node_index: usize, id: NodeId, replica: &Replica) -> bool {
-        let (member, raft) = (&self.node_indexes[node_index].decisions, replica.raft());
+        let (member, raft) = (&self.records[node_index].decisions, replica.raft());
         let (peer, silence) = (member.peers.get(id), member.peers.silence(member.now(), id));
         let (limits, usual) = (replica.policy().thresholds, Thresholds::default());
         let may_not_fit = limits.leftover_bytes_max < usual.leftover_bytes_max

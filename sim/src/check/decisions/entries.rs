@@ -41,11 +41,11 @@ impl Checks {
     pub(super) fn check_new_entries(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica) = (step.node_index, step.replica);
         if step.still_leads() {
-            for entry in self.node_indexes[node_index].new_entries(replica.raft()) {
+            for entry in self.records[node_index].new_entries(replica.raft()) {
                 self.check_entry(node_index, entry, replica)?;
             }
         }
-        let member = &mut self.node_indexes[node_index].decisions;
+        let member = &mut self.records[node_index].decisions;
         let (now, history) = (member.now(), &mut member.entries);
         history.was_transferring_leadership = replica.raft().is_handing_over();
         history.was_quorum_full = replica.is_quorum_full();
@@ -59,7 +59,7 @@ impl Checks {
     }
 
     fn check_entry(&mut self, node_index: usize, entry: &Entry, replica: &Replica) -> Verdict {
-        let (member, at) = (&self.node_indexes[node_index].decisions, entry.id);
+        let (member, at) = (&self.records[node_index].decisions, entry.id);
         let history = &member.entries;
         let is_handing_over =
             history.was_transferring_leadership && replica.raft().is_handing_over();

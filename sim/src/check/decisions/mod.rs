@@ -75,7 +75,7 @@ impl Member {
 impl Checks {
     /// The clock of `seat` reads `local` during the calls that follow.
     pub(crate) fn set_clock(&mut self, node_index: usize, local: Instant) {
-        self.node_indexes[node_index].decisions.clock = self.on.then_some(local);
+        self.records[node_index].decisions.clock = self.on.then_some(local);
     }
 
     /// Checks an output before the driver carries it out.
@@ -92,11 +92,8 @@ impl Checks {
         }
         match output {
             Output::Reply { request, result } => {
-                self.node_indexes[node_index].quota.release(*request);
-                if let Some(allowed) = self.node_indexes[node_index]
-                    .decisions
-                    .transfers
-                    .remove(request)
+                self.records[node_index].quota.release(*request);
+                if let Some(allowed) = self.records[node_index].decisions.transfers.remove(request)
                 {
                     return allowed.check(node_index, result);
                 }
@@ -112,10 +109,7 @@ impl Checks {
             }
             Output::Persist(write) => self.check_throttled_write(node_index, write, replica),
             Output::Checkpoint(_) => {
-                self.node_indexes[node_index]
-                    .decisions
-                    .throttle
-                    .is_checkpointing = true;
+                self.records[node_index].decisions.throttle.is_checkpointing = true;
                 Ok(())
             }
             _ => Ok(()),
@@ -123,7 +117,7 @@ impl Checks {
     }
 
     fn check_rest(&mut self, node_index: usize, replica: &Replica) -> Verdict {
-        let state = &mut self.node_indexes[node_index];
+        let state = &mut self.records[node_index];
         if state.decisions.clock.is_none() {
             return Ok(());
         }
@@ -136,7 +130,7 @@ impl Checks {
 }
 
 fn check_step(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let member = &mut checks.node_indexes[step.node_index].decisions;
+    let member = &mut checks.records[step.node_index].decisions;
     let Some(local) = member.clock else {
         return Ok(());
     };

@@ -70,7 +70,7 @@ impl Checks {
         message: &Message,
         replica: &Replica,
     ) {
-        let (state, raft) = (&mut self.node_indexes[node_index], replica.raft());
+        let (state, raft) = (&mut self.records[node_index], replica.raft());
         state.quota.is_exact = false;
         let (member, term) = (&mut state.decisions, raft.hard_state().term);
         let Some(local) = member.clock.filter(|_| message.term >= term) else {
@@ -119,7 +119,7 @@ impl Checks {
         replica: &Replica,
     ) -> Verdict {
         let is_true = if let MessageBody::HeartbeatReply { disk_full, .. } = *body {
-            disk_full == self.node_indexes[node_index].full
+            disk_full == self.records[node_index].full
         } else if let MessageBody::Heartbeat { quorum_full, .. } = *body {
             quorum_full == replica.is_quorum_full()
         } else {
@@ -132,7 +132,7 @@ impl Checks {
 
     /// G9: a member holds that no quorum has disk space exactly when it was told so.
     pub(super) fn check_disk_alarm(&self, node_index: usize, replica: &Replica) -> Verdict {
-        let (state, raft) = (&self.node_indexes[node_index], replica.raft());
+        let (state, raft) = (&self.records[node_index], replica.raft());
         let (peers, now) = (&state.decisions.peers, state.decisions.now());
         let (own, timeout) = (self.ids[node_index], self.config.election_timeout);
         let (may, must) = if raft.is_leader() {

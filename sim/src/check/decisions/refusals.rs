@@ -100,12 +100,12 @@ impl Checks {
         now: Time,
         node_index: usize,
         request: RequestId,
-        asked: &Invocation,
+        invocation: &Invocation,
         replica: &Replica,
     ) {
-        let kind = match (Access::of(asked), asked) {
-            _ if lease_checked(asked).is_some() => {
-                self.node_indexes[node_index].quota.admit_later(request);
+        let kind = match (Access::of(invocation), invocation) {
+            _ if lease_checked(invocation).is_some() => {
+                self.records[node_index].quota.admit_later(request);
                 Kind::CheckedWrite
             }
             (Access::Write, Invocation::Write(command)) if is_new_data(command) => Kind::NewData,
@@ -125,7 +125,7 @@ impl Checks {
         change: &MembershipChange,
         replica: &Replica,
     ) {
-        self.node_indexes[node_index]
+        self.records[node_index]
             .decisions
             .changes
             .on_request(now, change);
@@ -150,7 +150,7 @@ impl Checks {
         if !self.on {
             return;
         }
-        let state = &mut self.node_indexes[node_index];
+        let state = &mut self.records[node_index];
         let requests = &mut state.decisions.requests;
         let is_change = |kind: &Kind| matches!(kind, Kind::Change(_));
         let overloaded = match kind {
@@ -184,7 +184,7 @@ impl Checks {
     }
 
     pub(super) fn note_justifications(&mut self, node_index: usize, replica: &Replica) {
-        let (state, raft) = (&mut self.node_indexes[node_index], replica.raft());
+        let (state, raft) = (&mut self.records[node_index], replica.raft());
         let (no_space, member) = (state.full || replica.is_quorum_full(), &mut state.decisions);
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
         for open in member.requests.0.values_mut() {
@@ -206,7 +206,7 @@ impl Checks {
         result: &Result<Reply, RequestError>,
         replica: &Replica,
     ) -> Verdict {
-        let Some(open) = self.node_indexes[node_index]
+        let Some(open) = self.records[node_index]
             .decisions
             .requests
             .0
@@ -214,7 +214,7 @@ impl Checks {
         else {
             return Ok(());
         };
-        let (state, justifications) = (&self.node_indexes[node_index], open.justifications);
+        let (state, justifications) = (&self.records[node_index], open.justifications);
         let is_stopping = state.stops_in.is_some();
         let (id, is_justified) = match (result, &open.kind) {
             (Ok(_), Kind::Change(change)) => {
@@ -283,7 +283,7 @@ impl Checks {
 
     /// J8: a member that has a leader steps aside only for a reason that holds now.
     pub(super) fn check_impairment(&self, node_index: usize, replica: &Replica) -> Verdict {
-        let (state, raft) = (&self.node_indexes[node_index], replica.raft());
+        let (state, raft) = (&self.records[node_index], replica.raft());
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
         let is_true = match replica.impairment() {
             // During an election or a shutdown, the last assessment stands.
@@ -310,7 +310,7 @@ impl Checks {
     /// J1, J3: what must be refused has been. J4: the queues hold no more than the open requests.
     pub(super) fn check_open_requests(&self, node_index: usize, replica: &Replica) -> Verdict {
         let (requests, queues) = (
-            &self.node_indexes[node_index].decisions.requests,
+            &self.records[node_index].decisions.requests,
             replica.queues(),
         );
         for open in requests.0.values() {

@@ -42,7 +42,7 @@ impl Checks {
         write: &Write,
         replica: &Replica,
     ) -> Verdict {
-        let state = &self.node_indexes[node_index];
+        let state = &self.records[node_index];
         if replica.raft().is_leader() || state.full {
             return Ok(());
         }

@@ -45,7 +45,7 @@ impl Checks {
         to: NodeId,
         replica: &Replica,
     ) {
-        let (member, raft) = (&mut self.node_indexes[node_index].decisions, replica.raft());
+        let (member, raft) = (&mut self.records[node_index].decisions, replica.raft());
         let Some(now) = member.clock else { return };
         let (mut errors, mut causes) = (Vec::new(), Vec::new());
         if !raft.is_leader() {

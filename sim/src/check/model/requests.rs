@@ -65,17 +65,17 @@ impl Requests {
         let mut kept = self.kept.iter();
         let mut found = kept.position(|kept| same_request(request, &kept.request));
         // Eviction runs only when entries are applied, so an idle cluster keeps expired responses.
-        let is_over = |&mut place: &mut usize| now.since(self.kept[place].since) > age;
+        let is_over = |&mut position: &mut usize| now.since(self.kept[position].since) > age;
         if !is_numbered(request)
-            && let Some(place) = found.take_if(is_over)
+            && let Some(position) = found.take_if(is_over)
         {
-            self.gone_of_texts = self.gone_of_texts.max(self.kept.remove(place).at);
+            self.gone_of_texts = self.gone_of_texts.max(self.kept.remove(position).at);
         }
-        if let Some(place) = found {
-            let answer = self.kept[place].answer.clone();
+        if let Some(position) = found {
+            let answer = self.kept[position].answer.clone();
             if !is_numbered(request) {
                 // A retry makes it the newest response.
-                let mut kept = self.kept.remove(place);
+                let mut kept = self.kept.remove(position);
                 kept.weight -= weight::of_arrival(kept.at, kept.since);
                 kept.weight += weight::of_arrival(at, now);
                 (kept.at, kept.since) = (at, now);

@@ -104,8 +104,9 @@ fn of_refusal(refusal: &Refusal) -> u64 {
         Refusal::NotAKey(path) => CHOICE + path.as_ref().map_or(0, |path| bytes(path)),
         Refusal::CompareFailed { value, modified } => {
             let values = value.as_ref();
-            let values = values.map_or(0, |(asked, found)| bytes(asked) + bytes(found));
-            let indexes = modified.map_or(0, |(asked, found)| number(asked.0) + number(found.0));
+            let values = values.map_or(0, |(expected, found)| bytes(expected) + bytes(found));
+            let indexes =
+                modified.map_or(0, |(expected, found)| number(expected.0) + number(found.0));
             CHOICE + values + CHOICE + indexes
         }
         Refusal::RootIsReadOnly
@@ -204,16 +205,16 @@ mod tests {
     fn a_cached_response_weighs_as_much_as_its_row() {
         let (mut store, mut model) = (Store::new(), Model::new());
         let mut rows = BTreeMap::new();
-        for (place, operation) in (1..).zip(operations()) {
-            let request = match place % 2 {
-                0 => ClientRequest::Opaque(format!("id {place}").as_str().into()),
+        for (position, operation) in (1..).zip(operations()) {
+            let request = match position % 2 {
+                0 => ClientRequest::Opaque(format!("id {position}").as_str().into()),
                 _ => ClientRequest::Numbered {
                     client: 7,
-                    sequence: place,
+                    sequence: position,
                     acked: 0,
                 },
             };
-            let (index, stamp) = (Index(place), ClusterTime(place << 30));
+            let (index, stamp) = (Index(position), ClusterTime(position << 30));
             let client = Some(request.clone());
             let command = Command {
                 client,

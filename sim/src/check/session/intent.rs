@@ -123,9 +123,9 @@ impl Intent {
 }
 
 /// The call, if a member checks its leases by a read before it proposes it.
-pub(crate) fn lease_checked(asked: &Invocation) -> Option<&Call> {
+pub(crate) fn lease_checked(invocation: &Invocation) -> Option<&Call> {
     let has_leases = |op: &Op| matches!(op, Op::Txn(_)) && !leases_of(op).is_empty();
-    let call = asked.v3().filter(|call| call.user.is_some());
+    let call = invocation.v3().filter(|call| call.user.is_some());
     call.filter(|call| matches!(&call.request, Request::Kv(op) if has_leases(op)))
 }
 

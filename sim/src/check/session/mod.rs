@@ -35,7 +35,12 @@ impl TrueState<'_> {
         self.model.v3.revision_at(self.applied)
     }
 
-    fn ensure(self, holds: bool, id: &'static str, what: impl FnOnce() -> String) -> Verdict {
-        ensure(holds, id, &[self.node_index], what)
+    fn ensure(
+        self,
+        holds: bool,
+        id: &'static str,
+        description: impl FnOnce() -> String,
+    ) -> Verdict {
+        ensure(holds, id, &[self.node_index], description)
     }
 }

@@ -69,7 +69,7 @@ impl Checks {
 
 fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (member, store) = (
-        &mut checks.node_indexes[step.node_index].v3,
+        &mut checks.records[step.node_index].v3,
         step.replica.store(),
     );
     member.floor = member.floor.max(store.v3_floor());
@@ -130,7 +130,7 @@ fn watches_catch_up(checks: &mut Checks, rest: &Rest<'_>) -> Verdict {
     if rest.reading > 0 || rest.replica.watches().has_work() || store.has_backlog() {
         return Ok(());
     }
-    checks.node_indexes[rest.node_index].v3.watches.check_idle(
+    checks.records[rest.node_index].v3.watches.check_idle(
         rest.node_index,
         store.v3_revision(),
         &checks.model.v3,

@@ -17,8 +17,8 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    pub(crate) fn of(asked: &Invocation) -> Self {
-        match asked {
+    pub(crate) fn of(invocation: &Invocation) -> Self {
+        match invocation {
             Invocation::Write(command) => {
                 call_in(command).map_or(Self::Write, |it| Self::of_v3(&it.request))
             }

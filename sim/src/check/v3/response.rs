@@ -38,7 +38,7 @@ impl Checks {
             false => Some((revision, self.expected_read(at, header.now, request))),
         };
 
-        let member = &self.node_indexes[node_index];
+        let member = &self.records[node_index];
         let is_retry = is_write && !self.model.is_done(at);
         // The model has no history limits, so A3 checks the member's floor instead.
         let is_dropped = reads_below(request, member.v3.floor.min(revision));

@@ -194,7 +194,7 @@ impl Checks {
             credit: credit.into(),
             ..Cursor::default()
         };
-        self.node_indexes[node_index]
+        self.records[node_index]
             .v3
             .watches
             .open
@@ -202,7 +202,7 @@ impl Checks {
     }
 
     pub(crate) fn v3_progress_requested(&mut self, node_index: usize, stream: u64, revision: i64) {
-        self.node_indexes[node_index]
+        self.records[node_index]
             .v3
             .watches
             .requested
@@ -212,7 +212,7 @@ impl Checks {
     /// D10: `seat` fails to read a history slice.
     pub(crate) fn history_unreadable(&mut self, node_index: usize) {
         self.streams.unreadable(node_index);
-        let cursors = self.node_indexes[node_index].v3.watches.open.values_mut();
+        let cursors = self.records[node_index].v3.watches.open.values_mut();
         cursors.for_each(|cursor| cursor.may_lose_history = true);
     }
 
@@ -230,7 +230,7 @@ impl Checks {
             update,
             ..
         } = notification;
-        let (member, model) = (&mut self.node_indexes[node_index].v3, &mut self.model);
+        let (member, model) = (&mut self.records[node_index].v3, &mut self.model);
         let watches = &mut member.watches;
         if let (None, &WatchUpdate::Progress { revision }) = (watch, update) {
             return watches.stream_progress(node_index, *stream, revision, &model.v3);

@@ -71,7 +71,7 @@ fn without_the_fault_nothing_is_lost() {
 }
 
 #[test]
-fn a_job_cut_short_took_place_up_to_some_operation() {
+fn an_interrupted_job_applies_a_prefix_of_its_operations() {
     let mut seen = BTreeSet::new();
     for seed in 0..100 {
         let disk = Rc::new(RefCell::new(Disk::default()));

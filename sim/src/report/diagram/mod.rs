@@ -57,9 +57,9 @@ pub fn page(options: &Options, report: &Report, replay: &str) -> String {
 fn data(options: &Options, report: &Report, replay: &str) -> String {
     let mut rows = Rows::default();
     let empty = Recording::default();
-    let film = match &report.scene {
+    let recording = match &report.scene {
         Timeline::Off => &empty,
-        Timeline::On(film) => film,
+        Timeline::On(recording) => recording,
     };
     rows.head("run", &json!(report.run.to_string()));
     rows.head("replay", &json!(replay));
@@ -76,35 +76,44 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
         "heartbeat",
         &json!(nanos(options.config.heartbeat_interval) / 1_000),
     );
-    rows.head("end", &json!(micros(film.now)));
-    rows.head("from", &json!(micros(film.span.from)));
+    rows.head("end", &json!(micros(recording.now)));
+    rows.head("from", &json!(micros(recording.span.from)));
     rows.head("steps", &json!(report.steps));
-    rows.head("failure", &failure(report, film));
+    rows.head("failure", &failure(report, recording));
     rows.head("counters", &json!(report.counters.to_string()));
     let faults = kinds().map(|kind| (kind.fault.to_string(), json!(kind.what)));
     rows.head("faults", &Value::Object(faults.collect()));
     rows.head("kinds", &json!(MESSAGE_KINDS));
-    rows.reel("messages", &film.messages, message);
-    rows.reel("standings", &film.standings, standing);
-    rows.reel("progress", &film.progress, progress);
-    rows.reel("writings", &film.writings, writing);
-    rows.reel("bands", &film.bands, band);
-    rows.reel("marks", &film.marks, mark);
-    rows.reel("transfers", &film.transfers, transfer);
-    rows.reel("notices", &film.notices, notice);
-    rows.list("operations", film.operations.values(), operation);
-    rows.list("entries", &film.entries, |words, (id, (text, key))| {
-        json!([id.index.0, id.term.0, words.place(text), words.place(key)])
-    });
+    rows.ring("messages", &recording.messages, message);
+    rows.ring("standings", &recording.standings, standing);
+    rows.ring("progress", &recording.progress, progress);
+    rows.ring("writings", &recording.writings, writing);
+    rows.ring("bands", &recording.bands, band);
+    rows.ring("marks", &recording.marks, mark);
+    rows.ring("transfers", &recording.transfers, transfer);
+    rows.ring("notices", &recording.notices, notice);
+    rows.list("operations", recording.operations.values(), operation);
+    rows.list(
+        "entries",
+        &recording.entries,
+        |strings, (id, (text, key))| {
+            json!([
+                id.index.0,
+                id.term.0,
+                strings.intern(text),
+                strings.intern(key)
+            ])
+        },
+    );
     rows.end()
 }
 
 /// The violation, and the event being handled when it was found.
-fn failure(report: &Report, film: &Recording) -> Value {
+fn failure(report: &Report, recording: &Recording) -> Value {
     let Some(failure) = &report.failure else {
         return Value::Null;
     };
-    let event = match &film.event {
+    let event = match &recording.event {
         None => String::new(),
         Some(Event::Deliver { to, from, .. }) => format!("n{to} receives from n{from}"),
         Some(event) => labels::cut(format!("{event:?}")),
@@ -116,7 +125,7 @@ fn failure(report: &Report, film: &Recording) -> Value {
         "step": failure.step,
         "time": micros(failure.time),
         // The step under which that event is recorded.
-        "began": film.step,
+        "began": recording.step,
         "event": event,
     })
 }
@@ -125,24 +134,24 @@ fn failure(report: &Report, film: &Recording) -> Value {
 #[derive(Default)]
 struct Rows {
     out: String,
-    words: StringTable,
+    strings: StringTable,
 }
 
 #[derive(Default)]
 struct StringTable {
-    places: BTreeMap<String, usize>,
+    positions: BTreeMap<String, usize>,
     list: Vec<String>,
 }
 
 impl StringTable {
-    fn place(&mut self, text: &str) -> usize {
-        if let Some(&place) = self.places.get(text) {
-            return place;
+    fn intern(&mut self, text: &str) -> usize {
+        if let Some(&position) = self.positions.get(text) {
+            return position;
         }
-        let place = self.list.len();
-        self.places.insert(text.to_owned(), place);
+        let position = self.list.len();
+        self.positions.insert(text.to_owned(), position);
         self.list.push(text.to_owned());
-        place
+        position
     }
 }
 
@@ -155,27 +164,27 @@ impl Rows {
     fn list<T>(
         &mut self,
         name: &str,
-        things: impl IntoIterator<Item = T>,
+        items: impl IntoIterator<Item = T>,
         row: impl Fn(&mut StringTable, T) -> Value,
     ) {
         self.out.push_str(&format!(",\n\"{name}\":["));
         let mut comma = "";
-        for thing in things {
-            let row = row(&mut self.words, thing);
+        for item in items {
+            let row = row(&mut self.strings, item);
             self.out.push_str(&format!("{comma}{row}"));
             comma = ",";
         }
         self.out.push(']');
     }
 
-    fn reel<T>(&mut self, name: &str, reel: &Ring<T>, row: fn(&mut StringTable, &T) -> Value) {
-        self.list(name, reel.iter(), row);
-        self.head(&format!("{name}_dropped"), &json!(reel.dropped()));
+    fn ring<T>(&mut self, name: &str, ring: &Ring<T>, row: fn(&mut StringTable, &T) -> Value) {
+        self.list(name, ring.iter(), row);
+        self.head(&format!("{name}_dropped"), &json!(ring.dropped()));
     }
 
     fn end(mut self) -> String {
-        let words = json!(self.words.list);
-        self.head("words", &words);
+        let strings = json!(self.strings.list);
+        self.head("words", &strings);
         self.out.push_str("\n}");
         self.out.replace('<', "\\u003c")
     }
@@ -190,7 +199,7 @@ fn maybe(time: Option<Time>) -> Value {
     time.map_or(json!(-1), |time| json!(micros(time)))
 }
 
-fn message(words: &mut StringTable, message: &Message) -> Value {
+fn message(strings: &mut StringTable, message: &Message) -> Value {
     let Message {
         from,
         to,
@@ -204,13 +213,13 @@ fn message(words: &mut StringTable, message: &Message) -> Value {
         fate,
     } = message;
     let (sent, arrived) = (micros(*sent), maybe(*arrived));
-    let (text, fate) = (words.place(text), words.place(fate));
+    let (text, fate) = (strings.intern(text), strings.intern(fate));
     json!([
         from, to, sent, arrived, step, kind, term, text, after, through, fate
     ])
 }
 
-fn standing(words: &mut StringTable, change: &Change<Standing>) -> Value {
+fn standing(strings: &mut StringTable, change: &Change<Standing>) -> Value {
     let Change {
         seat: node_index,
         at,
@@ -237,11 +246,11 @@ fn standing(words: &mut StringTable, change: &Change<Standing>) -> Value {
         now.term,
         vote,
         leader,
-        words.place(why)
+        strings.intern(why)
     ])
 }
 
-fn progress(words: &mut StringTable, change: &Change<Progress>) -> Value {
+fn progress(strings: &mut StringTable, change: &Change<Progress>) -> Value {
     let Change {
         seat: node_index,
         at,
@@ -258,11 +267,11 @@ fn progress(words: &mut StringTable, change: &Change<Progress>) -> Value {
         now.persisted,
         now.committed,
         now.applied,
-        words.place(why)
+        strings.intern(why)
     ])
 }
 
-fn writing(words: &mut StringTable, writing: &Writing) -> Value {
+fn writing(strings: &mut StringTable, writing: &Writing) -> Value {
     let job = match writing.job {
         Job::Log => 0,
         Job::Checkpoint => 1,
@@ -277,21 +286,21 @@ fn writing(words: &mut StringTable, writing: &Writing) -> Value {
         maybe(writing.to),
         writing.step,
         writing.ended,
-        words.place(&writing.text),
+        strings.intern(&writing.text),
         after,
         through,
         u8::from(writing.durable)
     ])
 }
 
-fn band(words: &mut StringTable, band: &Band) -> Value {
+fn band(strings: &mut StringTable, band: &Band) -> Value {
     let to = (band.to < Time(u64::MAX)).then_some(band.to);
-    let fault = words.place(&band.fault.to_string());
-    let text = words.place(&band.text);
+    let fault = strings.intern(&band.fault.to_string());
+    let text = strings.intern(&band.text);
     json!([band.seat, fault, micros(band.from), maybe(to), text])
 }
 
-fn mark(words: &mut StringTable, mark: &Mark) -> Value {
+fn mark(strings: &mut StringTable, mark: &Mark) -> Value {
     let sign = match mark.sign {
         Sign::Strike => 0,
         Sign::Installed => 1,
@@ -303,11 +312,11 @@ fn mark(words: &mut StringTable, mark: &Mark) -> Value {
         node_index,
         micros(mark.at),
         mark.step,
-        words.place(&mark.text)
+        strings.intern(&mark.text)
     ])
 }
 
-fn transfer(words: &mut StringTable, transfer: &Transfer) -> Value {
+fn transfer(strings: &mut StringTable, transfer: &Transfer) -> Value {
     json!([
         transfer.from,
         transfer.to,
@@ -315,24 +324,24 @@ fn transfer(words: &mut StringTable, transfer: &Transfer) -> Value {
         maybe(transfer.ended),
         transfer.step,
         u8::from(transfer.arrived),
-        words.place(&transfer.text)
+        strings.intern(&transfer.text)
     ])
 }
 
-fn notice(words: &mut StringTable, notice: &Notice) -> Value {
-    let text = words.place(&notice.text);
+fn notice(strings: &mut StringTable, notice: &Notice) -> Value {
+    let text = strings.intern(&notice.text);
     let (at, index) = (micros(notice.at), notice.index);
     json!([notice.client, notice.seat, at, notice.step, text, index])
 }
 
-fn operation(words: &mut StringTable, operation: &Operation) -> Value {
+fn operation(strings: &mut StringTable, operation: &Operation) -> Value {
     let outcome = match operation.outcome {
         Outcome::Open => 0,
         Outcome::Done => 1,
         Outcome::Refused => 2,
         Outcome::Unknown => 3,
     };
-    let tries: Vec<_> = operation.tries.iter().map(|t| tried(words, t)).collect();
+    let tries: Vec<_> = operation.tries.iter().map(|t| tried(strings, t)).collect();
     json!([
         operation.client,
         operation.number & u64::from(u32::MAX),
@@ -340,24 +349,24 @@ fn operation(words: &mut StringTable, operation: &Operation) -> Value {
         maybe(operation.over),
         operation.step,
         u8::from(operation.writes),
-        words.place(&operation.asked),
-        words.place(&operation.key),
+        strings.intern(&operation.asked),
+        strings.intern(&operation.key),
         outcome,
-        words.place(&operation.answer),
+        strings.intern(&operation.answer),
         operation.at.map_or(0, |at| at.index.0),
         operation.at.map_or(0, |at| at.term.0),
         tries
     ])
 }
 
-fn tried(words: &mut StringTable, tried: &Try) -> Value {
+fn tried(strings: &mut StringTable, tried: &Try) -> Value {
     json!([
         tried.seat,
         micros(tried.asked),
         maybe(tried.arrived),
         maybe(tried.answered),
         maybe(tried.ended),
-        words.place(&tried.text)
+        strings.intern(&tried.text)
     ])
 }
 
@@ -386,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_holds_the_run_and_needs_nothing_else() {
+    fn a_page_is_self_contained() {
         let (options, report) = report(3, 6_000);
         let page = page(&options, &report, "again");
         let data = data_in(&page);
@@ -411,20 +420,20 @@ mod tests {
     }
 
     #[test]
-    fn no_value_ends_the_script_it_stands_in() {
+    fn no_value_can_close_the_script_element() {
         let (options, mut report) = report(3, 500);
         let bad = "</script><script>alert(1)</script><!--data-->\u{2028}\"\\";
-        let Timeline::On(film) = &mut report.scene else {
+        let Timeline::On(recording) = &mut report.scene else {
             panic!("it was looked at");
         };
-        film.mark(Sign::Strike, Some(0), bad.to_owned());
+        recording.mark(Sign::Strike, Some(0), bad.to_owned());
         let page = page(&options, &report, bad);
         assert_eq!(page.matches("</script").count(), 2);
         assert_eq!(page.matches("<script").count(), 2);
         let data = data_in(&page);
         assert_eq!(data["replay"], json!(bad));
-        let words = data["words"].as_array().expect("words");
-        assert!(words.contains(&json!(bad)));
+        let strings = data["words"].as_array().expect("words");
+        assert!(strings.contains(&json!(bad)));
     }
 
     #[test]

@@ -41,9 +41,9 @@ impl Cluster {
     ///
     /// [`ClientHistory::hands_in`]: crate::check::linearizability::ClientHistory::hands_in
     pub(super) fn handed(&self, request: RequestId) -> Option<u64> {
-        let place = usize::try_from(request.0).expect("there are few");
-        let is_write = |asked: &&Invocation| matches!(asked, Invocation::Write(_));
-        let before = self.operations[..place].iter().filter(is_write).count();
-        is_write(&&self.operations[place]).then_some(before as u64)
+        let position = usize::try_from(request.0).expect("there are few");
+        let is_write = |invocation: &&Invocation| matches!(invocation, Invocation::Write(_));
+        let before = self.operations[..position].iter().filter(is_write).count();
+        is_write(&&self.operations[position]).then_some(before as u64)
     }
 }

@@ -152,8 +152,8 @@ mod tests {
                 ..thing()
             }));
         }
-        for (place, one) in found.iter().enumerate() {
-            assert!(!found[..place].contains(one));
+        for (position, one) in found.iter().enumerate() {
+            assert!(!found[..position].contains(one));
         }
     }
 }

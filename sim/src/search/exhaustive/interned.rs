@@ -19,10 +19,10 @@ impl<K: Eq + Hash, T: ?Sized> Interned<K, T> {
         }
     }
 
-    /// Returns the ID for `key`, interning `thing` if the key is new.
-    pub(super) fn name(&mut self, key: K, thing: impl FnOnce() -> Rc<T>) -> u32 {
+    /// Returns the ID for `key`, interning `item` if the key is new.
+    pub(super) fn name(&mut self, key: K, item: impl FnOnce() -> Rc<T>) -> u32 {
         *self.names.entry(key).or_insert_with(|| {
-            self.things.push(thing());
+            self.things.push(item());
             u32::try_from(self.things.len() - 1).expect("fewer than fit in memory")
         })
     }

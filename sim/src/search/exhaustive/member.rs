@@ -193,14 +193,14 @@ impl Member {
 
     fn asked(&mut self, cluster: &Cluster, operation: usize, checks: &mut Checks) {
         let request = RequestId(operation as u64);
-        let asked = &cluster.operations[operation];
+        let invocation = &cluster.operations[operation];
         if checks.are_on() {
-            checks.witness.asks(request.0, asked.clone());
-            if let Invocation::Write(command) = asked {
+            checks.witness.asks(request.0, invocation.clone());
+            if let Invocation::Write(command) = invocation {
                 checks.witness.hands_in(command);
             }
         }
-        match asked {
+        match invocation {
             Invocation::Write(command) => {
                 let command = (**command).clone();
                 self.step(Input::Propose { request, command });
@@ -315,11 +315,11 @@ impl Member {
             }
             Output::Reply { .. } | Output::Free(_) => Ok(()),
             Output::Fault { peer, fault } => {
-                let what = format!(
+                let description = format!(
                     "n{node_index} reports a protocol violation by n{}: {fault}",
                     cluster.node_index_of(peer)
                 );
-                Err(Violation::new("peer-fault", &[node_index], what))
+                Err(Violation::new("peer-fault", &[node_index], description))
             }
             // The search delivers snapshots on its own.
             Output::SendSnapshot { .. } => Ok(()),
@@ -328,11 +328,11 @@ impl Member {
                 Ok(())
             }
             _ => {
-                let what = format!(
+                let description = format!(
                     "unexpected output in an exhaustive search: {}",
                     output_line(node_index, &output)
                 );
-                Err(Violation::new("search", &[node_index], what))
+                Err(Violation::new("search", &[node_index], description))
             }
         }
     }
@@ -361,9 +361,9 @@ impl Disk {
 
     fn take_received(&mut self, last: LogId) -> Rc<Store> {
         let mut received = self.received.iter();
-        let place = received.position(|store| store.applied() == last);
+        let position = received.position(|store| store.applied() == last);
         self.received
-            .remove(place.expect("it speaks of what it was given"))
+            .remove(position.expect("it speaks of what it was given"))
     }
 }
 
@@ -405,8 +405,8 @@ fn open(cluster: &Cluster, node_index: usize, disk: &Disk, now: Instant, starts:
 
 fn through_codec(node_index: usize, message: &Message) -> Result<Message, Violation> {
     decode_message(&encode_message(message)).map_err(|error| {
-        let what = format!("cannot decode a message to n{node_index}: {error}");
-        Violation::new("codec", &[node_index], what)
+        let description = format!("cannot decode a message to n{node_index}: {error}");
+        Violation::new("codec", &[node_index], description)
     })
 }
 

@@ -251,11 +251,11 @@ impl Search {
         next.inboxes[node_index] = self.inbox_after(&state, node_index, event, step.member);
         for &(to, message) in &step.sent {
             let inbox = self.inboxes.get(next.inboxes[to]);
-            if let Err(place) = inbox.binary_search(&message)
+            if let Err(position) = inbox.binary_search(&message)
                 && !self.is_lost(message, next.members[to])
             {
                 let mut inbox = inbox.to_vec();
-                inbox.insert(place, message);
+                inbox.insert(position, message);
                 next.inboxes[to] = self.keep_inbox(inbox);
             }
         }
@@ -561,9 +561,13 @@ impl Search {
             let member = &mut members[node_index];
             // The last event repeats the known violation.
             let _ = self.happens(member, node_index, event, &mut checks, &mut outcome);
-            let mut told = outcome.lines.unwrap_or_default().into_iter();
-            lines.extend(told.next().map(|line| format!("{:>3}. {line}", number + 1)));
-            lines.extend(told.map(|line| format!("       {line}")));
+            let mut descriptions = outcome.lines.unwrap_or_default().into_iter();
+            lines.extend(
+                descriptions
+                    .next()
+                    .map(|line| format!("{:>3}. {line}", number + 1)),
+            );
+            lines.extend(descriptions.map(|line| format!("       {line}")));
         }
         Failure {
             violation,

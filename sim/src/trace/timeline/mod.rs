@@ -399,8 +399,8 @@ impl Recording {
 
     /// Returns an attempt of operation `number`, counted from 1.
     pub(crate) fn attempt(&mut self, number: u64, attempt: u64) -> Option<&mut Try> {
-        let place = usize::try_from(attempt).ok()?.checked_sub(1)?;
-        self.operation(number)?.tries.get_mut(place)
+        let position = usize::try_from(attempt).ok()?.checked_sub(1)?;
+        self.operation(number)?.tries.get_mut(position)
     }
 
     /// Ends the recording, keeping unfinished items as open-ended.
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_band_lies_until_its_fault_ends() {
+    fn a_band_lasts_until_its_fault_ends() {
         let mut film = film();
         let lying = |until| vec![((Fault::N6, 0, Time(1)), Time(until), String::new())];
         film.now = Time(1);

@@ -28,12 +28,12 @@ impl<T> Ring<T> {
         }
     }
 
-    pub(super) fn push(&mut self, thing: T) {
+    pub(super) fn push(&mut self, item: T) {
         if self.kept.len() == self.max {
             self.kept.pop_front();
             self.dropped += 1;
         }
-        self.kept.push_back(thing);
+        self.kept.push_back(item);
     }
 
     /// The retained items, oldest first.

@@ -143,7 +143,8 @@ impl Drill<'_> {
         let offer = self.receiver.on_header(&header, &local, available)?;
         if let (Some(build), SnapshotReply::From { have, .. }) = (offer.build, &offer.reply) {
             let files = (0..).zip(&build.slices);
-            let sent = files.filter(|(place, file)| file.bytes.is_some() && !have.contains(place));
+            let sent =
+                files.filter(|(position, file)| file.bytes.is_some() && !have.contains(position));
             self.requested = sent.map(|(_, file)| file.id).collect();
             self.incoming = Some(Incoming::building(build));
         }

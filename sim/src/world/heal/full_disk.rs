@@ -151,9 +151,9 @@ impl World {
     /// Fills the disk of `seat`, leaving `segments` for votes. In a two-member cluster, neither can
     /// lead without the other's vote.
     pub(super) fn fill(&mut self, node_index: usize, segments: usize) -> Verdict {
-        let room = self.room(segments);
+        let capacity = self.room(segments);
         let node = &mut self.nodes[node_index];
-        node.disk.borrow_mut().fill(room);
+        node.disk.borrow_mut().fill(capacity);
         if let Some(process) = node.process_mut() {
             process.backlog.push_back(LogTask::NoRoom);
         }

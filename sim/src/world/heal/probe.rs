@@ -33,7 +33,7 @@ impl World {
         };
         // A member that has reached this index must serve the local read without waiting.
         let at_least = self.clients[self.options.clients].memory.revision;
-        let asked = match heal.probes {
+        let invocation = match heal.probes {
             0 => self.fresh(self.options.clients),
             // Keep a TTL alive while the core is observed.
             2 => self.long_lived(),
@@ -46,7 +46,7 @@ impl World {
                 },
             }),
         };
-        self.send_probe(asked, node_index);
+        self.send_probe(invocation, node_index);
     }
 
     /// A unique write by `client`. Every second client adds a request ID. A probe has none, so that

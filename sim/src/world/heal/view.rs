@@ -88,8 +88,8 @@ impl World {
                 .pending
                 .as_ref()
                 .filter(|p| node_indexes.contains(&p.seat))?;
-            let what = format!("client {} waits for {pending:?}", client.number);
-            Some((pending.seat, what))
+            let description = format!("client {} waits for {pending:?}", client.number);
+            Some((pending.seat, description))
         });
         client.or_else(|| {
             node_indexes.iter().find_map(|&node_index| {

@@ -58,8 +58,8 @@ impl World {
             };
             let (replica, checks) = (&process.replica, &mut self.checks);
             let input = match message {
-                Outgoing::Submit(operation, asked) => {
-                    self.submit_request(node_index, operation, asked)?;
+                Outgoing::Submit(operation, invocation) => {
+                    self.submit_request(node_index, operation, invocation)?;
                     continue;
                 }
                 Outgoing::Open(watch, filter, credit) => {

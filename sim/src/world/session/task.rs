@@ -70,9 +70,9 @@ impl<'a> Context<'a> {
         self.truth.map_or(Ok(()), check)
     }
 
-    pub(super) fn submit(&mut self, asked: Invocation) {
+    pub(super) fn submit(&mut self, invocation: Invocation) {
         let operation = self.link.next_id();
-        self.link.post(Outgoing::Submit(operation, asked));
+        self.link.post(Outgoing::Submit(operation, invocation));
     }
 
     pub(super) fn mark_if(&mut self, is_reached: bool, mark: CoverageMark) {
@@ -120,8 +120,8 @@ impl Task {
                 return Ok(flow);
             }
         }
-        let what = format!("livelock: {:?} with {:?}", self.job, self.request);
-        Err(Violation::new("U4", &[self.node_index], what))
+        let description = format!("livelock: {:?} with {:?}", self.job, self.request);
+        Err(Violation::new("U4", &[self.node_index], description))
     }
 
     /// The v2 watch that the task has open at its member.

@@ -33,8 +33,8 @@ pub(super) fn check(
         if let Some(revision) = created_revision(record, log)
             && let Some(other) = acknowledged.insert(revision, record)
         {
-            let what = format!("two writes created revision {revision}: {other}; {record}");
-            return Err(Violation::new("A1", &[], what));
+            let description = format!("two writes created revision {revision}: {other}; {record}");
+            return Err(Violation::new("A1", &[], description));
         }
         if let Call::V2Set { key, value, ttl } = &record.call {
             v2_deadlines.extend(ttl.map(|ttl| ((key, value), record.invoked + ttl)));

@@ -83,8 +83,8 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
     }
 }
 
-fn fail(id: &'static str, what: String) -> Verdict {
-    Err(Violation::new(id, &[], what))
+fn fail(id: &'static str, description: String) -> Verdict {
+    Err(Violation::new(id, &[], description))
 }
 
 /// The revision that an acknowledged write created.

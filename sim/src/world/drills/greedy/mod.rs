@@ -171,9 +171,9 @@ impl Drill {
         terms.max().unwrap_or_default()
     }
 
-    fn check(&self, holds: bool, what: impl FnOnce() -> String) -> Verdict {
+    fn check(&self, holds: bool, description: impl FnOnce() -> String) -> Verdict {
         ensure(holds, "B9", &[self.member], || {
-            format!("the greedy load {:?} {}", self.load, what())
+            format!("the greedy load {:?} {}", self.load, description())
         })
     }
 }
