@@ -146,7 +146,8 @@ fn checkpoint_time(node: &Node) -> Duration {
 }
 
 fn any_keys(rng: &mut Rng, keys: usize, count: usize) -> impl Iterator<Item = usize> + '_ {
-    (0..count).map(move |_| usize::try_from(rng.below(keys as u64)).expect("below a size"))
+    (0..count)
+        .map(move |_| usize::try_from(rng.below(keys as u64)).expect("a key number fits usize"))
 }
 
 /// The bytes that this process has written to disk, from proc(5), or zero if unavailable.

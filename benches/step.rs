@@ -25,7 +25,10 @@ fn puts(criterion: &mut Criterion) {
                 bencher.iter_batched(setup, run, BatchSize::SmallInput);
             });
             let status = cluster.status();
-            assert_eq!(status.applied.index, status.committed, "left behind");
+            assert_eq!(
+                status.applied.index, status.committed,
+                "committed entries are not applied"
+            );
         }
         group.finish();
     }

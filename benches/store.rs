@@ -19,7 +19,8 @@ fn sizes(criterion: &mut Criterion) {
     for keys in sizes {
         let mut applier = Applier::new(keys, VALUE_BYTES);
         let mut rng = Rng::new(1);
-        let mut any = move || usize::try_from(rng.below(keys as u64)).expect("below a size");
+        let mut any =
+            move || usize::try_from(rng.below(keys as u64)).expect("a key number fits usize");
         let mut group = criterion.benchmark_group(format!("store/{keys} keys"));
         let mut count = 0;
         group.throughput(Throughput::Elements(1));

@@ -1,4 +1,4 @@
-//! What it costs to append a batch to the log: in memory, where only the format counts, and on the
+//! Measures appending a batch to the log: in memory, where only encoding takes time, and on the
 //! disk of the temporary directory, with its fdatasync.
 
 use criterion::measurement::WallTime;
@@ -40,13 +40,13 @@ fn append<F: Files>(group: &mut BenchmarkGroup<'_, WallTime>, files: F, batch: u
             for _ in 0..times {
                 let write = log.next(batch);
                 let began = std::time::Instant::now();
-                wal.append(&write).expect("a disk with room");
+                wal.append(&write).expect("the disk has space");
                 spent += began.elapsed();
                 if log.trim_due() {
-                    wal.trim(log.last.index).expect("a disk with room");
+                    wal.trim(log.last.index).expect("the disk has space");
                 }
                 // As the log thread does between appends.
-                wal.prepare().expect("a disk with room");
+                wal.prepare().expect("the disk has space");
             }
             spent
         });

@@ -44,7 +44,7 @@ fn live(criterion: &mut Criterion) {
                     watches.applied(&applier.store);
                     let delivered = tell(&mut watches, &applier);
                     spent += began.elapsed();
-                    assert_eq!(delivered, on_key, "each once");
+                    assert_eq!(delivered, on_key, "each event is delivered once");
                     count += 1;
                     if count % CHECKPOINT_PUTS == 0 {
                         applier.checkpoint();

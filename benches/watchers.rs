@@ -74,7 +74,9 @@ impl Tally {
         Rc::new(Self {
             sent: RefCell::default(),
             got: RefCell::default(),
-            latency: RefCell::new(Histogram::new(3).expect("three digits are allowed")),
+            latency: RefCell::new(
+                Histogram::new(3).expect("three significant digits are supported"),
+            ),
             watchers,
             done: Cell::new(0),
             more: Notify::new(),

@@ -10,7 +10,7 @@ use crate::server::{Server, etcd_binary, free_address, quorate_binary};
 /// A cluster of processes on loopback, killed on drop.
 #[derive(Debug)]
 pub struct Cluster {
-    /// Its members.
+    /// The members.
     pub members: Vec<Server>,
 }
 
@@ -20,7 +20,7 @@ impl Cluster {
     /// Starts three members of this project, built in release mode.
     ///
     /// # Errors
-    /// If they cannot be built, or do not answer within 30 seconds.
+    /// If the members cannot be built, or do not respond within 30 seconds.
     pub fn quorate(flags: &[&str]) -> io::Result<Self> {
         Self::start(&quorate_binary()?, "quorate", flags)
     }
@@ -28,7 +28,7 @@ impl Cluster {
     /// Starts three members of another build of this project.
     ///
     /// # Errors
-    /// If they do not answer within 30 seconds.
+    /// If the members do not respond within 30 seconds.
     pub fn build(program: &Path, name: &str) -> io::Result<Self> {
         Self::start(program, name, &[])
     }
@@ -36,7 +36,7 @@ impl Cluster {
     /// Starts three members of the `etcd` on `PATH`, if there is one.
     ///
     /// # Errors
-    /// If they do not answer within 30 seconds.
+    /// If the members do not respond within 30 seconds.
     pub fn etcd() -> io::Result<Option<Self>> {
         let flags = ["--enable-v2=true", "--log-level=error"];
         let cluster = etcd_binary().map(|program| Self::start(&program, "etcd", &flags));
@@ -80,7 +80,7 @@ impl Cluster {
     /// Starts up to three members of a program that takes etcd's flags.
     ///
     /// # Errors
-    /// If they are not healthy within 30 seconds.
+    /// If the members are not healthy within 30 seconds.
     pub fn of_size(size: usize, program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
         let mut peers = Vec::new();
         for name in NAMES.into_iter().take(size) {

@@ -15,7 +15,7 @@ pub struct Server {
     directory: PathBuf,
     program: PathBuf,
     arguments: Vec<String>,
-    /// Its client address.
+    /// The client address.
     pub address: SocketAddr,
 }
 
@@ -23,7 +23,7 @@ impl Server {
     /// Starts this project's server, built in release mode.
     ///
     /// # Errors
-    /// If it cannot be built, or does not answer within 30 seconds.
+    /// If the server cannot be built, or does not respond within 30 seconds.
     pub fn quorate(name: &str, flags: &[&str]) -> io::Result<Self> {
         let mut arguments = vec!["--name".to_owned(), "bench".to_owned()];
         arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
@@ -33,7 +33,7 @@ impl Server {
     /// Starts another build of this project's server.
     ///
     /// # Errors
-    /// If it does not answer within 30 seconds.
+    /// If the server does not respond within 30 seconds.
     pub fn build(program: &Path, name: &str) -> io::Result<Self> {
         let arguments = vec!["--name=bench".to_owned()];
         Self::start(program.to_owned(), name, arguments)
@@ -42,7 +42,7 @@ impl Server {
     /// Starts the `etcd` on `PATH`, if there is one.
     ///
     /// # Errors
-    /// If it is there but does not answer within 30 seconds.
+    /// If etcd is installed but does not respond within 30 seconds.
     pub fn etcd(name: &str) -> io::Result<Option<Self>> {
         let Some(program) = etcd_binary() else {
             return Ok(None);
@@ -92,7 +92,7 @@ impl Server {
     /// is healthy.
     ///
     /// # Errors
-    /// If it does not come up again.
+    /// If the server does not come up again.
     pub fn restart(&mut self) -> io::Result<Duration> {
         self.kill()?;
         let began = Instant::now();
@@ -126,10 +126,10 @@ impl Server {
         self.child.wait().map(drop)
     }
 
-    /// Starts it again after [`Server::kill`], and does not wait until it answers.
+    /// Restarts the server after [`Server::kill`], without waiting until it is healthy.
     ///
     /// # Errors
-    /// If it cannot be started.
+    /// If the server cannot be started.
     pub fn revive(&mut self) -> io::Result<()> {
         self.child = spawn(&self.program, &self.arguments, &self.directory)?;
         Ok(())
@@ -160,7 +160,7 @@ impl Server {
     /// Whether this member is the leader.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the server does not respond.
     pub fn leads(&self) -> io::Result<bool> {
         Ok(self.get("/v2/stats/self")?.contains("StateLeader"))
     }
@@ -168,7 +168,7 @@ impl Server {
     /// The last entry it has applied.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the server does not respond.
     pub fn applied(&self) -> io::Result<u64> {
         let text = self.get("/debug/vars")?;
         let after = text.split("\"applied\":").nth(1).unwrap_or_default();

@@ -184,7 +184,7 @@ pub fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, DecodeError> {
     let Some(length) = bytes.get(2..CHECKSUM_AT) else {
         return Ok(None);
     };
-    let length = u32::from_le_bytes(length.try_into().expect("four bytes were asked for"));
+    let length = u32::from_le_bytes(length.try_into().expect("the slice has four bytes"));
     match usize::try_from(length) {
         Ok(body) if body <= FRAME_BYTES_MAX - HEADER_BYTES => Ok(Some(HEADER_BYTES + body)),
         Ok(_) | Err(_) => Err(DecodeError::TooLong),

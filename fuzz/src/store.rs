@@ -253,7 +253,7 @@ impl Harness {
                     assert!(self.watchers.contains_key(&watch), "{watch} is not open");
                 }
                 Some(WatchOutput::Notify { watches, event }) => {
-                    assert!(!watches.is_empty(), "an event for nobody");
+                    assert!(!watches.is_empty(), "an event without watches");
                     for watch in watches {
                         let watcher = self.watchers.get_mut(&watch).expect("an open watch");
                         assert!(watcher.credit > 0, "{watch} has no credit");
@@ -285,7 +285,7 @@ impl Harness {
     fn check(&self) {
         let hash = self.store.hash();
         assert_eq!(hash, self.store.recompute_hash(), "a wrong hash");
-        assert_eq!(hash, self.loaded.hash(), "loaded, it went another way");
+        assert_eq!(hash, self.loaded.hash(), "the reloaded store diverged");
         assert_eq!(self.watches.len(), self.watchers.len(), "watches are lost");
         let (oldest, revision) = (self.store.oldest(), self.store.revision());
         assert!(oldest <= revision.next(), "history begins in the future");

@@ -104,7 +104,7 @@ pub(crate) async fn start_in(
         .spawn(member)
         .map_err(|e| StartError::io("start a thread for", &path, e))?;
     let started = start.await;
-    let node = started.expect("the thread of a member says how its start ended")?;
+    let node = started.expect("the member's thread reports the result of startup")?;
     Ok((node, running))
 }
 
@@ -381,7 +381,7 @@ fn close_transport(transport: Transport, runtime: &Handle) {
     let _ = ended.recv_timeout(CLOSE_TIMEOUT);
 }
 
-/// Waits up to `patience` for all `threads` to finish, and returns whether they did.
+/// Waits up to `timeout` for all `threads` to finish, and returns whether they did.
 fn end_in_time(threads: &[JoinHandle<()>], timeout: Duration) -> bool {
     const PAUSE: Duration = Duration::from_millis(2);
     let end = Instant::now() + timeout;

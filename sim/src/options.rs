@@ -609,7 +609,7 @@ fn config(profile: Profile, draw: &mut Draw) -> Config {
 fn log_bytes(profile: Profile, draw: &mut Draw) -> Option<usize> {
     let is_low = draw.percent(50);
     let low = *draw.pick(&[1, 500, 2_000, 10_000]);
-    let entries = usize::try_from(draw.between(4, 20)).expect("a few");
+    let entries = usize::try_from(draw.between(4, 20)).expect("the count is small");
     if profile == Profile::Snap {
         return Some(entries * 120);
     }

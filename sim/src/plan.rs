@@ -357,7 +357,7 @@ mod tests {
             let run = Run { profile, seed: 5 };
             let (report, plan) = planned(Options::new(run), look());
             assert_eq!(report.failure.map(|failure| failure.violation), None);
-            let read = Plan::parse(&plan.to_string()).expect("it is a plan");
+            let read = Plan::parse(&plan.to_string()).expect("the plan parses");
             assert!(read == plan, "{run} is not read back");
             let again = run_plan(&read, look());
             assert_eq!(
@@ -394,7 +394,7 @@ mod tests {
         let bad = |change: fn(&mut Plan)| {
             let mut plan = plan.clone();
             change(&mut plan);
-            Plan::parse(&plan.to_string()).expect_err("it makes no sense")
+            Plan::parse(&plan.to_string()).expect_err("the plan is invalid")
         };
         bad(|plan| plan.format = 0);
         bad(|plan| plan.knobs.members = 0);

@@ -120,7 +120,7 @@ impl Draw {
 
     /// An index below `len`.
     pub fn place(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("a place below a usize")
+        usize::try_from(self.below(len as u64)).expect("the position fits usize")
     }
 
     /// True with a probability of `percent` percent.

@@ -30,7 +30,7 @@ pub struct Instrumentation {
     pub checks: bool,
     /// How many of the latest log lines are kept.
     pub lines: usize,
-    /// Stop after so many steps.
+    /// Stop after this many steps.
     pub until: Option<u64>,
     /// The span to record for a diagram.
     pub scene: Option<Span>,

@@ -10,7 +10,7 @@ fn check(arguments: &str, status: i32, expected_text: &str) {
     let ended = program
         .args(arguments.split(' '))
         .output()
-        .expect("it runs");
+        .expect("the process runs");
     let printed = String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text");
     assert_eq!(ended.status.code(), Some(status), "{printed}");
     assert!(printed.contains(expected_text), "{printed}");

@@ -99,7 +99,7 @@ fn every_profile_holds() {
     });
 }
 
-/// More damage than there are whole copies: members refuse to start, clusters stop, nobody lies.
+/// With no intact copy left, members may refuse to start, but never return wrong data.
 #[test]
 fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
     let profile = Profile::Beyond;
@@ -170,7 +170,7 @@ fn kept_plans_hold() {
 /// Whether `program`, a simulator, runs `name` as this process does.
 fn alike(program: &mut Command, name: Run) -> Result<(), String> {
     program.args(["run", &name.to_string(), "--hash"]);
-    let printed = program.output().expect("it runs");
+    let printed = program.output().expect("the process runs");
     let here = format!("{:032x}\n", run(name, Instrumentation::default()).hash);
     if printed.status.success() && printed.stdout.ends_with(here.as_bytes()) {
         return Ok(());

@@ -353,7 +353,7 @@ impl Bootstrap {
     }
 
     fn on_persisted(&mut self) {
-        let written = self.writing.take().expect("a write was asked for");
+        let written = self.writing.take().expect("a write is in flight");
         self.durable = written;
         // Announce the newly durable state immediately.
         self.resend_at = Instant::default();
@@ -383,7 +383,7 @@ impl Bootstrap {
     }
 
     /// Completes bootstrap once the record is durable here and every other member has confirmed it.
-    /// A majority is not enough; see the module `birth`.
+    /// A majority is not enough; see the documentation of the `bootstrap` module.
     fn maybe_initialize(&mut self) {
         let Some(record) = &self.held.record else {
             return;

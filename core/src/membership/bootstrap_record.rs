@@ -38,7 +38,8 @@ impl BootstrapRecord {
     /// Creates a record from the initial members, given in any order.
     ///
     /// # Panics
-    /// If `founders` is empty or repeats a name. The caller must validate operator input first.
+    /// If `initial_members` is empty or repeats a name. The caller must validate operator input
+    /// first.
     #[must_use]
     pub fn new(token: String, mut initial_members: Vec<MemberIdentity>) -> Self {
         initial_members.sort();

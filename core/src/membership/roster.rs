@@ -147,7 +147,7 @@ impl Roster {
             .is_some_and(|entry| entry.node().is_none_or(|id| !self.removed.contains(&id)))
     }
 
-    /// Makes this member `node` of the cluster `birth`.
+    /// Makes this member `node` of the cluster `bootstrap`.
     pub fn initialize(
         &mut self,
         bootstrap: &BootstrapRecord,

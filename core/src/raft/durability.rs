@@ -288,7 +288,11 @@ mod tests {
         assert_eq!(disk.release(state(2)), None);
         disk.complete(WriteSeq(1));
         assert_eq!(disk.release(state(2)), Some((NodeId(2), Term(2), answer)));
-        assert_eq!(disk.release(state(2)), None, "said once");
+        assert_eq!(
+            disk.release(state(2)),
+            None,
+            "the state is released only once"
+        );
     }
 
     #[test]
@@ -330,7 +334,10 @@ mod tests {
         disk.complete(WriteSeq(1));
         assert!(!disk.is_sealed());
         disk.begin(Instant(0), state(1), nothing());
-        assert!(!disk.complete(WriteSeq(1)), "an older one, told again");
+        assert!(
+            !disk.complete(WriteSeq(1)),
+            "an earlier completion is ignored"
+        );
         assert!(!disk.is_sealed());
         disk.complete(WriteSeq(2));
         assert!(disk.is_sealed());

@@ -81,7 +81,7 @@ impl Log {
 
     /// Trims the first entry, which must exist.
     pub(super) fn forget_first(&mut self) {
-        let entry = self.entries.pop_front().expect("there is an entry");
+        let entry = self.entries.pop_front().expect("the log is not empty");
         self.bytes -= entry.weight();
         self.start = entry.id;
         self.start_stamp = entry.stamp;

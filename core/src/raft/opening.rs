@@ -78,7 +78,10 @@ impl Raft {
         // durable, so none was sent in it.
         let mut hard_state = opening.hard_state;
         if hard_state.term < last.term {
-            assert_eq!(last, opening.log_start, "an entry of a term never seen");
+            assert_eq!(
+                last, opening.log_start,
+                "the log has entries, but the term is unknown"
+            );
             hard_state = HardState {
                 term: last.term,
                 vote: None,

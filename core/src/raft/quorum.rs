@@ -26,7 +26,8 @@ pub(super) fn reached<T: Copy + Ord>(
     configuration: &Configuration,
     value: impl Fn(NodeId) -> T,
 ) -> T {
-    let staying = majority_reached(&configuration.voters, &value).expect("somebody votes");
+    let staying =
+        majority_reached(&configuration.voters, &value).expect("a configuration has a voter");
     match majority_reached(&configuration.outgoing, &value) {
         Some(going) => staying.min(going),
         None => staying,

@@ -26,7 +26,7 @@ pub(super) enum RoleState {
 #[derive(Clone, Debug)]
 pub(super) struct Following {
     pub(super) leader: NodeId,
-    /// When it was last heard from.
+    /// The last contact with the leader.
     pub(super) last_contact: Instant,
     /// The highest commit index that the leader has reported.
     pub(super) committed: Index,

@@ -96,7 +96,7 @@ impl Schedule {
     /// Records that the checkpoint in flight is durable.
     pub(super) fn succeeded(&mut self, applied: LogId) {
         let done = self.in_flight.take().map(|taken| taken.applied);
-        assert_eq!(done, Some(applied), "a checkpoint nobody asked for");
+        assert_eq!(done, Some(applied), "this checkpoint was not requested");
         self.failures = 0;
     }
 
@@ -198,6 +198,10 @@ mod tests {
             schedule.begin(AT);
             schedule.failed(seconds(100));
         }
-        assert_eq!(schedule.deadline(), Some(seconds(132)), "not for ever");
+        assert_eq!(
+            schedule.deadline(),
+            Some(seconds(132)),
+            "the delay is bounded"
+        );
     }
 }

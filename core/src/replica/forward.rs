@@ -108,7 +108,7 @@ impl Forwards {
             outcome,
         };
         let before = self.open.insert(request, open);
-        assert!(before.is_none(), "request {request} came twice");
+        assert!(before.is_none(), "duplicate request {request}");
     }
 
     /// Whether any write is due to be sent to `leader`. A change of leader makes all of them due.
@@ -147,7 +147,7 @@ impl Forwards {
             let transit = u32::try_from(self.bytes / self.bytes_per_timeout).unwrap_or(u32::MAX);
             let timeouts = transit.saturating_add(1 << doublings);
             self.schedule(request, now + self.timeout.saturating_mul(timeouts));
-            let open = self.open.get_mut(&request).expect("it is due");
+            let open = self.open.get_mut(&request).expect("a due request is open");
             open.attempts += 1;
         }
         batch
@@ -358,7 +358,11 @@ mod tests {
         assert_eq!(tickets(&forwards.next(now, 1 << 20, 2)), [3]);
         assert!(!forwards.are_due(now, LEADER));
         assert!(forwards.are_due(now, (Term(4), NodeId(3))));
-        assert_eq!(tickets(&forwards.next(now, 0, 9)), [1], "one at least");
+        assert_eq!(
+            tickets(&forwards.next(now, 0, 9)),
+            [1],
+            "a batch holds at least one write"
+        );
         assert_eq!(tickets(&forwards.next(now, 1 << 20, 9)), [2, 3]);
     }
 
@@ -377,7 +381,11 @@ mod tests {
         forwards.refused(RequestId(1), now);
         assert_eq!(forwards.deadline(), Some(now));
         forwards.proposed(RequestId(1));
-        assert_eq!(forwards.deadline(), None, "it is in this member's own log");
+        assert_eq!(
+            forwards.deadline(),
+            None,
+            "the write is in this member's log"
+        );
         assert!(forwards.are_due(now, (Term(9), NodeId(1))), "no longer");
     }
 

@@ -31,7 +31,7 @@ struct PendingRound {
 }
 
 impl Rounds {
-    /// `nonce` must be random. A request without a reply is resent after `patience`.
+    /// `nonce` must be random. A request without a reply is resent after `timeout`.
     pub(super) fn new(nonce: u64, timeout: Duration) -> Self {
         Self {
             waiting: BTreeMap::new(),
@@ -43,7 +43,7 @@ impl Rounds {
 
     pub(super) fn add(&mut self, request: RequestId, read: Read) {
         let before = self.waiting.insert(request, read);
-        assert_eq!(before, None, "request {request} asked twice");
+        assert_eq!(before, None, "duplicate request {request}");
     }
 
     /// Returns the nonce of the request to send to `leader` now, if any.

@@ -49,7 +49,7 @@ impl Requests {
         assert!(before.is_none(), "two proposals became entry {at}");
         self.places.insert(request, at);
         let (proposals, places) = (self.proposals.len(), self.places.len());
-        assert_eq!(proposals, places, "each proposal has a place");
+        assert_eq!(proposals, places, "each proposal has a log position");
     }
 
     /// Removes and returns the proposal for the committed entry `at`, if this member made it.
@@ -168,7 +168,7 @@ impl Requests {
             return Some((request, read));
         }
         let (waiting, reads) = (self.awaited.len(), self.reads());
-        assert_eq!(waiting, reads, "a question waits for one thing");
+        assert_eq!(waiting, reads, "each read waits for exactly one condition");
         None
     }
 

@@ -82,7 +82,7 @@ impl ColdSlices {
         self.queue.pop_front();
         let (events, used) = (None, self.uses);
         let old = self.slots.insert(slice, Slot { events, used });
-        assert!(old.is_none(), "slice {slice} is asked for twice");
+        assert!(old.is_none(), "slice {slice} is requested twice");
         Some(slice)
     }
 

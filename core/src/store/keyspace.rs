@@ -304,7 +304,7 @@ impl Keyspace {
         self.write_directory(tracker, path.as_key(), row);
     }
 
-    /// Removes an existing node and its subtree in O(log n). The descendants stay in the ledger
+    /// Removes an existing node and its subtree in O(log n). The descendants stay in the tracker
     /// until the caller passes each to [`write_off`](Self::write_off).
     pub(super) fn take(
         &mut self,
@@ -331,7 +331,7 @@ impl Keyspace {
         (RemovedNode::Directory(row), descendants.map(Box::new))
     }
 
-    /// Takes a removed descendant out of the ledger. If its path has been written again since, the
+    /// Takes a removed descendant out of the tracker. If its path has been written again since, the
     /// next checkpoint must keep the new row.
     pub(super) fn write_off(
         &mut self,

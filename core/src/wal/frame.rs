@@ -124,9 +124,9 @@ mod tests {
         let mut file = Vec::new();
         append(&mut file, 7, b"first");
         append(&mut file, 7, b"second, longer");
-        let first = parse(&file, 7, 0).expect("it is there");
+        let first = parse(&file, 7, 0).expect("the frame exists");
         assert_eq!((first.body, first.end), (b"first".as_slice(), 24));
-        let second = parse(&file, 7, 24).expect("it is there");
+        let second = parse(&file, 7, 24).expect("the frame exists");
         assert_eq!(
             (second.body, second.end),
             (b"second, longer".as_slice(), file.len())

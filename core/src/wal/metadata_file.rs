@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn every_flip_and_cut_is_seen() {
         let mut files = MemoryFiles::new();
-        store(&mut files, "identity", b"somebody").expect("there is room");
+        store(&mut files, "identity", b"somebody").expect("the disk has space");
         assert_eq!(load(&files, "identity"), Ok(b"somebody".to_vec()));
         let length = files.bytes("identity").len();
         for at in 0..length {
@@ -109,7 +109,7 @@ mod tests {
             let mut cut = files.clone();
             cut.cut("identity", at);
             for files in [flipped, cut] {
-                let error = load(&files, "identity").expect_err("it is damaged");
+                let error = load(&files, "identity").expect_err("the file is corrupt");
                 assert!(matches!(error, WalError::Damaged { file, .. } if file == "identity"));
             }
         }
@@ -122,8 +122,8 @@ mod tests {
     #[test]
     fn a_file_under_another_name_is_not_that_file() {
         let mut files = MemoryFiles::new();
-        store(&mut files, "version", b"1").expect("there is room");
-        files.rename("version", "birth").expect("it is there");
+        store(&mut files, "version", b"1").expect("the disk has space");
+        files.rename("version", "birth").expect("the file exists");
         assert!(matches!(
             load(&files, "birth"),
             Err(WalError::Damaged { .. })
@@ -139,7 +139,7 @@ mod tests {
         for changes in 0..6 {
             for kept in 0..16 {
                 let mut files = MemoryFiles::new();
-                store(&mut files, "birth", &[1; 700]).expect("there is room");
+                store(&mut files, "birth", &[1; 700]).expect("the disk has space");
                 files.fail_after(Some(changes));
                 let stored = store(&mut files, "birth", &[2; 700]);
                 let mut bits = kept;
@@ -149,7 +149,7 @@ mod tests {
                 });
                 let body = load(&files, "birth").expect("one of the two");
                 assert!(body == [1; 700] || body == [2; 700]);
-                assert!(stored.is_err() || body == [2; 700], "it was durable");
+                assert!(stored.is_err() || body == [2; 700], "synced data survives");
                 found[usize::from(body[0]) - 1] += 1;
             }
         }
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_full_disk_changes_nothing() {
         let mut files = MemoryFiles::new();
-        store(&mut files, "birth", b"old").expect("there is room");
+        store(&mut files, "birth", b"old").expect("the disk has space");
         files.set_capacity(Some(files.used()));
         assert_eq!(store(&mut files, "birth", b"new"), Err(WalError::Full));
         assert_eq!(load(&files, "birth"), Ok(b"old".to_vec()));

@@ -8,7 +8,7 @@
 //! | `wal.segments` | The ordered segment list, and the state at the start of the log |
 //! | `wal.seals` | The end of the log when it was last idle |
 //! | `slice.<revision>.<sub>` | A history slice; see [`slice`](mod@slice) |
-//! | Others | Metadata, replaced atomically; see [`small`] |
+//! | Others | Metadata, replaced atomically; see [`metadata_file`] |
 //!
 //! - Each frame's checksum covers its contents **and location** (file or segment generation, and
 //!   offset). Segments are recycled without clearing, because their old frames no longer verify.

@@ -86,7 +86,7 @@ impl Pool {
 
     /// Makes the first ready segment the active one, beginning at `start`.
     pub(super) fn enter_next(&mut self, start: Position) {
-        let listed = self.ready.pop_front().expect("a segment stands ready");
+        let listed = self.ready.pop_front().expect("a segment is preallocated");
         self.live.push_back(Live {
             listed,
             start,
@@ -175,7 +175,10 @@ impl Pool {
         disk: &mut Disk<F>,
         cut: Cut,
     ) -> Result<(), WalError> {
-        assert!(self.ready.is_empty(), "segments ready after damage");
+        assert!(
+            self.ready.is_empty(),
+            "preallocated segments remain after corruption"
+        );
         let tail = self.live.back_mut().expect("a log has a segment");
         let uncut = tail.listed.cut.replace(cut);
         if let Err(error) = self.add(disk, self.limits.segment_bytes) {

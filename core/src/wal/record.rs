@@ -145,7 +145,7 @@ impl<'a> Record<'a> {
         let entry_count = u32::from_le_bytes([fixed[4], fixed[5], fixed[6], fixed[7]]);
         let word = |number: usize| {
             let bytes = &fixed[8 * (number + 1)..8 * (number + 2)];
-            u64::from_le_bytes(bytes.try_into().expect("eight bytes were asked for"))
+            u64::from_le_bytes(bytes.try_into().expect("the slice has eight bytes"))
         };
         let before = word(5);
         let after = Position {

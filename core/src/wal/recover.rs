@@ -527,7 +527,7 @@ mod tests {
 
     /// Recovers a new log whose segment holds `bodies` as frames with valid checksums.
     fn recover(bodies: &[Vec<u8>]) -> Result<Recovered, WalError> {
-        let wal = Wal::create(MemoryFiles::new(), LIMITS, 0).expect("there is room");
+        let wal = Wal::create(MemoryFiles::new(), LIMITS, 0).expect("the disk has space");
         let mut files = wal.into_files();
         let mut segment = vec![0; EMPTY_BYTES];
         for body in bodies {
@@ -535,7 +535,7 @@ mod tests {
         }
         files
             .write_at(&segment_name(1), 0, &segment)
-            .expect("it is there");
+            .expect("the file exists");
         Wal::recover(files, LIMITS).map(|(_, recovered)| recovered)
     }
 
@@ -550,7 +550,7 @@ mod tests {
             };
             record::put_entry(&mut bytes, &entry);
         }
-        let count = u32::try_from(entries.len()).expect("a few");
+        let count = u32::try_from(entries.len()).expect("the count is small");
         let length = bytes.len();
         let chain = record::finish(&mut bytes, 0, kind, after, count);
         (bytes[frame::HEADER_BYTES..length].to_vec(), chain)
@@ -581,7 +581,7 @@ mod tests {
     fn a_later_batch_wins() {
         let found = second(|chain| position(2, 3, id(3, 2), chain), &[id(3, 2)]);
         let ids: Vec<_> = found
-            .expect("it is whole")
+            .expect("the data is intact")
             .entries
             .iter()
             .map(|entry| entry.id)
@@ -611,7 +611,7 @@ mod tests {
     #[test]
     fn a_batch_that_does_not_chain_is_corruption() {
         let found = second(|chain| position(2, 3, id(3, 2), chain ^ 1), &[id(3, 2)]);
-        let found = found.expect("what was before it can be read");
+        let found = found.expect("the records before it are readable");
         assert_eq!(found.damage.map(|damage| damage.held), Some(Index(2)));
         assert_eq!(found.held, Some(Index(2)));
         assert_eq!(
@@ -645,14 +645,14 @@ mod tests {
     #[test]
     fn records_cannot_be_forged_without_the_secret() {
         let forged = |guess: u64| {
-            let wal = Wal::create(MemoryFiles::new(), LIMITS, 7).expect("there is room");
+            let wal = Wal::create(MemoryFiles::new(), LIMITS, 7).expect("the disk has space");
             let mut files = wal.into_files();
             let (body, _) = body(Kind::Batch, &position(9, 9, id(9, 9), 0), &[id(9, 9)]);
             let mut segment = vec![0; 2 * EMPTY_BYTES];
             frame::append(&mut segment, first_generation(guess), &body);
             let name = segment_name(first_generation(7));
-            files.write_at(&name, 0, &segment).expect("it is there");
-            let (_, found) = Wal::recover(files, LIMITS).expect("there is a log");
+            files.write_at(&name, 0, &segment).expect("the file exists");
+            let (_, found) = Wal::recover(files, LIMITS).expect("a log is found");
             found.damage.is_some()
         };
         assert!(forged(7), "nothing is looked for");
@@ -665,7 +665,8 @@ mod tests {
             let mut rng = Rng::new(seed);
             let (mut good, _) = body(Kind::Batch, &position(1, 1, id(1, 1), 0), &[id(1, 1)]);
             for _ in 0..=rng.below(3) {
-                let at = usize::try_from(rng.below(good.len() as u64)).expect("it is small");
+                let at =
+                    usize::try_from(rng.below(good.len() as u64)).expect("the offset fits usize");
                 good[at] = rng.next_u64().to_le_bytes()[0] >> rng.below(8);
             }
             drop(recover(&[good.clone(), good]));

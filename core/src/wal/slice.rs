@@ -177,13 +177,13 @@ mod tests {
     fn written() -> MemoryFiles {
         let mut files = MemoryFiles::new();
         let records = [b"one".to_vec(), vec![], vec![7; 100]];
-        write(&mut files, ID, &records).expect("there is room");
+        write(&mut files, ID, &records).expect("the disk has space");
         files
     }
 
     #[test]
     fn written_data_is_read_back() {
-        let read = read(&written(), ID).expect("it is whole");
+        let read = read(&written(), ID).expect("the data is intact");
         let records: Vec<&[u8]> = read.iter().collect();
         assert_eq!(records, [b"one".as_slice(), b"", &[7; 100]]);
     }
@@ -193,8 +193,8 @@ mod tests {
         let records: Vec<Vec<u8>> = (0..7).map(|n| vec![n; PIECE_BYTES / 3 + 1]).collect();
         assert_eq!(encode(ID, records.iter()).count(), 3);
         let mut files = MemoryFiles::new();
-        write(&mut files, ID, &records).expect("there is room");
-        let read = read(&files, ID).expect("it is intact");
+        write(&mut files, ID, &records).expect("the disk has space");
+        let read = read(&files, ID).expect("the data is intact");
         assert!(read.iter().eq(records.iter().map(Vec::as_slice)));
     }
 
@@ -208,7 +208,7 @@ mod tests {
             let mut cut = files.clone();
             cut.cut(&name, at);
             for files in [flipped, cut] {
-                let error = read(&files, ID).expect_err("it is damaged");
+                let error = read(&files, ID).expect_err("the file is corrupt");
                 assert!(matches!(error, WalError::Damaged { file, .. } if file == name));
             }
         }
@@ -223,7 +223,7 @@ mod tests {
         let other = ChangeId { sub: 3, ..ID };
         files
             .rename(&file_name(ID), &file_name(other))
-            .expect("it is there");
+            .expect("the file exists");
         assert!(matches!(read(&files, other), Err(WalError::Damaged { .. })));
         let file = file_name(ID);
         assert_eq!(read(&files, ID), Err(WalError::Missing { file }));

@@ -44,7 +44,7 @@ impl WalLimits {
             "segments of {} bytes",
             self.segment_bytes
         );
-        assert!(self.ready_segments > 0, "no segment stands ready");
+        assert!(self.ready_segments > 0, "no segment is preallocated");
     }
 }
 

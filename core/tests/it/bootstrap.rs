@@ -237,7 +237,11 @@ impl World {
                     member.writing = Some(state);
                 }
                 BootstrapOutput::Send { to, confirmation } => {
-                    let on_disk = member.disk.record.as_ref().expect("speaks of a record");
+                    let on_disk = member
+                        .disk
+                        .record
+                        .as_ref()
+                        .expect("a member that confirms a record has stored it");
                     assert_eq!(
                         confirmation.hash,
                         on_disk.hash(),
@@ -369,7 +373,7 @@ fn search(start: World, states_max: usize) -> usize {
 #[test]
 fn two_members_are_safe_in_every_order() {
     let states = search(World::new(2, 1, 0, 2), usize::MAX);
-    assert!(states > 5000, "hardly a search: {states} states");
+    assert!(states > 5000, "only {states} states were explored");
 }
 
 #[test]
@@ -441,13 +445,16 @@ fn every_member_initializes_or_reports_why_not() {
                 let error = InitialClusterError::NotFounded {
                     member: member_name,
                 };
-                assert!(member.errors.contains(&error), "seed {seed}: it is told");
+                assert!(
+                    member.errors.contains(&error),
+                    "seed {seed}: the error is reported"
+                );
                 assert_eq!(member.initialized, None);
                 too_late += 1;
             }
         }
     }
-    assert!(too_late > 10, "hardly ever too late: {too_late}");
+    assert!(too_late > 10, "only {too_late} runs covered the late case");
 }
 
 #[test]

@@ -305,7 +305,7 @@ impl Chaos {
                 (last, last.index),
                 "{raft} caught up"
             );
-            assert_eq!(raft.repairing(), None, "{raft} is whole again");
+            assert_eq!(raft.repairing(), None, "{raft} has finished its repair");
         }
     }
 
@@ -347,7 +347,7 @@ impl Chaos {
             }
             RaftOutput::ReadReady { request, index } => {
                 let asked = self.asked.remove(request);
-                let (_, floor) = asked.expect("asked, and answered once");
+                let (_, floor) = asked.expect("a read is pending and gets one response");
                 assert!(
                     *index >= floor,
                     "{request} misses what was committed: {index} < {floor}"
@@ -359,7 +359,9 @@ impl Chaos {
                     "{request} was not open"
                 );
             }
-            RaftOutput::Fault { fault, .. } => panic!("{node} accuses an honest peer: {fault}"),
+            RaftOutput::Fault { fault, .. } => {
+                panic!("{node} reports a correct peer as faulty: {fault}")
+            }
             RaftOutput::Persist(_)
             | RaftOutput::LostLeadership
             | RaftOutput::Refused { .. }
@@ -417,7 +419,11 @@ impl Chaos {
                         entry.is_none_or(|id| disk.holds(id)),
                         "{node} acknowledges others"
                     );
-                    assert_eq!(raft.repairing(), None, "{node} counts before it is whole");
+                    assert_eq!(
+                        raft.repairing(),
+                        None,
+                        "{node} counts toward a quorum during its repair"
+                    );
                 }
                 AppendOutcome::Repairing { through } => {
                     assert!(

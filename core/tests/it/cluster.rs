@@ -225,7 +225,7 @@ impl Cluster {
         member
             .raft
             .as_mut()
-            .expect("a write of a member that runs")
+            .expect("only a running member completes a write")
             .persisted(now, write.seq);
         true
     }

@@ -246,7 +246,7 @@ fn a_follower_answers_from_the_index_its_leader_vouched_for() {
     world.poll();
     assert_eq!(outcomes(&world), [(1, Ok(()))]);
     let next = asked(&world);
-    assert_eq!(next.1, 2, "the second question has a round of its own");
+    assert_eq!(next.1, 2, "the second read has its own round");
     assert_ne!(next.0, Some(nonce));
 }
 
@@ -304,7 +304,7 @@ fn a_read_is_sent_to_the_next_leader() {
     world.poll();
     world.receive(2, 2, append(id(1, 1), vec![entry(2, 2)], 2));
     world.poll();
-    let nonce = asked(&world).0.expect("asked again");
+    let nonce = asked(&world).0.expect("the request is resent");
     let index = Index(2);
     world.receive(2, 2, MessageBody::ReadIndexReply { nonce, index });
     world.poll();
@@ -497,7 +497,7 @@ fn a_write_waiting_for_a_leader_is_refused_when_disks_are_full() {
     world.step(Input::DiskFull(true));
     world.propose(1, set("/a", None));
     world.poll();
-    assert_eq!(outcomes(&world), [], "somebody else may have room");
+    assert_eq!(outcomes(&world), [], "another member may have disk space");
     world.now = world.now + Config::default().election_timeout / 2;
     world.matched(1, 1, 1);
     world.now = world.now + Config::default().election_timeout / 2;

@@ -225,7 +225,7 @@ fn s5_2_election_timeouts_are_random_within_one_and_two_times_the_least() {
     }
     seen.sort_unstable();
     seen.dedup();
-    assert!(seen.len() > 15, "hardly random: {seen:?}");
+    assert!(seen.len() > 15, "too few distinct values: {seen:?}");
 }
 
 #[test]
@@ -1045,6 +1045,9 @@ fn s6_4_a_local_read_knows_its_age() {
     cluster.cut.insert(NodeId(2));
     cluster.run(Duration::from_secs(30));
     assert!(!cluster.raft(1).is_leader());
-    let age = cluster.raft(1).age(cluster.now).expect("it was heard once");
+    let age = cluster
+        .raft(1)
+        .age(cluster.now)
+        .expect("the member has had contact with a leader");
     assert!(age <= Duration::from_secs(30) + young && age >= Duration::from_secs(29));
 }

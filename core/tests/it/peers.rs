@@ -29,7 +29,7 @@ impl World {
         });
         let bootstrap = BootstrapRecord::new("test".into(), initial_members.collect());
         let mut opening = RecoveredState {
-            node: bootstrap.node_of(DiskId(0)).expect("a founder"),
+            node: bootstrap.node_of(DiskId(0)).expect("an initial member"),
             birth: bootstrap.clone(),
             hard_state: HardState::default(),
             store: Store::new(),
@@ -95,7 +95,7 @@ impl World {
     pub(crate) fn node(&self, number: u8) -> NodeId {
         self.bootstrap
             .node_of(DiskId(u128::from(number)))
-            .expect("one of the founders")
+            .expect("an initial member")
     }
 
     pub(crate) fn step(&mut self, input: Input) {
@@ -317,8 +317,11 @@ fn a_new_leader_restarts_the_ttls_of_uncommitted_writes() {
     let store = world.replica.store();
     let left = |path: &str| {
         let path = Path::new(path.as_bytes()).expect("a clean path");
-        let lease = store.get(&path, false).expect("it is there").node.lease;
-        lease.expect("it has one").deadline.since(opening.stamp)
+        let lease = store.get(&path, false).expect("the key exists").node.lease;
+        lease
+            .expect("the key has a lease")
+            .deadline
+            .since(opening.stamp)
     };
     assert_eq!((left("/first"), left("/second")), (ttl, ttl));
     assert!(left("/told") < ttl && left("/long-ago") < ttl);
@@ -438,7 +441,10 @@ fn a_stopping_member_first_ends_its_watches() {
     });
     world.poll();
     world.step(Input::Shutdown);
-    assert!(!world.replica.is_finished(), "nobody was told");
+    assert!(
+        !world.replica.is_finished(),
+        "the notifications are not sent yet"
+    );
     world.poll();
     assert!(world.replica.is_finished());
     assert!(matches!(
@@ -475,7 +481,7 @@ fn a_stopping_member_does_not_wait_for_disk_space() {
     world.poll();
     world.step(Input::Shutdown);
     world.poll();
-    assert!(!world.replica.is_finished(), "the write is on its way");
+    assert!(!world.replica.is_finished(), "the write is in flight");
     world.step(Input::DiskFull(true));
     world.poll();
     assert!(world.replica.is_finished());

@@ -46,7 +46,7 @@ impl Solo {
         let bootstrap = BootstrapRecord::new("t".into(), vec![initial_member]);
         let applied = store.applied();
         let opening = RecoveredState {
-            node: bootstrap.node_of(DiskId(1)).expect("the founder"),
+            node: bootstrap.node_of(DiskId(1)).expect("the initial member"),
             birth: bootstrap,
             hard_state: HardState {
                 term: applied.term,
@@ -241,7 +241,11 @@ fn a_linearizable_read_sees_all_acknowledged_writes() {
     solo.put(5, "/b", None);
     assert!(matches!(solo.answers[&RequestId(3)], Ok(Body::Found(_))));
     let given_up = solo.answers[&RequestId(4)].clone();
-    assert_eq!(given_up, Err(RequestError::Dropped), "nobody waits for it");
+    assert_eq!(
+        given_up,
+        Err(RequestError::Dropped),
+        "the request was dropped"
+    );
 }
 
 #[test]
@@ -310,7 +314,11 @@ fn a_new_ttl_waits_only_for_earlier_deadlines() {
     solo.put(1, "/lock", Some(SECOND * 2));
     solo.put(2, "/after", Some(SECOND * 3));
     solo.pass(SECOND * 2 + Duration::from_millis(200));
-    assert_eq!(solo.replica.store().key_count(), 3, "the lock goes in time");
+    assert_eq!(
+        solo.replica.store().key_count(),
+        3,
+        "the lock expires on time"
+    );
     solo.pass(SECOND * 3 / 2);
     let left = solo.replica.store().key_count();
     assert_eq!(left, 3, "others may have answered late for what was found");
@@ -391,7 +399,11 @@ fn log_size_triggers_a_checkpoint_and_trimming() {
         "{} checkpoints",
         solo.checkpoints.len()
     );
-    let last = solo.checkpoints.last().expect("there are some").applied;
+    let last = solo
+        .checkpoints
+        .last()
+        .expect("a checkpoint was taken")
+        .applied;
     assert_eq!(solo.trimmed, Some(last.index.next()));
     assert_eq!(solo.replica.status().checkpointed, last);
 }
@@ -570,7 +582,7 @@ fn shutting_down_refuses_the_new_and_finishes_the_old() {
         credit: 1,
     });
     assert_eq!(solo.ended.len(), 2);
-    assert!(!solo.replica.is_finished(), "a write is on its way");
+    assert!(!solo.replica.is_finished(), "a write is in flight");
 
     while let Some(seq) = solo.writes.pop() {
         solo.step(Input::Persisted { through: seq });

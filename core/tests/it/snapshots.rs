@@ -75,7 +75,7 @@ fn a_snapshot_replaces_store_and_log() {
         (id(9, 1), id(9, 1), Index(10))
     );
     assert_eq!(status.state_hash, hash);
-    let write = world.writes().last().expect("the disk is told").clone();
+    let write = world.writes().last().expect("a write was emitted").clone();
     assert_eq!((write.install, write.entries.len()), (Some(id(9, 1)), 0));
     assert_eq!(acknowledged(&world), None, "before the disk has it");
 
@@ -460,7 +460,7 @@ fn entries_after_a_snapshot_are_retained_until_sent() {
             };
             entries.last().map(|entry| entry.id.index)
         });
-        through = sent.max().expect("it is sent more");
+        through = sent.max().expect("the follower is sent more entries");
         world.outputs.clear();
         heartbeat(&mut world);
         world.matched(2, 2, through.0);
@@ -471,7 +471,10 @@ fn entries_after_a_snapshot_are_retained_until_sent() {
         );
     }
     grow(&mut world);
-    assert!(world.replica.status().first > first, "it has all of it");
+    assert!(
+        world.replica.status().first > first,
+        "the follower has caught up, so the log is trimmed"
+    );
 }
 
 /// Replies take longer than a heartbeat interval, and the log is trimmed between heartbeats.

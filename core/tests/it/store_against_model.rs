@@ -449,8 +449,11 @@ impl World {
             WatchOutput::Notify { watches, event } => {
                 assert_eq!(self.model.event(event.id.index()), Some(&*event));
                 for watch in watches {
-                    let watched = self.watched.get_mut(&watch).expect("told who watches");
-                    assert!(watched.credit > 0, "{watch} was told without credit");
+                    let watched = self
+                        .watched
+                        .get_mut(&watch)
+                        .expect("events go to an open watch");
+                    assert!(watched.credit > 0, "{watch} got an event without credit");
                     watched.credit -= 1;
                     watched.got.push((*event).clone());
                 }
@@ -465,7 +468,10 @@ impl World {
                 reason,
                 resume,
             } => {
-                let watched = self.watched.remove(&watch).expect("ended who watches");
+                let watched = self
+                    .watched
+                    .remove(&watch)
+                    .expect("only an open watch ends");
                 let expected = self.expected(&watched, resume);
                 match reason {
                     EndReason::Cleared { oldest } => {
@@ -478,11 +484,11 @@ impl World {
                         assert_eq!(watched.got, expected, "{watch} resumes elsewhere");
                     }
                     EndReason::Busy => assert!(self.watched.len() >= WATCHES_MAX),
-                    EndReason::Stopping => panic!("nobody stops here"),
+                    EndReason::Stopping => panic!("this test never shuts down"),
                 }
             }
             WatchOutput::ReadHistory { slice } => {
-                assert!(!self.asked.contains(&slice), "{slice} is asked for twice");
+                assert!(!self.asked.contains(&slice), "{slice} is requested twice");
                 self.asked.push(slice);
             }
         }
@@ -639,7 +645,8 @@ fn saved() -> (Store, Vec<Pair>) {
 #[test]
 fn corrupt_rows_are_refused() {
     let (store, rows) = saved();
-    let loaded = Store::load(rows.iter().map(|(key, row)| (key, row))).expect("all is well");
+    let loaded =
+        Store::load(rows.iter().map(|(key, row)| (key, row))).expect("the unchanged rows load");
     assert_eq!(loaded.hash(), store.hash());
     for at in 0..rows.len() {
         let mut fewer = rows.clone();

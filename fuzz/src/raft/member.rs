@@ -206,7 +206,7 @@ impl Member {
         self.replica.handle_input(now, input);
     }
 
-    /// A snapshot that is to be sent, and to whom.
+    /// A snapshot to send, and its recipient.
     pub(super) fn take_wanted(&mut self) -> Option<(NodeId, Snapshot)> {
         let to = self.wanted.pop()?;
         let snapshot = Snapshot {
@@ -248,7 +248,7 @@ impl Member {
         let is_installing = self.writing.as_ref().is_some_and(|w| w.install.is_some());
         if is_installing && damaged % 2 == 1 {
             // Crash after the tables were replaced, but before the log was.
-            let snapshot = self.received.take().expect("it is being installed");
+            let snapshot = self.received.take().expect("a snapshot is being installed");
             self.disk.switch(snapshot);
         }
         self.disk.damage(damaged.into());
@@ -410,7 +410,7 @@ impl Member {
                 assert!(self.watches.contains_key(&watch), "{watch} is not open");
             }
             Output::Notify { watches, event } => {
-                assert!(!watches.is_empty(), "an event for nobody");
+                assert!(!watches.is_empty(), "an event without watches");
                 for watch in watches {
                     let watcher = self.watches.get_mut(&watch);
                     let watcher = watcher.unwrap_or_else(|| panic!("{watch} is not open"));
@@ -429,10 +429,10 @@ impl Member {
                 assert!(self.watches.remove(&watch).is_some(), "{watch} ends twice");
             }
             Output::Fault { peer, fault } => {
-                assert!(!is_honest, "n{peer} is honest: {fault}");
+                assert!(!is_honest, "n{peer} is correct, but was reported: {fault}");
             }
             Output::Free(_) => {}
-            unexpected @ (Output::WatchUpdate(_) | _) => panic!("nothing asked for {unexpected:?}"),
+            unexpected @ (Output::WatchUpdate(_) | _) => panic!("unexpected output {unexpected:?}"),
         }
         None
     }
@@ -472,7 +472,7 @@ impl Member {
             | MessageBody::ReadIndex { .. }
             | MessageBody::ReadIndexReply { .. } => {}
         }
-        assert_eq!(message.term, term, "says what the disk does not hold");
+        assert_eq!(message.term, term, "the message's term is not durable");
     }
 
     fn ask(&mut self) -> RequestId {

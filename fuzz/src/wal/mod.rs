@@ -51,8 +51,8 @@ fn any_files(data: &[u8]) {
         sub: 0,
     };
     let mut files = MemoryFiles::new();
-    slice::write(&mut files, id, &[data, data]).expect("there is room");
-    metadata_file::store(&mut files, "version", data).expect("there is room");
+    slice::write(&mut files, id, &[data, data]).expect("the disk has space");
+    metadata_file::store(&mut files, "version", data).expect("the disk has space");
     let records = slice::read(&files, id).expect("it was just written");
     assert!(records.iter().eq([data, data]), "another slice");
     assert_eq!(metadata_file::load(&files, "version").as_deref(), Ok(data));
@@ -73,7 +73,7 @@ fn any_files(data: &[u8]) {
 
     for name in ["wal.segments", "wal.seals", "wal.0000000001"] {
         files.lose(name);
-        metadata_file::store(&mut files, name, &[]).expect("there is room");
+        metadata_file::store(&mut files, name, &[]).expect("the disk has space");
         files.cut(name, 0);
         files.cut(name, data.len());
         for (position, &byte) in data.iter().enumerate() {
@@ -127,7 +127,7 @@ impl Harness {
             spare_segments: u.int_in_range(0..=2)?,
         };
         let mut files = MemoryFiles::new();
-        drop(Wal::create(&mut files, limits, 0).expect("there is room"));
+        drop(Wal::create(&mut files, limits, 0).expect("the disk has space"));
         Ok(Self {
             limits,
             files,
@@ -250,12 +250,16 @@ impl Harness {
     fn recover(&mut self) -> Recovered {
         let recovered = Wal::recover(&mut self.files, self.limits);
         let (mut wal, recovered) = recovered.expect("a log that was only cut off");
-        wal.resume().expect("there is room, and power");
+        wal.resume().expect("the disk has space and does not fail");
         recovered
     }
 
     fn came_to(&mut self, allowed: &[State], found: &Recovered) {
-        assert_eq!((&found.damage, found.held), (&None, None), "no damage");
+        assert_eq!(
+            (&found.damage, found.held),
+            (&None, None),
+            "no corruption is reported"
+        );
         let position = allowed.iter().rposition(|state| state.is_in(found));
         let position = position.unwrap_or_else(|| panic!("{found:#?} is none of {allowed:#?}"));
         self.is_sealed = false;

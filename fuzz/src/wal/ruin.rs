@@ -69,22 +69,28 @@ pub(super) fn examine(
                 "lost without a word: {recovered:#?}, not {:#?}",
                 life.last(),
             );
-            assert_eq!(recovered.held, known.held, "another debt");
+            assert_eq!(recovered.held, known.held, "the repair target changed");
         }
         Some(damage) => {
-            assert!(!corruptions.is_empty(), "no damage was done: {damage:?}");
+            assert!(
+                !corruptions.is_empty(),
+                "corruption reported in an intact log: {damage:?}"
+            );
             let is_true = states.iter().any(|state| state.begins_with(&recovered));
             assert!(is_true, "wrong beside {damage:?}: {recovered:#?}");
             assert_eq!(damage.held, known.last().index, "held another length");
             let end = recovered.entries.last().map_or(recovered.start, |e| e.id);
             match recovered.held {
                 Some(held) => assert!(end.index < held, "nothing is to be repaired"),
-                None => assert!(known.is_in(&recovered), "said to be whole: {recovered:#?}"),
+                None => assert!(
+                    known.is_in(&recovered),
+                    "wrongly reported as intact: {recovered:#?}"
+                ),
             }
-            assert!(recovered.held >= known.held, "a debt is forgotten");
+            assert!(recovered.held >= known.held, "the repair target is lost");
         }
     }
-    wal.resume().expect("the rest of the disk is well");
+    wal.resume().expect("the rest of the disk is intact");
     life.states.truncate(position + 1);
     life.states.push(State::from(recovered));
     go_on(wal, life, writes);
@@ -103,7 +109,7 @@ fn go_on(mut wal: Wal<MemoryFiles>, life: &mut Harness, writes: &[Option<WriteKi
             Some(kind) => next.write(kind),
             None => next.seal(),
         };
-        wal.append(&write).expect("there is room");
+        wal.append(&write).expect("the disk has space");
         let again = Wal::recover(wal.into_files(), life.limits);
         let (reopened, found) = again.expect("a log that was just written");
         assert_eq!(found.damage, None);

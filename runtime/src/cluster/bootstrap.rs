@@ -74,7 +74,7 @@ pub(crate) fn bootstrap(
     }
 }
 
-/// Feeds `birth` a handshake or a confirmation, and ignores other arrivals.
+/// Feeds `bootstrap` a handshake or a confirmation, and ignores other arrivals.
 pub(super) fn step(bootstrap: &mut Bootstrap, arrival: Arrival) {
     if let Arrival::Handshake {
         challenge,

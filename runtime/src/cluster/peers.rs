@@ -158,7 +158,7 @@ impl Peers {
         self.respond_with(bootstrap, now);
     }
 
-    /// Sends what the completed bootstrap `birth` has to say, and keeps it for later requests.
+    /// Sends the pending messages of the completed `bootstrap`, and keeps it for later requests.
     pub(super) fn respond_with(&mut self, mut bootstrap: Bootstrap, now: Instant) {
         while let Some(output) = bootstrap.poll(now) {
             match output {

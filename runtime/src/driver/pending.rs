@@ -107,7 +107,7 @@ mod tests {
         assert!(pending.is_read(first) && !pending.is_read(second));
         assert_eq!(pending.deadline(), Some(Instant(10)));
         assert_eq!(pending.time_out(Instant(10)), [first]);
-        assert_eq!(pending.time_out(Instant(11)), [], "told once");
+        assert_eq!(pending.time_out(Instant(11)), [], "reported only once");
         assert_eq!(pending.deadline(), Some(Instant(15)));
         pending.answer(first, Err(RequestError::Dropped), || None);
         assert_eq!(first_answer.try_recv(), Ok(Err(RequestError::Dropped)));

@@ -84,7 +84,7 @@ pub(crate) enum Mail {
     },
     /// From a v3 client.
     V3(v3::V3Mail),
-    /// A watcher consumed events and has room for more.
+    /// A watcher consumed events and can take more.
     Credit { watch: WatchId, events: u32 },
     /// A watcher requests a progress notification.
     Progress { watch: WatchId },

@@ -100,7 +100,7 @@ impl BuildPaths {
                 let options = options.write(true).create_new(true).mode(OWNER_ONLY);
                 open = Some((id, options.open(path).map_err(disk)?));
             }
-            let (_, file) = open.as_mut().expect("it was just opened");
+            let (_, file) = open.as_mut().expect("the file was just opened");
             file.write_all(&bytes).map_err(disk)?;
             if is_last {
                 file.sync_all().map_err(disk)?;

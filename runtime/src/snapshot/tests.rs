@@ -144,10 +144,10 @@ impl Receiver {
         }
         let mut mail = Vec::new();
         self.inbox.receive(&mut mail, None);
-        assert_eq!(mail.len(), 1, "told once");
+        assert_eq!(mail.len(), 1, "reported only once");
         match mail.pop() {
             Some(Mail::Input(Input::SnapshotReceived { store })) => Some(store),
-            _ => panic!("something else came"),
+            _ => panic!("unexpected input"),
         }
     }
 
@@ -265,7 +265,7 @@ fn a_snapshot_arrives_intact_and_is_installed() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     assert!(sender.summary.last() == at(601) && sender.source().header().slices.len() > 3);
     assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
-    let store = receiver.arrived().expect("the driver was told");
+    let store = receiver.arrived().expect("the driver was notified");
     assert_eq!(
         (store.applied(), store.hash()),
         (at(601), sender.store.hash())
@@ -293,7 +293,7 @@ fn a_slice_that_may_be_lost_keeps_no_snapshot_from_arriving() {
     std::fs::write(history.join(&name), bytes).expect("damaged");
     std::fs::write(history.join(history::lost(&name)), b"").expect("decided");
     assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
-    let store = receiver.arrived().expect("the driver was told");
+    let store = receiver.arrived().expect("the driver was notified");
     assert_eq!(store.hash(), sender.store.hash());
 }
 
@@ -302,7 +302,7 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     receiver.space.report_available(|| 100_000);
     assert!(runtime().block_on(send(&sender, &Cut::never(&receiver))));
-    let store = receiver.arrived().expect("the driver was told");
+    let store = receiver.arrived().expect("the driver was notified");
     receiver.incoming.install(at(601)).expect("installed");
     let files = receiver.data_dir.history();
     let kept = store
@@ -328,7 +328,7 @@ fn a_transfer_releases_tables_that_must_reopen() {
     assert!(frames.next().is_none());
     drop(frames);
     drop(source);
-    Tables::open(&sender.data_dir.tables(1)).expect("nobody reads them");
+    Tables::open(&sender.data_dir.tables(1)).expect("the tables are not in use");
 }
 
 #[test]

@@ -71,13 +71,18 @@ impl ThreeMembers {
                 Err(StartError::InUse { .. } | StartError::Listen { .. }) => pause().await,
                 started => return started,
             }
-            assert!(StdInstant::now() < end, "it is still in use");
+            assert!(
+                StdInstant::now() < end,
+                "the directory or port is still in use"
+            );
         }
     }
 
     async fn start_all(&self) -> [Member; 3] {
         let all = async { tokio::join!(self.start(0), self.start(1), self.start(2)) };
-        let (a, b, c) = tokio::time::timeout(TIMEOUT, all).await.expect("a birth");
+        let (a, b, c) = tokio::time::timeout(TIMEOUT, all)
+            .await
+            .expect("bootstrap completes");
         [a, b, c].map(|member| member.expect("born"))
     }
 }
@@ -105,7 +110,7 @@ async fn leader(members: &[Member]) -> usize {
     loop {
         let mut known = BTreeSet::new();
         for (node, _) in members {
-            known.insert(node.view().await.expect("it runs").status.leader);
+            known.insert(node.view().await.expect("the member runs").status.leader);
         }
         let ids: Vec<NodeId> = members.iter().map(|(node, _)| node.id()).collect();
         if let (1, Some(Some(leader))) = (known.len(), known.first())
@@ -136,7 +141,7 @@ async fn agree(members: &[Member]) {
     loop {
         let mut states = BTreeSet::new();
         for (node, _) in members {
-            let status = node.view().await.expect("it runs").status;
+            let status = node.view().await.expect("the member runs").status;
             states.insert((status.applied, status.revision, status.state_hash));
         }
         if states.len() == 1 {
@@ -155,9 +160,9 @@ async fn local(node: &Node, key: &str) -> (Option<String>, Option<Duration>) {
             at_least: V2Index::ZERO,
         },
     };
-    let (response, age) = node.read_aged(query).await.expect("it is there");
+    let (response, age) = node.read_aged(query).await.expect("the key exists");
     let Body::Found(tree) = response.body else {
-        panic!("a question was answered by {response:?}");
+        panic!("unexpected response to a read: {response:?}");
     };
     (tree.node.value.map(|value| value.to_string()), age)
 }
@@ -177,7 +182,7 @@ async fn three_members_bootstrap_agree_and_restart() {
     for (node, _) in &members {
         let (value, age) = local(node, "/k").await;
         assert_eq!(value.as_deref(), Some("one"));
-        assert!(age.expect("a leader was heard") < TIMEOUT);
+        assert!(age.expect("the member has had contact with a leader") < TIMEOUT);
     }
     let first = leader(&members).await;
     let text = members[first].0.metrics().encode();
@@ -185,7 +190,7 @@ async fn three_members_bootstrap_agree_and_restart() {
         !text.contains("etcd_server_leader_changes_seen_total 0"),
         "{text}"
     );
-    let view = members[first].0.view().await.expect("it runs");
+    let view = members[first].0.view().await.expect("the member runs");
     assert_eq!(view.traffic.followers.len(), 2);
 
     // Kill one member. The others continue, and it catches up after a restart.
@@ -194,13 +199,19 @@ async fn three_members_bootstrap_agree_and_restart() {
     let two = [a, b];
     write(&two, "/k", "two").await;
     let [a, b] = two;
-    let members = [a, b, trio.start(2).await.expect("it is born already")];
+    let members = [
+        a,
+        b,
+        trio.start(2)
+            .await
+            .expect("the member is already initialized"),
+    ];
     agree(&members).await;
     assert_eq!(local(&members[2].0, "/k").await.0.as_deref(), Some("two"));
 
     // Stop all members in turn, then restart them.
     for (_, running) in members {
-        running.stop().await.expect("an orderly end");
+        running.stop().await.expect("a clean shutdown");
     }
     let members = trio.start_all().await;
     let again: Vec<_> = members.iter().map(|(node, _)| node.id()).collect();
@@ -233,7 +244,7 @@ async fn bootstrap_waits_for_a_missing_or_wiped_member() {
 async fn a_member_wiped_after_bootstrap_gets_advice() {
     let trio = ThreeMembers::new();
     let [a, b, c] = trio.start_all().await;
-    c.1.stop().await.expect("an orderly end");
+    c.1.stop().await.expect("a clean shutdown");
     std::fs::remove_dir_all(trio.directory(2)).expect("wiped");
     let started = tokio::time::timeout(TIMEOUT, trio.start(2)).await;
     let error = started
@@ -252,7 +263,7 @@ async fn a_member_wiped_after_bootstrap_gets_advice() {
 #[tokio::test]
 async fn a_port_in_use_is_named() {
     let trio = ThreeMembers::new();
-    let _other = UdpSocket::bind(trio.listen[0]).expect("it was free");
+    let _other = UdpSocket::bind(trio.listen[0]).expect("the port is free");
     let started = start_in(
         trio.options(0),
         ExtendedOptions::default(),

@@ -26,7 +26,7 @@ async fn sample(kill: bool) -> Sample {
     let (node, running) = open(scratch.path()).await;
     slice_finely(&node).await;
     fill(&node, 0, 150, &mut expected).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let (node, running) = open(scratch.path()).await;
     fill(&node, 1, 40, &mut expected).await;
     let history = history(&node).await;
@@ -34,7 +34,7 @@ async fn sample(kill: bool) -> Sample {
         sealed(scratch.path()).await;
         running.kill().await;
     } else {
-        running.stop().await.expect("an orderly end");
+        running.stop().await.expect("a clean shutdown");
     }
     Sample {
         scratch,
@@ -100,8 +100,8 @@ async fn check_all(sample: &Sample) {
             }
         }
     }
-    assert!(refused > 300, "only {refused} damages were refused");
-    assert!(survived > 20, "only {survived} damages were survived");
+    assert!(refused > 300, "only {refused} corruptions were refused");
+    assert!(survived > 20, "only {survived} corruptions were survived");
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn lost_tables_are_rebuilt_from_a_complete_log() {
         let mut expected = Contents::new();
         let (node, running) = open(scratch.path()).await;
         fill(&node, 0, 10, &mut expected).await;
-        running.stop().await.expect("an orderly end");
+        running.stop().await.expect("a clean shutdown");
         Corruption::Delete.apply(&scratch.path().join(lost));
         // Leftovers of an interrupted rebuild must not interfere.
         fs::create_dir_all(scratch.path().join("tables.2/keyspaces")).expect("made");
@@ -130,7 +130,7 @@ async fn lost_tables_are_rebuilt_from_a_complete_log() {
             let (node, running) = open(scratch.path()).await;
             assert_eq!(contents(&node).await, expected, "{lost}");
             fill(&node, round, 10, &mut expected).await;
-            running.stop().await.expect("an orderly end");
+            running.stop().await.expect("a clean shutdown");
         }
         let aside = scratch.path().join("tables.1.damaged");
         assert_eq!(aside.exists(), lost != "tables.1");
@@ -168,11 +168,11 @@ async fn an_old_copy_of_the_log_is_refused() {
     let scratch = Scratch::new();
     let (node, running) = open(scratch.path()).await;
     fill(&node, 0, 10, &mut Contents::new()).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let old = Scratch::copy_of(&scratch.path().join("wal"));
     let (node, running) = open(scratch.path()).await;
     fill(&node, 1, 10, &mut Contents::new()).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     fs::remove_dir_all(scratch.path().join("wal")).expect("removed");
     fs::rename(old.path(), scratch.path().join("wal")).expect("moved");
     let error = try_open(scratch.path())

@@ -22,7 +22,7 @@ async fn a_directory_in_use_is_refused() {
     let (_node, running) = open(scratch.path()).await;
     let error = refusal(scratch.path()).await;
     assert!(matches!(error, StartError::InUse { .. }), "{error}");
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     open(scratch.path()).await;
 }
 
@@ -48,12 +48,12 @@ async fn empty_directories_are_formatted_if_that_is_wanted() {
         );
         let (node, running) = open(&directory).await;
         let id = node.id();
-        running.stop().await.expect("an orderly end");
+        running.stop().await.expect("a clean shutdown");
         let (node, running) = open_with(existing, DiskSpace::default())
             .await
             .expect("it is one now");
         assert_eq!(node.id(), id);
-        running.stop().await.expect("an orderly end");
+        running.stop().await.expect("a clean shutdown");
     }
 }
 
@@ -103,7 +103,7 @@ async fn unrelated_files_and_empty_directories_are_left_alone() {
 async fn another_version_is_refused() {
     let scratch = Scratch::new();
     let (_node, running) = open(scratch.path()).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let mut root = Directory::new(scratch.path().to_owned(), DiskSpace::default());
     metadata_file::store(&mut root, "version", &[99]).expect("written");
     let error = refusal(scratch.path()).await;
@@ -116,7 +116,7 @@ async fn another_version_is_refused() {
 async fn formatting_that_was_cut_off_begins_again() {
     let scratch = Scratch::new();
     let (_node, running) = open(scratch.path()).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     fs::write(scratch.path().join("formatting"), b"").expect("written");
     fs::remove_file(scratch.path().join("version")).expect("removed");
     fs::remove_file(scratch.path().join("birth")).expect("removed");
@@ -126,7 +126,7 @@ async fn formatting_that_was_cut_off_begins_again() {
     fs::write(&found, b"somebody's").expect("written");
     let (node, running) = open(scratch.path()).await;
     assert_eq!(contents(&node).await, Contents::new());
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     assert!(!scratch.path().join("formatting").exists());
     assert_eq!(fs::read(found).expect("left alone"), b"somebody's");
     // The marker is ignored if the version file exists.
@@ -141,7 +141,7 @@ async fn other_users_cannot_read_a_data_directory() {
     let scratch = Scratch::new();
     let made = scratch.path().join("made/here");
     let (_node, running) = open(&made).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let mode = |path: &FilePath| fs::metadata(path).expect("there").permissions().mode();
     assert_eq!(mode(&made) & 0o077, 0);
     let segments = files_below(&made.join("wal")).into_iter();
@@ -159,7 +159,7 @@ async fn leftovers_are_removed() {
     let (node, running) = open(scratch.path()).await;
     slice_finely(&node).await;
     fill(&node, 0, 50, &mut Contents::new()).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let slice = files_below(&scratch.path().join("history"))
         .pop()
         .expect("a slice");

@@ -11,7 +11,9 @@ async fn a_full_disk_refuses_writes_and_heals() {
     let space = DiskSpace::default();
     let mut options = options(scratch.path());
     options.core.checkpoint_bytes = 1 << 20;
-    let (node, running) = open_with(options, space.clone()).await.expect("it starts");
+    let (node, running) = open_with(options, space.clone())
+        .await
+        .expect("the member starts");
     let mut expected = Contents::new();
     fill(&node, 0, 20, &mut expected).await;
 
@@ -24,7 +26,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
         match put(&node, &key, &value).await {
             Ok(response) => {
                 let Body::Changed(event) = response.body else {
-                    panic!("a write was answered by {response:?}");
+                    panic!("unexpected response to a write: {response:?}");
                 };
                 expected.insert(key, (value, event.id.index()));
                 written += 1;
@@ -47,7 +49,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     fill(&node, 1, 20, &mut expected).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
 
     let (node, _running) = open(scratch.path()).await;
     let mut found = contents(&node).await;
@@ -60,7 +62,9 @@ async fn checkpoints_that_fail_are_made_up_for() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
     let options = options(scratch.path());
-    let (node, running) = open_with(options, space.clone()).await.expect("it starts");
+    let (node, running) = open_with(options, space.clone())
+        .await
+        .expect("the member starts");
     slice_finely(&node).await;
     let mut expected = Contents::new();
     fill(&node, 0, 50, &mut expected).await;
@@ -92,7 +96,7 @@ async fn checkpoints_that_fail_are_made_up_for() {
     }
     fill(&node, 1, 200, &mut expected).await;
     let events = history(&node).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
 
     let (node, _running) = open(scratch.path()).await;
     let mut found = contents(&node).await;
@@ -108,12 +112,12 @@ async fn a_disk_is_full_until_the_checkpoint_fits() {
     let space = DiskSpace::default();
     let (node, running) = open_with(options(scratch.path()), space.clone())
         .await
-        .expect("it starts");
+        .expect("the member starts");
     space.set_scarce(true);
     let metric = |name: &str| {
         let text = node.metrics().encode();
         let value = text.lines().find_map(|line| line.strip_prefix(name));
-        let value = value.expect("it is shown").trim();
+        let value = value.expect("the metric is exported").trim();
         value.parse::<u64>().expect("a number")
     };
     let failed = || metric("quorate_checkpoints_failed_total ");
@@ -129,7 +133,7 @@ async fn a_disk_is_full_until_the_checkpoint_fits() {
     while put(&node, "/after", "again").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
 }
 
 #[tokio::test]
@@ -138,11 +142,13 @@ async fn a_stop_without_a_last_checkpoint_loses_nothing() {
     let space = DiskSpace::default();
     let mut options = options(scratch.path());
     options.core.checkpoint_bytes = 1 << 20;
-    let (node, running) = open_with(options, space.clone()).await.expect("it starts");
+    let (node, running) = open_with(options, space.clone())
+        .await
+        .expect("the member starts");
     let mut expected = Contents::new();
     fill(&node, 0, 20, &mut expected).await;
     space.set(false);
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
 
     let (node, _running) = open(scratch.path()).await;
     assert_eq!(contents(&node).await, expected);
@@ -154,14 +160,16 @@ async fn a_member_that_starts_on_a_full_disk_answers_reads_and_heals() {
     let (node, running) = open(scratch.path()).await;
     let mut expected = Contents::new();
     fill(&node, 0, 20, &mut expected).await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
 
     let space = DiskSpace::default();
     space.set(false);
     // Changing the reserve's size forces a new allocation, which fails on the full disk.
     let mut options = options(scratch.path());
     options.reserve_bytes += 1;
-    let (node, _running) = open_with(options, space.clone()).await.expect("it starts");
+    let (node, _running) = open_with(options, space.clone())
+        .await
+        .expect("the member starts");
     assert_eq!(contents(&node).await, expected, "reads go on");
     while put(&node, "/n", "no").await != Err(RequestError::DiskFull) {
         tokio::task::yield_now().await;

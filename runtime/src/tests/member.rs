@@ -16,7 +16,7 @@ async fn acknowledged_writes_survive_a_stop() {
         assert_eq!(contents(&node).await, expected, "round {round}");
         fill(&node, round, 30, &mut expected).await;
         assert_eq!(contents(&node).await, expected, "round {round}");
-        running.stop().await.expect("an orderly end");
+        running.stop().await.expect("a clean shutdown");
         let late = put(&node, "/late", "x").await;
         assert_eq!(late, Err(RequestError::Stopping));
     }
@@ -44,7 +44,7 @@ async fn history_is_read_back_from_its_slices() {
     fill(&node, 0, 300, &mut Contents::new()).await;
     let before = history(&node).await;
     assert_eq!(before.len(), 300);
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
 
     let slices = files_below(&scratch.path().join("history")).len();
     assert!(slices > 10, "only {slices} slices were closed");
@@ -71,7 +71,7 @@ async fn checkpoints_write_changed_rows_and_trim_the_log() {
     );
     let text = node.metrics().encode();
     assert!(text.contains("etcd_disk_wal_fsync_duration_seconds_count"));
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let log = files_below(&scratch.path().join("wal")).len();
     assert!(log < 8, "{log} files of the log are left");
 }
@@ -85,9 +85,15 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
         path: path("/d1"),
         recursive: true,
     };
-    let (header, mut watcher) = node.watch(filter.clone(), None).await.expect("it stands");
+    let (header, mut watcher) = node
+        .watch(filter.clone(), None)
+        .await
+        .expect("the watch opens");
     assert_eq!(header.member, node.id());
-    let (_, mut once) = node.watch_once(filter, None).await.expect("it stands");
+    let (_, mut once) = node
+        .watch_once(filter, None)
+        .await
+        .expect("the watch opens");
     // Write far more events than the watch has credit for.
     fill(&node, 0, 900, &mut Contents::new()).await;
     let mut last = V2Index::ZERO;
@@ -107,7 +113,7 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
     assert_eq!(first.event.id.index(), V2Index(2));
     drop(once);
 
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let Some(WatchItem::End(end)) = watcher.next().await else {
         panic!("the watch did not end");
     };
@@ -125,11 +131,22 @@ async fn a_dropped_watch_is_forgotten() {
     };
     let mut watchers = Vec::new();
     for _ in 0..10 {
-        watchers.push(node.watch(filter.clone(), None).await.expect("it stands").1);
+        watchers.push(
+            node.watch(filter.clone(), None)
+                .await
+                .expect("the watch opens")
+                .1,
+        );
     }
-    assert_eq!(node.view().await.expect("it runs").status.pending.2, 10);
+    assert_eq!(
+        node.view().await.expect("the member runs").status.pending.2,
+        10
+    );
     watchers.truncate(3);
-    assert_eq!(node.view().await.expect("it runs").status.pending.2, 3);
+    assert_eq!(
+        node.view().await.expect("the member runs").status.pending.2,
+        3
+    );
     let mut context = Context::from_waker(Waker::noop());
     assert!(matches!(watchers[0].poll_next(&mut context), Poll::Pending));
 }
@@ -145,7 +162,7 @@ async fn a_stop_ends_all_pending_requests() {
         })
         .collect();
     tokio::task::yield_now().await;
-    running.stop().await.expect("an orderly end");
+    running.stop().await.expect("a clean shutdown");
     let mut done = Vec::new();
     for (n, writer) in writers.into_iter().enumerate() {
         match writer.await.expect("no panic") {
@@ -168,7 +185,7 @@ async fn the_view_and_the_metrics_name_the_leader() {
     let scratch = Scratch::new();
     let (node, _running) = open(scratch.path()).await;
     fill(&node, 0, 3, &mut Contents::new()).await;
-    let status = node.view().await.expect("it runs").status;
+    let status = node.view().await.expect("the member runs").status;
     assert_eq!(status.leader, Some(node.id()));
     assert_eq!(status.id, node.id());
     assert_eq!(status.revision, V2Index(3));
@@ -196,8 +213,10 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
         ..ExtendedOptions::default()
     };
     let started = start_in(options(scratch.path()), extended, DiskSpace::default()).await;
-    let (node, running) = started.expect("it starts");
-    put(&node, "/a", "first").await.expect("it leads");
+    let (node, running) = started.expect("the member starts");
+    put(&node, "/a", "first")
+        .await
+        .expect("the member is the leader");
     let mut readers = tokio::task::JoinSet::new();
     // Enough of them that deliveries are paced.
     for _ in 0..300 {
@@ -205,7 +224,7 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
             path: path("/a"),
             recursive: false,
         };
-        let (header, mut watcher) = node.watch(filter, None).await.expect("it starts");
+        let (header, mut watcher) = node.watch(filter, None).await.expect("the member starts");
         readers.spawn(async move {
             for offset in 1..=WRITES {
                 let Some(WatchItem::Event(notice)) = watcher.next().await else {
@@ -217,7 +236,9 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
         });
     }
     for _ in 0..WRITES {
-        put(&node, "/a", "next").await.expect("it leads");
+        put(&node, "/a", "next")
+            .await
+            .expect("the member is the leader");
     }
     let watchers = readers.join_all().await;
     running.stop().await.expect("a graceful shutdown");

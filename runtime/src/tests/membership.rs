@@ -49,7 +49,7 @@ impl Host {
     }
 
     fn node(&self) -> &Node {
-        &self.member.as_ref().expect("it is running").0
+        &self.member.as_ref().expect("the member is running").0
     }
 
     async fn first(name: &str) -> Self {
@@ -71,11 +71,16 @@ impl Host {
     }
 
     async fn start(&mut self) {
-        self.try_start().await.expect("it starts");
+        self.try_start().await.expect("the member starts");
     }
 
     async fn kill(&mut self) {
-        self.member.take().expect("it is running").1.kill().await;
+        self.member
+            .take()
+            .expect("the member is running")
+            .1
+            .kill()
+            .await;
     }
 
     async fn try_join(&mut self, via: &Self) -> Result<(), StartError> {
@@ -93,7 +98,7 @@ impl Host {
             self.node().membership().find_by_urls(&host.urls())
         })
         .await;
-        host.try_join(self).await.expect("it joins");
+        host.try_join(self).await.expect("the member joins");
         assert_eq!(host.node().id(), id);
         let votes = async || (!host.node().membership().is_learner(id)).then_some(());
         eventually("promotion", votes).await;
@@ -112,7 +117,7 @@ impl Host {
     }
 
     async fn stops_as_removed(&mut self) {
-        let (node, mut running) = self.member.take().expect("it was running");
+        let (node, mut running) = self.member.take().expect("the member was running");
         assert_eq!(timeout(TIMEOUT, running.ended()).await, Ok(Ok(())));
         assert!(node.is_removed());
     }
@@ -135,7 +140,11 @@ impl Host {
 
     async fn sees_error(&self, peer: NodeId, kind: PeerErrorKind) -> String {
         eventually("a peer error", async || {
-            let mut report = self.node().diagnostics().await.expect("it is running");
+            let mut report = self
+                .node()
+                .diagnostics()
+                .await
+                .expect("the member is running");
             let error = report.peers.remove(&peer)?.error?;
             (error.kind == kind).then_some(error.message)
         })
@@ -168,14 +177,14 @@ async fn a_cluster_outlives_its_first_member() {
     let [mut a, mut b, mut c] = three().await;
     let id = a.node().id();
     let mentions_a = async || {
-        b.node().view().await.expect("it is running");
+        b.node().view().await.expect("the member is running");
         b.node().metrics().encode().contains("peer=\"a\"")
     };
     assert!(mentions_a().await);
     let changes = b.node().member_changes();
     b.remove(id).await;
     a.stops_as_removed().await;
-    assert!(changes.has_changed().expect("it is running"));
+    assert!(changes.has_changed().expect("the member is running"));
     eventually("metrics", async || (!mentions_a().await).then_some(())).await;
 
     for host in [&mut b, &mut c] {
@@ -228,7 +237,7 @@ async fn a_wiped_member_must_be_removed_and_added_again() {
     let error = c.try_join(&a).await.expect_err("the ID is claimed");
     assert!(error.to_string().contains("`member remove`"), "{error}");
     a.remove(id).await;
-    let error = c.try_join(&a).await.expect_err("it was not added");
+    let error = c.try_join(&a).await.expect_err("the member was not added");
     assert!(error.to_string().contains("`member add` first"), "{error}");
     let c = a.add(c).await;
     assert_ne!(c.node().id(), id);

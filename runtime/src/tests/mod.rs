@@ -48,7 +48,7 @@ fn options(directory: &FilePath) -> Options {
 
 /// Starts a single member and waits until it is the leader.
 async fn open(directory: &FilePath) -> (Node, Running) {
-    let (node, running) = try_open(directory).await.expect("it starts");
+    let (node, running) = try_open(directory).await.expect("the member starts");
     (node, running)
 }
 
@@ -128,7 +128,7 @@ async fn contents(node: &Node) -> Contents {
     }
     let response = get(node, "/").await.expect("readable");
     let Body::Found(tree) = response.body else {
-        panic!("a question was answered by {response:?}");
+        panic!("unexpected response to a read: {response:?}");
     };
     let mut all = Contents::new();
     collect(&tree, &mut all);
@@ -148,7 +148,7 @@ async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
             }
         };
         let Body::Changed(event) = response.body else {
-            panic!("a write was answered by {response:?}");
+            panic!("unexpected response to a write: {response:?}");
         };
         contents.insert(key, (value, event.id.index()));
     }
@@ -156,7 +156,7 @@ async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
 
 /// All events from index 1 on, as index, path and value.
 async fn history(node: &Node) -> Vec<(V2Index, String, String)> {
-    let revision = node.view().await.expect("it runs").status.revision;
+    let revision = node.view().await.expect("the member runs").status.revision;
     let filter = Filter {
         path: Path::root(),
         recursive: true,

@@ -127,8 +127,8 @@ impl Versions {
         Failure::refused(
             Reason::Version,
             format!(
-                "{description} versions {} to {} and {} to {} do not overlap: upgrade the older member, \
-                 or drop its --cluster-format",
+                "{description} versions {} to {} and {} to {} do not overlap: upgrade the \
+                 older member, or drop its --cluster-format",
                 self.lowest, self.highest, own.lowest, own.highest
             ),
         )
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn versions_come_first_and_decide_first() {
-        let bytes = postcard::to_allocvec(&hello()).expect("it encodes");
+        let bytes = postcard::to_allocvec(&hello()).expect("the value encodes");
         assert_eq!(parse(&bytes), Ok(hello()));
         assert_eq!(bytes[..2], [1, PROTOCOL]);
         // The version is checked first, because a later one may change the rest of the encoding.
@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(reason(&[PROTOCOL, PROTOCOL + 2]), Some(Reason::Malformed));
         let mut other = hello();
         other.formats = Versions::only(ClusterFormat::LATEST.0 + 1);
-        let bytes = postcard::to_allocvec(&other).expect("it encodes");
+        let bytes = postcard::to_allocvec(&other).expect("the value encodes");
         assert_eq!(reason(&bytes), Some(Reason::Version));
         assert_eq!(reason(&[]), Some(Reason::Malformed));
     }
@@ -313,14 +313,14 @@ mod tests {
             extension: Some(Extension::default()),
             ..hello()
         };
-        let bytes = extended.encode().expect("it encodes");
+        let bytes = extended.encode().expect("the value encodes");
         assert_eq!(parse(&bytes), Ok(extended));
         assert_eq!(postcard::from_bytes(&bytes), Ok(hello()));
     }
 
     #[test]
     fn cut_bytes_are_malformed() {
-        let bytes = postcard::to_allocvec(&hello()).expect("it encodes");
+        let bytes = postcard::to_allocvec(&hello()).expect("the value encodes");
         for length in 2..bytes.len() {
             assert_eq!(
                 reason(&bytes[..length]),

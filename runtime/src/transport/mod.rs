@@ -204,8 +204,8 @@ impl Transport {
         self.network.confirm(&to, &confirmation);
     }
 
-    /// Makes this member `node` of the cluster `birth`, so that it exchanges messages with `peers`.
-    /// Only the first call has an effect.
+    /// Makes this member `node` of the cluster `bootstrap`, so that it exchanges messages with
+    /// `peers`. Only the first call has an effect.
     pub(crate) fn initialize(
         &self,
         bootstrap: &BootstrapRecord,

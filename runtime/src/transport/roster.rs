@@ -57,7 +57,7 @@ impl Network {
         }
     }
 
-    /// Makes this member `node` of the cluster `birth`, and tells the connected peers.
+    /// Makes this member `node` of the cluster `bootstrap`, and tells the connected peers.
     pub(super) fn initialize(
         self: &Arc<Self>,
         bootstrap: &BootstrapRecord,

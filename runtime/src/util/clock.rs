@@ -37,7 +37,9 @@ mod tests {
     fn moments_and_instants_agree() {
         let clock = Clock::start();
         let now = clock.now();
-        let moment = clock.moment(now).expect("a moment of today");
+        let moment = clock
+            .moment(now)
+            .expect("the current time is representable");
         assert!(moment <= time::Instant::now());
         assert!(clock.now() >= now);
         // The largest instant may or may not be representable, but must not cause a panic.

@@ -134,8 +134,10 @@ mod tests {
         let (service, answer) = oneshot::channel();
         let query = async { answer.await.map_err(io::Error::other) };
         let asked = timeout(NOW, names.resolve("a", query, NOW)).await;
-        assert!(asked.is_err(), "nobody waits for so long");
-        service.send(vec![address(1)]).expect("it is still asked");
+        assert!(asked.is_err(), "the lookup times out");
+        service
+            .send(vec![address(1)])
+            .expect("the lookup is still pending");
         let resolve = names.resolve("a", pending(), NOW).await;
         assert_eq!(resolve.expect("the first answer"), [address(1)]);
     }

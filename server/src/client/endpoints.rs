@@ -54,7 +54,7 @@ impl Endpoints {
                 continue;
             }
             let place = position(self.all.len() as u64 + 1);
-            let place = usize::try_from(place).expect("a place among them");
+            let place = usize::try_from(place).expect("the position fits usize");
             let endpoint = Endpoint {
                 url: Url::from(&**url),
                 failed: None,
@@ -164,7 +164,10 @@ mod tests {
         endpoints.replace(&urls("a b"), |end| end - 1);
         let (a, gone) = (Url::from("a"), Url::from("gone"));
         assert!(endpoints.claim_check(&a, now));
-        assert!(!endpoints.claim_check(&a, now), "somebody does it");
+        assert!(
+            !endpoints.claim_check(&a, now),
+            "the check is already claimed"
+        );
         assert!(endpoints.is_healthy(&a, now));
         endpoints.checked(&a, false, now);
         assert!(!endpoints.is_healthy(&a, now));

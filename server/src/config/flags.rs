@@ -229,11 +229,11 @@ used.value, lost.origin, lost.value));
 
     /// Maps an enumerated flag's value to one of `meanings`, which are in the table's order.
     pub(super) fn one_of<T, const N: usize>(&self, name: &str, meanings: [T; N]) -> T {
-        let mut words = row(name).words().expect("a flag with words");
+        let mut words = row(name).words().expect("the flag has a list of values");
         let position = words.position(|word| word == self.text(name));
         let position = position.expect("a value that was checked");
         let meaning = meanings.into_iter().nth(position);
-        meaning.expect("as many meanings as words")
+        meaning.expect("each listed value has a meaning")
     }
 
     /// Parses the flag's value, or its default, with `read`.

@@ -269,7 +269,7 @@ fn of_three<'a>(more: &[&'a str]) -> Vec<&'a str> {
 
 fn check_initial_members_refused(args: &[&str], expected: &str) {
     let error = options(args, &[]).cluster.check_founders();
-    let error = error.expect_err("a cluster that cannot be founded");
+    let error = error.expect_err("the initial cluster is invalid");
     assert_eq!(error.to_string(), expected, "{args:?}");
 }
 

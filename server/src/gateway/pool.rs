@@ -136,7 +136,7 @@ fn choose(places: &[&Place], dice: &mut impl FnMut(u64) -> u64) -> usize {
     let sum: u64 = places.iter().map(|place| weight(place)).sum();
     if sum == 0 {
         let one = dice(places.len() as u64);
-        return usize::try_from(one).expect("a place among them");
+        return usize::try_from(one).expect("the position fits usize");
     }
     let mut roll = dice(sum + 1);
     let light = places.iter().position(|place| weight(place) == 0);

@@ -185,7 +185,7 @@ async fn look(dns: &Dns, domain: &str, name: &str, insecure: bool) -> Result<End
             break;
         }
     }
-    Err(wrong.expect("something was asked"))
+    Err(wrong.expect("at least one request was sent"))
 }
 
 const fn is_inconclusive(error: &Option<DnsError>) -> bool {

@@ -69,7 +69,7 @@ pub enum DnsError {
     Unknown {
         /// The name that was queried.
         name: String,
-        /// What went wrong.
+        /// The cause.
         what: String,
     },
 }

@@ -246,7 +246,7 @@ impl Topic {
             target.push_str(&format!("&waitIndex={since}"));
         }
         let target = PathAndQuery::try_from(target);
-        let target = target.expect("a path that was parsed, with room for a query");
+        let target = target.expect("a parsed path with a query is a valid URI");
         Outgoing::get(target, self.headers())
     }
 

@@ -164,7 +164,8 @@ mod tests {
         let files = process.open_files.get();
         assert!(files >= 3 && files <= process.files_max.get(), "{files}");
         assert!(process.disk_free.get() > 0);
-        let began = SystemTime::UNIX_EPOCH + started_at().expect("the system tells");
+        let began =
+            SystemTime::UNIX_EPOCH + started_at().expect("the system reports the start time");
         let age = SystemTime::now().duration_since(began).expect("it is over");
         // The process is as old as the whole test run.
         assert!(age < Duration::from_secs(24 * 3600), "{age:?}");

@@ -214,7 +214,10 @@ async fn a_lagging_member_admits_no_revoked_user() {
     let mut writer = cluster.client(follower).await;
     let mut reader = cluster.client(follower).await;
     let before = writer.ask("PUT", "/v2/keys/k", "value=1").await;
-    assert_eq!(before.status, 201, "nobody is asked yet: {before:?}");
+    assert_eq!(
+        before.status, 201,
+        "no credentials are needed yet: {before:?}"
+    );
 
     cluster.put_to_sleep(follower).await;
     turn(&mut at_leader, "PUT").await;
@@ -284,7 +287,7 @@ async fn users_begin_to_count_and_cease_to_while_clients_go_on() {
     };
     let (mut refused, mut done) = (0, 0);
     for client in clients {
-        for (sent_at, received_at, status) in client.await.expect("it does not panic") {
+        for (sent_at, received_at, status) in client.await.expect("the task does not panic") {
             assert!(matches!(status, 200 | 201 | 401), "{status}");
             if within(&closed, sent_at, received_at) {
                 assert_eq!(status, 401, "let in while users count");

@@ -110,7 +110,7 @@ async fn a_port_serves_only_the_scheme_of_its_urls() {
 
     let plain = files.serve(&[]).await;
     let spoken = files.caller().connect(plain.address).await;
-    assert!(spoken.is_err(), "TLS where none was asked for");
+    assert!(spoken.is_err(), "TLS works on a plaintext port");
     assert_eq!(plain.ask("GET", "/v2/keys/a", "").await.status, 404);
 }
 

@@ -54,7 +54,7 @@ fn acknowledged_writes_survive_sigkill() {
         std::thread::park_timeout(pause); // the load runs on; this is its length, not a wait
         server.end("-KILL");
         server = Process::start(&data, &[]);
-        *client.address.lock().expect("nobody panics with it") = server.address;
+        *client.address.lock().expect("the lock is not poisoned") = server.address;
         kills += 1;
     }
     stop.store(true, Ordering::SeqCst);
@@ -64,7 +64,7 @@ fn acknowledged_writes_survive_sigkill() {
         .collect();
     server.end("-KILL");
     let server = Process::start(&data, &[]);
-    *client.address.lock().expect("nobody panics with it") = server.address;
+    *client.address.lock().expect("the lock is not poisoned") = server.address;
 
     let mut checked = 0;
     for (writer, keys) in known.iter().enumerate() {
@@ -152,7 +152,7 @@ impl Client {
 
     /// Sends a request. Returns `None` without a complete response.
     fn try_request(&self, method: &str, target: &str, form: &str) -> Option<Response> {
-        let address = *self.address.lock().expect("nobody panics with it");
+        let address = *self.address.lock().expect("the lock is not poisoned");
         ask(address, method, target, form).ok()
     }
 }

@@ -97,7 +97,11 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
             let way = metrics.labels("etcd_network_peer_round_trip_time_seconds_count");
             way.is_some().then_some(metrics)
         };
-        members.push(cluster.until("the way is measured", scrape).await);
+        members.push(
+            cluster
+                .until("the round-trip time is measured", scrape)
+                .await,
+        );
     }
 
     let dashboard: Value = serde_json::from_str(&read("dashboard.json")).expect("JSON");

@@ -79,7 +79,11 @@ async fn each_event_is_a_block_with_its_index_as_id() {
     server.stop().await;
     let end = client.piece().await;
     assert_eq!(end.as_deref(), Some("id: 4\n\n"));
-    assert_eq!(client.piece().await, None, "its client comes back");
+    assert_eq!(
+        client.piece().await,
+        None,
+        "the stream ends, so that the client reconnects"
+    );
 }
 
 #[tokio::test]

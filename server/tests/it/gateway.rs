@@ -98,10 +98,10 @@ async fn it_stays_with_an_endpoint_until_that_fails() {
         for _ in 0..20 {
             assert_eq!(who(&gateway).await, Some(first));
         }
-        let first = echoes[usize::from(first)].take().expect("it runs");
+        let first = echoes[usize::from(first)].take().expect("the process runs");
         first.stop().await;
     }
-    assert_eq!(who(&gateway).await, None, "nobody is left");
+    assert_eq!(who(&gateway).await, None, "no endpoint is left");
 }
 
 #[tokio::test]

@@ -124,7 +124,7 @@ impl Site {
             .args(arguments)
             .output()
             .await
-            .expect("it runs");
+            .expect("the process runs");
         let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
         if output.status.success() {
             Ok(text(output.stdout))

@@ -56,7 +56,7 @@ async fn keys_live_as_long_as_they_were_given_through_changes_of_the_leader() {
         }
     });
     watched.await.expect("no panic");
-    let leases = leases.lock().expect("nobody panicked with it").clone();
+    let leases = leases.lock().expect("the lock is not poisoned").clone();
     judge(&leases, ttl);
     assert!(
         kills >= 3 && leases.len() >= 10,

@@ -94,12 +94,14 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     socket.set_read_timeout(timeout).expect("a patient socket");
     let logged = || {
         let mut text = [0; 256];
-        let length = socket.recv(&mut text).expect("a word in time");
+        let length = socket
+            .recv(&mut text)
+            .expect("a notification arrives in time");
         String::from_utf8(text[..length].to_vec()).expect("UTF-8")
     };
     let mut command = command(&scratch.join("data"), &[]);
     command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
-    let mut server = command.spawn().expect("it runs");
+    let mut server = command.spawn().expect("the process runs");
     assert!(logged().starts_with("READY=1\n"));
     let id = server.id().to_string();
     let sent = Command::new("kill").args(["-TERM", &id]).status();

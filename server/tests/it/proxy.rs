@@ -292,7 +292,7 @@ async fn browsers_share_watches_too() {
         assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 2\n\n"));
         browsers.push(browser);
     }
-    assert_eq!(plain.piece().await.as_deref(), Some("\n"), "a sign of life");
+    assert_eq!(plain.piece().await.as_deref(), Some("\n"), "a keepalive");
     assert_eq!(watchers(&cluster).await, 1);
     let mut direct = cluster.client(0).await;
     direct.open_with(target, &[events]).await;
@@ -470,7 +470,7 @@ async fn a_watch_of_a_quiet_key_survives_its_member_and_history() {
     let target = "/v2/keys/quiet?wait=true&heartbeat=6";
     other.open_with(target, &events).await;
     for _ in 0..2 {
-        other.piece().await.expect("a sign of life");
+        other.piece().await.expect("a keepalive");
     }
     drop(other);
     let mut watched = Vec::new();

@@ -384,6 +384,6 @@ impl Xorshift {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        usize::try_from(self.0 % limit as u64).expect("below a usize")
+        usize::try_from(self.0 % limit as u64).expect("the value fits usize")
     }
 }

@@ -120,7 +120,7 @@ async fn raw_quic_clients_are_refused_and_counted() {
         (b"quorate/1", b"hello, who are you?", "malformed"),
     ] {
         let dialed = timeout(TIMEOUT, dial(cluster.peers(0), alpn, hello)).await;
-        let error = dialed.expect("a stranger is sent away");
+        let error = dialed.expect("an unknown peer is refused");
         let name = format!("quorate_peer_refused_total{{reason=\"{reason}\",by=\"this\"}}");
         let counted = || async { cluster.counts(0, &name).await.then_some(()) };
         cluster
@@ -171,5 +171,5 @@ async fn garbage_on_the_peer_port_disturbs_no_client() {
     }
     end.store(true, Ordering::Relaxed);
     assert!(throwing.join().expect("no panic") > 0);
-    assert_eq!(cluster.leader().await, leader, "nobody was missed");
+    assert_eq!(cluster.leader().await, leader, "the leader is unchanged");
 }

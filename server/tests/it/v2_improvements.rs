@@ -132,7 +132,7 @@ async fn a_watcher_that_falls_behind_gets_an_index_to_resume_from() {
     write_many(&server, 2000, 8000).await;
     let mut last = 2;
     let told = loop {
-        let piece = slow.piece().await.expect("a last word");
+        let piece = slow.piece().await.expect("a final chunk");
         if piece.starts_with("{\"errorCode\"") {
             break piece;
         }

@@ -83,14 +83,17 @@ async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
     let mut poll = server.client().await;
     poll.open("/v2/keys/a?wait=true").await;
     server.stop().await;
-    let chunk = stream.piece().await.expect("a last word");
+    let chunk = stream.piece().await.expect("a final chunk");
     assert!(chunk.starts_with("{\"errorCode\":400"), "{chunk}");
     assert!(
         chunk.contains("waitIndex=4") && chunk.ends_with("\"index\":4}\n"),
         "{chunk}"
     );
     assert_eq!(stream.piece().await, None);
-    assert!(poll.is_closed().await, "cut off, to be asked again");
+    assert!(
+        poll.is_closed().await,
+        "the connection closes, so that the client retries"
+    );
 }
 
 async fn watchers_become(server: &TestServer, count: usize) {

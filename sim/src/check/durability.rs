@@ -144,19 +144,19 @@ impl Durability {
         }
     }
 
-    /// What is on the disk of `seat`.
+    /// What is on the disk of `node_index`.
     #[must_use]
     pub fn image(&self, node_index: usize) -> &Image {
         &self.images[node_index]
     }
 
-    /// Mutable access to the image of `seat`.
+    /// Mutable access to the image of `node_index`.
     pub fn image_mut(&mut self, node_index: usize) -> &mut Image {
         &mut self.images[node_index]
     }
 
-    /// Checks the image that recovery `found` for `seat`. `handed` is the image that would result
-    /// if every submitted write had become durable.
+    /// Checks the image that recovery `found` for `node_index`. `handed` is the image that would
+    /// result if every submitted write had become durable.
     ///
     /// # Errors
     /// Fails with R11 if durable state was lost.
@@ -198,7 +198,7 @@ impl Durability {
         )
     }
 
-    /// Checks that `seat` may commit `id`. `leads_in` is its term if it is the leader.
+    /// Checks that `node_index` may commit `id`. `leads_in` is its term if it is the leader.
     ///
     /// # Errors
     /// Fails with R8 if the entry is not durable on a majority, or if a leader committed an entry
@@ -241,7 +241,7 @@ impl Durability {
         })
     }
 
-    /// Checks that `seat` may send a message for which [`vouches`] is true.
+    /// Checks that `node_index` may send a message for which [`vouches`] is true.
     ///
     /// # Errors
     /// Fails with R10 if its log still needs repair.
@@ -253,8 +253,8 @@ impl Durability {
         })
     }
 
-    /// Checks an acknowledgement by `seat` of the log through `through`. `id` is its in-memory
-    /// entry at that index.
+    /// Checks an acknowledgement by `node_index` of the log through `through`. `id` is its
+    /// in-memory entry at that index.
     ///
     /// # Errors
     /// Fails with R10 if the entry is not durable.
@@ -267,7 +267,7 @@ impl Durability {
         })
     }
 
-    /// Checks a leadership transfer from `seat`, whose log ends at `last`, to `to`.
+    /// Checks a leadership transfer from `node_index`, whose log ends at `last`, to `to`.
     ///
     /// # Errors
     /// Fails with M8 if the target lacks entries, since it could depose the leader and then lose
@@ -319,7 +319,7 @@ pub fn survives(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
     })
 }
 
-/// As [`survives`], where `elects` says whether the given seats can elect the holder of a log.
+/// As [`survives`], where `elects` says whether the given nodes can elect the holder of a log.
 pub(super) fn survives_with(
     recovered: &[Image],
     acknowledged: Option<LogId>,
@@ -346,8 +346,8 @@ pub(super) fn survives_with(
     Ok(())
 }
 
-/// Checks a recovery in which `seat` could not read its last durable record. It recovered `found`,
-/// and would have recovered `whole` without the fault.
+/// Checks a recovery in which `node_index` could not read its last durable record. It recovered
+/// `found`, and would have recovered `whole` without the fault.
 ///
 /// # Errors
 /// Fails with R11 if it discarded a possibly acknowledged record as a torn write.
@@ -360,7 +360,8 @@ pub fn misses_its_end(node_index: usize, found: &Image, whole: &Image) -> Verdic
     })
 }
 
-/// Checks that an idle `seat` has synced everything. `volatile` describes any unsynced change.
+/// Checks that an idle `node_index` has synced everything. `volatile` describes any unsynced
+/// change.
 ///
 /// # Errors
 /// Fails with R10 if a power cut could still change its disk.

@@ -92,7 +92,7 @@ impl Election {
         }
     }
 
-    /// Records that `seat` leads in `term`.
+    /// Records that `node_index` leads in `term`.
     ///
     /// # Errors
     /// Fails with R1 if the term already has another leader.
@@ -109,7 +109,7 @@ impl Election {
         self.leaders.get(&term).copied()
     }
 
-    /// Records that `seat` sends a vote for `candidate`. A vote request counts as a vote for
+    /// Records that `node_index` sends a vote for `candidate`. A vote request counts as a vote for
     /// itself.
     ///
     /// # Errors
@@ -142,7 +142,7 @@ impl Election {
         )
     }
 
-    /// Records that `seat` sends a vote or an acknowledgement of entries in `term`.
+    /// Records that `node_index` sends a vote or an acknowledgement of entries in `term`.
     ///
     /// # Errors
     /// Fails with R3 if the term is not durable yet.
@@ -153,7 +153,7 @@ impl Election {
         })
     }
 
-    /// Records the current term of `seat`.
+    /// Records the current term of `node_index`.
     ///
     /// # Errors
     /// Fails with R3 if the term decreased.
@@ -164,13 +164,14 @@ impl Election {
         })
     }
 
-    /// Records that `seat` was restored from an older disk image (P8) and forgot its later terms.
+    /// Records that `node_index` was restored from an older disk image (P8) and forgot its later
+    /// terms.
     pub(super) fn rolls_back(&mut self, node_index: usize) {
         self.promised[node_index] = Term::ZERO;
     }
 
-    /// Records that `seat` restarts in `term`. It may only forget terms in which it neither voted
-    /// nor acknowledged entries.
+    /// Records that `node_index` restarts in `term`. It may only forget terms in which it neither
+    /// voted nor acknowledged entries.
     ///
     /// # Errors
     /// Fails with R3 if it forgot any other term.
@@ -182,7 +183,8 @@ impl Election {
         })
     }
 
-    /// Checks a campaign by `seat` in `term`. `stops_in` is the term in which its shutdown began.
+    /// Checks a campaign by `node_index` in `term`. `stops_in` is the term in which its shutdown
+    /// began.
     ///
     /// # Errors
     /// Fails with M8 if it starts a campaign while shutting down.
@@ -195,7 +197,7 @@ impl Election {
         )
     }
 
-    /// Records that `from` granted `seat` a pre-vote for `term`.
+    /// Records that `from` granted `node_index` a pre-vote for `term`.
     pub fn grants(&mut self, node_index: usize, term: Term, from: NodeId) {
         let (of, grants) = &mut self.grants[node_index];
         if *of < term {
@@ -206,7 +208,7 @@ impl Election {
         }
     }
 
-    /// Checks a vote request by `seat` in `term` that is not part of a leadership transfer.
+    /// Checks a vote request by `node_index` in `term` that is not part of a leadership transfer.
     ///
     /// # Errors
     /// Fails with V2 if it has not won the pre-vote (thesis §9.6).
@@ -233,7 +235,7 @@ impl Election {
         })
     }
 
-    /// Checks that `seat` is in `term` after handling a message of term `told`.
+    /// Checks that `node_index` is in `term` after handling a message of term `told`.
     ///
     /// # Errors
     /// Fails with R3 if it did not adopt a later term (Raft §5.1).
@@ -243,8 +245,8 @@ impl Election {
         })
     }
 
-    /// Checks that `seat` ignored a message from an older term, or a vote request that arrived
-    /// while it had a leader.
+    /// Checks that `node_index` ignored a message from an older term, or a vote request that
+    /// arrived while it had a leader.
     ///
     /// # Errors
     /// Fails with R16 if its state changed.

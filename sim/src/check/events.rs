@@ -32,7 +32,7 @@ impl Events {
         self.first.get(&index).map(|(_, event)| &**event)
     }
 
-    /// Checks the event that `seat` produced at v2 index `index`.
+    /// Checks the event that `node_index` produced at v2 index `index`.
     ///
     /// # Errors
     /// Fails with:
@@ -102,7 +102,7 @@ impl Events {
         Ok(())
     }
 
-    /// Checks that `seat` has no event `after` its current v2 index, `counter`.
+    /// Checks that `node_index` has no event `after` its current v2 index, `counter`.
     ///
     /// # Errors
     /// Fails with E3 if it has one.
@@ -135,7 +135,7 @@ impl Events {
     }
 }
 
-/// Checks that an expired `directory` is gone at `seat`. `left` is any surviving descendant.
+/// Checks that an expired `directory` is gone at `node_index`. `left` is any surviving descendant.
 ///
 /// # Errors
 /// Fails with T10 if there is one.

@@ -71,7 +71,7 @@ const WANTED_MAX: u64 = 32;
 const EARLY_MAX: u32 = 3;
 
 impl Forwarding {
-    /// Records that `seat` forwards or resends `requests`.
+    /// Records that `node_index` forwards or resends `requests`.
     ///
     /// # Errors
     /// Fails with L4 if it releases a response that it still awaits, and with B4 if it keeps
@@ -107,8 +107,8 @@ impl Forwarding {
         Ok(())
     }
 
-    /// Checks the pacing of writes that `seat` forwards in `term`. It may resend after `pause`, and
-    /// occasionally sooner when it learns that a write may be lost.
+    /// Checks the pacing of writes that `node_index` forwards in `term`. It may resend after
+    /// `pause`, and occasionally sooner when it learns that a write may be lost.
     ///
     /// # Errors
     /// Fails with B5 if it keeps resending early.
@@ -139,15 +139,15 @@ impl Forwarding {
         Ok(())
     }
 
-    /// Records that `seat` lost its connection to the leader, so it may resend everything.
+    /// Records that `node_index` lost its connection to the leader, so it may resend everything.
     pub fn forgets(&mut self, node_index: usize) {
         self.sent.retain(|&(of, _), _| of != node_index);
     }
 
-    /// Checks an idle `seat` that knows the leader of `term` and has writes to forward.
+    /// Checks an idle `node_index` that knows the leader of `term` and has writes to forward.
     ///
     /// # Errors
-    /// Fails with V3 if it forwards nothing in that term for longer than `patience`.
+    /// Fails with V3 if it forwards nothing in that term for longer than `timeout`.
     pub fn has_asked(
         &mut self,
         now: Time,
@@ -182,13 +182,13 @@ impl Forwarding {
         }
     }
 
-    /// Records that `seat` responded to `request`.
+    /// Records that `node_index` responded to `request`.
     pub fn replies(&mut self, node_index: usize, request: RequestId) {
         self.open.retain(|_, waits| *waits != (node_index, request));
         self.sent.remove(&(node_index, request.0));
     }
 
-    /// Records a restart of `seat`, which drops the previous process's pending writes.
+    /// Records a restart of `node_index`, which drops the previous process's pending writes.
     pub fn starts(&mut self, node_index: usize) {
         self.open.retain(|_, (waits, _)| *waits != node_index);
         self.forgets(node_index);

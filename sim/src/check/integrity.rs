@@ -13,7 +13,7 @@ pub fn message(from: usize, to: usize, is_refused: bool) -> Verdict {
     })
 }
 
-/// Checks a snapshot that `seat` accepted as intact.
+/// Checks a snapshot that `node_index` accepted as intact.
 ///
 /// # Errors
 /// Fails with D14 if it differs from the one that was sent.
@@ -23,7 +23,7 @@ pub fn snapshot(node_index: usize, is_what_was_sent: bool) -> Verdict {
     })
 }
 
-/// Checks that `seat` ignored a message from another cluster, or from or to a replaced disk.
+/// Checks that `node_index` ignored a message from another cluster, or from or to a replaced disk.
 ///
 /// # Errors
 /// Fails with P7 if its state changed.

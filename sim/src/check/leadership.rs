@@ -19,8 +19,8 @@ pub struct Lead {
     pub since: Time,
 }
 
-/// Checks that a leader still has contact with a quorum. `last_contact` holds the time it last heard from
-/// each member, and `now` for itself. `unit` is the longest election timeout, E.
+/// Checks that a leader still has contact with a quorum. `last_contact` holds the time it last
+/// heard from each member, and `now` for itself. `unit` is the longest election timeout, E.
 ///
 /// # Errors
 /// Fails with V8 if it has not heard from a quorum for 2 E.
@@ -62,7 +62,7 @@ pub fn stalled(
     })
 }
 
-/// Checks the staleness `age` that `seat` reports after `silence` without any peer contact.
+/// Checks the staleness `age` that `node_index` reports after `silence` without any peer contact.
 ///
 /// # Errors
 /// Fails with L6 if it understates its staleness.
@@ -92,7 +92,7 @@ pub fn remembers(node_index: usize, before: Option<Instant>, now: Option<Instant
     })
 }
 
-/// Checks the staleness `age` that `seat` reports in a healthy cluster.
+/// Checks the staleness `age` that `node_index` reports in a healthy cluster.
 ///
 /// # Errors
 /// Fails with V3 if it is unknown or exceeds the election timeout, `unit`.

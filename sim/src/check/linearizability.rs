@@ -158,7 +158,7 @@ impl ClientHistory {
         balanced(&invocation, counts)
     }
 
-    /// Checks the response of `seat` to `operation`.
+    /// Checks the response of `node_index` to `operation`.
     ///
     /// # Errors
     /// Fails with:

@@ -145,7 +145,7 @@ pub fn converged(
     })
 }
 
-/// Checks that the corrupt log of `seat` has been repaired.
+/// Checks that the corrupt log of `node_index` has been repaired.
 ///
 /// # Errors
 /// Fails with V9 if it still needs repair through `owes`.
@@ -155,7 +155,7 @@ pub fn repaired(node_index: usize, owes: Option<Index>) -> Verdict {
     })
 }
 
-/// Checks that an idle `seat`, whose log is durable through `has`, leaves repair mode.
+/// Checks that an idle `node_index`, whose log is durable through `has`, leaves repair mode.
 ///
 /// # Errors
 /// Fails with V9 if it still awaits repair through an index that it holds.
@@ -186,7 +186,7 @@ pub fn answered(waiting: Option<(usize, String)>) -> Verdict {
     })
 }
 
-/// Checks that `seat` responds immediately to a cancelled request.
+/// Checks that `node_index` responds immediately to a cancelled request.
 ///
 /// # Errors
 /// Fails with V8 if the request is still `open`.
@@ -196,7 +196,7 @@ pub fn told_at_once(node_index: usize, open: Option<RequestId>) -> Verdict {
     })
 }
 
-/// Checks an idle `seat` at v2 index `has` with a pending read for minimum index `at_least`.
+/// Checks an idle `node_index` at v2 index `has` with a pending read for minimum index `at_least`.
 ///
 /// # Errors
 /// Fails with V3 if it could have served the read.
@@ -206,7 +206,7 @@ pub fn read_here(node_index: usize, at_least: V2Index, has: V2Index) -> Verdict 
     })
 }
 
-/// Checks that a graceful shutdown of `seat` left nothing open.
+/// Checks that a graceful shutdown of `node_index` left nothing open.
 ///
 /// # Errors
 /// Fails with L3 for an open request, and with W5 for an open watch.
@@ -219,8 +219,8 @@ pub fn leaves(node_index: usize, request: Option<RequestId>, watch: Option<Watch
     })
 }
 
-/// Checks that an otherwise healthy cluster copes with a full disk at `seat`. `is_done` means that
-/// another member leads and requests get responses.
+/// Checks that an otherwise healthy cluster copes with a full disk at `node_index`. `is_done` means
+/// that another member leads and requests get responses.
 ///
 /// # Errors
 /// Fails with V8 if that takes longer than 6 E.
@@ -230,8 +230,8 @@ pub fn copes(node_index: usize, is_done: bool, waited: Duration, unit: Duration)
     })
 }
 
-/// Checks that `seat` shuts down promptly in a cluster with no fault except, possibly, its own
-/// disk.
+/// Checks that `node_index` shuts down promptly in a cluster with no fault except, possibly, its
+/// own disk.
 ///
 /// # Errors
 /// Fails with V5 if it still runs after 4 E.
@@ -241,7 +241,8 @@ pub fn stopped(node_index: usize, is_gone: bool, waited: Duration, unit: Duratio
     })
 }
 
-/// Checks that `seat` transferred leadership before shutting down. `led` is its term as leader, and
+/// Checks that `node_index` transferred leadership before shutting down. `led` is its term as
+/// leader, and
 /// `term` is the highest term among the members that could have taken over.
 ///
 /// # Errors
@@ -252,7 +253,7 @@ pub fn succeeded(node_index: usize, led: Option<Term>, term: Option<Term>) -> Ve
     })
 }
 
-/// Checks that the log of `seat` stays at `before` once it has closed for shutdown.
+/// Checks that the log of `node_index` stays at `before` once it has closed for shutdown.
 ///
 /// # Errors
 /// Fails with V5 if the log grows, because the shutdown would then never finish under load.
@@ -273,7 +274,8 @@ pub fn gave_up(node_index: usize, writes: usize) -> Verdict {
     })
 }
 
-/// Checks that `seat` no longer `leads` members that could take over when it exits gracefully.
+/// Checks that `node_index` no longer `leads` members that could take over when it exits
+/// gracefully.
 ///
 /// # Errors
 /// Fails with M8 if it exits before it knows of a successor.
@@ -283,8 +285,8 @@ pub fn leaves_behind(node_index: usize, leads: bool) -> Verdict {
     })
 }
 
-/// Checks the pending requests of `seat` after a snapshot through `last` replaced its log. `first`
-/// is the first entry that a request waits for.
+/// Checks the pending requests of `node_index` after a snapshot through `last` replaced its log.
+/// `first` is the first entry that a request waits for.
 ///
 /// # Errors
 /// Fails with V5 if that entry is covered by the snapshot or is from an earlier term. It can no
@@ -366,7 +368,7 @@ pub(crate) fn serves_or_steps_aside(node_index: usize, service: &Service) -> Ver
 /// So many members are down that no majority is left.
 ///
 /// # Errors
-/// V11: `seat` sends its clients to the others nevertheless.
+/// V11: `node_index` sends its clients to the others nevertheless.
 pub(crate) fn stays(node_index: usize, impairment: Option<Impairment>) -> Verdict {
     ensure(impairment.is_none(), "V11", &[node_index], || {
         format!("n{node_index} steps aside as {impairment:?}, although no majority is running")

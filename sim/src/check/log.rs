@@ -75,7 +75,8 @@ impl Logs {
         }
     }
 
-    /// Records that `seat` recovered the log `entries`, which follow the committed entry `start`.
+    /// Records that `node_index` recovered the log `entries`, which follow the committed entry
+    /// `start`.
     ///
     /// # Errors
     /// Fails with R4 if they differ from entries seen earlier with the same IDs, and with R7 if its
@@ -117,14 +118,14 @@ impl Logs {
         Ok(())
     }
 
-    /// Whether a snapshot has replaced the log of `seat`, which now begins after `start`.
+    /// Whether a snapshot has replaced the log of `node_index`, which now begins after `start`.
     #[must_use]
     pub fn is_replaced(&self, node_index: usize, start: LogId) -> bool {
         let mirror = &self.mirrors[node_index];
         start != mirror.start && mirror.id_at(start.index) != Some(start)
     }
 
-    /// Records that a snapshot through `start` replaced the log of `seat`.
+    /// Records that a snapshot through `start` replaced the log of `node_index`.
     ///
     /// # Errors
     /// Fails with R15 if the snapshot is not in the ledger or not beyond the commit index.
@@ -146,7 +147,7 @@ impl Logs {
         Ok(())
     }
 
-    /// Records that the log of `seat` now begins after `start` and ends at `last`.
+    /// Records that the log of `node_index` now begins after `start` and ends at `last`.
     ///
     /// # Errors
     /// Fails with:
@@ -200,7 +201,7 @@ impl Logs {
         Ok(())
     }
 
-    /// Checks the log of `seat`, which has just become leader.
+    /// Checks the log of `node_index`, which has just become leader.
     ///
     /// # Errors
     /// Fails with R6 if it lacks a committed entry.
@@ -217,7 +218,7 @@ impl Logs {
         })
     }
 
-    /// Records the current log indexes of `seat`.
+    /// Records the current log indexes of `node_index`.
     ///
     /// # Errors
     /// Fails with R9 if they are out of order or have regressed.
@@ -236,13 +237,13 @@ impl Logs {
         })
     }
 
-    /// The last observed commit index of `seat`.
+    /// The last observed commit index of `node_index`.
     #[must_use]
     pub fn committed(&self, node_index: usize) -> Index {
         self.marks[node_index].committed
     }
 
-    /// Records the commit index of `seat` in `term`, and adds newly committed entries to the
+    /// Records the commit index of `node_index` in `term`, and adds newly committed entries to the
     /// ledger. `entry` looks those up in the node's log.
     ///
     /// # Errors
@@ -290,8 +291,8 @@ impl Logs {
         })
     }
 
-    /// Checks a WAL write by `seat` that begins with `first`. `there` is the term of the entry
-    /// previously written at that index.
+    /// Checks a WAL write by `node_index` that begins with `first`. `there` is the term of the
+    /// entry previously written at that index.
     ///
     /// # Errors
     /// Fails with R14 if it overwrites an entry with itself, which discards the entries after it.
@@ -336,7 +337,7 @@ fn chain_of(id: LogId, ledger: &Ledger) -> Option<u128> {
     ledger.chain(id.index).filter(|_| is_known)
 }
 
-/// Checks the configuration that `seat` uses at `start`, after a restart or a snapshot.
+/// Checks the configuration that `node_index` uses at `start`, after a restart or a snapshot.
 ///
 /// # Errors
 /// Fails with R12 unless it is the ledger's latest through `start`, or else the initial one.

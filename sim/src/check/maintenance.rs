@@ -89,7 +89,7 @@ impl Maintenance {
         self.unsaved = None;
     }
 
-    /// Records that `seat` starts a checkpoint.
+    /// Records that `node_index` starts a checkpoint.
     ///
     /// # Errors
     /// Fails with B3 if it repeatedly starts one that is nearly empty or right after a failure.
@@ -155,8 +155,8 @@ impl Maintenance {
         self.unsealed = !is_seal;
     }
 
-    /// Checks an idle `seat`. No clock has been suspended since `steady`, and `blocks` says that
-    /// checkpoints cannot run now.
+    /// Checks an idle `node_index`. No clock has been suspended since `steady`, and `blocks` says
+    /// that checkpoints cannot run now.
     ///
     /// # Errors
     /// Fails with B2 if a checkpoint is overdue, and with D9 if an idle WAL stays unsealed.
@@ -197,7 +197,7 @@ impl Maintenance {
     }
 }
 
-/// Checks a history slice that `seat` has closed.
+/// Checks a history slice that `node_index` has closed.
 ///
 /// # Errors
 /// Fails with W6 if its metadata is wrong, which would make it be evicted at the wrong time.

@@ -152,7 +152,7 @@ impl Checks {
         })
     }
 
-    /// L5: `seat` reports that `change` has no effect.
+    /// L5: `node_index` reports that `change` has no effect.
     pub(crate) fn change_refused(
         &mut self,
         node_index: usize,

@@ -180,7 +180,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Checks a leadership transfer from `seat`, whose log ends at `last`, to `to`.
+    /// Checks a leadership transfer from `node_index`, whose log ends at `last`, to `to`.
     ///
     /// # Errors
     /// Fails with M8 if the target lacks entries.

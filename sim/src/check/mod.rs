@@ -139,7 +139,7 @@ pub struct Checks {
     config: Config,
     /// The initial configuration.
     initial_members: Configuration,
-    /// The ID of the node at each seat.
+    /// The ID of each node, by index.
     ids: Vec<NodeId>,
     membership: membership::Changes,
     decisions: decisions::State,
@@ -246,7 +246,8 @@ struct Machine {
 }
 
 impl Checks {
-    /// Creates checkers for the nodes in `founders`. `grain` is the coarsest clock resolution.
+    /// Creates checkers for the nodes in `initial_members`. `grain` is the coarsest clock
+    /// resolution.
     #[must_use]
     pub fn new(on: bool, initial_members: Configuration, grain: Duration, config: Config) -> Self {
         // With fixed members a quorum is just a count, so the order of the IDs does not matter.
@@ -254,7 +255,7 @@ impl Checks {
         Self::with_nodes(on, initial_members, ids, grain, config)
     }
 
-    /// As [`new`](Self::new), given the ID at each seat, including nodes that may join later.
+    /// As [`new`](Self::new), given the ID of each node, including nodes that may join later.
     pub(crate) fn with_nodes(
         on: bool,
         initial_members: Configuration,
@@ -306,7 +307,7 @@ impl Checks {
         self.counts = false;
     }
 
-    /// Records that `seat`, the leader of `term`, requests a snapshot for `to`.
+    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`.
     ///
     /// # Errors
     /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
@@ -323,7 +324,7 @@ impl Checks {
         self.orders.wants(now, node_index, to, term)
     }
 
-    /// Whether `seat` has been shutting down long enough to give up its pending requests.
+    /// Whether `node_index` has been shutting down long enough to give up its pending requests.
     #[must_use]
     pub fn has_waited(&self, node_index: usize, now: Time) -> bool {
         let timeout = (self.config.election_timeout / 2).saturating_sub(self.grain);

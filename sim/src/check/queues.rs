@@ -63,7 +63,7 @@ pub fn within(
     Ok(())
 }
 
-/// Checks the numbers of `writes` and `reads` pending at `seat`, as the clients count them.
+/// Checks the numbers of `writes` and `reads` pending at `node_index`, as the clients count them.
 ///
 /// # Errors
 /// Fails with B1 for too many writes, and with B4 for too many reads.
@@ -82,7 +82,8 @@ pub fn waiting(node_index: usize, (writes, reads): (usize, usize), config: &Conf
     })
 }
 
-/// Checks the forward queue of `seat`, which went from `before` to `now` bytes with a new write.
+/// Checks the forward queue of `node_index`, which went from `before` to `now` bytes with a new
+/// write.
 ///
 /// # Errors
 /// Fails with B1 if it grew beyond `most`, unless it was empty.
@@ -105,7 +106,7 @@ pub fn may_refuse(waits: &Queues, bytes: usize, config: &Config) -> bool {
         || is_over(waits.uncommitted_bytes)
 }
 
-/// Checks a write that `seat` refused as busy. `free` says that its queues had capacity.
+/// Checks a write that `node_index` refused as busy. `free` says that its queues had capacity.
 ///
 /// # Errors
 /// Fails with B1 if the refusal was unnecessary.
@@ -138,7 +139,7 @@ pub fn refused(node_index: usize, description: &str, open: usize, most: usize) -
     })
 }
 
-/// Checks the watch bookkeeping of an idle `seat`.
+/// Checks the watch bookkeeping of an idle `node_index`.
 ///
 /// # Errors
 /// Fails with B4 if it leaks closed watches.
@@ -155,7 +156,7 @@ pub fn watches(node_index: usize, queues: &Queues) -> Verdict {
     })
 }
 
-/// Checks how many bytes of persisted history `seat` holds in memory after a checkpoint.
+/// Checks how many bytes of persisted history `node_index` holds in memory after a checkpoint.
 ///
 /// # Errors
 /// Fails with B4 if they exceed `most`.
@@ -165,7 +166,7 @@ pub fn hot(node_index: usize, held: u64, most: u64) -> Verdict {
     })
 }
 
-/// Checks how many history slices `seat` reads at once.
+/// Checks how many history slices `node_index` reads at once.
 ///
 /// # Errors
 /// Fails with B4 if they exceed `most`.

@@ -46,12 +46,12 @@ impl ReadRounds {
         }
     }
 
-    /// Records a restart of `seat`.
+    /// Records a restart of `node_index`.
     pub fn restarts(&mut self, node_index: usize) {
         self.records[node_index] = NodeRecord::default();
     }
 
-    /// Records that `seat`, the leader of `term`, received a read-index request from `from`.
+    /// Records that `node_index`, the leader of `term`, received a read-index request from `from`.
     pub fn asks(&mut self, node_index: usize, term: Term, from: NodeId) {
         self.count += 1;
         if let Some(NodeRecord { asked, .. }) = self.records[node_index].of(term) {
@@ -60,7 +60,7 @@ impl ReadRounds {
         }
     }
 
-    /// Records that `seat` responded to the read-index request of `to` in `term`.
+    /// Records that `node_index` responded to the read-index request of `to` in `term`.
     pub fn answers(&mut self, node_index: usize, term: Term, to: NodeId) {
         if let Some(NodeRecord {
             asked, answered, ..
@@ -72,21 +72,21 @@ impl ReadRounds {
         }
     }
 
-    /// Records that `seat` received `round` from the leader of `term`.
+    /// Records that `node_index` received `round` from the leader of `term`.
     pub fn hears(&mut self, node_index: usize, term: Term, round: u64) {
         if let Some(NodeRecord { heard, .. }) = self.records[node_index].of(term) {
             *heard = round.max(*heard);
         }
     }
 
-    /// Records that `seat` confirmed `round` to the leader of `term`.
+    /// Records that `node_index` confirmed `round` to the leader of `term`.
     pub fn vouches(&mut self, node_index: usize, term: Term, round: u64) {
         if let Some(NodeRecord { told, .. }) = self.records[node_index].of(term) {
             *told = round.max(*told);
         }
     }
 
-    /// Checks `seat` when it has become idle.
+    /// Checks `node_index` when it has become idle.
     ///
     /// # Errors
     /// Fails with V3 if a leader served a later request before an earlier one, or if a follower has

@@ -187,7 +187,8 @@ pub fn disk(
     })
 }
 
-/// Checks the number of received snapshots at `seat`: one being installed and one waiting at most.
+/// Checks the number of received snapshots at `node_index`: one being installed and one waiting at
+/// most.
 ///
 /// # Errors
 /// Fails with B3 if there are more.

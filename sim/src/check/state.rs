@@ -159,7 +159,7 @@ pub struct States {
 }
 
 impl States {
-    /// Compares the store of `seat` with other stores at the same index and with the model.
+    /// Compares the store of `node_index` with other stores at the same index and with the model.
     ///
     /// # Errors
     /// Fails with E1 if another store differed (E4 after recovery, R15 after a snapshot), and with
@@ -195,7 +195,7 @@ impl States {
         )
     }
 
-    /// Checks a snapshot that `seat` received.
+    /// Checks a snapshot that `node_index` received.
     ///
     /// # Errors
     /// Fails with R15 if it is not the ledger's state at its index.
@@ -212,7 +212,7 @@ impl States {
         })
     }
 
-    /// Checks the `store` that `seat` loaded from `rows`.
+    /// Checks the `store` that `node_index` loaded from `rows`.
     ///
     /// # Errors
     /// Fails with E2 if it encodes to other rows, with W6 if its history size is wrong, and with B3
@@ -277,7 +277,7 @@ impl States {
         Some(all.without(&Tally::of(store.stats())))
     }
 
-    /// Compares the subtree of `seat` at `path` with the model's at `applied`.
+    /// Compares the subtree of `node_index` at `path` with the model's at `applied`.
     ///
     /// # Errors
     /// Fails with E5 if they differ.
@@ -306,7 +306,7 @@ impl States {
         ))
     }
 
-    /// Compares the number of cached responses at `seat` with the model's at `applied`.
+    /// Compares the number of cached responses at `node_index` with the model's at `applied`.
     ///
     /// # Errors
     /// Fails with E5 if they differ.
@@ -320,7 +320,7 @@ impl States {
         })
     }
 
-    /// Checks the `oldest` event that `seat` retains at `applied`.
+    /// Checks the `oldest` event that `node_index` retains at `applied`.
     ///
     /// # Errors
     /// Fails with W6 if the last entry's events were evicted before watchers could get them.
@@ -350,7 +350,7 @@ impl States {
         )
     }
 
-    /// Compares the member attributes at `seat` with the model's at `applied`.
+    /// Compares the member attributes at `node_index` with the model's at `applied`.
     ///
     /// # Errors
     /// Fails with E5 if they differ.
@@ -373,7 +373,7 @@ impl States {
         })
     }
 
-    /// Compares the users and roles at `seat` with the model's at `applied`.
+    /// Compares the users and roles at `node_index` with the model's at `applied`.
     ///
     /// # Errors
     /// Fails with E5 if they differ.

@@ -13,14 +13,14 @@ use crate::env::clock::Time;
 use crate::env::tables::Rows;
 
 impl Checks {
-    /// Records the size of the WAL that recovery found at `seat`.
+    /// Records the size of the WAL that recovery found at `node_index`.
     pub fn log_found(&mut self, node_index: usize, bytes: u64) {
         let machine = &mut self.machines[node_index];
         machine.written = Written::found(machine.highest, bytes, machine.longest);
         machine.trims.clear();
     }
 
-    /// Checks a WAL write that `seat` submits to its disk.
+    /// Checks a WAL write that `node_index` submits to its disk.
     ///
     /// # Errors
     /// Fails with R14 if it truncates the log without a conflict.
@@ -45,7 +45,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Records that `writes` became durable at `seat`.
+    /// Records that `writes` became durable at `node_index`.
     pub fn durable(&mut self, node_index: usize, writes: &[Write]) {
         for write in writes {
             self.durability.image_mut(node_index).written(write);
@@ -58,7 +58,7 @@ impl Checks {
         }
     }
 
-    /// Records a request by `seat` to trim its WAL below `below`.
+    /// Records a request by `node_index` to trim its WAL below `below`.
     pub fn trims(&mut self, node_index: usize, below: Index) {
         self.machines[node_index].trims.push(below);
     }
@@ -104,7 +104,7 @@ impl Checks {
         space::disk(node_index, files, log, listed)
     }
 
-    /// Checks a checkpoint that `seat` starts.
+    /// Checks a checkpoint that `node_index` starts.
     ///
     /// # Errors
     /// Fails with B3 or W6 if it breaks the rules for checkpoints or history slices, and with E4 if

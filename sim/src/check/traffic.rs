@@ -22,7 +22,7 @@ const ENCODED_BYTES: (usize, usize) = (32, 256);
 /// response to each.
 const MESSAGES_AN_ENTRY: u64 = 4;
 
-/// Checks the encoded size of a message that `seat` sends.
+/// Checks the encoded size of a message that `node_index` sends.
 ///
 /// # Errors
 /// Fails with B5 if it exceeds its entries' weight, on which batch and queue limits rely.
@@ -45,7 +45,7 @@ const BATCHES_MAX: usize = 4;
 pub struct Windows(BTreeMap<(usize, NodeId), (Term, BTreeSet<LogId>)>);
 
 impl Windows {
-    /// `seat` sends `entries` to a peer.
+    /// `node_index` sends `entries` to a peer.
     ///
     /// # Errors
     /// Fails with B5 if the batch is too large, or too many were sent since the peer last
@@ -79,12 +79,12 @@ impl Windows {
         })
     }
 
-    /// Clears the window when `seat` hears from the peer, loses it, or sends it a snapshot.
+    /// Clears the window when `node_index` hears from the peer, loses it, or sends it a snapshot.
     pub fn hears(&mut self, node_index: usize, from: NodeId) {
         self.0.remove(&(node_index, from));
     }
 
-    /// Records a restart of `seat`.
+    /// Records a restart of `node_index`.
     pub fn restarts(&mut self, node_index: usize) {
         self.0.retain(|(sender, _), _| *sender != node_index);
     }
@@ -99,7 +99,7 @@ const ORDERS_MAX: u32 = 3;
 pub struct Orders(BTreeMap<(usize, NodeId), (Term, Time, u32)>);
 
 impl Orders {
-    /// Records that `seat`, the leader of `term`, requests a snapshot for `to`.
+    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`.
     ///
     /// # Errors
     /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
@@ -123,7 +123,7 @@ impl Orders {
         self.0.remove(&(node_index, to));
     }
 
-    /// Records a restart of `seat`.
+    /// Records a restart of `node_index`.
     pub fn restarts(&mut self, node_index: usize) {
         self.0.retain(|&(of, _), _| of != node_index);
     }

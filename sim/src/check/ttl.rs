@@ -60,8 +60,8 @@ pub fn stamps(
     })
 }
 
-/// Checks that after a snapshot replaced its log, `seat` resumes cluster time (`clock`) from the
-/// timestamp of its new `last` entry.
+/// Checks that after a snapshot replaced its log, `node_index` resumes cluster time (`clock`) from
+/// the timestamp of its new `last` entry.
 ///
 /// # Errors
 /// Fails with T9 otherwise: as leader it would stamp entries based on the discarded log.
@@ -119,7 +119,7 @@ impl Outages {
         }
     }
 
-    /// `seat` runs from `now` on.
+    /// `node_index` runs from `now` on.
     pub fn starts(&mut self, now: Time, node_index: usize) {
         if !self.up.contains(&true) {
             self.over.push((self.since, now));
@@ -127,7 +127,7 @@ impl Outages {
         self.up[node_index] = true;
     }
 
-    /// `seat` no longer runs.
+    /// `node_index` no longer runs.
     pub fn stops(&mut self, now: Time, node_index: usize) {
         let was_up = std::mem::replace(&mut self.up[node_index], false);
         if was_up && !self.up.contains(&true) {
@@ -145,7 +145,7 @@ impl Outages {
     }
 }
 
-/// Compares the deadlines in a `tree` that `seat` just loaded from disk with the model's.
+/// Compares the deadlines in a `tree` that `node_index` just loaded from disk with the model's.
 ///
 /// # Errors
 /// Fails with T5 if a restart changed a deadline.
@@ -193,8 +193,8 @@ pub fn renewed(
 pub struct Reported(BTreeMap<Path, (ClusterTime, Duration)>);
 
 impl Reported {
-    /// Checks the remaining TTL that `seat` reports for `path` at cluster time `now`. Clients see
-    /// it in seconds, and do not see a TTL of zero.
+    /// Checks the remaining TTL that `node_index` reports for `path` at cluster time `now`. Clients
+    /// see it in seconds, and do not see a TTL of zero.
     ///
     /// # Errors
     /// Fails with T8 if it exceeds the grant, or an earlier report for the same deadline.
@@ -231,8 +231,8 @@ impl Reported {
 ///
 /// The client counts from the response, which comes after the timestamp. The leader that commits
 /// the grant knows this delay and postpones expiry by it, up to `window`. A later leader postpones
-/// by up to half of `window`. If another member responded (`responded_at`), the leader cannot know the
-/// extra delay and allows for up to twice its own commit time.
+/// by up to half of `window`. If another member responded (`responded_at`), the leader cannot know
+/// the extra delay and allows for up to twice its own commit time.
 ///
 /// # Errors
 /// Fails with T1 if the key expired early in true time.
@@ -299,7 +299,7 @@ fn committing<'a>(granting: &'a Committed, ledger: &'a Ledger, window: Duration)
 pub struct Answers(BTreeMap<Index, Vec<(usize, Time)>>);
 
 impl Answers {
-    /// Records that `seat` responded to the write at `index`.
+    /// Records that `node_index` responded to the write at `index`.
     pub fn answers(&mut self, now: Time, node_index: usize, index: Index) {
         self.0.entry(index).or_default().push((node_index, now));
     }

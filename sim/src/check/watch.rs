@@ -54,7 +54,7 @@ struct Watch {
 }
 
 impl Streams {
-    /// Records that a client opens or resumes `stream` as `watch` at `seat`.
+    /// Records that a client opens or resumes `stream` as `watch` at `node_index`.
     pub fn opens(
         &mut self,
         stream: u64,
@@ -110,7 +110,7 @@ impl Streams {
         }
     }
 
-    /// Records that `seat` installed a snapshot.
+    /// Records that `node_index` installed a snapshot.
     pub fn installs(&mut self, node_index: usize) {
         let there = self
             .names
@@ -119,8 +119,8 @@ impl Streams {
         self.across.extend(there.map(|(&watch, _)| watch));
     }
 
-    /// Records a history read error (D10) at `seat`. Its watches may then end with lost history,
-    /// even after a snapshot.
+    /// Records a history read error (D10) at `node_index`. Its watches may then end with lost
+    /// history, even after a snapshot.
     pub fn unreadable(&mut self, node_index: usize) {
         let there = self
             .names
@@ -255,7 +255,7 @@ impl Streams {
         Ok(())
     }
 
-    /// Checks the watches of `seat` at v2 index `counter`. `is_live` says whether the member
+    /// Checks the watches of `node_index` at v2 index `counter`. `is_live` says whether the member
     /// regards a watch as caught up, and `goes_on` whether any replay is scheduled or waiting for
     /// the disk.
     ///
@@ -418,7 +418,7 @@ impl Streams {
     }
 }
 
-/// Checks an idle `seat` whose watches need `needed` history slices while it reads `reading`.
+/// Checks an idle `node_index` whose watches need `needed` history slices while it reads `reading`.
 ///
 /// # Errors
 /// Fails with V6 if watches are waiting but no slice is being read.
@@ -430,8 +430,8 @@ pub fn gets_on(node_index: usize, needed: usize, reading: usize) -> Verdict {
     })
 }
 
-/// Checks that `seat` may end `watch` at `resume` for a history read error. `oldest` is the oldest
-/// index that it retained.
+/// Checks that `node_index` may end `watch` at `resume` for a history read error. `oldest` is the
+/// oldest index that it retained.
 ///
 /// # Errors
 /// Fails with W6 if that history was already evicted, which must be reported as cleared.

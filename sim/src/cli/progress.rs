@@ -32,7 +32,7 @@ impl Progress {
         let Some(written) = &self.written else {
             return;
         };
-        let mut written = written.lock().expect("no thread panics with it");
+        let mut written = written.lock().expect("the lock is not poisoned");
         if written.elapsed() < Self::EVERY {
             return;
         }

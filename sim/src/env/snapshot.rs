@@ -307,7 +307,11 @@ mod tests {
 
     /// Transfers up to `frames` frames, and returns whether the snapshot is complete.
     fn travels(source: &mut Source, incoming: &mut Incoming, frames: usize) -> bool {
-        (0..frames).any(|_| incoming.accept(source.frame()).expect("what comes next"))
+        (0..frames).any(|_| {
+            incoming
+                .accept(source.frame())
+                .expect("the frame is the expected one")
+        })
     }
 
     #[test]
@@ -317,7 +321,7 @@ mod tests {
         for frames in 0.. {
             let mut source = Source::new(sent.clone());
             let begun = Incoming::new(source.header().clone(), &files);
-            let mut incoming = begun.expect("an honest header");
+            let mut incoming = begun.expect("a valid header");
             assert!(!incoming.has_begun());
             if travels(&mut source, &mut incoming, frames) {
                 assert!(
@@ -341,7 +345,7 @@ mod tests {
             sub: 0,
         };
         let mut memory = MemoryFiles::new();
-        slice::write(&mut memory, id, &[b"event"]).expect("there is room");
+        slice::write(&mut memory, id, &[b"event"]).expect("the disk has space");
         let name = slice::file_name(id);
         let whole = memory.bytes(&name).to_vec();
         let mut files = SimFiles::new(Rc::new(RefCell::new(Disk::default())));
@@ -351,7 +355,7 @@ mod tests {
                 bytes[at] ^= 1;
             }
             sent.files = vec![(name.clone(), bytes)];
-            sent.unpack(&mut files).expect("there is room");
+            sent.unpack(&mut files).expect("the disk has space");
             assert_eq!(slice::read(&files, id).is_ok(), is_put);
             assert_eq!(files.len(&name).is_ok(), is_put);
         }
@@ -362,7 +366,7 @@ mod tests {
         let mut source = Source::new(Rc::new(parcel()));
         let files = SimFiles::new(Rc::new(RefCell::new(Disk::default())));
         let begun = Incoming::new(source.header().clone(), &files);
-        let mut incoming = begun.expect("an honest header");
+        let mut incoming = begun.expect("a valid header");
         let first = source.frame();
         assert!(incoming.clone().accept(source.frame()).is_err());
         assert_eq!(incoming.accept(first.clone()), Ok(false));

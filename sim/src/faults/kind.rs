@@ -95,7 +95,7 @@ impl Fault {
     #[must_use]
     pub fn kind(self) -> &'static Kind {
         let found = kinds().find(|kind| kind.fault == self);
-        found.expect("every kind stands in a table")
+        found.expect("every kind is in a table")
     }
 }
 
@@ -118,9 +118,9 @@ impl FromStr for Fault {
 /// A catalog entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
-    /// Its id.
+    /// The ID.
     pub fault: Fault,
-    /// What happens.
+    /// A description of the fault.
     pub what: &'static str,
     /// For scheduled faults, the mean interval at full intensity, in longest election timeouts.
     /// Zero for faults that are decided per message, sync or clock.

@@ -19,9 +19,9 @@ use crate::rng::Draw;
 pub enum Place {
     /// The cluster as a whole.
     Cluster,
-    /// The node at this seat.
+    /// The node with this index.
     Node(usize),
-    /// The link from one seat to another.
+    /// The link from one node to another.
     Link(usize, usize),
     /// A client's request: its operation's number.
     Request(u64),
@@ -41,7 +41,7 @@ impl Place {
     }
 }
 
-/// The index of `seat` after removing node `gone`, or `None` for `gone` itself.
+/// The index of `node_index` after removing node `gone`, or `None` for `gone` itself.
 #[must_use]
 pub fn seat_without(node_index: usize, gone: usize) -> Option<usize> {
     (node_index != gone).then(|| node_index - usize::from(node_index > gone))

@@ -170,7 +170,7 @@ impl Shrink {
     fn take(&mut self, candidates: Candidates) -> Option<usize> {
         let found = self.first(&candidates, |plan| {
             let name = xxh3_128(plan.to_string().as_bytes());
-            let failed_attempts = || self.in_vain.lock().expect("no thread panics with it");
+            let failed_attempts = || self.in_vain.lock().expect("the lock is not poisoned");
             if failed_attempts().contains(&name) {
                 return None;
             }
@@ -220,7 +220,7 @@ impl Shrink {
                             continue;
                         };
                         is_found.store(true, Ordering::Relaxed);
-                        let mut found = found.lock().expect("no thread panics with it");
+                        let mut found = found.lock().expect("the lock is not poisoned");
                         if found.as_ref().is_none_or(|(first, _)| place < *first) {
                             *found = Some((place, failed));
                         }
@@ -228,7 +228,7 @@ impl Shrink {
                 });
             }
         });
-        found.into_inner().expect("no thread panics with it")
+        found.into_inner().expect("the lock is not poisoned")
     }
 
     /// Removes whole fault kinds, trying all of them first.
@@ -589,8 +589,8 @@ mod tests {
             Options::new(run.parse().expect("a run")),
             Instrumentation::default(),
         );
-        let mut shrink =
-            Shrink::new(&plan, Some(mark), Duration::from_secs(60)).expect("the run gets there");
+        let mut shrink = Shrink::new(&plan, Some(mark), Duration::from_secs(60))
+            .expect("the run reaches the mark");
         shrink.run(|_| {});
         (shrink.plan, shrink.look)
     }

@@ -86,7 +86,8 @@ impl Totals {
 }
 
 /// Runs the seeds `from..from + seeds` of `profile` on all processors. Without a profile,
-/// [`default_run`] picks each run. Calls `failed` for each failure and `on_progress` after each seed. With
+/// [`default_run`] picks each run. Calls `failed` for each failure and `on_progress` after each
+/// seed. With
 /// `fail_fast`, stops at the first failure.
 pub fn sweep(
     profile: Option<Profile>,
@@ -122,14 +123,14 @@ pub fn sweep(
                         }
                         failed(&explained(failure, |look| run(failure.run, look)));
                     }
-                    let mut totals = totals.lock().expect("no thread panics with it");
+                    let mut totals = totals.lock().expect("the lock is not poisoned");
                     totals.add(&report, real);
                     on_progress(&totals);
                 }
             });
         }
     });
-    totals.into_inner().expect("no thread panics with it")
+    totals.into_inner().expect("the lock is not poisoned")
 }
 
 /// Reruns a failure through `again` with logging enabled, to add its last events.

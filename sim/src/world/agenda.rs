@@ -11,7 +11,7 @@ use crate::faults::id::FaultId;
 #[derive(Debug)]
 pub(crate) enum Due {
     Event(Event),
-    /// A scheduled fault of an added kind. A plan also names the `seat`.
+    /// A scheduled fault of an added kind. A plan also names the node.
     Inject {
         fault: FaultId,
         count: u64,

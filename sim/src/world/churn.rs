@@ -15,7 +15,7 @@ use crate::rng::Draw;
 const MEMBERS_MAX: usize = 7;
 
 impl World {
-    /// Injects `fault`, at `seat` unless the fault implies its target.
+    /// Injects `fault`, at `node_index` unless the fault implies its target.
     #[expect(clippy::wildcard_enum_match_arm, reason = "only membership faults")]
     pub(super) fn churn(&mut self, fault: Fault, node_index: usize, draw: &mut Draw) -> Verdict {
         let leader = self.leader().unwrap_or(node_index);

@@ -23,14 +23,14 @@ pub(super) struct Connections {
     roster: CheckedRoster,
     /// What the roster was last given.
     directory: Arc<PeerDirectory>,
-    /// By seat: the admitted process and its entry in the roster.
+    /// By node index: the admitted process and its entry in the roster.
     admitted: Vec<Option<(u64, PeerHandle)>>,
 }
 
 impl World {
     pub(super) fn new_connections(&self, node_index: usize) -> Result<Connections, Violation> {
         let node = &self.nodes[node_index];
-        let process = node.process().expect("it has just started");
+        let process = node.process().expect("the node has just started");
         let directory = process.replica.peer_directory().clone();
         let (token, limit) = (&self.bootstrap.token, PeerRoster::PEERS_MAX);
         let mut roster = CheckedRoster::new(
@@ -54,7 +54,7 @@ impl World {
         for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
             self.handshake(node_index, peer, true)?;
             self.handshake(peer, node_index, true)?;
-            // The peer may have something to say to the new process.
+            // The peer may have messages for the new process.
             let incarnation = self.nodes[peer].incarnation;
             let turn = Event::Turn {
                 seat: peer,
@@ -71,7 +71,7 @@ impl World {
         is_running && self.is_awake(peer) && is_open(node_index, peer) && is_open(peer, node_index)
     }
 
-    /// Brings the roster of `seat` up to date with its replica.
+    /// Brings the roster of `node_index` up to date with its replica.
     fn follow_directory(&mut self, node_index: usize) -> Verdict {
         let (Some(process), Some(host)) = (
             self.nodes[node_index].process(),
@@ -111,7 +111,10 @@ impl World {
         }
         let (peer, format_max) = (self.nodes[from].id, self.versions[from].running);
         let local = self.nodes[to].clock.read(self.now);
-        let replica = &mut self.nodes[to].process_mut().expect("it runs").replica;
+        let replica = &mut self.nodes[to]
+            .process_mut()
+            .expect("the process runs")
+            .replica;
         if is_new || replica.peer_format(peer) != Some(format_max) {
             let disk = disk_id(from);
             let connected = Input::PeerConnected {
@@ -137,7 +140,7 @@ impl World {
         let mut hello = Handshake::new(identity(from), self.bootstrap.token.clone());
         (hello.cluster, hello.node) = (Some(self.bootstrap.hash()), Some(id.node));
         hello.addressee = Some((identity(to).name, Some(self.nodes[to].id)));
-        let process = self.nodes[to].process().expect("it runs");
+        let process = self.nodes[to].process().expect("the process runs");
         hello.has_leader = process.replica.raft().leader().is_some();
         let secret = self.host(from).connections.directory.secret;
         let incarnation = self.nodes[from].incarnation;
@@ -153,7 +156,7 @@ impl World {
         Ok(self.host(to).connections.admitted[from].is_some())
     }
 
-    /// The members that are connected to `seat` have sent it their copies of the secret.
+    /// The members that are connected to `node_index` have sent it their copies of the secret.
     fn collect_secrets(&mut self, node_index: usize) -> Verdict {
         for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
             self.follow_directory(peer)?;
@@ -175,7 +178,7 @@ impl World {
         Ok(())
     }
 
-    /// `by` has refused `seat` as removed, which `seat` believes of a peer that it knows.
+    /// `by` has refused `node_index` as removed, which `node_index` accepts from a known peer.
     fn report_removal(&mut self, node_index: usize, by: usize) -> Verdict {
         ensure(self.is_removed(node_index), "I1", &[node_index, by], || {
             format!("n{by} refuses n{node_index} as removed, but no removal is committed")
@@ -190,7 +193,7 @@ impl World {
             let incarnation = self.nodes[node_index].incarnation;
             self.nodes[node_index]
                 .process_mut()
-                .expect("it runs")
+                .expect("the process runs")
                 .turn_pending = true;
             self.queue.push(
                 self.now,

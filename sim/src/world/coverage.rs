@@ -451,7 +451,7 @@ impl CoverageTracker {
 }
 
 impl World {
-    /// Adds the marks after an event at `seat`, or checks all nodes if it is `None`.
+    /// Adds the marks after an event at `node_index`, or checks all nodes if it is `None`.
     pub(super) fn mark_standing(&mut self, node_index: Option<usize>) {
         match node_index {
             Some(node_index) => self.marking.stands(node_index, &self.nodes[node_index]),

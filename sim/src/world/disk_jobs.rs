@@ -33,7 +33,10 @@ impl World {
         self.arm_sync_error(node_index, job, 100);
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index].process_mut().expect("checked above");
-        let space = &mut self.hosts[node_index].as_mut().expect("it runs").space;
+        let space = &mut self.hosts[node_index]
+            .as_mut()
+            .expect("the process runs")
+            .space;
         let started = process.begin_log_job(&mut space.full_disk, &disk, job);
         if let Ok(Some(mut facts)) = started {
             facts.is_waiting |= space.is_checkpoint_waiting;
@@ -140,7 +143,7 @@ impl World {
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index]
             .process_mut()
-            .expect("it is this incarnation");
+            .expect("this incarnation is running");
         let Some(writing) = process.writing.take_if(|writing| writing.number == job) else {
             return Ok(());
         };
@@ -196,7 +199,9 @@ impl World {
     /// Schedules the WAL thread to retry on a full disk (D12).
     pub(super) fn schedule_disk_space_check(&mut self, node_index: usize) {
         let incarnation = self.nodes[node_index].incarnation;
-        let process = self.nodes[node_index].process_mut().expect("its log spoke");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the node's WAL is running");
         if process.retry != Retry::Soon {
             process.retry = Retry::Soon;
             let at = self.now + Duration::from_millis(50);
@@ -268,7 +273,7 @@ impl World {
             return Ok(());
         }
         let node = &mut self.nodes[node_index];
-        let process = node.process_mut().expect("it is this incarnation");
+        let process = node.process_mut().expect("this incarnation is running");
         // The heal phase may have completed this job early.
         let Some(Checkpointing {
             job,

@@ -37,7 +37,7 @@ impl World {
         });
         let process = self.nodes[node_index]
             .process()
-            .expect("it has just started");
+            .expect("the node has just started");
         self.adopt_tables(node_index, slices_of(process.replica.store()))
     }
 

@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// Injects a scheduled fault of an added kind, at the `planned` seat or a random one.
+    /// Injects a scheduled fault of an added kind, at the `planned` node or a random one.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no gap")]
     pub(super) fn inject_added(
         &mut self,
@@ -96,7 +96,7 @@ impl World {
         Ok(())
     }
 
-    /// P11: the time until the next step of a large operation at `seat`.
+    /// P11: the time until the next step of a large operation at `node_index`.
     pub(super) fn step_delay(&mut self, node_index: usize, alarm: u64) -> Duration {
         let intensity = self.fates.dials.level(FaultId::P11);
         let process = self.nodes[node_index].process().filter(|_| intensity > 0);

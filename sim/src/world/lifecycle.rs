@@ -156,7 +156,7 @@ impl World {
             // The previous process released the reserve, and the disk is still full (D12).
             let process = self.nodes[node_index]
                 .process_mut()
-                .expect("it was just made");
+                .expect("the process was just created");
             process.disk_full = true;
             self.host_mut(node_index).space.full_disk.on_no_space();
             self.schedule_disk_space_check(node_index);

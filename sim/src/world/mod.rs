@@ -1,7 +1,7 @@
 //! The event loop: virtual time, the event queue, and the cluster and clients it drives.
 //!
 //! A run has a fault phase ("chaos") followed by a [`heal`] phase. Nodes are identified by their
-//! `seat`, an index into the node list. The submodules hold the event handlers.
+//! index in the node list. The submodules hold the event handlers.
 
 mod agenda;
 pub mod bootstrap;
@@ -110,9 +110,9 @@ pub struct World {
     pub trace: Trace,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node>,
-    /// By seat, once it has started.
+    /// By node index, once it has started.
     hosts: Vec<Option<Host>>,
-    /// By seat: the slices that are durably marked as evicted.
+    /// By node index: the slices that are durably marked as evicted.
     evicted: Vec<BTreeSet<SliceId>>,
     /// The hash of each checkpoint that was sent as a snapshot.
     state_hashes: BTreeMap<LogId, u128>,
@@ -120,7 +120,7 @@ pub struct World {
     operator: Operator,
     sessions: session::Sessions,
     versions: Vec<Version>,
-    /// P8: copies of disks, by seat.
+    /// P8: copies of disks, by node index.
     disk_copies: BTreeMap<usize, DiskCopy>,
     /// P6: the last initial member is slow.
     is_last_slow: bool,
@@ -361,7 +361,7 @@ impl World {
             let description = format!("livelock: still running after {} steps", self.trace.steps());
             return Err(Violation::new("V1", &[], description));
         }
-        assert!(time >= self.now, "time goes back");
+        assert!(time >= self.now, "time must not decrease");
         if self.heal.is_some() && matches!(&due, Due::Event(event) if event.is_of_chaos()) {
             return Ok(());
         }

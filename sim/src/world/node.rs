@@ -515,7 +515,7 @@ fn or_full(outcome: Result<(), WalError>) -> Result<bool, WalError> {
     }
 }
 
-/// The member ID of the node at each seat.
+/// The member ID of each node, by index.
 pub(crate) fn node_ids(options: &Options) -> Vec<NodeId> {
     let spares = (options.members..options.nodes())
         .map(|node_index| NodeId(xxh3_64(&(node_index as u64).to_le_bytes())));
@@ -526,14 +526,14 @@ pub(crate) fn node_ids(options: &Options) -> Vec<NodeId> {
         .collect()
 }
 
-/// The ID of the data directory at `seat`.
+/// The ID of the data directory at `node_index`.
 pub(super) const fn disk_id(node_index: usize) -> DiskId {
     DiskId(node_index as u128 + 1)
 }
 
-/// The name, first peer URL, disk ID and key of the machine at `seat`.
+/// The name, first peer URL, disk ID and key of the machine at `node_index`.
 pub(super) fn identity(node_index: usize) -> MemberIdentity {
-    let number = u8::try_from(node_index + 1).expect("a handful of members");
+    let number = u8::try_from(node_index + 1).expect("the node index fits a byte");
     MemberIdentity {
         name: format!("n{number}"),
         peer_urls: vec![format!("http://n{number}:2380")],

@@ -20,11 +20,11 @@ const STREAM: u64 = 1 << 44;
 
 #[derive(Debug, Default)]
 pub(super) struct Operator {
-    /// Requests without a response and their deadlines, by the seat that received them.
+    /// Requests without a response and their deadlines, by the node that received them.
     pub pending: BTreeMap<(usize, RequestId), (MembershipChange, Time)>,
     /// M6: how many configuration entries pass before one is interrupted.
     pub interrupt_after: Option<u64>,
-    /// Leadership transfers without a response, by seat and incarnation.
+    /// Leadership transfers without a response, by node index and incarnation.
     transfers: BTreeSet<(usize, u64, RequestId)>,
     urls_issued: u64,
 }
@@ -93,7 +93,7 @@ impl World {
         self.take_turn(node_index)
     }
 
-    /// Asks the member at `seat` to transfer its leadership.
+    /// Asks the member at `node_index` to transfer its leadership.
     pub(super) fn transfer_leadership(&mut self, node_index: usize, to: NodeId) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
         self.checks
@@ -220,7 +220,7 @@ impl World {
         self.join_wrongly(&mut draw)
     }
 
-    /// The machine at `seat`, with the peer URLs under which it is a member, if it is one.
+    /// The machine at `node_index`, with the peer URLs under which it is a member, if it is one.
     fn joiner(&self, node_index: usize) -> MemberIdentity {
         let mut joiner = identity(node_index);
         if let Some(member) = self
@@ -245,7 +245,10 @@ impl World {
             return Ok(None);
         }
         let node_index = *draw.pick(&node_indexes);
-        let replica = &self.nodes[node_index].process().expect("it runs").replica;
+        let replica = &self.nodes[node_index]
+            .process()
+            .expect("the process runs")
+            .replica;
         Ok(admission::claim(node_index, replica, joiner)?.map(|change| (node_index, change)))
     }
 

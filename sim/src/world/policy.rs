@@ -81,7 +81,7 @@ fn lower_limits(policy: &mut Policy, config: &Config, draw: &mut Draw, percent: 
 }
 
 impl World {
-    /// Random numbers that are the same throughout a run; `None` if `seat` has no policy.
+    /// Random numbers that are the same throughout a run; `None` if `node_index` has no policy.
     fn policy_draw(&self, node_index: usize, concern: u64) -> Option<Draw> {
         let is_enabled = self.seed.draw(Purpose::Options, STREAM, 0).percent(90);
         let draw = || {

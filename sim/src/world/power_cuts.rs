@@ -85,12 +85,12 @@ impl World {
         }
         self.checks.forked(&images)?;
         let node_index = count % self.nodes.len() as u64;
-        let node_index = usize::try_from(node_index).expect("a seat");
+        let node_index = usize::try_from(node_index).expect("the node index fits usize");
         self.without_the_end(node_index, count, &images[node_index])
     }
 
-    /// Repeats the recovery of `seat` with an unreadable WAL tail (D10). Without that fault it
-    /// recovers `whole`.
+    /// Repeats the recovery of `node_index` with an unreadable WAL tail (D10). Without that fault
+    /// it recovers `whole`.
     fn without_the_end(&self, node_index: usize, count: u64, whole: &Image) -> Verdict {
         let node = &self.nodes[node_index];
         let mut draw = self.seed.draw(Purpose::Fork, count, 0);
@@ -104,7 +104,8 @@ impl World {
         }
     }
 
-    /// The state that `seat` would recover after a power cut now, with sector `bad` unreadable.
+    /// The state that `node_index` would recover after a power cut now, with sector `bad`
+    /// unreadable.
     fn after_power_cut(
         &self,
         node_index: usize,

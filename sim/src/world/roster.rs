@@ -26,7 +26,7 @@ pub(super) struct Roster {
     pub machines: Vec<Machine>,
 }
 
-/// The membership state of one seat.
+/// The membership state of one node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Machine {
     /// Set once a spare machine has joined.
@@ -58,7 +58,7 @@ impl Roster {
 }
 
 impl World {
-    /// Updates the roster after the replica at `seat` was polled.
+    /// Updates the roster after the replica at `node_index` was polled.
     pub(super) fn track_membership(&mut self, node_index: usize) {
         let Some(process) = self.nodes[node_index].process() else {
             return;
@@ -132,7 +132,7 @@ impl World {
         self.roster.committed.is_removed(self.nodes[node_index].id)
     }
 
-    /// Whether `seat` is an initial member or has received a join ticket.
+    /// Whether `node_index` is an initial member or has received a join ticket.
     pub(super) fn has_joined(&self, node_index: usize) -> bool {
         node_index < self.options.members || self.roster.machines[node_index].ticket.is_some()
     }
@@ -159,7 +159,7 @@ impl World {
         })
     }
 
-    /// Whether the cluster could repair the log of `seat`. A member refuses to start if
+    /// Whether the cluster could repair the log of `node_index`. A member refuses to start if
     /// corruption takes it back to a configuration in which it was the only voter.
     pub(super) fn can_repair(&self, node_index: usize) -> bool {
         let checkpoint = self.nodes[node_index].tables.applied.index;

@@ -29,7 +29,7 @@ use crate::world::node::{LogTask, Storing};
 const INSTALLS: u64 = 1 << 40;
 
 impl World {
-    /// All frames of `sent` have arrived at `seat`. If it `may_corrupt`, D14 can strike.
+    /// All frames of `sent` have arrived at `node_index`. If it `may_corrupt`, D14 may be injected.
     pub(super) fn store_snapshot(
         &mut self,
         node_index: usize,
@@ -37,7 +37,9 @@ impl World {
         sent: &Outgoing,
         may_corrupt: bool,
     ) -> Verdict {
-        let process = self.nodes[node_index].process_mut().expect("it runs");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the process runs");
         let incoming = process.incoming.take().expect("it is built");
         let header = incoming.header().clone();
         let mut data = incoming.into_parcel();
@@ -77,7 +79,7 @@ impl World {
         let mut files = SimFiles::new(node.disk.clone());
         let full = parcel.unpack(&mut files).is_err();
         let job = node.disk.borrow_mut().take_job();
-        let process = node.process_mut().expect("it was seen to run");
+        let process = node.process_mut().expect("the node is running");
         process.storing.push(Storing {
             number,
             job,
@@ -111,7 +113,7 @@ impl World {
         }
         let node = &mut self.nodes[node_index];
         let disk = node.disk.clone();
-        let process = node.process_mut().expect("it is this incarnation");
+        let process = node.process_mut().expect("this incarnation is running");
         let place = process.storing.iter().position(|s| s.number == number);
         let Some(place) = place else {
             return Ok(());
@@ -126,7 +128,7 @@ impl World {
         } = process.storing.remove(place);
         disk.borrow_mut().complete(job);
         let header = self.host_mut(node_index).stored_header.take();
-        let header = header.expect("it was being stored");
+        let header = header.expect("the snapshot was being stored");
         if full {
             self.sweep_slices(node_index);
             return self.conclude_transfer(node_index, number, Err(SnapshotRefusal::Disk));
@@ -168,7 +170,9 @@ impl World {
                 },
             );
         }
-        let process = self.nodes[node_index].process_mut().expect("it is up");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the node is running");
         process.received.push(parcel);
         let store = Box::new(store);
         // Check the watches now, before the snapshot replaces the history.
@@ -192,7 +196,9 @@ impl World {
     pub(super) fn install(&mut self, node_index: usize, last: LogId, write: Write) -> Verdict {
         let parcel = self.take_received(node_index, last)?;
         let incarnation = self.nodes[node_index].incarnation;
-        let process = self.nodes[node_index].process_mut().expect("it just spoke");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the node just emitted an output");
         assert!(
             process.checkpoint.is_none() && process.switching.is_none(),
             "the tables are being written"
@@ -223,7 +229,7 @@ impl World {
             .draw(Purpose::Fault, (1 << 35) | node_index as u64, jobs);
         let count = (1 << 35) | jobs;
         let node = &mut self.nodes[node_index];
-        let process = node.process_mut().expect("it is this incarnation");
+        let process = node.process_mut().expect("this incarnation is running");
         let Some((parcel, write)) = process.switching.take() else {
             return Ok(());
         };
@@ -247,7 +253,7 @@ impl World {
         let count = INSTALLS | (2 * self.installed + 1);
         let host = self.host_mut(node_index);
         host.receiver.on_installed();
-        let (header, slices) = host.verified.take().expect("it was verified");
+        let (header, slices) = host.verified.take().expect("the snapshot was verified");
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
         self.evicted[node_index].extend(absent.map(|file| file.id));
         self.adopt_tables(node_index, slices)?;
@@ -270,7 +276,9 @@ impl World {
         node_index: usize,
         last: LogId,
     ) -> Result<Rc<SnapshotData>, Violation> {
-        let process = self.nodes[node_index].process_mut().expect("it just spoke");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the node just emitted an output");
         let place = process
             .received
             .iter()

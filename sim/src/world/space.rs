@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// Whether `seat` runs with production's resource policy, which includes eviction.
+    /// Whether `node_index` runs with production's resource policy, which includes eviction.
     fn reclaims(&self, node_index: usize) -> bool {
         let process = self.nodes[node_index].process();
         process.is_some_and(|it| it.replica.policy().removal_step.is_some())

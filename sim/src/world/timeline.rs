@@ -483,7 +483,7 @@ fn see_disk(film: &mut Recording, node_index: usize, node: &Node) {
     film.works(node_index, Job::Install, install, in_tables);
 }
 
-/// Describes which peers `cut` keeps `seat` from sending to or receiving from.
+/// Describes which peers `cut` keeps `node_index` from sending to or receiving from.
 fn seen_from(cut: &Cut, node_index: usize, node_count: usize) -> Option<String> {
     let others = || (0..node_count).filter(|&other| other != node_index);
     let out = |other: &usize| cut.links[node_index * node_count + other];

@@ -72,11 +72,15 @@ impl Transfer {
     }
 
     fn sender(&mut self) -> &mut CheckedSender {
-        &mut self.sending.as_mut().expect("it has begun").1
+        &mut self.sending.as_mut().expect("the transfer has begun").1
     }
 
     fn snapshot(&self) -> Rc<Outgoing> {
-        self.sending.as_ref().expect("it has begun").0.clone()
+        self.sending
+            .as_ref()
+            .expect("the transfer has begun")
+            .0
+            .clone()
     }
 }
 
@@ -96,7 +100,9 @@ impl World {
     }
 
     fn transfer_mut(&mut self, number: u64) -> &mut Transfer {
-        self.transfers.get_mut(&number).expect("it is in progress")
+        self.transfers
+            .get_mut(&number)
+            .expect("the transfer is in progress")
     }
 
     fn schedule_transfer(&mut self, number: u64, at: Time) {
@@ -203,7 +209,7 @@ impl World {
         self.input(from, Input::SnapshotStarted { to, last })
     }
 
-    /// `data` with its header, which omits the slices that `seat` has evicted.
+    /// `data` with its header, which omits the slices that `node_index` has evicted.
     fn outgoing(
         &mut self,
         node_index: usize,
@@ -244,7 +250,7 @@ impl World {
         self.deliver_reply(number, &reply, Duration::ZERO)
     }
 
-    /// Gives a header to the receiver at `seat`.
+    /// Gives a header to the receiver at `node_index`.
     fn offer_snapshot(
         &mut self,
         node_index: usize,
@@ -266,9 +272,13 @@ impl World {
         let receiver = &mut self.host_mut(node_index).receiver;
         let offer = receiver.on_header(header, &local, available)?;
         if matches!(offer.reply, SnapshotReply::From { .. }) {
-            let process = self.nodes[node_index].process_mut().expect("it runs");
+            let process = self.nodes[node_index]
+                .process_mut()
+                .expect("the process runs");
             let incoming = offer.build.map(Incoming::building);
-            let mut incoming = incoming.or(process.incoming.take()).expect("it resumes");
+            let mut incoming = incoming
+                .or(process.incoming.take())
+                .expect("the transfer resumes");
             incoming.transfer = Some(number);
             self.marking.resumed(incoming.has_begun());
             process.incoming = Some(incoming);
@@ -284,7 +294,7 @@ impl World {
         {
             self.nodes[node_index]
                 .process_mut()
-                .expect("it runs")
+                .expect("the process runs")
                 .incoming = None;
             self.sweep_slices(node_index);
         }
@@ -342,7 +352,9 @@ impl World {
     fn store_frame(&mut self, node_index: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
         let part = self.host_mut(node_index).receiver.on_frame(frame)?;
         let is_end = part == Part::End;
-        let process = self.nodes[node_index].process_mut().expect("it runs");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the process runs");
         process.incoming.as_mut().expect("it is built").store(part);
         Ok(is_end)
     }
@@ -390,7 +402,10 @@ impl World {
     }
 
     fn finish_transfer(&mut self, number: u64, delivered: bool, after: Duration) {
-        let transfer = self.transfers.remove(&number).expect("it is in progress");
+        let transfer = self
+            .transfers
+            .remove(&number)
+            .expect("the transfer is in progress");
         let (node_index, peer, _, last) = transfer.seen();
         let event = Event::SnapshotTold {
             seat: node_index,

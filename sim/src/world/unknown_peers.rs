@@ -12,7 +12,9 @@ use crate::rng::Draw;
 
 impl World {
     pub(super) fn expects_unknown_peers(&mut self, node_index: usize) -> bool {
-        let process = self.nodes[node_index].process_mut().expect("it just spoke");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the node just emitted an output");
         let expected = process.strangers > 0;
         process.strangers = process.strangers.saturating_sub(1);
         expected

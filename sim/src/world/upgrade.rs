@@ -49,7 +49,7 @@ impl Version {
 }
 
 impl World {
-    /// P9: upgrades the next old node or, now and then, rolls `seat` back.
+    /// P9: upgrades the next old node or, now and then, rolls `node_index` back.
     pub(super) fn change_version(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let old = self
             .in_service()

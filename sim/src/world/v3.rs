@@ -37,7 +37,7 @@ impl World {
         let local = self.nodes[node_index].clock.read(self.now);
         let replica = &mut self.nodes[node_index]
             .process_mut()
-            .expect("it took the request")
+            .expect("the member accepted the request")
             .replica;
         self.log
             .line(self.now, self.trace.steps(), &[node_index], || {
@@ -119,7 +119,7 @@ impl World {
         let state = self.clients[client]
             .streams
             .get_mut(&stream)
-            .expect("it is being opened");
+            .expect("the stream is being opened");
         // For a v3 watch, `credit` counts the bytes that the client has yet to give back.
         (state.open, state.credit) = (Some((watch, node_index)), 0);
         let filter = v3::watch(
@@ -131,7 +131,7 @@ impl World {
         self.see_watch(node_index, watch, || labels::cut(format!("v3 {filter:?}")));
         let replica = &mut self.nodes[node_index]
             .process_mut()
-            .expect("it took the watch")
+            .expect("the member accepted the watch")
             .replica;
         self.checks
             .v3_watch_opens(node_index, client as u64, watch, &filter, credit, replica);

@@ -59,12 +59,12 @@ impl Watchdog {
         }
     }
 
-    /// A message of `from` reaches `seat`.
+    /// A message of `from` reaches `node_index`.
     pub(super) fn hears(&mut self, now: Time, node_index: usize, from: usize) {
         self.records[node_index].heard[from] = now;
     }
 
-    /// C7: a timer of `seat` fires late.
+    /// C7: a timer of `node_index` fires late.
     pub(super) fn oversleeps(&mut self, node_index: usize, until: Time) {
         let still = &mut self.records[node_index].still;
         *still = (*still).max(until);

@@ -21,7 +21,7 @@ const MARK_INTERVAL: Duration = Duration::from_millis(700);
 const CROWDED_SLICES_MAX: usize = 2;
 
 impl World {
-    /// Opens a watch, at `seat` or anywhere.
+    /// Opens a watch, at `node_index` or anywhere.
     pub(super) fn open_stream(
         &mut self,
         client: usize,
@@ -193,7 +193,9 @@ impl World {
         self.see_watch(node_index, watch, || format!("watch ends: {reason:?}"));
         self.checks.watch_ends(watch, reason, resume)?;
         self.end_v2_task(watch);
-        let process = self.nodes[node_index].process_mut().expect("it just spoke");
+        let process = self.nodes[node_index]
+            .process_mut()
+            .expect("the node just emitted an output");
         let Some((client, stream)) = process.watches.remove(&watch) else {
             return Ok(());
         };
@@ -245,8 +247,8 @@ impl World {
         Ok(())
     }
 
-    /// Opens watches that need more history slices than `seat` reads at once. One of two that wait
-    /// for the last slice leaves, and the other must still get it.
+    /// Opens watches that need more history slices than `node_index` reads at once. One of two that
+    /// wait for the last slice leaves, and the other must still get it.
     pub(crate) fn open_competing_watches(&mut self, node_index: usize) -> Verdict {
         let at_a_time = self.options.config.cold_slices_max;
         let Some(process) = self.nodes[node_index].process() else {

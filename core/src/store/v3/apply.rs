@@ -402,7 +402,7 @@ impl Store {
                 .all()
                 .range(&delete.keys)
                 .next()
-                .expect("it was counted");
+                .expect("the key was counted in this range");
             charge(budget, name, key.value.len());
             if delete.prev_kv
                 && let Some(Part::Ready(OpResult::Delete { prev_kvs, .. })) = write.parts.last_mut()

@@ -50,7 +50,7 @@ fn a_flipped_byte_before_the_seal_costs_at_most_the_last_batch() {
             }
         }
     }
-    assert!(lost > 0, "nothing was lost: the test is blind");
+    assert!(lost > 0, "no run lost data, so the test checks nothing");
 }
 
 /// Like [`check`], but allows losing the last batch, which has at most two writes.
@@ -129,7 +129,10 @@ fn a_ready_segment_that_cannot_be_read_is_replaced() {
     let (mut wal, recovered) = Wal::recover(files, TINY).unwrap();
     assert!(states.last().unwrap().matches(&recovered));
     wal.prepare().unwrap();
-    assert!(wal.files().len(ready).is_err(), "it still stands ready");
+    assert!(
+        wal.files().len(ready).is_err(),
+        "the preallocated segment still exists"
+    );
     assert_eq!(reopen(wal).1, recovered);
 }
 
@@ -358,7 +361,7 @@ fn a_pending_repair_survives_more_corruption() {
             }
         }
     }
-    assert!(damaged > 0, "no damage was added");
+    assert!(damaged > 0, "no run added corruption");
 }
 
 /// Bit rot (fault D6) twice: a log continues after corruption, is sealed and is corrupted again. No
@@ -399,17 +402,23 @@ fn repeated_corruption_is_harmless_or_detected() {
                 assert_eq!(after.persisted, model.seq, "{context}");
                 let is_true = states.iter().any(|state| state.begins_with(&after));
                 assert!(is_true, "{context}: wrong\n{after:#?}");
-                assert!(after.held >= debt, "{context}: {debt:?} is forgotten");
+                assert!(
+                    after.held >= debt,
+                    "{context}: the repair target {debt:?} is lost"
+                );
                 let end = after.entries.last().map_or(after.start, |entry| entry.id);
                 match after.held {
                     Some(held) => assert!(end.index < held, "{context}"),
-                    None => assert!(model.matches(&after), "{context}: said to be whole"),
+                    None => assert!(
+                        model.matches(&after),
+                        "{context}: wrongly reported as intact"
+                    ),
                 }
                 owed += usize::from(debt.is_some() && after.damage.is_some());
             }
         }
     }
-    assert!(owed > 0, "no damage met a debt: the test is blind");
+    assert!(owed > 0, "no run corrupted a log that was under repair");
 }
 
 /// A sample of the used offsets in the log's files.

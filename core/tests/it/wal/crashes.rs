@@ -260,7 +260,7 @@ fn a_crash_while_abandoning_corrupt_data_hides_nothing() {
             assert_eq!(after.entries, before.entries);
         }
     }
-    assert!(resumed > 0, "it never came to an end");
+    assert!(resumed > 0, "no run resumed the log");
 }
 
 /// A torn write is erased before anything new is written.

@@ -253,7 +253,10 @@ fn check(files: &MemoryFiles, states: &[Model], context: &str) -> Verdict {
     assert_eq!(wal.last(), end, "{context}");
     if recovered.held.is_none() {
         let whole = last.after(recovered.start) == Some(&recovered.entries);
-        assert!(whole, "{context}: said to be whole, {recovered:#?}");
+        assert!(
+            whole,
+            "{context}: wrongly reported as intact, {recovered:#?}"
+        );
         wal.resume().unwrap();
     } else {
         assert_eq!(recovered.held, Some(last.last().index), "{context}");

@@ -111,7 +111,7 @@ fn corruption_is_reported_or_repaired() {
             }
         }
     }
-    assert!(refused > 100, "only {refused} damages were seen");
+    assert!(refused > 100, "only {refused} corruptions were detected");
     assert!(fs::exists(scratch.path().join("0.jnl")).expect("readable"));
 }
 

@@ -190,7 +190,7 @@ async fn of_two_connections_the_one_dialed_from_the_lower_disk_stays() {
         let peer = &network.all_peers()[0];
         let second = dial(network, peer, "127.0.0.1", b.address()).await;
         if disk_a < disk_b {
-            let second = second.expect("it is the better one");
+            let second = second.expect("the preferred connection is kept");
             let held = peer.member().expect("connected");
             assert!(Arc::ptr_eq(&held, &second) && held.dialed);
             let run = tokio::spawn(second.run());
@@ -258,14 +258,14 @@ async fn a_peer_that_does_not_read_delays_no_other() {
             assert_eq!(c.next_message().await, (to_a, number));
         }
     });
-    full.await.expect("it fills up");
+    full.await.expect("the queue fills up");
     for _ in 0..50 {
         a.transport().send(to_b, message(1));
         a.send(to_c, 5);
         assert_eq!(c.next_message().await, (to_a, 5));
     }
     assert_eq!(a.next_unreachable().await, to_b, "the loss is reported");
-    assert!(b.arrived.len() < 100, "only what has room waits");
+    assert!(b.arrived.len() < 100, "the queue is bounded");
     assert_eq!(c.dropped("raft", "full"), 0);
 }
 
@@ -299,7 +299,10 @@ async fn forwarded_messages_travel_beside_the_others() {
         numbers.push(number);
     }
     numbers.sort_unstable();
-    assert!(numbers.into_iter().eq(1..=500), "each once, in any order");
+    assert!(
+        numbers.into_iter().eq(1..=500),
+        "each message arrives once, in any order"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -319,7 +322,9 @@ async fn unread_forwarded_messages_block_no_other_traffic() {
     until(|| b.dropped("received", "full") > 0).await;
     a.send(to_b, 4711);
     let found = async { while b.next_message().await != (to_a, 4711) {} };
-    timeout(TIMEOUT, found).await.expect("it arrives");
+    timeout(TIMEOUT, found)
+        .await
+        .expect("the message arrives in time");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -472,7 +477,7 @@ async fn hosts_are_names_or_addresses_of_either_family() {
         Arc::clone(&b.metrics),
         Handle::current(),
     );
-    b.transport = Some(started.expect("it starts"));
+    b.transport = Some(started.expect("the member starts"));
     let addresses = b.transport().local_addresses();
     assert!(addresses.iter().any(|address| address.is_ipv4()));
     for address in addresses {

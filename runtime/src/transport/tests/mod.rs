@@ -117,7 +117,7 @@ impl Member {
             Arc::clone(&self.metrics),
             Handle::current(),
         );
-        self.transport = Some(started.expect("it starts"));
+        self.transport = Some(started.expect("the member starts"));
     }
 
     async fn stop(&mut self) {
@@ -158,7 +158,7 @@ impl Member {
             }
         };
         let next = timeout(TIMEOUT, next).await;
-        next.unwrap_or_else(|_| panic!("nothing came to {name}"))
+        next.unwrap_or_else(|_| panic!("{name} received nothing"))
     }
 
     /// The sender and number of the next message.
@@ -245,7 +245,7 @@ async fn until(mut is_so: impl FnMut() -> bool) {
             sleep(TICK).await;
         }
     });
-    so.await.expect("it comes to be so");
+    so.await.expect("the condition holds in time");
 }
 
 fn initial_member(name: &str, identity: &Identity, url: String) -> MemberIdentity {
@@ -278,7 +278,9 @@ fn record(members: &[&Member]) -> BootstrapRecord {
 }
 
 fn id(record: &BootstrapRecord, member: &Member) -> NodeId {
-    record.node_of(member.options.me.disk).expect("a founder")
+    record
+        .node_of(member.options.me.disk)
+        .expect("an initial member")
 }
 
 /// Creates, starts and initializes members with these names, which know each other's addresses.
@@ -327,5 +329,7 @@ async fn says(from: &Member, to: &mut Member, record: &BootstrapRecord) {
             }
         }
     };
-    timeout(TIMEOUT, heard).await.expect("it is heard");
+    timeout(TIMEOUT, heard)
+        .await
+        .expect("the message arrives in time");
 }

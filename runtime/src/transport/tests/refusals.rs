@@ -61,7 +61,7 @@ impl RawClient {
 
 /// Sends `bytes` on a new bidirectional stream, and waits for the connection to close.
 async fn say(connection: &Connection, bytes: &[u8]) {
-    let (mut send, _receive) = connection.open_bi().await.expect("there is room");
+    let (mut send, _receive) = connection.open_bi().await.expect("the disk has space");
     // The connection may be refused before all is written.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
@@ -237,8 +237,8 @@ async fn a_missing_hello_times_out() {
     a.has_refused("hello_timeout").await;
     assert!(words(&connection).await.contains("no hello"));
     let connection = raw_client.connect(&a).await.expect("let in");
-    let (mut send, _receive) = connection.open_bi().await.expect("there is room");
-    send.write_all(b"h").await.expect("it is taken");
+    let (mut send, _receive) = connection.open_bi().await.expect("the disk has space");
+    send.write_all(b"h").await.expect("the stream accepts data");
     until(|| a.refused("hello_timeout", "this") == 2).await;
     check_connected(&mut a, &mut c, &record).await;
 }
@@ -265,7 +265,7 @@ async fn garbage_on_a_stream_ends_the_connection() {
     for (count, (kind, bytes)) in (1..).zip(cases) {
         let (connection, hello) = raw_client.greet(&a).await;
         hello.expect("let in");
-        let mut stream = connection.open_uni().await.expect("there is room");
+        let mut stream = connection.open_uni().await.expect("the disk has space");
         let _ = stream.write_all(&[&[kind], bytes].concat()).await;
         let words = words(&connection).await;
         until(|| a.refused("malformed", "this") == count).await;
@@ -279,8 +279,11 @@ async fn garbage_on_a_stream_ends_the_connection() {
     let (connection, hello) = raw_client.greet(&a).await;
     hello.expect("let in");
     for _ in 0..2 {
-        let mut stream = connection.open_uni().await.expect("there is room");
-        stream.write_all(b"r").await.expect("it is taken");
+        let mut stream = connection.open_uni().await.expect("the disk has space");
+        stream
+            .write_all(b"r")
+            .await
+            .expect("the stream accepts data");
         // Keep the stream open; dropping it would finish it.
         std::mem::forget(stream);
     }
@@ -401,13 +404,13 @@ async fn a_crowd_of_the_unproved_is_bounded() {
         held.push(raw_client.connect(&a).await.expect("let in"));
     }
     let fifth = raw_client.connect(&a).await.map(|_| ());
-    fifth.expect_err("there is no room");
+    fifth.expect_err("the limit is reached");
     assert!(a.dropped("handshake", "full") > 0);
     let gone = held.pop().expect("four");
     gone.close(0_u32.into(), b"");
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
     let (_connection, hello) = raw_client.greet(&a).await;
-    hello.expect("there is room, and its address is proved by a retry");
+    hello.expect("below the limit, a retry validates the address");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -280,7 +280,11 @@ async fn certificates_rotated_under_load_apply_only_to_new_connections() {
             assert_eq!(b.next_message().await, (to_a, number * 1000 + count));
         }
     }
-    assert_eq!(link.connection.close_reason(), None, "it is the same still");
+    assert_eq!(
+        link.connection.close_reason(),
+        None,
+        "the connection stays open"
+    );
 
     // After the reload, new connections fail with the old CA and succeed with the new one.
     let old = Files::new(&ca, &ca.sign(|_| {}));
@@ -316,9 +320,9 @@ fn errors_name_the_invalid_file() {
         |files: &Files| super::super::tls::Credentials::load(files.tls(), Default::default());
     let check = |name: &str, pem: &str, part: &str| {
         let files = Files::new(&ca, &ca.sign(|_| {}));
-        load(&files).expect("they are good");
+        load(&files).expect("the files are valid");
         files.write(name, pem);
-        let error = load(&files).map(|_| ()).expect_err("it is wrong");
+        let error = load(&files).map(|_| ()).expect_err("the files are invalid");
         assert!(error.contains(part), "{error}");
         let path = files.path(name);
         assert!(error.contains(&path.display().to_string()), "{error}");
@@ -339,9 +343,15 @@ fn an_invalid_replacement_keeps_the_old_certificate() {
     // Replace the certificate first, so that for a while it does not match the key.
     let next = ca.sign(|_| {});
     files.write("cert", &next.0);
-    assert!(credentials.refresh().is_none(), "half of a pair");
+    assert!(
+        credentials.refresh().is_none(),
+        "the certificate does not match the key yet"
+    );
     files.write("key", &next.1);
-    assert!(credentials.refresh().is_some(), "the other half");
+    assert!(
+        credentials.refresh().is_some(),
+        "the matching key completes the pair"
+    );
     assert!(credentials.refresh().is_none(), "nothing changed");
     fs::remove_file(files.path("key")).expect("there");
     assert!(credentials.refresh().is_none());

@@ -296,7 +296,7 @@ mod testing {
                 operation: Operation::Authorize(change.edits),
             };
             let applied = self.0.apply(id, ClusterTime::ZERO, &command);
-            applied.expect("it was decided on this very state");
+            applied.expect("the change was validated against this state");
             let text = String::from_utf8(change.document).expect("JSON");
             (change.status.as_u16(), text)
         }

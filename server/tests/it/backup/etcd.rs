@@ -168,7 +168,7 @@ fn the_commands_in_the_servers_refusal_work() {
     let directory = copy_fixture("stopped", ctl.path("it's $old/"));
     let refusal = crate::support::process::command(&directory, &[])
         .output()
-        .expect("it runs");
+        .expect("the process runs");
     let refusal = String::from_utf8(refusal.stderr).expect("UTF-8");
     let programs = Path::new(env!("CARGO_BIN_EXE_quoratectl")).with_file_name("");
     for line in refusal
@@ -180,7 +180,10 @@ fn the_commands_in_the_servers_refusal_work() {
             .args(["-c", line])
             .env("PATH", &programs)
             .current_dir(ctl.path(""));
-        assert!(shell.output().expect("it runs").status.success(), "{line}");
+        assert!(
+            shell.output().expect("the process runs").status.success(),
+            "{line}"
+        );
     }
     let server = ctl.serve("it's $old.quorate");
     assert_eq!(

@@ -200,7 +200,7 @@ fn follow_copies_changes_until_it_is_interrupted() {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("it runs");
+        .expect("the process runs");
     let mut log = BufReader::new(import.stderr.take().expect("piped"))
         .lines()
         .map_while(Result::ok);

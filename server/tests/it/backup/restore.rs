@@ -19,7 +19,7 @@ fn restore_member(ctl: &Ctl, cluster: &Cluster, member: usize, file: &str) {
     let output = command
         .arg(cluster.data_dir(member))
         .output()
-        .expect("it runs");
+        .expect("the process runs");
     assert!(output.status.success(), "{output:?}");
 }
 

@@ -70,7 +70,10 @@ pub(super) async fn a_lock_outlives_no_holder(store: Store) {
     let late = store
         .try_ask("DELETE", "/lease/lock?prevValue=dead", "")
         .await;
-    assert_eq!(late.expect_err("it is another's").error_code, 101);
+    assert_eq!(
+        late.expect_err("another client holds the lock").error_code,
+        101
+    );
 }
 
 /// Clients queue with in-order keys. The lowest holds the lock, and each watches its predecessor.

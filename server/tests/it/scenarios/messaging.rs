@@ -104,7 +104,7 @@ pub(super) async fn a_running_program_is_queried_and_reconfigured(store: Store) 
         let changed = store
             .put("/runtime/app/level?prevExist=true", "value=debug")
             .await;
-        assert_eq!(changed.prev_node.expect("what it was").value, "info");
+        assert_eq!(changed.prev_node.expect("the previous node").value, "info");
         let state = store.after(changed.index, "/runtime/app/state").await;
         assert_eq!(state.node.value, "runs at debug");
     };

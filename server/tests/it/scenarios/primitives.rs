@@ -10,7 +10,10 @@ pub(super) async fn a_timer_wakes_its_waiters(store: Store) {
     let timer = store.put("/timer", "value=10seconds&ttl=10").await;
     let rung = store.after(timer.node.modified_index, "/timer").await;
     assert_eq!(rung.action, "expire");
-    assert_eq!(rung.prev_node.expect("what it was").value, "10seconds");
+    assert_eq!(
+        rung.prev_node.expect("the previous node").value,
+        "10seconds"
+    );
     assert!(set_at.elapsed() >= Duration::from_secs(10), "not before");
 }
 

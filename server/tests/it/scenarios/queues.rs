@@ -93,5 +93,5 @@ pub(super) async fn a_batch_starts_on_a_signal(store: Store) {
     };
     let (done, told) = tokio::join!(consumer, controller);
     assert_eq!(done, ["monday", "tuesday"]);
-    assert_eq!(told.prev_node.expect("what it was").value, "hold");
+    assert_eq!(told.prev_node.expect("the previous node").value, "hold");
 }

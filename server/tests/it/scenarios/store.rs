@@ -72,7 +72,7 @@ impl Store {
     }
 
     pub(super) async fn get(&self, key: &str) -> Reply {
-        self.try_ask("GET", key, "").await.expect("it is there")
+        self.try_ask("GET", key, "").await.expect("the key exists")
     }
 
     pub(super) async fn put(&self, key: &str, form: &str) -> Reply {

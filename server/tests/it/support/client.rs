@@ -226,7 +226,7 @@ impl Client {
     async fn fill(&mut self) -> bool {
         let mut piece = [0; 16 << 10];
         let read = tokio::time::timeout(TIMEOUT, self.stream.read(&mut piece)).await;
-        match read.expect("something comes in time") {
+        match read.expect("data arrives in time") {
             Ok(0) | Err(_) => false,
             Ok(count) => {
                 self.read.extend_from_slice(&piece[..count]);

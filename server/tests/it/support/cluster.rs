@@ -171,14 +171,20 @@ impl Cluster {
 
     /// Kills a member with SIGKILL, and waits until it is dead.
     pub(crate) fn kill(&mut self, position: usize) {
-        let mut process = self.members[position].process.take().expect("it runs");
+        let mut process = self.members[position]
+            .process
+            .take()
+            .expect("the process runs");
         process.kill().expect("killed");
         process.wait().expect("dead");
     }
 
     /// Sends SIGTERM to a member, waits for it to exit and returns its status.
     pub(crate) async fn stop(&mut self, position: usize) -> Option<i32> {
-        let process = self.members[position].process.as_ref().expect("it runs");
+        let process = self.members[position]
+            .process
+            .as_ref()
+            .expect("the process runs");
         let id = process.id().to_string();
         let sent = Command::new("kill").args(["-TERM", &id]).status();
         assert!(sent.expect("kill").success());
@@ -190,7 +196,10 @@ impl Cluster {
         // The process stays registered until it exits, so that a failing test still kills it.
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let process = self.members[position].process.as_mut().expect("it runs");
+            let process = self.members[position]
+                .process
+                .as_mut()
+                .expect("the process runs");
             if let Some(status) = process.try_wait().expect("a child") {
                 self.members[position].process = None;
                 return status.code();
@@ -218,7 +227,10 @@ impl Cluster {
     }
 
     fn signal(&self, position: usize, signal: &str) -> u32 {
-        let process = self.members[position].process.as_ref().expect("it runs");
+        let process = self.members[position]
+            .process
+            .as_ref()
+            .expect("the process runs");
         let id = process.id();
         let sent = Command::new("kill")
             .args([signal, &id.to_string()])
@@ -400,7 +412,7 @@ pub(crate) async fn has(cluster: &Cluster, position: usize, value: &str) -> u64 
 
 /// Whether all threads of a process are stopped.
 fn is_stopped(process: u32) -> bool {
-    let threads = fs::read_dir(format!("/proc/{process}/task")).expect("it runs");
+    let threads = fs::read_dir(format!("/proc/{process}/task")).expect("the process runs");
     threads.into_iter().all(|thread| {
         let status = thread.expect("a thread").path().join("status");
         // A thread that has just exited has no status; the caller polls again.

@@ -96,7 +96,7 @@ impl TestServer {
     pub(crate) async fn stop(self) {
         let _ = self.stop.send(());
         let ended = self.task.await.expect("the server does not panic");
-        ended.expect("an orderly end");
+        ended.expect("a clean shutdown");
     }
 }
 

@@ -58,7 +58,10 @@ impl Process {
         loop {
             let mut line = String::new();
             let read = self.log.read_line(&mut line).expect("a log");
-            assert!(read > 0, "it ended before it said {expected_text:?}");
+            assert!(
+                read > 0,
+                "the process exited before logging {expected_text:?}"
+            );
             if line.contains(expected_text) {
                 return line;
             }

@@ -73,7 +73,7 @@ impl Member {
 }
 
 impl Checks {
-    /// The clock of `seat` reads `local` during the calls that follow.
+    /// The clock of `node_index` reads `local` during the calls that follow.
     pub(crate) fn set_clock(&mut self, node_index: usize, local: Instant) {
         self.records[node_index].decisions.clock = self.on.then_some(local);
     }

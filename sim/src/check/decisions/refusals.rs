@@ -50,7 +50,7 @@ struct Justifications {
 struct Open {
     kind: Kind,
     arrived: Time,
-    /// The end of the ledger then.
+    /// The ledger's last index when the request arrived.
     committed: Index,
     is_cancelled: bool,
     /// The property by which it must be refused at once, if any.

@@ -209,7 +209,7 @@ impl Checks {
             .insert(stream, revision);
     }
 
-    /// D10: `seat` fails to read a history slice.
+    /// D10: `node_index` fails to read a history slice.
     pub(crate) fn history_unreadable(&mut self, node_index: usize) {
         self.streams.unreadable(node_index);
         let cursors = self.records[node_index].v3.watches.open.values_mut();

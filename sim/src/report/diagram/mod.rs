@@ -389,8 +389,12 @@ mod tests {
     }
 
     fn data_in(page: &str) -> Value {
-        let (_, rest) = page.split_once("id=\"data\">").expect("the data");
-        let (data, _) = rest.split_once("</script>").expect("their end");
+        let (_, rest) = page
+            .split_once("id=\"data\">")
+            .expect("the page has a data element");
+        let (data, _) = rest
+            .split_once("</script>")
+            .expect("the data element is closed");
         serde_json::from_str(data).expect("JSON")
     }
 
@@ -416,7 +420,7 @@ mod tests {
         ] {
             assert!(!page.contains(loads), "{loads}");
         }
-        assert!(!page.contains("<!--"), "something is not filled in");
+        assert!(!page.contains("<!--"), "a placeholder remains");
     }
 
     #[test]
@@ -424,7 +428,7 @@ mod tests {
         let (options, mut report) = report(3, 500);
         let bad = "</script><script>alert(1)</script><!--data-->\u{2028}\"\\";
         let Timeline::On(recording) = &mut report.scene else {
-            panic!("it was looked at");
+            panic!("the timeline was recorded");
         };
         recording.mark(Sign::Strike, Some(0), bad.to_owned());
         let page = page(&options, &report, bad);

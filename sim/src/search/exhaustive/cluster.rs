@@ -34,7 +34,7 @@ impl Cluster {
     /// The index of member `node`.
     pub(super) fn node_index_of(&self, node: NodeId) -> usize {
         let node_index = self.nodes.iter().position(|&other| other == node);
-        node_index.expect("members speak of members")
+        node_index.expect("messages name only members")
     }
 
     /// For a write, the submission number that [`ClientHistory::hands_in`] returned.

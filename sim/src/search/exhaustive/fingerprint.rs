@@ -19,7 +19,7 @@ use super::member::QUANTUM;
 /// - `witnessed`, what peers had on disk, which is only sent to a peer that reconnects.
 pub(super) fn fingerprint(thing: &impl Debug) -> u128 {
     let mut text = Text::default();
-    write!(text, "{thing:?}").expect("it is only remembered");
+    write!(text, "{thing:?}").expect("writing to memory cannot fail");
     xxh3_128(text.kept.as_bytes())
 }
 
@@ -75,13 +75,14 @@ impl Text {
             self.passing = Passing::Kept;
         } else if instant {
             let nanos: u64 = piece.parse().expect("an instant is a number");
-            let quantum = u64::try_from(QUANTUM.as_nanos()).expect("it is short");
+            let quantum = u64::try_from(QUANTUM.as_nanos()).expect("the quantum fits 64 bits");
             let exact = if nanos.is_multiple_of(quantum) {
                 ""
             } else {
                 "+"
             };
-            write!(self.kept, "({}{exact})", nanos / quantum).expect("it is only remembered");
+            write!(self.kept, "({}{exact})", nanos / quantum)
+                .expect("writing to memory cannot fail");
         }
     }
 

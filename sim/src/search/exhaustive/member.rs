@@ -181,7 +181,7 @@ impl Member {
 
     /// Completes the write in flight.
     fn written(&mut self, node_index: usize, checks: &mut Checks) {
-        let write = self.disk.writing.take().expect("a write is on its way");
+        let write = self.disk.writing.take().expect("a write is in flight");
         self.disk.write(&write);
         checks.durable(node_index, std::slice::from_ref(&write));
         self.step(Input::Persisted { through: write.seq });
@@ -363,7 +363,7 @@ impl Disk {
         let mut received = self.received.iter();
         let position = received.position(|store| store.applied() == last);
         self.received
-            .remove(position.expect("it speaks of what it was given"))
+            .remove(position.expect("the replica names a snapshot that it received"))
     }
 }
 

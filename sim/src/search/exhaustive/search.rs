@@ -265,7 +265,7 @@ impl Search {
             }
         }
         let from = u32::try_from(at).expect("it has a name");
-        let node_index = u8::try_from(node_index).expect("there are few members");
+        let node_index = u8::try_from(node_index).expect("the node index fits a byte");
         self.reached(next, (from, node_index, event));
         Ok(step.wrote)
     }

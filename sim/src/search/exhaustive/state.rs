@@ -75,7 +75,8 @@ impl State {
         self.touched & (1 << node_index) != 0
     }
 
-    /// Whether to explore events at `seat`. Untouched members are symmetric, so only the first is.
+    /// Whether to explore events at `node_index`. Untouched members are symmetric, so only the
+    /// first is.
     pub(super) fn may_touch(&self, node_index: usize) -> bool {
         self.is_touched(node_index) || (0..node_index).all(|before| self.is_touched(before))
     }

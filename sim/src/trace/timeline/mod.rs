@@ -424,7 +424,7 @@ mod tests {
 
     fn film() -> Recording {
         let Timeline::On(mut film) = Timeline::of(Span::default()) else {
-            panic!("it is on");
+            panic!("the timeline is recorded");
         };
         film.stands(0, Standing::without(Part::Starting), String::new);
         *film

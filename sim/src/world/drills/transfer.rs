@@ -153,7 +153,7 @@ impl Drill<'_> {
 
     fn send_frame(&mut self, leader: &mut Leader) -> Result<Option<SnapshotReply>, Violation> {
         let (snapshot, sender) = (&leader.snapshot, &mut leader.sender);
-        let framer = leader.framer.as_mut().expect("it is streaming");
+        let framer = leader.framer.as_mut().expect("the transfer is streaming");
         let frame = snapshot.next_frame(0, framer)?;
         sender.check_size(&snapshot.header, &frame)?;
         sender.delay(self.now, self.draw.place(20))?;

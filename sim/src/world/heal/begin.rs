@@ -77,7 +77,7 @@ impl World {
         );
     }
 
-    /// Ends all faults at `seat`.
+    /// Ends all faults at `node_index`.
     fn end_faults(&mut self, node_index: usize) {
         self.nodes[node_index].disk.borrow_mut().set_full(false);
         self.nodes[node_index].paused_until = Time(0);

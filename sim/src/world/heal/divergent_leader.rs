@@ -55,8 +55,8 @@ impl World {
         }
     }
 
-    /// Waits until all requests finish (V5) and `seat` is repaired (V9), then transfers leadership
-    /// to it.
+    /// Waits until all requests finish (V5) and `node_index` is repaired (V9), then transfers
+    /// leadership to it.
     pub(super) fn back(&mut self, heal: &mut Heal, node_index: usize, waited: Duration) -> Verdict {
         let unit = self.options.unit();
         let leader = self.leader_of(&heal.core);
@@ -82,8 +82,8 @@ impl World {
         Ok(())
     }
 
-    /// If `seat` leads again, tests that it expires keys (T2) and keeps leading with a slow disk
-    /// (V2).
+    /// If `node_index` leads again, tests that it expires keys (T2) and keeps leading with a slow
+    /// disk (V2).
     pub(super) fn again(
         &mut self,
         heal: &mut Heal,

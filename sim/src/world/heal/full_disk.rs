@@ -136,7 +136,7 @@ impl World {
         self.fill(led, MANY_VOTES)
     }
 
-    /// Sends a read to `seat`, unless a probe is pending.
+    /// Sends a read to `node_index`, unless a probe is pending.
     fn question(&mut self, node_index: usize) {
         if self.clients[self.options.clients].pending.is_none() {
             let query = Query {
@@ -148,8 +148,8 @@ impl World {
         }
     }
 
-    /// Fills the disk of `seat`, leaving `segments` for votes. In a two-member cluster, neither can
-    /// lead without the other's vote.
+    /// Fills the disk of `node_index`, leaving `segments` for votes. In a two-member cluster,
+    /// neither can lead without the other's vote.
     pub(super) fn fill(&mut self, node_index: usize, segments: usize) -> Verdict {
         let capacity = self.room(segments);
         let node = &mut self.nodes[node_index];

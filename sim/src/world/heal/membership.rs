@@ -104,7 +104,7 @@ impl World {
         self.await_progress(heal, waited, awaited)
     }
 
-    /// Whether all voters known to `seat` have left, so that none can report its removal.
+    /// Whether all voters known to `node_index` have left, so that none can report its removal.
     fn knows_no_member(&self, node_index: usize) -> bool {
         self.nodes[node_index].process().is_some_and(|process| {
             let (replica, current) = (&process.replica, self.roster.committed.members());

@@ -166,7 +166,8 @@ impl Heal {
         is_over && sent < self.begun
     }
 
-    /// Whether `seat` is a leader that is shutting down, and whose followers could all take over.
+    /// Whether `node_index` is a leader that is shutting down, and whose followers could all take
+    /// over.
     pub(crate) fn hands_over(&self, node_index: usize) -> bool {
         matches!(self.stage, Stage::Stop { node_index: of, led: Some(_), .. } if of == node_index)
     }
@@ -203,7 +204,7 @@ impl Heal {
 }
 
 impl World {
-    /// Called when `seat` receives a request. Shuts it down if the stage waits for that.
+    /// Called when `node_index` receives a request. Shuts it down if the stage waits for that.
     pub(crate) fn got_to_do(&mut self, node_index: usize) -> Verdict {
         let Some(mut heal) = self
             .heal
@@ -426,7 +427,7 @@ impl World {
         self.begin_prompt(heal)
     }
 
-    /// The extra latency (D1) of the WAL write that `seat` starts now.
+    /// The extra latency (D1) of the WAL write that `node_index` starts now.
     pub(crate) fn extra_write_latency(&mut self, node_index: usize) -> Duration {
         let scenario = self.heal.as_ref().and_then(|heal| heal.scenario.as_ref());
         if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {

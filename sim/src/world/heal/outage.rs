@@ -40,7 +40,7 @@ pub(super) struct Outage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
-    /// So many members crash that the rest is no quorum.
+    /// Crashes enough members to lose the quorum.
     Crash {
         spares_leader: bool,
     },

@@ -55,7 +55,7 @@ impl World {
         Ok(())
     }
 
-    /// Writes without `seat` until the others have compacted the entries that it lacks.
+    /// Writes without `node_index` until the others have compacted the entries that it lacks.
     pub(super) fn behind(
         &mut self,
         heal: &mut Heal,
@@ -94,8 +94,8 @@ impl World {
         Ok(())
     }
 
-    /// Called after `seat` has stepped. If it was reelected, sends it another write before it can
-    /// commit its earlier entries.
+    /// Called after `node_index` has stepped. If it was reelected, sends it another write before it
+    /// can commit its earlier entries.
     pub(crate) fn leads_again(&mut self, node_index: usize) {
         let Some(heal) = &mut self.heal else {
             return;

@@ -93,7 +93,7 @@ impl World {
         Invocation::Write(command.into())
     }
 
-    /// A local read that `seat` can serve only after one more event.
+    /// A local read that `node_index` can serve only after one more event.
     pub(super) fn yet_to_come(&self, node_index: usize) -> Invocation {
         let process = self.nodes[node_index].process();
         let has = process.map(|process| process.replica.store().revision());

@@ -50,7 +50,7 @@ impl World {
             .seed
             .draw(Purpose::Heal, 1 + node_index as u64, incarnation);
         let is_wanted = self.options.dials.on(Fault::P8) && draw.one_in(4);
-        // The seat of a replaced member may hold another member's disk later.
+        // The node index of a replaced member may hold another member's disk later.
         if is_wanted && self.chaos_ended.is_none() && !self.options.has_churn() {
             self.copy_disk(node_index);
         }
@@ -98,7 +98,7 @@ impl World {
         };
         let raft = self.nodes[node_index]
             .process()
-            .expect("it runs")
+            .expect("the process runs")
             .replica
             .raft();
         if raft.persisted_index() < raft.last().index {
@@ -136,7 +136,7 @@ impl World {
     fn restore_copy(&mut self, node_index: usize) {
         let raft = self.nodes[node_index]
             .process()
-            .expect("it runs")
+            .expect("the process runs")
             .replica
             .raft();
         let restored = DiskCopy::Restored(raft.committed());

@@ -17,7 +17,8 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
-    /// When the WAL write that `seat` begins now will complete, if the scenario stalls its disk.
+    /// When the WAL write that `node_index` begins now will complete, if the scenario stalls its
+    /// disk.
     pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
         match self {
             Self::Outage(outage) => outage.disk_stalled_until(node_index),

@@ -212,7 +212,7 @@ impl World {
         self.input(node_index, Input::Shutdown)
     }
 
-    /// Kills `seat` or the next member, before the leader is shut down. It must not transfer
+    /// Kills `node_index` or the next member, before the leader is shut down. It must not transfer
     /// leadership to the dead member.
     fn begin_with_dead_member(&mut self, heal: &mut Heal, node_index: usize) {
         let all = self.voters();
@@ -229,7 +229,7 @@ impl World {
         self.advance(heal, Stage::Bereft(leader));
     }
 
-    /// The term in which `seat` leads `core`, each of which could take over.
+    /// The term in which `node_index` leads `core`, each of which could take over.
     pub(super) fn led_and_can_hand_over(&self, core: &[usize], node_index: usize) -> Option<Term> {
         let (term, _) = self
             .leader_of(core)

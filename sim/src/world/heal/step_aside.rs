@@ -88,7 +88,10 @@ impl World {
             if is_pending && self.now.since(sent) < unit {
                 return Ok(());
             }
-            let replica = &self.nodes[node_index].process().expect("it runs").replica;
+            let replica = &self.nodes[node_index]
+                .process()
+                .expect("the process runs")
+                .replica;
             let service = Service {
                 is_healthy: node_index != scenario.victim,
                 has_responded: !is_pending,
@@ -133,7 +136,10 @@ impl World {
 
     fn enable_stepping_aside(&mut self) -> Verdict {
         for node_index in self.voters() {
-            let replica = &self.nodes[node_index].process().expect("it runs").replica;
+            let replica = &self.nodes[node_index]
+                .process()
+                .expect("the process runs")
+                .replica;
             let mut policy = replica.policy().clone();
             policy.steps_aside = true;
             self.input(node_index, Input::SetPolicy(policy))?;
@@ -146,7 +152,10 @@ impl World {
         let (victim, voters) = (scenario.victim, self.voters());
         self.network.heal();
         self.nodes[victim].disk.borrow_mut().set_full(false);
-        let replica = &self.nodes[victim].process().expect("it runs").replica;
+        let replica = &self.nodes[victim]
+            .process()
+            .expect("the process runs")
+            .replica;
         if replica.impairment().is_none() {
             self.finish();
         }

@@ -11,14 +11,14 @@ use crate::rng::Draw;
 use crate::world::World;
 
 impl World {
-    /// A random voter other than `seat`.
+    /// A random voter other than `node_index`.
     pub(super) fn other_voter(&self, node_index: usize, draw: &mut Draw) -> usize {
         let mut others = self.voters();
         others.retain(|&other| other != node_index);
         *draw.pick(&others)
     }
 
-    /// The voter after `seat`, wrapping around.
+    /// The voter after `node_index`, wrapping around.
     pub(super) fn next_voter(&self, node_index: usize) -> usize {
         let voters = self.voters();
         *voters

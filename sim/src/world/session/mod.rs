@@ -122,7 +122,7 @@ impl World {
         tasks.try_for_each(|id| self.close_task(id))
     }
 
-    /// The process at `seat` has ended, and its tasks with it.
+    /// The process at `node_index` has ended, and its tasks with it.
     pub(super) fn drop_tasks(&mut self, node_index: usize) {
         for id in self.tasks_where(|task| task.node_index == node_index) {
             if let Some(watch) = self.sessions.tasks.remove(&id).and_then(|it| it.v2_watch()) {

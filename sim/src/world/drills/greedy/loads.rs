@@ -206,7 +206,7 @@ fn key(n: u64) -> String {
 }
 
 fn path(key: &str) -> Path {
-    Path::new(key.as_bytes()).expect("it is a path")
+    Path::new(key.as_bytes()).expect("the key is a valid path")
 }
 
 fn all_keys() -> KeyRange {
