@@ -42,7 +42,7 @@ fn live(criterion: &mut Criterion) {
                     let began = Instant::now();
                     applier.apply(&command);
                     watches.applied(&applier.store);
-                    let delivered = tell(&mut watches, &applier);
+                    let delivered = deliver_all(&mut watches, &applier);
                     spent += began.elapsed();
                     assert_eq!(delivered, on_key, "each event is delivered once");
                     count += 1;
@@ -72,7 +72,7 @@ fn lagging_follower(criterion: &mut Criterion) {
             let nothing = filter(key(1_000_000));
             open(&mut watches, &applier, 1, nothing, Some(first));
             while watches.has_work() {
-                assert_eq!(tell(&mut watches, &applier), 0);
+                assert_eq!(deliver_all(&mut watches, &applier), 0);
             }
         });
     });
@@ -97,7 +97,7 @@ fn open(
 }
 
 /// Polls until the watches are idle, and returns the number of events delivered.
-fn tell(watches: &mut Watches, applier: &Applier) -> usize {
+fn deliver_all(watches: &mut Watches, applier: &Applier) -> usize {
     let mut delivered = 0;
     while let Some(output) = watches.poll(&applier.store) {
         match output {

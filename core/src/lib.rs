@@ -18,7 +18,7 @@
 //! | [`codec`] | Encoding of messages, writes and snapshots |
 //! | [`snapshot`] | The resumable snapshot transfer protocol, its sender and its receiver |
 //! | [`space`] | The disk-space policy: eviction, compaction, the reserve and the quota alarm |
-//! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`], which a replica needs |
+//! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`] |
 //!
 //! [`Input`] and [`Output`] at the crate's root are the released predecessors of the types in
 //! [`replica`]. They keep working, but gain nothing new.

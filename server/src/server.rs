@@ -194,12 +194,12 @@ impl Server {
             serving.secure(&tls, made);
         }
         router.set_starting_member(node.clone());
-        let (sender, receiver) = oneshot::channel();
+        let (announced, ready) = oneshot::channel();
         tokio::spawn(crate::peer_probe::run(node.clone()));
-        tokio::spawn(announce(node.clone(), options.clone(), sender));
+        tokio::spawn(announce(node.clone(), options.clone(), announced));
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
-            _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, receiver) => {}
+            _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, ready) => {}
             ended = running.ended() => {
                 ended?;
                 return Ok(Self { serving, behind: Mode::Removed });

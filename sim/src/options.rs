@@ -404,8 +404,8 @@ impl Options {
             Profile::Tiny => self.segment_bytes = *draw.pick(&[512, 1_024]),
             // In half of the runs, responses are late and come from followers.
             Profile::TtlStorm if draw.percent(50) => {
-                let dials = self.dials.clone();
-                self.dials = dials.with(&[
+                let intensities = self.dials.clone();
+                self.dials = intensities.with(&[
                     (Fault::N9, draw.between(20, 100)),
                     (Fault::K9, draw.between(20, 100)),
                 ]);
@@ -424,8 +424,8 @@ impl Options {
             Profile::Powercut => {
                 self.members = *draw.pick(&[1, 3, 5]);
                 self.segment_bytes = *draw.pick(&[512, 1_024, 4_096]);
-                let dials = self.dials.clone();
-                self.dials = dials.with(&[
+                let intensities = self.dials.clone();
+                self.dials = intensities.with(&[
                     (Fault::P4, 100),
                     (Fault::D12, 20),
                     (Fault::D1, draw.between(10, 100)),
@@ -453,8 +453,8 @@ impl Options {
                 self.members = *draw.pick(&[3, 3, 4, 5]);
                 self.config.checkpoint_bytes = *draw.pick(&[300, 1_000, 3_000]);
                 let partition = *draw.pick(&[Fault::N6, Fault::N7, Fault::P1, Fault::P5]);
-                let dials = self.dials.clone();
-                self.dials = dials.with(&[
+                let intensities = self.dials.clone();
+                self.dials = intensities.with(&[
                     (partition, 100),
                     (Fault::P1, draw.between(10, 60)),
                     (Fault::N11, draw.between(0, 60)),
@@ -476,8 +476,8 @@ impl Options {
             }
             Profile::Drift => {
                 let drift = draw.between(10, 100);
-                let dials = self.dials.clone();
-                self.dials = dials.with(&[(Fault::C4, drift), (Fault::C6, 0)]);
+                let intensities = self.dials.clone();
+                self.dials = intensities.with(&[(Fault::C4, drift), (Fault::C6, 0)]);
             }
             Profile::Rot => {
                 self.members = *draw.pick(&[3, 3, 5]);
@@ -502,8 +502,8 @@ impl Options {
             }
             Profile::SyncError => {
                 self.members = *draw.pick(&[1, 3, 3, 5]);
-                let dials = self.dials.clone();
-                self.dials = dials.with(&[
+                let intensities = self.dials.clone();
+                self.dials = intensities.with(&[
                     (Fault::D11, 100),
                     (Fault::D3, 100),
                     (Fault::D13, 100),

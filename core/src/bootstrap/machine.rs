@@ -214,7 +214,7 @@ impl Bootstrap {
         if self.is_asking() && self.resend_at <= now {
             self.resend_at = now + self.resend_interval;
             for to in self.others() {
-                self.say(to, false);
+                self.send_confirmation(to, false);
             }
         }
         self.outputs.pop_front()
@@ -311,7 +311,7 @@ impl Bootstrap {
             }
             // After bootstrap a member sends no requests, but still responds to them.
             if is_request {
-                self.say(String::from(from), !is_same);
+                self.send_confirmation(String::from(from), !is_same);
             }
         } else if is_same {
             if own.names(disk) && confirmation.born {
@@ -322,7 +322,7 @@ impl Bootstrap {
                 self.maybe_initialize();
             }
         } else if is_request {
-            self.say(String::from(from), true);
+            self.send_confirmation(String::from(from), true);
         } else if let (true, Some(record)) = (confirmation.born, confirmation.record)
             && record.hash() == confirmation.hash
         {
@@ -400,7 +400,7 @@ impl Bootstrap {
 
     /// Sends a confirmation, with the full record if `shown`. Sends nothing until the record is
     /// durable; the peer will retry.
-    fn say(&mut self, to: String, shown: bool) {
+    fn send_confirmation(&mut self, to: String, shown: bool) {
         let (true, Some(record)) = (self.is_durable(), &self.held.record) else {
             return;
         };

@@ -71,8 +71,8 @@ impl Durability {
             assert_eq!(first.id.index, self.persisted.next(), "a gap on disk");
         }
         let install = self.install.take();
-        let is_news = install.is_some() || hard_state != self.hard_state;
-        let is_seal = entries.is_empty() && !is_news;
+        let has_changed = install.is_some() || hard_state != self.hard_state;
+        let is_seal = entries.is_empty() && !has_changed;
         self.issued = self.issued.next();
         self.sealed = false;
         let last = entries.last().map(|last| last.id).or(install);

@@ -455,15 +455,15 @@ impl Raft {
             self.log.last().index
         };
         let entries = self.log.slice(persisted, through, self.batch_limits());
-        let is_news = !entries.is_empty() || !self.durability.holds(self.hard_state);
-        if !is_news && !self.durability.is_sealed() {
+        let has_changed = !entries.is_empty() || !self.durability.holds(self.hard_state);
+        if !has_changed && !self.durability.is_sealed() {
             if self.closed {
                 self.seal_due = true;
             } else if !self.seal_due && !self.timers.is_set(Timer::Seal) {
                 self.timers.set(Timer::Seal, now + self.config.seal_after);
             }
         }
-        if !is_news && !self.seal_due {
+        if !has_changed && !self.seal_due {
             return None;
         }
         Some(self.write(now, entries))
@@ -500,8 +500,8 @@ impl Raft {
             false => self.log.agreement(older).map(|id| id.index),
         };
         let leftover_max = self.thresholds.leftover_bytes_max;
-        let is_little = |left: &Index| self.log.is_light(persisted, *left, leftover_max);
-        let mut through = left.filter(is_little).unwrap_or(persisted).max(persisted);
+        let fits_limit = |left: &Index| self.log.is_light(persisted, *left, leftover_max);
+        let mut through = left.filter(fits_limit).unwrap_or(persisted).max(persisted);
         if let RoleState::Follower(Some(following)) = &self.role {
             through = through.max(following.drain.min(following.matched));
         }

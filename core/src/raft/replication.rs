@@ -107,12 +107,12 @@ impl Raft {
             return None;
         };
         let through = following.matched.min(persisted);
-        let is_news = through > following.acknowledged;
+        let is_progress = through > following.acknowledged;
         let outcome = match following.answer.take() {
             Some(PendingReply::Conflict { refused, hint }) => {
                 AppendOutcome::Conflict { refused, hint }
             }
-            None if !is_news => return None,
+            None if !is_progress => return None,
             Some(PendingReply::Matched) | None => {
                 following.acknowledged = through;
                 if is_repairing {

@@ -225,7 +225,7 @@ impl Replica {
             self.on_change_refused(now, token, error);
         } else {
             let refusal = MembershipMessage::Refused { token, error };
-            self.tell(to, MessageBody::Membership(refusal));
+            self.send_message(to, MessageBody::Membership(refusal));
         }
     }
 }

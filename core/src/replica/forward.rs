@@ -154,7 +154,7 @@ impl Forwards {
     }
 
     /// Records that the write was sent, so it may be in a log.
-    pub(super) fn told(&mut self, request: RequestId) {
+    pub(super) fn mark_sent(&mut self, request: RequestId) {
         if let Some(open) = self.open.get_mut(&request) {
             open.outcome = WriteOutcome::Unknown;
         }
@@ -163,7 +163,7 @@ impl Forwards {
     /// Records that this member appended the write as leader. It needs no retry until the leader
     /// changes.
     pub(super) fn proposed(&mut self, request: RequestId) {
-        self.told(request);
+        self.mark_sent(request);
         self.schedule(request, NEVER);
     }
 
@@ -459,7 +459,7 @@ mod tests {
         let mut forwards = forwards(2);
         let hidden = command(Some(ClientRequest::Opaque("x".into())));
         forwards.add(RequestId(3), hidden, WriteOutcome::Unknown, Index(8));
-        forwards.told(RequestId(1));
+        forwards.mark_sent(RequestId(1));
         assert!(!forwards.give_up(RequestId(1)) && !forwards.give_up(RequestId(3)));
         assert_eq!(forwards.cancel(RequestId(1)), Some(WriteOutcome::Unknown));
         assert!(forwards.give_up(RequestId(2)));

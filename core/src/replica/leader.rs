@@ -92,9 +92,9 @@ impl Replica {
         let requests = self.forwards.next(now, bytes_max, count_max);
         if leader.1 != self.raft.id() {
             for forwarded in &requests {
-                self.forwards.told(RequestId(forwarded.ticket));
+                self.forwards.mark_sent(RequestId(forwarded.ticket));
             }
-            self.tell(leader.1, MessageBody::Propose { requests });
+            self.send_message(leader.1, MessageBody::Propose { requests });
             return true;
         }
         let due = now + self.config.heartbeat_interval;
@@ -120,7 +120,7 @@ impl Replica {
             return false;
         };
         if leader.1 != self.raft.id() {
-            self.tell(leader.1, self.raft.read_index_question(nonce));
+            self.send_message(leader.1, self.raft.read_index_question(nonce));
         } else if self.raft.read_index(RequestId(nonce)).is_err() {
             self.rounds.refused(now + self.config.heartbeat_interval);
         }
@@ -155,7 +155,7 @@ impl Replica {
             .filter(|_| !self.raft.is_handing_over() && !self.raft.is_leaving())
     }
 
-    pub(super) fn tell(&mut self, to: NodeId, body: MessageBody) {
+    pub(super) fn send_message(&mut self, to: NodeId, body: MessageBody) {
         let message = self.raft.message_to(to, body);
         self.outbox.push_back(Output::Send {
             to,

@@ -95,7 +95,7 @@ impl Replica {
                 since,
                 change,
             };
-            self.tell(to, MessageBody::Membership(message));
+            self.send_message(to, MessageBody::Membership(message));
         } else if is_first_attempt {
             self.refuse_change(now, request, MembershipError::UpgradeRequired);
         }

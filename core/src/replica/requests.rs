@@ -20,12 +20,12 @@ pub(super) struct Proposal {
 
 /// Pending proposals, keyed by their entry, and pending reads, keyed by what they wait for.
 ///
-/// Invariants: a request is in only one queue, and leaves it when it gets its reply; `places`
+/// Invariants: a request is in only one queue, and leaves it when it gets its reply; `positions`
 /// indexes every proposal and `awaited` every read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
     proposals: BTreeMap<LogId, Proposal>,
-    places: BTreeMap<RequestId, LogId>,
+    positions: BTreeMap<RequestId, LogId>,
     /// Reads that wait for a log index to be applied.
     indexes: BTreeMap<(Index, RequestId), Read>,
     /// Reads that wait for a v2 index.
@@ -47,15 +47,15 @@ impl Requests {
     pub(super) fn proposed(&mut self, at: LogId, request: RequestId, command: Arc<Command>) {
         let before = self.proposals.insert(at, Proposal { request, command });
         assert!(before.is_none(), "two proposals became entry {at}");
-        self.places.insert(request, at);
-        let (proposals, places) = (self.proposals.len(), self.places.len());
-        assert_eq!(proposals, places, "each proposal has a log position");
+        self.positions.insert(request, at);
+        let (proposals, positions) = (self.proposals.len(), self.positions.len());
+        assert_eq!(proposals, positions, "each proposal has a log position");
     }
 
     /// Removes and returns the proposal for the committed entry `at`, if this member made it.
     pub(super) fn committed(&mut self, at: LogId) -> Option<Proposal> {
         let proposal = self.proposals.remove(&at)?;
-        self.places.remove(&proposal.request);
+        self.positions.remove(&proposal.request);
         Some(proposal)
     }
 
@@ -75,8 +75,9 @@ impl Requests {
         if first.term == at.term && last.term == at.term && first.index > at.index {
             return Vec::new();
         }
-        let places = self.proposals.keys();
-        let gone = places.filter(|position| position.index == at.index || position.term < at.term);
+        let positions = self.proposals.keys();
+        let gone =
+            positions.filter(|position| position.index == at.index || position.term < at.term);
         let gone: Vec<LogId> = gone.copied().collect();
         self.take(&gone)
     }
@@ -90,8 +91,8 @@ impl Requests {
 
     /// Removes and returns the proposals through `at`, whose outcome a snapshot has made unknown.
     pub(super) fn hidden(&mut self, at: Index) -> Vec<Proposal> {
-        let places = self.proposals.keys();
-        let hidden: Vec<LogId> = places
+        let positions = self.proposals.keys();
+        let hidden: Vec<LogId> = positions
             .filter(|position| position.index <= at)
             .copied()
             .collect();
@@ -100,7 +101,7 @@ impl Requests {
 
     /// Removes all proposals, whose outcomes this member will not learn.
     pub(super) fn drop_proposals(&mut self) -> Vec<RequestId> {
-        self.places.clear();
+        self.positions.clear();
         let proposals = core::mem::take(&mut self.proposals).into_values();
         proposals.map(|proposal| proposal.request).collect()
     }
@@ -133,7 +134,7 @@ impl Requests {
 
     /// Removes a proposal, and returns whether it was pending.
     pub(super) fn cancel_proposal(&mut self, request: RequestId) -> bool {
-        let position = self.places.remove(&request);
+        let position = self.positions.remove(&request);
         position.is_some_and(|position| self.proposals.remove(&position).is_some())
     }
 
@@ -207,13 +208,13 @@ impl Requests {
         self.reserved_bytes
     }
 
-    fn take(&mut self, places: &[LogId]) -> Vec<Proposal> {
-        let taken = places
+    fn take(&mut self, positions: &[LogId]) -> Vec<Proposal> {
+        let taken = positions
             .iter()
             .filter_map(|position| self.proposals.remove(position));
         let taken: Vec<_> = taken.collect();
         for proposal in &taken {
-            self.places.remove(&proposal.request);
+            self.positions.remove(&proposal.request);
         }
         taken
     }
@@ -233,7 +234,7 @@ mod tests {
     }
 
     /// Creates requests 1, 2, … as proposals at these entries.
-    fn requests(places: &[LogId]) -> Requests {
+    fn requests(positions: &[LogId]) -> Requests {
         let mut requests = Requests::default();
         let command = Arc::new(Command {
             client: None,
@@ -243,7 +244,7 @@ mod tests {
                 scope: Scope::Key,
             }),
         });
-        for (position, number) in places.iter().zip(1..) {
+        for (position, number) in positions.iter().zip(1..) {
             requests.proposed(*position, RequestId(number), command.clone());
         }
         requests
@@ -258,8 +259,8 @@ mod tests {
 
     #[test]
     fn proposals_overtaken_by_a_later_term_are_dropped() {
-        let places = [at(5, 2), at(6, 2), at(6, 4), at(9, 4)];
-        let mut waiting = requests(&places);
+        let positions = [at(5, 2), at(6, 2), at(6, 4), at(9, 4)];
+        let mut waiting = requests(&positions);
         assert_eq!(numbers(waiting.superseded(at(4, 2))), [] as [u64; 0]);
         assert_eq!(
             waiting.committed(at(5, 2)).map(|p| p.request),

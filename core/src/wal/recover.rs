@@ -179,7 +179,7 @@ fn read_segments<F: Files>(
         let image = Image::read(files, listed)?;
         if let Some(at) = log.read(&image, listed.cut, list.held)? {
             let next = list.segments.get(number + 1);
-            if listed.cut.is_some() || !log.goes_on(files, next)? {
+            if listed.cut.is_some() || !log.continues_in(files, next)? {
                 return Ok((image, at));
             }
         }
@@ -276,7 +276,7 @@ impl Log {
             last_write: UnsyncedRecord::default(),
             held: list.held,
         };
-        log.heal();
+        log.clear_repair_target_if_reached();
         log
     }
 
@@ -343,7 +343,7 @@ impl Log {
 
     /// Whether `next` continues the log from the current position. If so, only the closing record
     /// of this segment is corrupt.
-    fn goes_on<F: Files>(&self, files: &F, next: Option<&Listed>) -> Result<bool, WalError> {
+    fn continues_in<F: Files>(&self, files: &F, next: Option<&Listed>) -> Result<bool, WalError> {
         let Some(next) = next else { return Ok(false) };
         let image = Image::read(files, next)?;
         let first = match image.record(0)? {
@@ -373,7 +373,7 @@ impl Log {
             return Err("entries do not match the record header");
         }
         self.position = record.after;
-        self.heal();
+        self.clear_repair_target_if_reached();
         Ok(())
     }
 
@@ -423,7 +423,7 @@ impl Log {
         self.position = then;
         self.last_write.bytes.clear();
         self.held = held;
-        self.heal();
+        self.clear_repair_target_if_reached();
         Ok(())
     }
 
@@ -444,12 +444,12 @@ impl Log {
             last: self.last(),
             ..newest
         };
-        self.heal();
+        self.clear_repair_target_if_reached();
     }
 
     /// Clears the repair target once the log has regained its former length. Later truncations are
     /// ordinary Raft truncations.
-    fn heal(&mut self) {
+    fn clear_repair_target_if_reached(&mut self) {
         self.held = self.held.filter(|&held| self.position.last.index < held);
     }
 

@@ -149,7 +149,7 @@ fn perform(cluster: &mut Cluster, command: &str, result: &mut String) {
         ["damage", node, "after", index] => damage(cluster, node, Index(number(index))),
         ["status"] => {
             for node in cluster.nodes() {
-                tell_status(cluster, node, result);
+                write_status(cluster, node, result);
             }
         }
         _ => panic!("no such command: {command}"),
@@ -213,7 +213,7 @@ fn tell(cluster: &Cluster, node: NodeId, output: &RaftOutput, result: &mut Strin
     }
 }
 
-fn tell_status(cluster: &Cluster, node: NodeId, result: &mut String) {
+fn write_status(cluster: &Cluster, node: NodeId, result: &mut String) {
     match &cluster.members[&node].raft {
         Some(raft) => {
             let leader = raft

@@ -14,7 +14,7 @@ use crate::testing::Scratch;
 const TIMEOUT: StdDuration = StdDuration::from_secs(30);
 
 /// How long a test waits to confirm that bootstrap does not finish.
-const WHILE: StdDuration = StdDuration::from_millis(700);
+const QUIET_PERIOD: StdDuration = StdDuration::from_millis(700);
 
 type Member = (Node, Running);
 
@@ -169,8 +169,8 @@ async fn local(node: &Node, key: &str) -> (Option<String>, Option<Duration>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_bootstrap_agree_and_restart() {
-    let trio = ThreeMembers::new();
-    let members = trio.start_all().await;
+    let three = ThreeMembers::new();
+    let members = three.start_all().await;
     let bootstraps: BTreeSet<_> = members
         .iter()
         .map(|(node, _)| node.birth().hash())
@@ -202,7 +202,8 @@ async fn three_members_bootstrap_agree_and_restart() {
     let members = [
         a,
         b,
-        trio.start(2)
+        three
+            .start(2)
             .await
             .expect("the member is already initialized"),
     ];
@@ -213,7 +214,7 @@ async fn three_members_bootstrap_agree_and_restart() {
     for (_, running) in members {
         running.stop().await.expect("a clean shutdown");
     }
-    let members = trio.start_all().await;
+    let members = three.start_all().await;
     let again: Vec<_> = members.iter().map(|(node, _)| node.id()).collect();
     assert_eq!(again, ids);
     write(&members, "/k", "three").await;
@@ -223,30 +224,30 @@ async fn three_members_bootstrap_agree_and_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_waits_for_a_missing_or_wiped_member() {
-    let trio = ThreeMembers::new();
-    let early = async { tokio::join!(trio.start(0), trio.start(2)) };
+    let three = ThreeMembers::new();
+    let early = async { tokio::join!(three.start(0), three.start(2)) };
     assert!(
-        tokio::time::timeout(WHILE, early).await.is_err(),
+        tokio::time::timeout(QUIET_PERIOD, early).await.is_err(),
         "b is missing"
     );
     // Wipe c after a has seen its disk ID. The cluster has not served yet, so nothing is lost.
     let end = StdInstant::now() + TIMEOUT;
-    while std::fs::remove_dir_all(trio.directory(2)).is_err() {
+    while std::fs::remove_dir_all(three.directory(2)).is_err() {
         assert!(StdInstant::now() < end, "c does not stop");
         pause().await;
     }
-    let members = trio.start_all().await;
+    let members = three.start_all().await;
     write(&members, "/k", "v").await;
     agree(&members).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_wiped_after_bootstrap_gets_advice() {
-    let trio = ThreeMembers::new();
-    let [a, b, c] = trio.start_all().await;
+    let three = ThreeMembers::new();
+    let [a, b, c] = three.start_all().await;
     c.1.stop().await.expect("a clean shutdown");
-    std::fs::remove_dir_all(trio.directory(2)).expect("wiped");
-    let started = tokio::time::timeout(TIMEOUT, trio.start(2)).await;
+    std::fs::remove_dir_all(three.directory(2)).expect("wiped");
+    let started = tokio::time::timeout(TIMEOUT, three.start(2)).await;
     let error = started
         .expect("an answer")
         .map(drop)
@@ -262,15 +263,15 @@ async fn a_member_wiped_after_bootstrap_gets_advice() {
 
 #[tokio::test]
 async fn a_port_in_use_is_named() {
-    let trio = ThreeMembers::new();
-    let _other = UdpSocket::bind(trio.listen[0]).expect("the port is free");
+    let three = ThreeMembers::new();
+    let _other = UdpSocket::bind(three.listen[0]).expect("the port is free");
     let started = start_in(
-        trio.options(0),
+        three.options(0),
         ExtendedOptions::default(),
         DiskSpace::default(),
     )
     .await;
     let error = started.map(drop).expect_err("not free");
-    let port = trio.listen[0].port().to_string();
+    let port = three.listen[0].port().to_string();
     assert!(error.to_string().contains(&port), "{error}");
 }

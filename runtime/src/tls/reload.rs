@@ -86,7 +86,8 @@ impl<S: Source> Reloader<S> {
             }
             Err(description) => {
                 warn!(
-                    "the {name} have changed and are not usable; keeping the previous ones: {description}"
+                    "the {name} have changed and are not usable; keeping the previous \
+                     ones: {description}"
                 );
                 None
             }

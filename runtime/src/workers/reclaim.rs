@@ -82,7 +82,7 @@ impl SpaceManager {
         let is_short = self.policy.is_under_pressure();
         if is_short != was_short {
             self.driver.metrics.space.pressure.set(is_short.into());
-            self.tell(Input::DiskPressure(is_short));
+            self.notify_driver(Input::DiskPressure(is_short));
         }
     }
 
@@ -100,7 +100,7 @@ impl SpaceManager {
     /// Returns whether all slices were deleted.
     fn evict(&mut self, eviction: &Eviction) -> bool {
         let through = eviction.through;
-        self.tell(Input::HistoryEvicted { through });
+        self.notify_driver(Input::HistoryEvicted { through });
         for slice in &eviction.slices {
             if let Err(error) = history::evict(self.history.path(), slice.id) {
                 if self.warnings.admit(Instant::now()).is_some() {
@@ -113,7 +113,7 @@ impl SpaceManager {
         true
     }
 
-    fn tell(&self, input: Input) {
+    fn notify_driver(&self, input: Input) {
         let _ = self.driver.inbox.send(Mail::Input(input));
     }
 }

@@ -126,7 +126,7 @@ impl WalWriter {
             Ok(()) => {
                 self.count(begun.elapsed());
                 self.waiting.clear();
-                self.tell(Input::Persisted { through });
+                self.notify_driver(Input::Persisted { through });
                 self.prepare()
             }
             Err(WalError::Full) => Ok(()),
@@ -212,10 +212,10 @@ impl WalWriter {
     fn report_full(&self, is_full: bool) {
         self.driver.space.is_full.store(is_full, Ordering::Relaxed);
         self.driver.metrics.log.full.set(is_full.into());
-        self.tell(Input::DiskFull(is_full));
+        self.notify_driver(Input::DiskFull(is_full));
     }
 
-    fn tell(&self, input: Input) {
+    fn notify_driver(&self, input: Input) {
         // The driver may already have stopped.
         let _ = self.driver.inbox.send(Mail::Input(input));
     }

@@ -105,7 +105,7 @@ async fn look(dns: &Dns, cluster: &Cluster, domain: &str, name: &str) -> Result<
         }
     };
     let places: BTreeSet<_> = targets.iter().map(Target::place).collect();
-    let own = own_place(&cluster.peer_urls, &places).await?;
+    let own = own_address(&cluster.peer_urls, &places).await?;
     Ok(Found { places, own })
 }
 
@@ -145,17 +145,17 @@ async fn targets(
 }
 
 /// Finds the entry of `places` that matches one of `urls`, by host name or else by address.
-async fn own_place(urls: &[String], places: &BTreeSet<String>) -> Result<String, SrvError> {
+async fn own_address(urls: &[String], places: &BTreeSet<String>) -> Result<String, SrvError> {
     let advertised: Vec<_> = urls
         .iter()
         .filter_map(|url| url.split_once("://"))
         .collect();
-    let is_told = |place: &&String| {
+    let is_advertised = |place: &&String| {
         advertised
             .iter()
             .any(|(_, host)| host.eq_ignore_ascii_case(place))
     };
-    if let Some(own) = places.iter().find(is_told) {
+    if let Some(own) = places.iter().find(is_advertised) {
         return Ok(own.clone());
     }
     let mut addresses: Vec<SocketAddr> = Vec::new();

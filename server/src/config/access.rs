@@ -63,6 +63,6 @@ pub(crate) fn origin(text: &str) -> Option<String> {
         _ => return None,
     };
     let address = address.strip_suffix(usual).unwrap_or(address);
-    let is_place = !address.is_empty() && !address.contains(['/', '*', ' ']);
-    is_place.then(|| format!("{scheme}://{address}"))
+    let is_address = !address.is_empty() && !address.contains(['/', '*', ' ']);
+    is_address.then(|| format!("{scheme}://{address}"))
 }

@@ -81,9 +81,9 @@ impl Dns {
     ///
     /// That file cannot be read.
     pub fn of_system() -> Result<Self, String> {
-        let wrong = |error: NetError| format!("/etc/resolv.conf: {error}");
-        let builder = TokioResolver::builder_tokio().map_err(wrong)?;
-        Self::build(builder).map_err(wrong)
+        let to_error = |error: NetError| format!("/etc/resolv.conf: {error}");
+        let builder = TokioResolver::builder_tokio().map_err(to_error)?;
+        Self::build(builder).map_err(to_error)
     }
 
     /// Uses only the name server at `address`.

@@ -177,9 +177,9 @@ impl Finder {
         let mut reasons = Vec::new();
         for these in member_sources {
             let asked = match these {
-                MemberSources::Clients => ask_all(&for_clients, self.known.clients.clone()).await,
-                MemberSources::Peers => ask_all(&for_peers, self.known.peers.clone()).await,
-                MemberSources::Named => ask_all(&for_peers, self.named().await).await,
+                MemberSources::Clients => query_all(&for_clients, self.known.clients.clone()).await,
+                MemberSources::Peers => query_all(&for_peers, self.known.peers.clone()).await,
+                MemberSources::Named => query_all(&for_peers, self.named().await).await,
             };
             match asked {
                 Ok(answer) => return Ok(answer),
@@ -212,7 +212,7 @@ pub(crate) fn memory(data_dir: &Path) -> PathBuf {
 /// # Errors
 ///
 /// The failure of each URL.
-async fn ask_all(caller: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {
+async fn query_all(caller: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {
     let mut asking = JoinSet::new();
     for url in urls {
         let caller = caller.clone();

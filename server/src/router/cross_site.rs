@@ -5,7 +5,7 @@ use http::request::Parts;
 use http::{Method, header};
 use tokio::time::timeout;
 
-use super::{Audience, Opened, Router, STARTUP_TIMEOUT, not_yet};
+use super::{Audience, Opened, Router, STARTUP_TIMEOUT, still_starting};
 use crate::admin::health;
 use crate::client::is_discovery;
 use crate::http::RequestBody;
@@ -24,7 +24,7 @@ impl Router {
         head.headers.remove(header::COOKIE);
         let refusal = match self.access_policy().await {
             Some(policy) => reply::signed(policy.refuse_cross_site(head, self.route(head))?),
-            None => not_yet(),
+            None => still_starting(),
         };
         if !head.headers.contains_key(header::EXPECT) {
             pass_over(body).await;

@@ -216,7 +216,7 @@ impl Router {
         let Some(starting) = self.starting.as_ref().filter(|_| Starting::serves(head)) else {
             return timeout(STARTUP_TIMEOUT, opened)
                 .await
-                .map_err(|_| not_yet().into());
+                .map_err(|_| still_starting().into());
         };
         if let Ok(backend) = timeout_at(starting.responds_from, opened).await {
             return Ok(backend);
@@ -229,7 +229,7 @@ impl Router {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        if let Some(status) = beyond(&head) {
+        if let Some(status) = unsupported_feature(&head) {
             return reply::signed(reply::empty(status));
         }
         if !self.audience.serves_path(&head) {
@@ -286,7 +286,7 @@ impl Router {
 
 /// The error status for an unsupported `Transfer-Encoding`, whose body would otherwise be misread
 /// as unencoded, or for an `Expect` other than `100-continue`.
-fn beyond(head: &Parts) -> Option<StatusCode> {
+fn unsupported_feature(head: &Parts) -> Option<StatusCode> {
     let is_other = |name, known: &[u8]| {
         let value = head.headers.get(name);
         value.is_some_and(|value: &HeaderValue| !value.as_bytes().eq_ignore_ascii_case(known))
@@ -300,7 +300,7 @@ fn beyond(head: &Parts) -> Option<StatusCode> {
     }
 }
 
-fn not_yet() -> Reply {
+fn still_starting() -> Reply {
     let text = "quorate: the member is starting, or waiting for the other initial members";
     reply::signed(Failure::busy(text).reply())
 }
@@ -329,7 +329,7 @@ impl Handler for Router {
             return refusal;
         }
         let is_v3 = v3::is_grpc(&head) || v3::gateway_path(head.uri.path()).is_some();
-        if is_v3 && self.audience == Audience::Clients && beyond(&head).is_none() {
+        if is_v3 && self.audience == Audience::Clients && unsupported_feature(&head).is_none() {
             if !self.backend.initialized()
                 && timeout(STARTUP_TIMEOUT, self.backend.wait()).await.is_err()
             {
@@ -369,15 +369,15 @@ mod tests {
 
     #[test]
     fn unsupported_http_features_are_refused() {
-        let asked = |name: &str, value: &str| {
+        let status_for = |name: &str, value: &str| {
             let request = Request::put("/v2/keys/a").header(name, value).body(());
-            beyond(&request.expect("a request").into_parts().0)
+            unsupported_feature(&request.expect("a request").into_parts().0)
         };
-        assert_eq!(asked("Transfer-Encoding", "Chunked"), None);
-        assert_eq!(asked("Expect", "100-continue"), None);
-        let gzip = asked("Transfer-Encoding", "gzip, chunked");
+        assert_eq!(status_for("Transfer-Encoding", "Chunked"), None);
+        assert_eq!(status_for("Expect", "100-continue"), None);
+        let gzip = status_for("Transfer-Encoding", "gzip, chunked");
         assert_eq!(gzip, Some(StatusCode::NOT_IMPLEMENTED));
-        let miracle = asked("Expect", "a miracle");
-        assert_eq!(miracle, Some(StatusCode::EXPECTATION_FAILED));
+        let unknown = status_for("Expect", "a miracle");
+        assert_eq!(unknown, Some(StatusCode::EXPECTATION_FAILED));
     }
 }

@@ -25,11 +25,11 @@ async fn three_processes_are_one_cluster() {
     let stats: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
     assert_eq!(stats["followers"].as_object().expect("followers").len(), 2);
     for (position, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
-        let says = || async {
+        let probe = || async {
             let answer = cluster.ask(position, "GET", "/v2/stats/self", "").await;
             answer.body.contains(rate).then_some(())
         };
-        cluster.until(rate, says).await;
+        cluster.until(rate, probe).await;
     }
 
     // Kill and restart a follower, then the leader.

@@ -10,10 +10,10 @@ use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 
 /// Labels that Prometheus adds to every series.
-const GIVEN: [&str; 2] = ["instance", "job"];
+const TARGET_LABELS: [&str; 2] = ["instance", "job"];
 
 /// `PromQL` keywords that could be mistaken for metric names.
-const WORDS: [&str; 6] = ["and", "count", "max", "min", "sum", "unless"];
+const KEYWORDS: [&str; 6] = ["and", "count", "max", "min", "sum", "unless"];
 
 fn read(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -50,7 +50,7 @@ fn metrics(expression: &str) -> Vec<(String, BTreeSet<String>)> {
             continue;
         }
         // A name followed by a parenthesis is a function.
-        if WORDS.contains(&word) || after.starts_with('(') {
+        if KEYWORDS.contains(&word) || after.starts_with('(') {
             continue;
         }
         let mut labels = BTreeSet::new();
@@ -94,8 +94,8 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
         let scrape = || async {
             let answer = cluster.ask(position, "GET", "/metrics", "").await;
             let metrics = Exposition::parse(&answer.body);
-            let way = metrics.labels("etcd_network_peer_round_trip_time_seconds_count");
-            way.is_some().then_some(metrics)
+            let round_trip = metrics.labels("etcd_network_peer_round_trip_time_seconds_count");
+            round_trip.is_some().then_some(metrics)
         };
         members.push(
             cluster
@@ -120,7 +120,7 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
             let known = members.iter().find_map(|member| member.labels(&name));
             let known = known.unwrap_or_else(|| panic!("no member has {name}: {expression}"));
             for label in chosen {
-                let is_known = known.contains(&*label) || GIVEN.contains(&&*label);
+                let is_known = known.contains(&*label) || TARGET_LABELS.contains(&&*label);
                 assert!(is_known, "{name} has no {label}: {expression}");
             }
         }

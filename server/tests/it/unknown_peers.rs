@@ -131,7 +131,7 @@ async fn raw_quic_clients_are_refused_and_counted() {
 }
 
 /// Sends garbage datagrams, some of which look like QUIC Initial packets, until `end` is set.
-fn throw(at: SocketAddr, end: &AtomicBool) -> u64 {
+fn send_garbage(at: SocketAddr, end: &AtomicBool) -> u64 {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let (mut datagram, mut thrown) = ([0_u8; 1200], 0_u64);
     while !end.load(Ordering::Relaxed) {
@@ -161,8 +161,8 @@ async fn garbage_on_the_peer_port_disturbs_no_client() {
     let cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
     let end = Arc::new(AtomicBool::new(false));
-    let (at, told) = (cluster.peers(leader), Arc::clone(&end));
-    let throwing = thread::spawn(move || throw(at, &told));
+    let (at, stop) = (cluster.peers(leader), Arc::clone(&end));
+    let garbage_sender = thread::spawn(move || send_garbage(at, &stop));
     let mut client = cluster.client(leader).await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(2) {
@@ -170,6 +170,6 @@ async fn garbage_on_the_peer_port_disturbs_no_client() {
         assert!(matches!(answer.status, 200 | 201), "{}", answer.body);
     }
     end.store(true, Ordering::Relaxed);
-    assert!(throwing.join().expect("no panic") > 0);
+    assert!(garbage_sender.join().expect("no panic") > 0);
     assert_eq!(cluster.leader().await, leader, "the leader is unchanged");
 }

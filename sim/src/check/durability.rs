@@ -347,15 +347,15 @@ pub(super) fn survives_with(
 }
 
 /// Checks a recovery in which `node_index` could not read its last durable record. It recovered
-/// `found`, and would have recovered `whole` without the fault.
+/// `found`, and would have recovered `intact` without the fault.
 ///
 /// # Errors
 /// Fails with R11 if it discarded a possibly acknowledged record as a torn write.
-pub fn misses_its_end(node_index: usize, found: &Image, whole: &Image) -> Verdict {
+pub fn misses_its_end(node_index: usize, found: &Image, intact: &Image) -> Verdict {
     let is_aware = found.owes.is_some();
-    ensure(found == whole || is_aware, "R11", &[node_index], || {
+    ensure(found == intact || is_aware, "R11", &[node_index], || {
         format!(
-            "n{node_index} cannot read the end of its log, and starts with {found:?} of {whole:?}"
+            "n{node_index} cannot read the end of its log, and starts with {found:?} of {intact:?}"
         )
     })
 }
@@ -576,14 +576,14 @@ mod tests {
 
     #[test]
     fn r11_an_end_that_cannot_be_read_and_is_not_missed() {
-        let [whole, less] = [&[id(1, 1), id(1, 2)][..], &[id(1, 1)]].map(|log| {
+        let [intact, less] = [&[id(1, 1), id(1, 2)][..], &[id(1, 1)]].map(|log| {
             let mut image = Image::default();
             image.written(&write(1, log));
             image
         });
-        assert_eq!(misses_its_end(0, &whole, &whole), Ok(()));
+        assert_eq!(misses_its_end(0, &intact, &intact), Ok(()));
         let aware = less.clone().owing(Some(Index(2)));
-        assert_eq!(misses_its_end(0, &aware, &whole), Ok(()));
-        assert_eq!(id_of(&misses_its_end(0, &less, &whole)), "R11");
+        assert_eq!(misses_its_end(0, &aware, &intact), Ok(()));
+        assert_eq!(id_of(&misses_its_end(0, &less, &intact)), "R11");
     }
 }

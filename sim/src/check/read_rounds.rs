@@ -164,14 +164,14 @@ mod tests {
 
     /// Checks a leader that received requests from `asked`, in order, and served `answered`.
     fn leader(asked: &[u64], answered: &[u64]) -> &'static str {
-        let mut questions = ReadRounds::new(1);
+        let mut rounds = ReadRounds::new(1);
         for &from in asked {
-            questions.asks(0, TERM, NodeId(from));
+            rounds.asks(0, TERM, NodeId(from));
         }
         for &to in answered {
-            questions.answers(0, TERM, NodeId(to));
+            rounds.answers(0, TERM, NodeId(to));
         }
-        id_of(&questions.owes_nothing(0, TERM, false))
+        id_of(&rounds.owes_nothing(0, TERM, false))
     }
 
     #[test]
@@ -184,19 +184,15 @@ mod tests {
 
     #[test]
     fn v3_a_round_that_waits_for_a_disk() {
-        let mut questions = ReadRounds::new(1);
-        questions.hears(0, TERM, 7);
-        questions.vouches(0, TERM, 6);
-        assert_eq!(id_of(&questions.owes_nothing(0, TERM, true)), "V3");
-        assert_eq!(questions.owes_nothing(0, TERM, true), Ok(()), "only then");
-        questions.hears(0, TERM, 7);
-        questions.vouches(0, TERM, 7);
-        assert_eq!(questions.owes_nothing(0, TERM, true), Ok(()));
-        questions.hears(0, Term(4), 1);
-        assert_eq!(
-            questions.owes_nothing(0, TERM, true),
-            Ok(()),
-            "not its term"
-        );
+        let mut rounds = ReadRounds::new(1);
+        rounds.hears(0, TERM, 7);
+        rounds.vouches(0, TERM, 6);
+        assert_eq!(id_of(&rounds.owes_nothing(0, TERM, true)), "V3");
+        assert_eq!(rounds.owes_nothing(0, TERM, true), Ok(()), "only then");
+        rounds.hears(0, TERM, 7);
+        rounds.vouches(0, TERM, 7);
+        assert_eq!(rounds.owes_nothing(0, TERM, true), Ok(()));
+        rounds.hears(0, Term(4), 1);
+        assert_eq!(rounds.owes_nothing(0, TERM, true), Ok(()), "not its term");
     }
 }

@@ -224,12 +224,12 @@ fn needed_log_stays(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         return Ok(());
     }
     // Only a leader knows its peers' progress, and it need not retain log for silent peers.
-    let is_heard = |peer: &NodeId| {
+    let has_contact = |peer: &NodeId| {
         let heard = checks.heard.get(&(node_index, *peer));
         heard.is_some_and(|&heard| step.now.since(heard) < checks.config.election_timeout / 2)
     };
     let peers = raft.matched().into_iter();
-    let heard = peers.filter_map(|(peer, matched)| is_heard(&peer).then_some(matched));
+    let heard = peers.filter_map(|(peer, matched)| has_contact(&peer).then_some(matched));
     let Some(lowest) = heard.min().filter(|lowest| *lowest < start) else {
         return Ok(());
     };

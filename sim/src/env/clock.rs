@@ -67,8 +67,12 @@ const MILLION: u64 = 1_000_000;
 
 /// The coarsest clock resolution under these fault intensities.
 #[must_use]
-pub const fn grain(dials: &Intensities) -> Duration {
-    Duration::from_nanos(if dials.on(Fault::C6) { 16 * MILLION } else { 1 })
+pub const fn grain(intensities: &Intensities) -> Duration {
+    Duration::from_nanos(if intensities.on(Fault::C6) {
+        16 * MILLION
+    } else {
+        1
+    })
 }
 
 /// The clocks of one node. The monotonic one has a new origin after each restart, since core must
@@ -177,8 +181,8 @@ mod tests {
     fn clocks() -> impl Iterator<Item = (Clock, Draw)> {
         (0..50).map(|seed| {
             let mut draw = Seed::new(seed).draw(Purpose::Clock, 0, 0);
-            let dials = Intensities::off().with(&[(Fault::C3, 100), (Fault::C6, seed % 2)]);
-            let mut fates = FaultSchedule::of_chance(dials);
+            let intensities = Intensities::off().with(&[(Fault::C3, 100), (Fault::C6, seed % 2)]);
+            let mut fates = FaultSchedule::of_chance(intensities);
             let here = fates.at(Place::Node(0), 0);
             let mut clock = Clock::new(Time(5), here, &mut draw);
             clock.change_rate(Time(1_000_000_007), RATE_ERROR_PPM, &mut draw);

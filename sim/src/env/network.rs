@@ -565,14 +565,14 @@ mod tests {
     use super::*;
     use crate::faults::kind::Intensities;
 
-    fn network(dials: &Intensities) -> (Network, FaultSchedule) {
-        let mut schedule = FaultSchedule::of_chance(dials.clone());
+    fn network(intensities: &Intensities) -> (Network, FaultSchedule) {
+        let mut schedule = FaultSchedule::of_chance(intensities.clone());
         let network = Network::new(Seed::new(1), 3, &mut schedule, Duration::from_secs(1));
         (network, schedule)
     }
 
-    fn arrivals(dials: &Intensities, count: usize) -> usize {
-        let (mut network, mut schedule) = network(dials);
+    fn arrivals(intensities: &Intensities, count: usize) -> usize {
+        let (mut network, mut schedule) = network(intensities);
         (0..count)
             .map(|_| network.send(Time(0), 0, 1, 0, &mut schedule).times().len())
             .sum()

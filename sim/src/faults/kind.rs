@@ -169,7 +169,7 @@ impl Intensities {
     /// their own.
     #[must_use]
     pub fn swarm(draw: &mut Draw) -> Self {
-        let mut dials = Self::off();
+        let mut intensities = Self::off();
         let mut faults: Vec<Fault> = kinds().map(|kind| kind.fault).collect();
         faults.sort_unstable();
         for fault in faults {
@@ -177,10 +177,10 @@ impl Intensities {
             // Favor low intensities, since a cluster that rarely commits exercises little.
             let intensity = draw.between(1, 10) * draw.between(1, 10);
             if on {
-                dials.set(fault, intensity);
+                intensities.set(fault, intensity);
             }
         }
-        dials
+        intensities
     }
 
     /// Sets the intensity of `fault`.
@@ -201,10 +201,10 @@ impl Intensities {
         self.0[fault.into().index()]
     }
 
-    /// Returns these intensities with the overrides in `turned`.
+    /// Returns these intensities with the overrides in `overrides`.
     #[must_use]
-    pub fn with(mut self, turned: &[(Fault, u64)]) -> Self {
-        for &(fault, percent) in turned {
+    pub fn with(mut self, overrides: &[(Fault, u64)]) -> Self {
+        for &(fault, percent) in overrides {
             self.set(fault, percent);
         }
         self
@@ -230,18 +230,19 @@ impl Intensities {
 }
 
 impl From<Intensities> for BTreeMap<Fault, u64> {
-    fn from(dials: Intensities) -> Self {
-        let on = kinds().filter(|kind| dials.on(kind.fault));
-        on.map(|kind| (kind.fault, dials.of(kind.fault))).collect()
+    fn from(intensities: Intensities) -> Self {
+        let on = kinds().filter(|kind| intensities.on(kind.fault));
+        on.map(|kind| (kind.fault, intensities.of(kind.fault)))
+            .collect()
     }
 }
 
 impl TryFrom<BTreeMap<Fault, u64>> for Intensities {
     type Error = String;
 
-    fn try_from(turned: BTreeMap<Fault, u64>) -> Result<Self, String> {
-        let turned = turned.into_iter().map(|(id, level)| (id.into(), level));
-        IntensityMap(turned.collect()).try_into()
+    fn try_from(overrides: BTreeMap<Fault, u64>) -> Result<Self, String> {
+        let overrides = overrides.into_iter().map(|(id, level)| (id.into(), level));
+        IntensityMap(overrides.collect()).try_into()
     }
 }
 
@@ -251,8 +252,8 @@ impl TryFrom<BTreeMap<Fault, u64>> for Intensities {
 struct IntensityMap(BTreeMap<FaultId, u64>);
 
 impl From<Intensities> for IntensityMap {
-    fn from(dials: Intensities) -> Self {
-        let levels = FaultId::all().map(|id| (id, dials.level(id)));
+    fn from(intensities: Intensities) -> Self {
+        let levels = FaultId::all().map(|id| (id, intensities.level(id)));
         Self(levels.filter(|&(_, level)| level > 0).collect())
     }
 }
@@ -261,14 +262,14 @@ impl TryFrom<IntensityMap> for Intensities {
     type Error = String;
 
     fn try_from(levels: IntensityMap) -> Result<Self, String> {
-        let mut dials = Self::off();
+        let mut intensities = Self::off();
         for (id, level) in levels.0 {
             if level > 100 {
                 return Err(format!("{id} has intensity {level}; the maximum is 100"));
             }
-            dials.set_level(id, level);
+            intensities.set_level(id, level);
         }
-        Ok(dials)
+        Ok(intensities)
     }
 }
 

@@ -232,10 +232,10 @@ impl FaultSchedule {
 
     /// A schedule of exactly these `occasions`.
     #[must_use]
-    pub fn planned(dials: Intensities, occasions: BTreeSet<Occasion>) -> Self {
+    pub fn planned(intensities: Intensities, occasions: BTreeSet<Occasion>) -> Self {
         Self {
             planned: Some(occasions.into_iter().map(AnyOccasion::from).collect()),
-            ..Self::of_chance(dials)
+            ..Self::of_chance(intensities)
         }
     }
 

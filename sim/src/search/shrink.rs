@@ -35,7 +35,7 @@ pub struct Shrink {
     pub failure: Failure,
     tries: AtomicU64,
     /// Hashes of plans known not to reproduce the failure.
-    in_vain: Mutex<HashSet<u128>>,
+    rejected_plans: Mutex<HashSet<u128>>,
     look: Instrumentation,
     end: Instant,
 }
@@ -62,7 +62,7 @@ impl Shrink {
             plan,
             failure: report.failure?,
             tries: AtomicU64::new(1),
-            in_vain: Mutex::default(),
+            rejected_plans: Mutex::default(),
             look,
             end,
         };
@@ -170,7 +170,11 @@ impl Shrink {
     fn take(&mut self, candidates: Candidates) -> Option<usize> {
         let found = self.first(&candidates, |plan| {
             let name = xxh3_128(plan.to_string().as_bytes());
-            let failed_attempts = || self.in_vain.lock().expect("the lock is not poisoned");
+            let failed_attempts = || {
+                self.rejected_plans
+                    .lock()
+                    .expect("the lock is not poisoned")
+            };
             if failed_attempts().contains(&name) {
                 return None;
             }

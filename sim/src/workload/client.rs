@@ -164,7 +164,7 @@ impl Client {
         &mut self,
         seed: Seed,
         options: &Options,
-        dials: &Intensities,
+        intensities: &Intensities,
         paths: &[Path],
     ) -> Wanted {
         let number = self.begun + 1;
@@ -173,7 +173,7 @@ impl Client {
         let name = self.name(options, number, &mut draw);
         let mut apart = seed.draw(Purpose::Wish, client, number);
         let padding = apart
-            .percent(dials.scale(Fault::K8, 20))
+            .percent(intensities.scale(Fault::K8, 20))
             .then(|| apart.place(4_000));
         let tag = format!("{client}.{number}");
         let wish = if options.speaks_v3(self.number) {
@@ -232,7 +232,7 @@ impl Client {
                 let take = *draw.pick(&[1, 2, 10, 1_000]);
                 let slow = *draw.pick(&[0, 1, 20, SLOWEST_MILLIS]);
                 pace = (take, Duration::from_millis(slow));
-                if slow == SLOWEST_MILLIS && !dials.on(Fault::K5) {
+                if slow == SLOWEST_MILLIS && !intensities.on(Fault::K5) {
                     pace.1 = Duration::ZERO;
                 }
                 // Some watchers renew their credit before it runs out.
@@ -245,7 +245,7 @@ impl Client {
                 let is_local = matches!(&wish, PlannedRequest::Read(query)
                     if matches!(query.consistency, Consistency::Local { .. }));
                 let strays = is_local || draw.one_in(10);
-                if strays || draw.percent(dials.scale(Fault::K9, 95)) {
+                if strays || draw.percent(intensities.scale(Fault::K9, 95)) {
                     node_index = draw.place(options.members);
                 }
             }

@@ -35,13 +35,17 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const ID: &str = "birth";
 
 /// Simulates the bootstrap of several clusters, restoring old disks at the intensity of P8.
-pub fn found(seed: Seed, dials: &Intensities, marks: &mut Marks) -> (BootstrapStats, Verdict) {
+pub fn found(
+    seed: Seed,
+    intensities: &Intensities,
+    marks: &mut Marks,
+) -> (BootstrapStats, Verdict) {
     let mut bootstrapped = BootstrapStats::default();
     for cluster in 0..CLUSTERS {
         let mut draw = seed.draw(Purpose::Birth, cluster, 0);
         let mut bootstrapping = Bootstrapping::new(&mut draw);
         let mut kind = seed.draw(Purpose::Birth, cluster, 1);
-        bootstrapping.returns = kind.percent(dials.scale(Fault::P8, 80));
+        bootstrapping.returns = kind.percent(intensities.scale(Fault::P8, 80));
         bootstrapping.is_late = kind.one_in(3);
         let verdict = bootstrapping.run(&mut draw);
         bootstrapped.events += bootstrapping.events;
@@ -528,12 +532,12 @@ mod tests {
 
     #[test]
     fn many_clusters_are_founded_and_some_without_a_wiped_disk() {
-        let (mut marks, dials) = (
+        let (mut marks, intensities) = (
             Marks::default(),
             Intensities::off().with(&[(Fault::P8, 30)]),
         );
         for seed in (0..50).chain([900_659, 900_937, 900_978]) {
-            let (_, verdict) = found(Seed::new(seed), &dials, &mut marks);
+            let (_, verdict) = found(Seed::new(seed), &intensities, &mut marks);
             assert_eq!(verdict, Ok(()), "seed {seed}");
         }
     }

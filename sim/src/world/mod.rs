@@ -177,10 +177,10 @@ impl World {
             ready_segments: 1,
             spare_segments: 1,
         };
-        let dials = options.dials.clone();
+        let intensities = options.dials.clone();
         let mut fates = match course {
-            FaultSource::Chance | FaultSource::Noted => FaultSchedule::of_chance(dials),
-            FaultSource::Planned(plan) => FaultSchedule::planned(dials, occasions(plan)),
+            FaultSource::Chance | FaultSource::Noted => FaultSchedule::of_chance(intensities),
+            FaultSource::Planned(plan) => FaultSchedule::planned(intensities, occasions(plan)),
         };
         let mut fails_at = None;
         if let FaultSource::Planned(plan) = course {
@@ -296,8 +296,8 @@ impl World {
             let bootstraps = self.options.births;
             let (bootstrapped, verdict) = match bootstraps {
                 true => {
-                    let dials = &self.options.dials;
-                    bootstrap::found(self.seed, dials, &mut self.marking.marks)
+                    let intensities = &self.options.dials;
+                    bootstrap::found(self.seed, intensities, &mut self.marking.marks)
                 }
                 false => (BootstrapStats::default(), Ok(())),
             };
@@ -640,7 +640,7 @@ impl World {
                 client,
                 stream,
                 watch,
-            } => self.ask_mark(client, stream, watch),
+            } => self.request_progress_mark(client, stream, watch),
             Event::Fork { count } => self.fork(count),
             Event::Heal => {
                 self.chaos_ended = Some(self.now);

@@ -90,15 +90,15 @@ impl World {
     }
 
     /// Repeats the recovery of `node_index` with an unreadable WAL tail (D10). Without that fault
-    /// it recovers `whole`.
-    fn without_the_end(&self, node_index: usize, count: u64, whole: &Image) -> Verdict {
+    /// it recovers `intact`.
+    fn without_the_end(&self, node_index: usize, count: u64, intact: &Image) -> Verdict {
         let node = &self.nodes[node_index];
         let mut draw = self.seed.draw(Purpose::Fork, count, 0);
         let Some(bad) = node.disk.borrow().end_of_log(&mut draw) else {
             return Ok(());
         };
         match self.after_power_cut(node_index, count, Some(bad)) {
-            Ok(found) if !node.impaired => misses_its_end(node_index, &found, whole),
+            Ok(found) if !node.impaired => misses_its_end(node_index, &found, intact),
             // A member that detects the loss refuses to start, and is replaced.
             Ok(_) | Err(_) => Ok(()),
         }

@@ -93,8 +93,8 @@ impl World {
             let authorized = process.replica.store().auth().changed();
             self.clients[client].memory.authorized = authorized;
         }
-        let (options, dials) = (&self.options, &self.fates.dials);
-        Some(self.clients[client].wants(self.seed, options, dials, &self.paths))
+        let (options, intensities) = (&self.options, &self.fates.dials);
+        Some(self.clients[client].wants(self.seed, options, intensities, &self.paths))
     }
 
     /// Sends a request from the probe client.

@@ -38,31 +38,31 @@ impl World {
         let (lying, carried) = (self.lying(), self.carried());
         let ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
         let node_index_of = |id| ids.iter().position(|&node| node == id);
-        let Timeline::On(film) = &mut self.scene else {
+        let Timeline::On(recording) = &mut self.scene else {
             return;
         };
-        let before = std::mem::replace(&mut film.counters, self.fates.counters.clone());
+        let before = std::mem::replace(&mut recording.counters, self.fates.counters.clone());
         for (node_index, node) in self.nodes.iter().enumerate() {
             let why = || reason(&before, &self.fates.counters);
-            film.stands(node_index, standing(node, node_index_of), why);
-            see_log(film, node_index, node);
-            see_disk(film, node_index, node);
+            recording.record_standing(node_index, standing(node, node_index_of), why);
+            see_log(recording, node_index, node);
+            see_disk(recording, node_index, node);
         }
-        if self.heal.is_some() && !film.is_healing {
-            film.is_healing = true;
-            film.mark(Sign::Heal, None, "heal phase begins".to_owned());
+        if self.heal.is_some() && !recording.is_healing {
+            recording.is_healing = true;
+            recording.mark(Sign::Heal, None, "heal phase begins".to_owned());
         }
-        film.covers(lying);
-        film.carries(carried);
+        recording.covers(lying);
+        recording.set_transfers(carried);
     }
 
     /// Records the final states and the messages still in flight.
     pub(crate) fn see_end(&mut self) {
         self.see();
         self.see_withheld();
-        while let Some(film) = self.scene.film() {
+        while let Some(recording) = self.scene.film() {
             let Some((at, event)) = self.queue.pop() else {
-                film.closes();
+                recording.closes();
                 return;
             };
             if let Due::Event(Event::Deliver {
@@ -74,7 +74,7 @@ impl World {
             }) = event
                 && let Some(message) = message(from, to, kind, &packet, sent)
             {
-                film.message(Message {
+                recording.message(Message {
                     arrived: Some(at),
                     fate: "in flight".to_owned(),
                     ..message
@@ -85,16 +85,19 @@ impl World {
 
     /// Records the message whose sending was a violation, if any.
     fn see_withheld(&mut self) {
-        let leaving = self.scene.film().and_then(|film| film.leaving.take());
+        let leaving = self
+            .scene
+            .film()
+            .and_then(|recording| recording.leaving.take());
         let Some((from, to, withheld)) = leaving else {
             return;
         };
         let (kind, packet) = (kind_of(&withheld.body), encode_message(&withheld).into());
-        if let (Some(to), Some(film)) = (self.node_index_of(to), self.scene.film())
-            && let Some(message) = message(from, to, kind, &packet, film.now)
+        if let (Some(to), Some(recording)) = (self.node_index_of(to), self.scene.film())
+            && let Some(message) = message(from, to, kind, &packet, recording.now)
         {
-            let (step, fate) = (film.step, "about to be sent".to_owned());
-            film.message(Message {
+            let (step, fate) = (recording.step, "about to be sent".to_owned());
+            recording.message(Message {
                 step,
                 fate,
                 ..message
@@ -164,23 +167,23 @@ impl World {
         }
         let cut = self.network.cut(self.now, from, to, kind);
         let (sent, overflows) = (self.now, self.fates.counters.of(Fault::N10));
-        let Some(film) = self.scene.film() else {
+        let Some(recording) = self.scene.film() else {
             return;
         };
-        film.leaving = None;
+        recording.leaving = None;
         if !is_lost {
             return;
         }
         // If a queue overflow dropped it, that counter has just risen.
-        let overflows = std::mem::replace(&mut film.overflows, overflows);
-        let lost = if overflows < film.overflows {
+        let overflows = std::mem::replace(&mut recording.overflows, overflows);
+        let lost = if overflows < recording.overflows {
             Fault::N10
         } else {
             Fault::N2
         };
         if let Some(message) = message(from, to, kind, packet, sent) {
-            let (step, fate) = (film.step, cut.unwrap_or(lost).to_string());
-            film.message(Message {
+            let (step, fate) = (recording.step, cut.unwrap_or(lost).to_string());
+            recording.message(Message {
                 step,
                 fate,
                 ..message
@@ -212,11 +215,11 @@ impl World {
         } else {
             String::new()
         };
-        if let Some(film) = self.scene.film()
+        if let Some(recording) = self.scene.film()
             && let Some(message) = message(from, to, kind, packet, sent)
         {
-            let (arrived, step) = (Some(film.now), film.step);
-            film.message(Message {
+            let (arrived, step) = (Some(recording.now), recording.step);
+            recording.message(Message {
                 arrived,
                 step,
                 fate,
@@ -228,7 +231,7 @@ impl World {
     /// Records a submitted WAL write.
     pub(super) fn see_write(&mut self, node_index: usize, write: &Write) {
         let vote = write.hard_state.vote.and_then(|id| self.node_index_of(id));
-        let Some(film) = self.scene.film() else {
+        let Some(recording) = self.scene.film() else {
             return;
         };
         let mut text = format!("{} term {}", write.seq, write.hard_state.term);
@@ -245,24 +248,24 @@ impl World {
         }
         for entry in &*write.entries {
             let says = || labels::entry(entry);
-            film.entries.entry(entry.id).or_insert_with(says);
+            recording.entries.entry(entry.id).or_insert_with(says);
         }
-        film.writes(node_index, Job::Log, write.seq.0, text, indexes);
+        recording.writes(node_index, Job::Log, write.seq.0, text, indexes);
     }
 
     /// Records that `writes` became durable.
     pub(super) fn see_durable(&mut self, node_index: usize, writes: &[Write]) {
-        if let (Some(film), Some(last)) = (self.scene.film(), writes.last()) {
-            film.written(node_index, Job::Log, last.seq.0, true);
+        if let (Some(recording), Some(last)) = (self.scene.film(), writes.last()) {
+            recording.written(node_index, Job::Log, last.seq.0, true);
         }
     }
 
     /// Records a fault that has no duration.
     pub(super) fn record_injection(&mut self, fault: Fault, node_index: usize) {
         let is_moment = fault.kind().shown == Shown::AtOnce;
-        if let Some(film) = self.scene.film().filter(|_| is_moment) {
+        if let Some(recording) = self.scene.film().filter(|_| is_moment) {
             let description = fault.kind().what;
-            film.mark(
+            recording.mark(
                 Sign::Strike,
                 Some(node_index),
                 format!("{fault} {description}"),
@@ -272,8 +275,8 @@ impl World {
 
     /// Records an installed snapshot.
     pub(super) fn see_installed(&mut self, node_index: usize, last: LogId) {
-        if let Some(film) = self.scene.film() {
-            film.mark(
+        if let Some(recording) = self.scene.film() {
+            recording.mark(
                 Sign::Installed,
                 Some(node_index),
                 format!("snapshot of {last} installed"),
@@ -284,11 +287,12 @@ impl World {
     /// Records an attempt that `client` sends after the delay `after`.
     pub(super) fn record_request(&mut self, client: usize, after: Duration) {
         let at = self.now + after;
-        let (Some(film), Some(pending)) = (self.scene.film(), &self.clients[client].pending) else {
+        let (Some(recording), Some(pending)) = (self.scene.film(), &self.clients[client].pending)
+        else {
             return;
         };
-        film.wants(client, pending.operation, || labels::asked(&pending.asked));
-        if let Some(operation) = film.operation(pending.operation) {
+        recording.wants(client, pending.operation, || labels::asked(&pending.asked));
+        if let Some(operation) = recording.operation(pending.operation) {
             operation.outcome = Outcome::Open;
             operation.tries.push(Try {
                 seat: pending.seat,
@@ -304,8 +308,8 @@ impl World {
     /// Records a request's arrival at its node, which may be down.
     pub(super) fn see_arrived(&mut self, node_index: usize, operation: u64, attempt: u64) {
         let (now, is_up) = (self.now, self.nodes[node_index].process().is_some());
-        if let Some(film) = self.scene.film()
-            && let Some(tried) = film.attempt(operation, attempt)
+        if let Some(recording) = self.scene.film()
+            && let Some(tried) = recording.attempt(operation, attempt)
         {
             tried.arrived.get_or_insert(now);
             if !is_up {
@@ -318,8 +322,8 @@ impl World {
     /// Records that a node sent a response.
     pub(super) fn see_reply(&mut self, operation: u64, attempt: u64) {
         let now = self.now;
-        if let Some(film) = self.scene.film()
-            && let Some(tried) = film.attempt(operation, attempt)
+        if let Some(recording) = self.scene.film()
+            && let Some(tried) = recording.attempt(operation, attempt)
         {
             tried.answered.get_or_insert(now);
         }
@@ -333,14 +337,14 @@ impl World {
         result: &Result<Response, RequestError>,
     ) {
         let now = self.now;
-        let Some(film) = self.scene.film() else {
+        let Some(recording) = self.scene.film() else {
             return;
         };
         let (text, at) = labels::answer(result);
-        if let Some(tried) = film.attempt(operation, attempt) {
+        if let Some(tried) = recording.attempt(operation, attempt) {
             (tried.ended, tried.text) = (Some(now), text.clone());
         }
-        if let Some(operation) = film.operation(operation) {
+        if let Some(operation) = recording.operation(operation) {
             operation.unsure |= matches!(result, Err(RequestError::Dropped));
             operation.outcome = match result {
                 Ok(_) => Outcome::Done,
@@ -355,7 +359,7 @@ impl World {
     /// Records an attempt that timed out or lost its connection.
     pub(super) fn see_loss(&mut self, operation: u64, attempt: u64, timeout: bool) {
         let now = self.now;
-        let Some(film) = self.scene.film() else {
+        let Some(recording) = self.scene.film() else {
             return;
         };
         let text = if timeout {
@@ -363,10 +367,10 @@ impl World {
         } else {
             "the connection broke"
         };
-        if let Some(tried) = film.attempt(operation, attempt) {
+        if let Some(tried) = recording.attempt(operation, attempt) {
             (tried.ended, tried.text) = (Some(now), text.to_owned());
         }
-        if let Some(operation) = film.operation(operation) {
+        if let Some(operation) = recording.operation(operation) {
             operation.unsure = true;
             operation.outcome = Outcome::Unknown;
             text.clone_into(&mut operation.answer);
@@ -376,8 +380,8 @@ impl World {
     /// An operation is over for its client.
     pub(super) fn see_over(&mut self, operation: u64) {
         let now = self.now;
-        let film = self.scene.film();
-        if let Some(operation) = film.and_then(|film| film.operation(operation)) {
+        let recording = self.scene.film();
+        if let Some(operation) = recording.and_then(|recording| recording.operation(operation)) {
             operation.over = Some(now);
         }
     }
@@ -406,8 +410,8 @@ impl World {
         text: impl FnOnce() -> String,
     ) {
         let watcher = self.watcher(node_index, watch);
-        if let (Some(film), Some((client, _))) = (self.scene.film(), watcher) {
-            film.notice(client, node_index, text(), index);
+        if let (Some(recording), Some((client, _))) = (self.scene.film(), watcher) {
+            recording.notice(client, node_index, text(), index);
         }
     }
 }
@@ -444,11 +448,11 @@ fn reason(before: &Counters, after: &Counters) -> String {
     words.join(" ")
 }
 
-fn see_log(film: &mut Recording, node_index: usize, node: &Node) {
+fn see_log(recording: &mut Recording, node_index: usize, node: &Node) {
     let Some(process) = node.process() else {
         return;
     };
-    let (raft, before) = (process.replica.raft(), film.came(node_index));
+    let (raft, before) = (process.replica.raft(), recording.came(node_index));
     let now = Progress {
         last: raft.last(),
         persisted: raft.persisted_index().0,
@@ -467,20 +471,20 @@ fn see_log(film: &mut Recording, node_index: usize, node: &Node) {
     } else {
         format!("{was} was truncated; the log ends at {}", now.last)
     };
-    film.comes(node_index, now, cut);
+    recording.comes(node_index, now, cut);
 }
 
-fn see_disk(film: &mut Recording, node_index: usize, node: &Node) {
+fn see_disk(recording: &mut Recording, node_index: usize, node: &Node) {
     let Some(process) = node.process() else {
         return;
     };
     let in_tables = |index| node.tables.applied.index.0 == index;
     let checkpoint = process.checkpoint.as_ref().map(|c| c.changes.applied);
-    film.works(node_index, Job::Checkpoint, checkpoint, in_tables);
+    recording.track_job(node_index, Job::Checkpoint, checkpoint, in_tables);
     let storing = process.storing.first().map(|s| s.parcel.tables.applied);
-    film.works(node_index, Job::Store, storing, |_| true);
+    recording.track_job(node_index, Job::Store, storing, |_| true);
     let install = process.switching.as_ref().map(|s| s.0.tables.applied);
-    film.works(node_index, Job::Install, install, in_tables);
+    recording.track_job(node_index, Job::Install, install, in_tables);
 }
 
 /// Describes which peers `cut` keeps `node_index` from sending to or receiving from.

@@ -126,12 +126,12 @@ impl World {
             .raft();
         let mut heard = self.watchdog.records[leader].heard.clone();
         heard[leader] = self.now;
-        let heard_since = |id, since| {
+        let has_contact_since = |id, since| {
             self.node_index_of(id)
                 .is_some_and(|node_index| heard[node_index] >= since)
         };
         let has_quorum =
-            |&since: &Time| is_quorum(raft.configuration(), |id| heard_since(id, since));
+            |&since: &Time| is_quorum(raft.configuration(), |id| has_contact_since(id, since));
         heard
             .iter()
             .copied()
@@ -160,8 +160,8 @@ impl World {
         let (Some(&heard), Some(age)) = (heard, self.age(node_index)) else {
             return Ok(());
         };
-        let dials = &self.options.dials;
-        if self.nodes.len() == 1 || dials.on(Fault::C4) || dials.on(Fault::C5) {
+        let intensities = &self.options.dials;
+        if self.nodes.len() == 1 || intensities.on(Fault::C4) || intensities.on(Fault::C5) {
             return Ok(());
         }
         aged(node_index, age, self.now.since(heard))

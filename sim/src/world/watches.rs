@@ -139,7 +139,12 @@ impl World {
         }
     }
 
-    pub(super) fn ask_mark(&mut self, client: usize, stream: u64, watch: WatchId) -> Verdict {
+    pub(super) fn request_progress_mark(
+        &mut self,
+        client: usize,
+        stream: u64,
+        watch: WatchId,
+    ) -> Verdict {
         let state = self.clients[client].streams.get(&stream);
         match state.and_then(|state| state.open) {
             Some((open, node_index)) if open == watch && self.options.speaks_v3(client) => {

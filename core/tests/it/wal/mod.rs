@@ -252,9 +252,9 @@ fn check(files: &MemoryFiles, states: &[Model], context: &str) -> Verdict {
         .map_or(recovered.start, |entry| entry.id);
     assert_eq!(wal.last(), end, "{context}");
     if recovered.held.is_none() {
-        let whole = last.after(recovered.start) == Some(&recovered.entries);
+        let intact = last.after(recovered.start) == Some(&recovered.entries);
         assert!(
-            whole,
+            intact,
             "{context}: wrongly reported as intact, {recovered:#?}"
         );
         wal.resume().unwrap();
@@ -281,11 +281,11 @@ fn check(files: &MemoryFiles, states: &[Model], context: &str) -> Verdict {
 }
 
 /// Repairs the log as a leader would, by appending everything after the last matching entry.
-fn repair(wal: &mut Wal<MemoryFiles>, recovered: &Recovered, whole: &Model, context: &str) {
+fn repair(wal: &mut Wal<MemoryFiles>, recovered: &Recovered, intact: &Model, context: &str) {
     let mut ids = recovered.entries.iter().rev().map(|entry| entry.id);
-    let agreed = ids.find(|&id| whole.after(id).is_some());
-    let Some(rest) = whole.after(agreed.unwrap_or(recovered.start)) else {
-        return wal.reset(whole.last()).unwrap();
+    let agreed = ids.find(|&id| intact.after(id).is_some());
+    let Some(rest) = intact.after(agreed.unwrap_or(recovered.start)) else {
+        return wal.reset(intact.last()).unwrap();
     };
     assert!(!rest.is_empty(), "{context}");
     for entry in rest {

@@ -96,8 +96,8 @@ pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
 pub(super) async fn a_running_program_is_queried_and_reconfigured(store: Store) {
     let started = store.put("/runtime/app/level", "value=info").await;
     let program = async {
-        let asked = store.after(started.index, "/runtime/app/level").await;
-        let form = format!("value=runs at {}", asked.node.value);
+        let change = store.after(started.index, "/runtime/app/level").await;
+        let form = format!("value=runs at {}", change.node.value);
         store.put("/runtime/app/state", &form).await;
     };
     let administrator = async {

@@ -48,7 +48,7 @@ use crate::check::model::Change;
 const UNDECIDED_PER_MILLE_MAX: u64 = 1;
 
 /// The share of undecided partitions is not checked below this many partitions.
-const FEW: u64 = 1_000;
+const PARTITIONS_MIN: u64 = 1_000;
 
 /// Counts of the partitions checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl Tally {
     /// Whether few enough partitions are undecided, or the sample is too small to tell.
     #[must_use]
     pub const fn is_decided(&self) -> bool {
-        let is_small = self.partitions < FEW;
+        let is_small = self.partitions < PARTITIONS_MIN;
         is_small || self.undecided * 1_000 < self.partitions * UNDECIDED_PER_MILLE_MAX
     }
 }

@@ -32,8 +32,9 @@ impl LatencyModel {
     /// The latency of a job that syncs.
     pub fn sync_latency(&self, here: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let mut latency = self.read_latency(here, draw);
-        let dials = here.dials();
-        let stalls = dials.on(Fault::D2) && draw.below(100_000) < dials.scale(Fault::D2, 200);
+        let intensities = here.dials();
+        let stalls =
+            intensities.on(Fault::D2) && draw.below(100_000) < intensities.scale(Fault::D2, 200);
         if here.strikes(Fault::D2, stalls) {
             latency += Duration::from_millis(draw.between(1_000, 30_000));
         }

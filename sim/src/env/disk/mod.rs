@@ -62,9 +62,9 @@ pub struct Disk {
     /// The start of the last WAL record that overwrote earlier entries.
     seam: Option<(Inode, usize)>,
     /// Whether that record has been corrupted.
-    seam_struck: bool,
+    seam_corrupted: bool,
     /// The write number of the WAL's last record, if it was corrupted.
-    end_struck: Option<u64>,
+    end_corrupted: Option<u64>,
 }
 
 /// The operations of one job of a node's program, in order.
@@ -282,7 +282,7 @@ impl Disk {
             return false;
         };
         if fault == Fault::D10 {
-            return self.end_struck != Some(last.0) && self.cannot_read(&records, last, draw);
+            return self.end_corrupted != Some(last.0) && self.cannot_read(&records, last, draw);
         }
         // Recovery from an unreadable sector needs the last record, since a seal does not show
         // whether more records followed.
@@ -304,8 +304,8 @@ impl Disk {
         let at = match self.last_seam(&records) {
             Some(seam) if seams > 0 && draw.percent(seams) => {
                 // Hit that record or the one before it, which still holds the old entries.
-                let is_before = self.seam_struck || draw.percent(50);
-                self.seam_struck |= !is_before;
+                let is_before = self.seam_corrupted || draw.percent(50);
+                self.seam_corrupted |= !is_before;
                 seam.saturating_sub(usize::from(is_before))
             }
             Some(_) | None => pick(draw),
@@ -317,7 +317,7 @@ impl Disk {
         };
         let mut struck = records[at..].iter().take(run);
         if struck.any(|&(number, ..)| number == end) {
-            self.end_struck = Some(end);
+            self.end_corrupted = Some(end);
         }
         let (_, inode, Written { range, before, .. }) = records[at].clone();
         let (_, from, other) = records[pick(draw)].clone();
@@ -366,7 +366,7 @@ impl Disk {
     /// Records that the newest WAL record overwrites earlier entries.
     pub fn seam(&mut self) {
         let records = self.log_records();
-        self.seam_struck = false;
+        self.seam_corrupted = false;
         self.seam = records
             .last()
             .map(|(_, inode, record)| (*inode, record.range.start));

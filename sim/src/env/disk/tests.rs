@@ -12,8 +12,8 @@ fn read(files: &SimFiles, name: &str) -> Result<Vec<u8>, FileError> {
 }
 
 /// Writes `1`s durably, then `2`s without a sync, then crashes.
-fn crashed(seed: u64, dials: &Intensities) -> Vec<u8> {
-    let mut fates = FaultSchedule::of_chance(dials.clone());
+fn crashed(seed: u64, intensities: &Intensities) -> Vec<u8> {
+    let mut fates = FaultSchedule::of_chance(intensities.clone());
     let disk = Rc::new(RefCell::new(Disk::default()));
     let mut files = SimFiles::new(disk.clone());
     let write = |files: &mut SimFiles, byte: u8| {
@@ -43,10 +43,10 @@ fn crashed(seed: u64, dials: &Intensities) -> Vec<u8> {
 
 #[test]
 fn a_crash_keeps_whole_sectors_in_any_mixture() {
-    let dials = Intensities::off().with(&[(Fault::D3, 100), (Fault::D5, 100)]);
+    let intensities = Intensities::off().with(&[(Fault::D3, 100), (Fault::D5, 100)]);
     let mut mixtures = BTreeSet::new();
     for seed in 0..200 {
-        let bytes = crashed(seed, &dials);
+        let bytes = crashed(seed, &intensities);
         let sectors: Vec<u8> = bytes.chunks(SECTOR).map(|sector| sector[0]).collect();
         assert!(
             bytes
@@ -60,9 +60,10 @@ fn a_crash_keeps_whole_sectors_in_any_mixture() {
 
 #[test]
 fn a_torn_sector_holds_something_of_both() {
-    let dials = Intensities::off().with(&[(Fault::D3, 100), (Fault::D4, 100), (Fault::D5, 100)]);
+    let intensities =
+        Intensities::off().with(&[(Fault::D3, 100), (Fault::D4, 100), (Fault::D5, 100)]);
     let torn = |bytes: Vec<u8>| bytes.chunks(SECTOR).any(|s| s.iter().any(|&b| b != s[0]));
-    assert!((0..50).any(|seed| torn(crashed(seed, &dials))));
+    assert!((0..50).any(|seed| torn(crashed(seed, &intensities))));
 }
 
 #[test]

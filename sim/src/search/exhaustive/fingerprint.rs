@@ -27,12 +27,12 @@ pub(super) fn fingerprint(thing: &impl Debug) -> u128 {
 #[derive(Default)]
 struct Text {
     kept: String,
-    passing: Passing,
+    passing: FilterState,
 }
 
 /// The state of the filter.
 #[derive(Clone, Copy, Default)]
-enum Passing {
+enum FilterState {
     /// In text that is kept.
     #[default]
     Kept,
@@ -48,12 +48,12 @@ impl Write for Text {
     /// Derived `Debug` writes each name, bracket and number as a separate piece.
     fn write_str(&mut self, piece: &str) -> fmt::Result {
         match self.passing {
-            Passing::Cut { depth } => self.cut(depth, piece),
-            Passing::Number { instant } => self.number(instant, piece),
-            Passing::Name { instant } if piece == "(" => {
-                self.passing = Passing::Number { instant };
+            FilterState::Cut { depth } => self.cut(depth, piece),
+            FilterState::Number { instant } => self.number(instant, piece),
+            FilterState::Name { instant } if piece == "(" => {
+                self.passing = FilterState::Number { instant };
             }
-            Passing::Name { .. } | Passing::Kept => self.keep(piece),
+            FilterState::Name { .. } | FilterState::Kept => self.keep(piece),
         }
         Ok(())
     }
@@ -63,16 +63,16 @@ impl Text {
     fn keep(&mut self, piece: &str) {
         self.kept.push_str(piece);
         self.passing = match piece {
-            "Instant" => Passing::Name { instant: true },
-            "Rng" | "WriteSeq" => Passing::Name { instant: false },
-            "cut" | "witnessed" => Passing::Cut { depth: 0 },
-            _ => Passing::Kept,
+            "Instant" => FilterState::Name { instant: true },
+            "Rng" | "WriteSeq" => FilterState::Name { instant: false },
+            "cut" | "witnessed" => FilterState::Cut { depth: 0 },
+            _ => FilterState::Kept,
         };
     }
 
     fn number(&mut self, instant: bool, piece: &str) {
         if piece == ")" {
-            self.passing = Passing::Kept;
+            self.passing = FilterState::Kept;
         } else if instant {
             let nanos: u64 = piece.parse().expect("an instant is a number");
             let quantum = u64::try_from(QUANTUM.as_nanos()).expect("the quantum fits 64 bits");
@@ -93,8 +93,8 @@ impl Text {
             _ => depth,
         };
         self.passing = match (piece, depth) {
-            ("]" | "}", 0) => Passing::Kept,
-            _ => Passing::Cut { depth },
+            ("]" | "}", 0) => FilterState::Kept,
+            _ => FilterState::Cut { depth },
         };
     }
 }

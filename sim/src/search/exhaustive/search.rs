@@ -478,13 +478,13 @@ impl Search {
         checks: &mut Checks,
         outcome: &mut Outcome,
     ) -> Result<(), Violation> {
-        let (letter, store);
+        let (packet, store);
         let member_event = match event.what {
             EventKind::Arrives(message) => {
-                letter = self.messages.get(message).clone();
+                packet = self.messages.get(message).clone();
                 MemberEvent::Arrives {
-                    from: letter.from,
-                    message: &letter.message,
+                    from: packet.from,
+                    message: &packet.message,
                 }
             }
             EventKind::TimesOut => MemberEvent::TimesOut,

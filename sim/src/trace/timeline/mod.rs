@@ -82,7 +82,7 @@ pub struct Recording {
     /// The description and key of every entry seen in any log.
     pub entries: BTreeMap<LogId, (String, String)>,
     /// The last observed state of each node.
-    stood: BTreeMap<usize, (Standing, Progress)>,
+    last_states: BTreeMap<usize, (Standing, Progress)>,
     /// Bands that have not ended.
     open: BTreeMap<BandName, Band>,
     /// Disk jobs in progress, in order of submission.
@@ -181,21 +181,21 @@ impl Recording {
     }
 
     /// Records a node's role and term. `why` is called only if they changed.
-    pub(crate) fn stands(
+    pub(crate) fn record_standing(
         &mut self,
         node_index: usize,
         now: Standing,
         why: impl FnOnce() -> String,
     ) {
         let (at, step) = (self.now, self.step);
-        let (stood, _) = self
-            .stood
+        let (last_states, _) = self
+            .last_states
             .entry(node_index)
             .or_insert((Standing::without(Part::Down), Progress::default()));
-        if *stood == now {
+        if *last_states == now {
             return;
         }
-        *stood = now;
+        *last_states = now;
         self.standings.push(Change {
             seat: node_index,
             at,
@@ -210,7 +210,7 @@ impl Recording {
 
     /// The last recorded log indexes of a node.
     pub(crate) fn came(&self, node_index: usize) -> Progress {
-        self.stood
+        self.last_states
             .get(&node_index)
             .map_or_else(Progress::default, |s| s.1)
     }
@@ -218,7 +218,7 @@ impl Recording {
     /// Records a node's log indexes. `why` describes any truncation.
     pub(crate) fn comes(&mut self, node_index: usize, now: Progress, why: String) {
         let (at, step) = (self.now, self.step);
-        if let Some((_, came)) = self.stood.get_mut(&node_index)
+        if let Some((_, came)) = self.last_states.get_mut(&node_index)
             && *came != now
         {
             *came = now;
@@ -261,7 +261,7 @@ impl Recording {
     /// Tracks a kind of job of which only one runs at a time. `of` is the entry whose state is
     /// being written, or `None` if the job has ended. `is_done` says whether that state became
     /// durable.
-    pub(crate) fn works(
+    pub(crate) fn track_job(
         &mut self,
         node_index: usize,
         job: Job,
@@ -332,7 +332,7 @@ impl Recording {
     }
 
     /// Sets the transfers in progress: number, sender, receiver, whether arrived, and description.
-    pub(crate) fn carries(&mut self, under_way: Vec<(u64, usize, usize, bool, String)>) {
+    pub(crate) fn set_transfers(&mut self, under_way: Vec<(u64, usize, usize, bool, String)>) {
         let mut over = std::mem::take(&mut self.carried);
         for (number, from, to, arrived, text) in under_way {
             let (begun, step) = (self.now, self.step);
@@ -426,18 +426,18 @@ mod tests {
         let Timeline::On(mut film) = Timeline::of(Span::default()) else {
             panic!("the timeline is recorded");
         };
-        film.stands(0, Standing::without(Part::Starting), String::new);
+        film.record_standing(0, Standing::without(Part::Starting), String::new);
         *film
     }
 
     #[test]
     fn the_latest_items_are_kept_and_the_others_counted() {
-        let mut reel = Ring::new(3);
+        let mut ring = Ring::new(3);
         for number in 0..5 {
-            reel.push(number);
+            ring.push(number);
         }
-        assert_eq!(reel.iter().copied().collect::<Vec<_>>(), [2, 3, 4]);
-        assert_eq!(reel.dropped(), 2);
+        assert_eq!(ring.iter().copied().collect::<Vec<_>>(), [2, 3, 4]);
+        assert_eq!(ring.dropped(), 2);
     }
 
     #[test]
@@ -449,7 +449,7 @@ mod tests {
         }
         film.now = Time(9);
         film.written(0, Job::Log, 2, true);
-        film.stands(0, Standing::without(Part::Down), || "P1".to_owned());
+        film.record_standing(0, Standing::without(Part::Down), || "P1".to_owned());
         let ends: Vec<_> = film
             .writings
             .iter()
