@@ -224,7 +224,7 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
             path: path("/a"),
             recursive: false,
         };
-        let (header, mut watcher) = node.watch(filter, None).await.expect("the member starts");
+        let (header, mut watcher) = node.watch(filter, None).await.expect("the watch opens");
         readers.spawn(async move {
             for offset in 1..=WRITES {
                 let Some(WatchItem::Event(notice)) = watcher.next().await else {

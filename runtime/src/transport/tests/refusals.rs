@@ -61,7 +61,7 @@ impl RawClient {
 
 /// Sends `bytes` on a new bidirectional stream, and waits for the connection to close.
 async fn say(connection: &Connection, bytes: &[u8]) {
-    let (mut send, _receive) = connection.open_bi().await.expect("the disk has space");
+    let (mut send, _receive) = connection.open_bi().await.expect("a stream opens");
     // The connection may be refused before all is written.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
@@ -187,8 +187,14 @@ async fn a_namesake_is_refused() {
 async fn a_hello_of_another_connection_or_role_is_refused() {
     let ([mut a, mut c], record) = victim().await;
     let raw_client = RawClient::new(&a);
-    let first = raw_client.connect(&a).await.expect("let in");
-    let second = raw_client.connect(&a).await.expect("let in");
+    let first = raw_client
+        .connect(&a)
+        .await
+        .expect("the connection is accepted");
+    let second = raw_client
+        .connect(&a)
+        .await
+        .expect("the connection is accepted");
     let replayed = seal(
         &first,
         Role::Dialer,
@@ -198,7 +204,10 @@ async fn a_hello_of_another_connection_or_role_is_refused() {
     .expect("sealed");
     say(&second, &replayed).await;
     until(|| a.refused("signature", "this") == 1).await;
-    let third = raw_client.connect(&a).await.expect("let in");
+    let third = raw_client
+        .connect(&a)
+        .await
+        .expect("the connection is accepted");
     let reflected = seal(
         &third,
         Role::Acceptor,
@@ -218,12 +227,18 @@ async fn garbage_for_a_hello_is_refused() {
     let means_nothing = [&[Kind::Hello.byte(), 4, 0, 0, 0, 1, 1, 1, 1][..], &[0; 64]].concat();
     let cases: [&[u8]; 5] = [b"", b"GET / HTTP/1.1\r\n", b"h", &too_long, &means_nothing];
     for (count, bytes) in (1..).zip(cases) {
-        let connection = raw_client.connect(&a).await.expect("let in");
+        let connection = raw_client
+            .connect(&a)
+            .await
+            .expect("the connection is accepted");
         say(&connection, bytes).await;
         until(|| a.refused("malformed", "this") == count).await;
     }
     let later = [&[Kind::Hello.byte(), 2, 0, 0, 0, 9, 9][..], &[0; 64]].concat();
-    let connection = raw_client.connect(&a).await.expect("let in");
+    let connection = raw_client
+        .connect(&a)
+        .await
+        .expect("the connection is accepted");
     say(&connection, &later).await;
     a.has_refused("version").await;
     check_connected(&mut a, &mut c, &record).await;
@@ -233,11 +248,17 @@ async fn garbage_for_a_hello_is_refused() {
 async fn a_missing_hello_times_out() {
     let ([mut a, mut c], record) = victim().await;
     let raw_client = RawClient::new(&a);
-    let connection = raw_client.connect(&a).await.expect("let in");
+    let connection = raw_client
+        .connect(&a)
+        .await
+        .expect("the connection is accepted");
     a.has_refused("hello_timeout").await;
     assert!(words(&connection).await.contains("no hello"));
-    let connection = raw_client.connect(&a).await.expect("let in");
-    let (mut send, _receive) = connection.open_bi().await.expect("the disk has space");
+    let connection = raw_client
+        .connect(&a)
+        .await
+        .expect("the connection is accepted");
+    let (mut send, _receive) = connection.open_bi().await.expect("a stream opens");
     send.write_all(b"h").await.expect("the stream accepts data");
     until(|| a.refused("hello_timeout", "this") == 2).await;
     check_connected(&mut a, &mut c, &record).await;
@@ -264,8 +285,8 @@ async fn garbage_on_a_stream_ends_the_connection() {
     ];
     for (count, (kind, bytes)) in (1..).zip(cases) {
         let (connection, hello) = raw_client.greet(&a).await;
-        hello.expect("let in");
-        let mut stream = connection.open_uni().await.expect("the disk has space");
+        hello.expect("the connection is accepted");
+        let mut stream = connection.open_uni().await.expect("a stream opens");
         let _ = stream.write_all(&[&[kind], bytes].concat()).await;
         let words = words(&connection).await;
         until(|| a.refused("malformed", "this") == count).await;
@@ -273,13 +294,13 @@ async fn garbage_on_a_stream_ends_the_connection() {
     }
     // A bidirectional stream must be a snapshot, and a second `r` stream is never allowed.
     let (connection, hello) = raw_client.greet(&a).await;
-    hello.expect("let in");
+    hello.expect("the connection is accepted");
     say(&connection, b"x").await;
     until(|| a.refused("malformed", "this") == 9).await;
     let (connection, hello) = raw_client.greet(&a).await;
-    hello.expect("let in");
+    hello.expect("the connection is accepted");
     for _ in 0..2 {
-        let mut stream = connection.open_uni().await.expect("the disk has space");
+        let mut stream = connection.open_uni().await.expect("a stream opens");
         stream
             .write_all(b"r")
             .await
@@ -389,7 +410,11 @@ async fn garbage_datagrams_are_ignored() {
     // New connections are still accepted.
     let raw_client = RawClient::new(&a);
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
-    raw_client.greet(&a).await.1.expect("let in");
+    raw_client
+        .greet(&a)
+        .await
+        .1
+        .expect("the connection is accepted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -401,7 +426,12 @@ async fn a_crowd_of_the_unproved_is_bounded() {
     let raw_client = RawClient::new(&a);
     let mut held = Vec::new();
     for _ in 0..4 {
-        held.push(raw_client.connect(&a).await.expect("let in"));
+        held.push(
+            raw_client
+                .connect(&a)
+                .await
+                .expect("the connection is accepted"),
+        );
     }
     let fifth = raw_client.connect(&a).await.map(|_| ());
     fifth.expect_err("the limit is reached");

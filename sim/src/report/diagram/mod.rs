@@ -428,7 +428,7 @@ mod tests {
         let (options, mut report) = report(3, 500);
         let bad = "</script><script>alert(1)</script><!--data-->\u{2028}\"\\";
         let Timeline::On(recording) = &mut report.scene else {
-            panic!("the timeline was recorded");
+            panic!("no timeline was recorded");
         };
         recording.mark(Sign::Strike, Some(0), bad.to_owned());
         let page = page(&options, &report, bad);

@@ -424,7 +424,7 @@ mod tests {
 
     fn film() -> Recording {
         let Timeline::On(mut film) = Timeline::of(Span::default()) else {
-            panic!("the timeline is recorded");
+            panic!("no timeline was recorded");
         };
         film.record_standing(0, Standing::without(Part::Starting), String::new);
         *film
