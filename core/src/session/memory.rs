@@ -18,6 +18,8 @@ use crate::time::{Duration, Instant};
 const CONNECTION_FACTOR: usize = 2;
 /// A user may hold this multiple of the free memory, which is four fifths if it is alone.
 const USER_FACTOR: usize = 4;
+/// A connection that holds at most this fraction of the total is small.
+const SMALL_CONNECTION_DIVISOR: usize = 256;
 /// How long memory may stay scarce before connections are closed.
 const SCARCITY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -161,7 +163,8 @@ impl MemoryBudget {
     /// The connections to close now. Call this regularly while memory [is scarce](Self::is_scarce).
     ///
     /// These are the largest connections of the largest users, enough to end the scarcity. They are
-    /// named once it has lasted three seconds, or at once if the total is exceeded.
+    /// named once it has lasted three seconds, or at once if the total is exceeded. Small ones are
+    /// spared within the total, because their clients would only reconnect and be closed again.
     pub fn poll_evictions(&mut self, now: Instant) -> Vec<u64> {
         if !self.is_scarce() {
             return Vec::new();
@@ -183,11 +186,15 @@ impl MemoryBudget {
             })
             .collect();
         let mut excess = self.shared_used() - self.shared() / 8 * 7;
+        let spared_max = match self.used() > self.total {
+            true => 0,
+            false => self.total / SMALL_CONNECTION_DIVISOR,
+        };
         let mut victims = Vec::new();
         while excess > 0
             && let Some((true, held, mut connections)) = users.pop()
         {
-            if let Some((bytes, connection)) = connections.pop() {
+            if let Some((bytes, connection)) = connections.pop().filter(|it| it.0 > spared_max) {
                 victims.push(connection);
                 excess = excess.saturating_sub(bytes);
                 users.push((true, held - bytes, connections));
@@ -256,6 +263,17 @@ mod tests {
     /// Takes as much as the budget allows.
     fn fill(budget: &mut MemoryBudget, holder: &Holder) -> usize {
         core::iter::from_fn(|| budget.take(holder, 1).then_some(())).count()
+    }
+
+    #[test]
+    fn many_small_connections_are_refused_rather_than_closed() {
+        let mut budget = MemoryBudget::new(TOTAL);
+        let admitted = (0..1000).filter(|&id| budget.take(&holder(Class::Ordinary, None, id), 10));
+        assert!(admitted.count() < 1000 && budget.is_scarce());
+        for seconds in [0, 10] {
+            let now = Instant::default() + Duration::from_secs(seconds);
+            assert!(budget.poll_evictions(now).is_empty());
+        }
     }
 
     #[test]

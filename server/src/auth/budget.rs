@@ -13,11 +13,17 @@ use super::passwords::Passwords;
 /// A class, and a user if authentication is on.
 pub(crate) type Payer = (Class, Option<Arc<str>>);
 
-/// Probes and logins have no user, so each connection has its own share of the reserve.
+/// Probes have no user, so each connection has its own share of the reserve.
 pub(crate) const ESSENTIAL: Payer = (Class::Essential, None);
 
 /// Shared by all clients without valid credentials. No user has this name.
 const GUESTS: &str = "";
+
+/// The payer of a request that needs no credentials and can have a body. They all share one limit,
+/// which leaves some of the reserve for probes and keepalives.
+pub(crate) fn of_login() -> Payer {
+    (Class::Essential, Some(GUESTS.into()))
+}
 
 /// The payer of a v3 call. The keepalives of a user may use the reserve.
 pub(crate) fn of_caller(node: &Node, caller: &Caller, is_keepalive: bool) -> Payer {
@@ -39,7 +45,7 @@ pub(crate) fn of_request(node: &Node, passwords: &Passwords, head: &Parts) -> Pa
     let claim = Claim::of(head);
     // The first request with a password is a login, and may turn out to be root's.
     let Some(identity) = claim.recall(&auth, passwords) else {
-        return (Class::Essential, Some(GUESTS.into()));
+        return of_login();
     };
     match Permit::new(auth, identity, Need::User) {
         Ok(permit) => of_permit(&permit),

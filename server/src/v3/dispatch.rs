@@ -16,7 +16,7 @@ use super::large_requests::count_operations;
 use super::methods::{Handler, METHOD_DESCRIPTORS, METHODS, Method, UnaryHandler};
 use super::metrics::{MethodMetrics, Metrics};
 use super::{error, failover, grpc, json, requests, response, tasks};
-use crate::auth::budget::{ESSENTIAL, of_caller};
+use crate::auth::budget::{of_caller, of_login};
 use crate::auth::caller::Caller;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
@@ -146,7 +146,7 @@ async fn admit(
     let node = &api.app.node;
     let caller = Caller::new(&head, node, &api.app.passwords);
     let payer = match METHODS[method].path {
-        "/etcdserverpb.Auth/Authenticate" | "/grpc.health.v1.Health/Check" => ESSENTIAL,
+        "/etcdserverpb.Auth/Authenticate" | "/grpc.health.v1.Health/Check" => of_login(),
         path => of_caller(node, &caller, path == "/etcdserverpb.Lease/LeaseKeepAlive"),
     };
     let Ok(account) = api.budget.admit(connection, payer, &head) else {

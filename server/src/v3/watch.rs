@@ -12,7 +12,7 @@ use quorate_core::RequestError;
 use quorate_core::session::{
     self, CancelReason, Denial, Need, StreamLimits, WatchOptions, WatchSession, WatchSet,
 };
-use quorate_core::store::v3::Batch;
+use quorate_core::store::v3::{Batch, WatchUpdate};
 use quorate_runtime::WatchChannel;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
 use tonic::Status;
@@ -92,8 +92,14 @@ impl Session {
             tokio::select! {
                 notification = self.channel.recv() => {
                     let notification = notification.ok_or_else(error::stopped)?;
+                    let is_large = matches!(&notification.update,
+                        WatchUpdate::Events(batch) if batch.credit() as usize > INLINE_BYTES_MAX);
                     self.machine.allow_extra_credit(self.call.account.is_plentiful());
                     self.machine.on_notification(&self.channel, &self.call.caller, notification);
+                    // Filtering it may have taken milliseconds, and left nothing to send.
+                    if is_large {
+                        tokio::task::yield_now().await;
+                    }
                 }
                 Some(request) = self.requests.next(), if self.machine.accepts_requests() => {
                     Box::pin(self.on_request(request?)).await;
