@@ -109,7 +109,7 @@ impl Swap {
             pauses_ttls: true,
             ..ReadOptions::default()
         };
-        let source = etcd::read(&self.etcd_dir, &reading, |_| {})?;
+        let source = etcd::read_data_dir(&self.etcd_dir, &reading, |_| {})?;
         for warning in &source.contents.warnings {
             warn!("{warning}");
         }

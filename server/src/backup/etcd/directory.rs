@@ -14,11 +14,12 @@ use time::OffsetDateTime;
 
 use super::members::Peer;
 use super::merge::merge;
+use super::replay::{self, Replayed};
 use super::snapshot::Snapshot;
 use super::store::Store;
+use super::v2_records::{self, Import};
 use super::v3_store::V3Store;
 use super::wal::Log;
-use super::{replay, v2_records};
 use crate::backup::bolt::read::Database;
 use crate::backup::format::Contents;
 
@@ -26,6 +27,8 @@ use crate::backup::format::Contents;
 pub const CONVERTED: &str = "quorate";
 
 const MINUTE_NANOS: i64 = 60_000_000_000;
+const DATABASE_ADVICE: &str =
+    "import another member's directory, or only the v2 store with --only v2";
 
 /// Which of etcd's stores to read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,51 +78,13 @@ pub struct DataDir {
 /// # Errors
 /// etcd is running, its files are missing or corrupt, or its data does not fit into quorate. The
 /// message names the file or key.
-pub fn read(
+pub fn read_data_dir(
     data_dir: &Path,
     options: &ReadOptions,
     progress: impl Fn(u64),
 ) -> Result<DataDir, String> {
-    fs::read_dir(data_dir).map_err(|error| at(data_dir, error))?;
-    let member = member_directory(data_dir);
-    let wal_dir = (options.wal_dir.clone()).unwrap_or_else(|| member.join("wal"));
-    let segments = list(&wal_dir, ".wal")?;
-    let Some((_, last_segment)) = segments.last() else {
-        let advice = "no etcd WAL found; name etcd's --data-dir, and its --wal-dir if it had one";
-        return Err(at(&wal_dir, advice));
-    };
-    // The files of a running etcd could look corrupt, so this check comes first.
-    open_unlocked(last_segment)?;
-    let mut warnings = Vec::new();
-    let snapshot = newest_snapshot(&member.join("snap"), &mut warnings, &progress)?;
-    let v3 = load_v3(&member.join("snap"), snapshot.last.index);
-    let (mut v3, reads_v3) = match (v3, options.stores) {
-        (v3, Stores::V2) => (v3.unwrap_or_default(), false),
-        (v3, Stores::Both | Stores::V3) => (v3?, true),
-    };
-    progress(v3.totals.bytes);
-
-    let mut log = Log::for_database_at(v3.applied);
-    let first = segments
-        .iter()
-        .rposition(|(start, _)| *start <= snapshot.last.index);
-    for (_, path) in &segments[first.unwrap_or(0)..] {
-        let mut segment = Vec::new();
-        let read = open_unlocked(path)?.read_to_end(&mut segment);
-        read.map_err(|error| at(path, error))?;
-        log.read_segment(&segment)
-            .map_err(|error| at(path, error + "; import another member's directory"))?;
-        progress(segment.len() as u64);
-    }
-    let all = options.include_uncommitted;
-    let replayed = replay::run(snapshot, log, all, reads_v3.then_some(&mut v3));
-    let replayed = replayed.map_err(|error| {
-        warnings.insert(0, at(data_dir, error));
-        warnings.join("; ")
-    })?;
-
-    let now = OffsetDateTime::now_utc().unix_timestamp_nanos();
-    let mut now = now.try_into().unwrap_or(i64::MAX);
+    let (replayed, mut v3, mut warnings) = replay_files(data_dir, options, progress)?;
+    let mut now = unix_nanos();
     if options.pauses_ttls {
         now = replayed.clock.unwrap_or(now) / MINUTE_NANOS * MINUTE_NANOS;
     }
@@ -151,6 +116,108 @@ pub fn read(
     })
 }
 
+/// Reads only the v2 store. This is the released predecessor of [`read_data_dir`].
+///
+/// # Errors
+/// As for [`read_data_dir`].
+#[doc(hidden)]
+pub fn read(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    include_uncommitted: bool,
+    progress: impl Fn(u64),
+) -> Result<Import, String> {
+    let options = ReadOptions {
+        wal_dir: wal_dir.map(Path::to_owned),
+        include_uncommitted,
+        stores: Stores::V2,
+        pauses_ttls: false,
+    };
+    let (replayed, v3, mut warnings) = replay_files(data_dir, &options, progress)?;
+    if let keys @ 1.. = v3.keys.len() {
+        warnings.push(format!(
+            "the directory also holds v3 keys ({keys}), which are left out"
+        ));
+    }
+    let import = v2_records::convert(replayed.store, replayed.metadata.cluster_id, unix_nanos());
+    let mut import = import.map_err(|error| at(data_dir, error))?;
+    import.warnings = [replayed.warnings, import.warnings, warnings].concat();
+    Ok(import)
+}
+
+/// Loads both stores and applies the WAL. The last part of the result holds warnings.
+fn replay_files(
+    data_dir: &Path,
+    options: &ReadOptions,
+    progress: impl Fn(u64),
+) -> Result<(Replayed, V3Store, Vec<String>), String> {
+    fs::read_dir(data_dir).map_err(|error| at(data_dir, error))?;
+    let member = member_directory(data_dir);
+    let wal_dir = (options.wal_dir.clone()).unwrap_or_else(|| member.join("wal"));
+    let segments = list(&wal_dir, ".wal")?;
+    let Some((_, last_segment)) = segments.last() else {
+        let advice = "no etcd WAL found; name etcd's --data-dir, and its --wal-dir if it had one";
+        return Err(at(&wal_dir, advice));
+    };
+    // The files of a running etcd could look corrupt, so this check comes first.
+    open_unlocked(last_segment)?;
+    let mut warnings = Vec::new();
+    let snapshot = newest_snapshot(&member.join("snap"), &mut warnings, &progress)?;
+    let v3 = load_v3(&member.join("snap"), snapshot.last.index);
+    let (mut v3, reads_v3) = match (v3, options.stores) {
+        (v3, Stores::V2) => (v3.unwrap_or_default(), false),
+        (v3, Stores::Both | Stores::V3) => (v3?, true),
+    };
+    progress(v3.totals.bytes);
+
+    let mut log = Log::for_database_at(v3.applied);
+    let first = segments
+        .iter()
+        .rposition(|(start, _)| *start <= snapshot.last.index);
+    for (_, path) in &segments[first.unwrap_or(0)..] {
+        let mut segment = Vec::new();
+        let read = open_unlocked(path)?.read_to_end(&mut segment);
+        read.map_err(|error| at(path, error))?;
+        log.read_segment(&segment)
+            .map_err(|error| at(path, error + "; import another member's directory"))?;
+        progress(segment.len() as u64);
+    }
+    // The replay starts at the snapshot, so it cannot replace a database that was lost.
+    if reads_v3
+        && v3.applied < snapshot.last.index
+        && (requires_database(&snapshot.store) || replay::has_v3_write(&log))
+    {
+        let problem = format!(
+            "the database is missing or empty, so the v3 data up to log entry {} would be lost; \
+             {DATABASE_ADVICE}",
+            snapshot.last.index
+        );
+        return Err(at(&member.join("snap/db"), problem));
+    }
+    let all = options.include_uncommitted;
+    let replayed = replay::run(snapshot, log, all, reads_v3.then_some(&mut v3));
+    let replayed = replayed.map_err(|error| {
+        warnings.insert(0, at(data_dir, error));
+        warnings.join("; ")
+    })?;
+    Ok((replayed, v3, warnings))
+}
+
+fn unix_nanos() -> i64 {
+    let now = OffsetDateTime::now_utc().unix_timestamp_nanos();
+    now.try_into().unwrap_or(i64::MAX)
+}
+
+/// Whether the cluster has version 3.5 or later, whose database always reaches the last snapshot.
+fn requires_database(store: &Store) -> bool {
+    let parse = || -> Option<(u32, u32)> {
+        let version = store.get(b"/0/version")?.value.as_ref()?;
+        let mut parts = str::from_utf8(version).ok()?.split('.');
+        Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+    };
+    parse().is_some_and(|version| version >= (3, 5))
+}
+
 /// A number that changes whenever etcd starts on the directory, if it has a readable database.
 pub(crate) fn last_transaction(data_dir: &Path) -> Option<u64> {
     let file = File::open(member_directory(data_dir).join("snap/db")).ok()?;
@@ -165,15 +232,15 @@ fn member_directory(data_dir: &Path) -> PathBuf {
     }
 }
 
-/// Loads the database, which must reach the snapshot at which the log begins.
+/// Loads the database, which must be unused or reach the snapshot at which the log begins.
 fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
-    const ADVICE: &str = "import another member's directory, or only the v2 store with --only v2";
     let load = |path: &Path| {
         // etcd 2 has no database.
         if !path.try_exists().map_err(|error| at(path, error))? {
             return Ok(V3Store::default());
         }
-        V3Store::load(open_unlocked(path)?).map_err(|error| at(path, format!("{error}; {ADVICE}")))
+        V3Store::load(open_unlocked(path)?)
+            .map_err(|error| at(path, format!("{error}; {DATABASE_ADVICE}")))
     };
     let path = directory.join("db");
     let store = load(&path)?;
@@ -185,7 +252,7 @@ fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
     let is_unused = store.applied == 0 && store.is_unused();
     if store.applied < snapshot_index && !is_unused {
         let problem = format!(
-            "it ends at log entry {}, before the snapshot at {snapshot_index}; {ADVICE}",
+            "it ends at log entry {}, before the snapshot at {snapshot_index}; {DATABASE_ADVICE}",
             store.applied
         );
         return Err(at(&path, problem));

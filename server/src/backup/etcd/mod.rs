@@ -29,7 +29,7 @@ mod wal;
 
 pub use accounts::{bcrypt_hash, permission};
 pub(crate) use directory::last_transaction;
-pub use directory::{CONVERTED, DataDir, ReadOptions, Stores, read};
+pub use directory::{CONVERTED, DataDir, ReadOptions, Stores, read, read_data_dir};
 pub use encode::{encode, limitations};
 pub use replay::{replay, replay_v3};
 pub use snapshot::Snapshot;

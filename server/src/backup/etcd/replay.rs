@@ -143,6 +143,13 @@ pub(super) fn run(
     })
 }
 
+/// Whether any entry, even one before the snapshot, may have changed the v3 store.
+pub(super) fn has_v3_write(log: &Log) -> bool {
+    log.entries.iter().any(|entry| {
+        matches!(Command::decode(entry), Ok(Command::V3)) && v3_apply::is_write(&entry.data)
+    })
+}
+
 fn missing(after: u64) -> String {
     format!("the log entries after {after} are in neither the WAL nor an intact snapshot")
 }

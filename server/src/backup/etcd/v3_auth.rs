@@ -42,7 +42,11 @@ pub(super) fn permits(
             (is_allowed, _) => is_allowed,
         },
         // The leader revokes an expired lease as root.
-        V3Command::Revoke(revoke) => check.lease(revoke.id),
+        V3Command::Revoke(revoke) => match check.lease(revoke.id) {
+            // The lease has keys and the auth revision is stale, which recent versions allow root.
+            false if user.is_some_and(is_root) => return Err(AMBIGUOUS),
+            is_allowed => is_allowed,
+        },
         V3Command::Compact(_) | V3Command::Grant(_) | V3Command::Alarm(_) => true,
     })
 }

@@ -46,7 +46,7 @@ impl Conversion {
             Some(_) => Stores::V3,
         };
         let progress = output::byte_progress("Reading", None);
-        let source = etcd::read(data_dir, &reading, |bytes| progress.inc(bytes));
+        let source = etcd::read_data_dir(data_dir, &reading, |bytes| progress.inc(bytes));
         progress.finish_and_clear();
         let contents = source.map_err(Error::new)?.contents;
         for warning in &contents.warnings {

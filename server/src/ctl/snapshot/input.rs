@@ -39,6 +39,11 @@ impl InputFile {
 impl Input {
     pub(crate) fn open(path: &Path, needs_checksum: bool) -> Result<Self> {
         let file = File::open(path).map_err(in_file(path))?;
+        Self::from_file(file, path, needs_checksum)
+    }
+
+    /// Reads a file that is positioned at its start. `path` only names it in errors.
+    pub(crate) fn from_file(file: File, path: &Path, needs_checksum: bool) -> Result<Self> {
         let metadata = file.metadata().map_err(in_file(path))?;
         let mut file = BufReader::with_capacity(1 << 20, file);
         let start = file.fill_buf().map_err(in_file(path))?;

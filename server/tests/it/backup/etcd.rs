@@ -29,7 +29,7 @@ pub(super) fn copy(from: &Path, to: PathBuf) -> PathBuf {
 }
 
 fn read(directory: &Path) -> Result<Contents, String> {
-    Ok(etcd::read(directory, &ReadOptions::default(), |_| {})?.contents)
+    Ok(etcd::read_data_dir(directory, &ReadOptions::default(), |_| {})?.contents)
 }
 
 /// Removes a node's TTL and returns its expiration in Unix time, or zero.
@@ -147,6 +147,25 @@ fn a_corrupt_snapshot_is_replaced_by_the_wal() {
         (intact.index, intact.keys)
     );
     assert!(import.warnings[0].contains("checksum mismatch"));
+}
+
+#[test]
+fn a_missing_database_is_refused_if_v3_was_used() {
+    let ctl = Ctl::new();
+    for (name, to) in [("snapshot-killed", "partial"), ("stopped", "complete")] {
+        let directory = copy_fixture(name, ctl.path(to));
+        let keys = etcd::read(&directory, None, false, |_| {})
+            .expect("intact")
+            .header
+            .keys;
+        fs::remove_file(directory.join("member/snap/db")).expect("removed");
+        let summary = ctl.json(&format!("import --from-data-dir={to} --only=v2 --dry-run"));
+        assert_eq!(summary["keys"], keys);
+    }
+    ctl.fails("import --from-data-dir=partial", "missing or empty");
+    assert!(!ctl.path("etcd.backup").exists());
+    // Without a snapshot, the WAL holds every write.
+    ctl.run("import --from-data-dir=complete");
 }
 
 #[test]

@@ -125,6 +125,28 @@ async fn a_prefix_is_followed_without_touching_other_keys() {
 }
 
 #[tokio::test]
+async fn a_lease_with_keys_outside_the_prefix_is_neither_adopted_nor_replaced() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let (from, to) = (connect(source.address), connect(target.address));
+    for (lease, prefix, ttl) in [(1, "same/", 600), (2, "other/", 700)] {
+        let (inside, outside) = (format!("{prefix}key"), format!("own{lease}"));
+        for (client, key, ttl) in [(&from, &inside, 600), (&to, &outside, ttl)] {
+            grant(client, lease, ttl).await;
+            let request = pb::PutRequest {
+                lease,
+                ..put_request(key, "leased")
+            };
+            client.put(request).await.expect("a put");
+        }
+        let flags = format!("--prefix={prefix}");
+        ctl.fails(&line(&source, &target, &flags), "outside the prefix");
+        assert!(get(&to, &outside).await.is_some());
+        assert_eq!(get(&to, &inside).await, None);
+    }
+}
+
+#[tokio::test]
 async fn users_are_copied_before_keys_and_a_restricted_reader_cannot_expose_them() {
     let ctl = Ctl::new();
     let (source, target) = (ctl.serve("source"), ctl.serve("target"));

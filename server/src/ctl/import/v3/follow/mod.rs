@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use quorate::proto as pb;
 use serde_json::json;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::cluster::{Cluster, RANGE, prefix_range};
 use super::{Migration, leases, plan, policy};
@@ -35,6 +35,8 @@ const TICK: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a cutover waits for the next event before it lists the source instead.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the source must be unchanged before a cutover. Slower writers are not detected.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// A cutover starts over if the source changes meanwhile, as when a lease expires.
 const CUTOVER_ATTEMPTS: usize = 5;
 
@@ -46,7 +48,7 @@ pub(super) async fn run(
 ) -> Result<()> {
     let copies_users = flags.prefix.is_empty() && !flags.skip_users;
     let can_log_in = copies_users && target.inherit_credentials(&source);
-    let leases = TargetLeases::new(&source, &target, flags.prefix.is_empty());
+    let leases = TargetLeases::new(&source, &target, flags.prefix);
     let mut follower = Follower {
         flags,
         source: &source,
@@ -55,12 +57,16 @@ pub(super) async fn run(
         mirror: Mirror::new(&source, &target, &leases, flags.prefix),
         users: copies_users.then(|| Users::new(&source, &target, can_log_in)),
         watch: None,
+        changed_at: Instant::now(),
     };
     follower.start().await?;
     let revision = tokio::select! {
         revision = follower.follow() => revision?,
         never = leases.keep_alive() => match never {},
     };
+    if let Some(users) = &follower.users {
+        users.warn_of_old_passwords();
+    }
     let (keys, leases) = (follower.mirror.len(), leases.len());
     if is_json {
         output::json(&json!({ "keys": keys, "leases": leases, "revision": revision }));
@@ -79,6 +85,8 @@ struct Follower<'a> {
     /// `None` if users and roles are not copied.
     users: Option<Users<'a>>,
     watch: Option<SourceWatch>,
+    /// When a change in the source was last noticed.
+    changed_at: Instant,
 }
 
 impl Follower<'_> {
@@ -195,7 +203,17 @@ impl Follower<'_> {
         if let Some(users) = &mut self.users {
             users.sync().await?;
         }
-        if self.mirror.repair().await? {
+        let (revision, written) = (self.mirror.revision, self.mirror.written);
+        let repaired = self.mirror.repair().await;
+        // Under a prefix, the revision also counts the changes to other keys.
+        let has_changed = match self.flags.prefix {
+            [] => self.mirror.revision != revision,
+            _ => self.mirror.written != written,
+        };
+        if has_changed {
+            self.changed_at = Instant::now();
+        }
+        if repaired? {
             self.watch = None;
         }
         Ok(self.mirror.is_settled())
@@ -231,7 +249,12 @@ impl Follower<'_> {
 
     async fn apply(&mut self, update: Update) -> Result<()> {
         match update {
-            Update::Events(events, revision) => return self.mirror.apply(events, revision).await,
+            Update::Events(events, revision) => {
+                if !events.is_empty() {
+                    self.changed_at = Instant::now();
+                }
+                return self.mirror.apply(events, revision).await;
+            }
             Update::Gap => {
                 errln!("Note: the source no longer has all changes; comparing all keys instead");
                 self.mirror.needs_resync = true;
@@ -260,11 +283,7 @@ impl Follower<'_> {
     async fn cut_over(&mut self) -> Result<i64> {
         let mut last = Error::new("the source is still being written to; stop its writers");
         for _ in 0..CUTOVER_ATTEMPTS {
-            let verified = match self.flags.prefix {
-                [] => self.verify_everything().await,
-                _ => self.verify_prefix().await,
-            };
-            match verified {
+            match self.try_cut_over().await {
                 Ok(Some(revision)) => return Ok(revision),
                 Ok(None) => {}
                 Err(error) if error.is_transient() => (last, self.watch) = (error, None),
@@ -275,6 +294,25 @@ impl Follower<'_> {
             "the copy is not verified: {last}. To resume, run the import again with --overwrite \
              --prune --prefix TEXT, where '' stands for everything"
         )))
+    }
+
+    /// Returns the source's revision if both sides are equal, and the writers appear to be stopped.
+    async fn try_cut_over(&mut self) -> Result<Option<i64>> {
+        let deadline = Instant::now() + QUIET_PERIOD;
+        while self.changed_at < deadline {
+            let quiet_at = self.changed_at + QUIET_PERIOD;
+            let Ok(update) = timeout_at(quiet_at, next(&mut self.watch)).await else {
+                break;
+            };
+            self.apply(update).await?;
+        }
+        // The watch may be closed or late, so only the verification proves that nothing changed.
+        let began = Instant::now();
+        let revision = match self.flags.prefix {
+            [] => self.verify_everything().await?,
+            _ => self.verify_prefix().await?,
+        };
+        Ok(revision.filter(|_| self.changed_at + QUIET_PERIOD <= began))
     }
 
     /// Returns the source's revision if both sides are proven equal at it.

@@ -1,9 +1,10 @@
 //! Copies the source's users and roles. Only its Snapshot call reveals the password hashes.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
+use std::io::{Seek as _, Write as _};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +13,6 @@ use prost::Message;
 use quorate::backup::etcd::permission;
 use quorate::proto as pb;
 use quorate_core::store::{Auth, User};
-use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Code;
@@ -56,6 +56,10 @@ pub(super) struct Users<'a> {
     can_log_in: bool,
     /// The [`Self::version`] that was last copied.
     copied: Option<Vec<u8>>,
+    /// Whether the version changes with each password, which it does not with etcd 3.4.
+    detects_passwords: bool,
+    /// When the copied hashes were requested, if the source has authentication.
+    hashes_read_at: Option<Instant>,
 }
 
 impl<'a> Users<'a> {
@@ -65,6 +69,8 @@ impl<'a> Users<'a> {
             target,
             can_log_in,
             copied: None,
+            detects_passwords: true,
+            hashes_read_at: None,
         }
     }
 
@@ -102,6 +108,7 @@ impl<'a> Users<'a> {
         if self.copied.as_ref() == Some(&version) {
             return Ok(());
         }
+        let began = Instant::now();
         let (users, roles) = names(self.source).await?;
         let auth = match users.is_empty() && roles.is_empty() {
             true => Arc::default(),
@@ -113,11 +120,23 @@ impl<'a> Users<'a> {
             self.write(&auth).await?;
         }
         self.copied = Some(version);
+        self.hashes_read_at = auth.is_enabled().then_some(began);
         Ok(())
     }
 
+    /// Warns if a password may have changed in the source without being copied.
+    pub(super) fn warn_of_old_passwords(&self) {
+        if let Some(read_at) = self.hashes_read_at.filter(|_| !self.detects_passwords) {
+            let age = read_at.elapsed().as_secs();
+            errln!(
+                "Warning: etcd 3.4 does not report password changes, and the passwords were copied \
+                 {age} s ago; if any has changed since, set it again in the cluster"
+            );
+        }
+    }
+
     /// Changes with the source's users and roles. With etcd 3.4, it misses new passwords.
-    async fn version(&self) -> Result<Vec<u8>> {
+    async fn version(&mut self) -> Result<Vec<u8>> {
         let source = self.source;
         let status = source.retry("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
         match status.await {
@@ -128,7 +147,7 @@ impl<'a> Users<'a> {
                 }
                 .encode_to_vec());
             }
-            Err(status) if status.code() == Code::Unimplemented => {}
+            Err(status) if status.code() == Code::Unimplemented => self.detects_passwords = false,
             Err(status) => return Err(source.explain(&status)),
         }
         let (users, roles) = names(source).await?;
@@ -154,7 +173,8 @@ impl<'a> Users<'a> {
                 "cannot store the source's snapshot: {error}; set TMPDIR, {SKIP}"
             ))
         };
-        let mut file = NamedTempFile::new().map_err(unwritable)?;
+        // The file has no name, so no copy of the database remains if the process is killed.
+        let mut file = tempfile::tempfile().map_err(unwritable)?;
         let progress = output::byte_progress("Reading users", None);
         while let Some(pb::SnapshotResponse { blob, .. }) =
             timeout(IDLE_TIMEOUT, messages.message())
@@ -165,9 +185,11 @@ impl<'a> Users<'a> {
             file.write_all(&blob).map_err(unwritable)?;
             progress.inc(blob.len() as u64);
         }
+        file.rewind().map_err(unwritable)?;
         let read = spawn_blocking(move || {
+            let input = Input::from_file(file, Path::new("the source's snapshot"), true)?;
             let mut edits = Vec::new();
-            for record in Input::open(file.path(), true)?.into_contents().records {
+            for record in input.into_contents().records {
                 edits.extend(record.map_err(Error::new)?.to_auth_edit());
             }
             Ok(Arc::<Auth>::default().edited(&edits))
