@@ -362,7 +362,7 @@ fn one_key_at_an_old_revision_needs_only_the_slices_that_change_it() {
 
     let mut cold = Fixture::of(db.store.clone());
     cold.slices = db.slices.clone();
-    cold.store.take_changes();
+    let _ = cold.store.take_changes();
     cold.store.checkpointed(db.store.applied(), 0);
     read(&cold, "changed", Some("old"));
     read(&cold, "deleted", Some("old"));
