@@ -51,11 +51,12 @@ gate_determinism() {
     cargo test --locked --test seeds -- --ignored
 }
 
-# The seeds change with the committed core and simulator, so a local run predicts CI's.
+# The seeds change with core's committed source, so a local run predicts CI's. They do not change
+# with the simulator, so a corrected checker has to pass the seeds that it failed.
 gate_sweep() {
-    local seeds=${QUORATE_SEEDS:-2000} trees base
-    trees=$(git rev-parse HEAD:core HEAD:sim | cksum)
-    base=${QUORATE_SEED_BASE:-${trees%% *}}
+    local seeds=${QUORATE_SEEDS:-2000} tree base
+    tree=$(git rev-parse HEAD:core/src | cksum)
+    base=${QUORATE_SEED_BASE:-${tree%% *}}
     echo "$seeds seeds from $base"
     cargo run --profile ci --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
 }

@@ -529,9 +529,11 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
     {
         // Looser than core, so that a harmless change raises no alarm.
         let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.grain);
-        together(checks.expired, (entry.id, entry.stamp), interval)?;
+        // In true time, because cluster time stops while commits are slow.
+        let appended = ClusterTime(entry.stamped.0);
+        together(checks.expired, (entry.id, appended), interval)?;
         let gone = checks.model.expired;
-        checks.expired = (entry.id, entry.stamp, gone >= limit as usize);
+        checks.expired = (entry.id, appended, gone >= limit as usize);
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_core::replica::{Input, Reply, ReplyBody};
-use quorate_core::store::{Body, Response, v3};
+use quorate_core::store::{Body, Refusal, Response, v3};
 use quorate_core::{NodeId, RequestError, RequestId};
 
 use super::World;
@@ -450,10 +450,17 @@ impl World {
         let here = self.fates.at(Place::Request(operation), attempt);
         let step =
             self.clients[client].answered(result, node_index_of, &self.options, here, &mut draw);
-        if client == self.options.clients
-            && let Ok(Response { body, .. }) = &result
-        {
-            self.probe_answered(matches!(body, Body::Found(_)));
+        if client == self.options.clients {
+            match result {
+                Ok(Response { body, .. }) => self.probe_answered(matches!(body, Body::Found(_))),
+                // A client's v3 delete of a wide range can take the probe's key with it.
+                Err(RequestError::Store { error, .. })
+                    if matches!(error.reason, Refusal::NotFound(_)) =>
+                {
+                    self.probe_answered(true);
+                }
+                Err(_) => {}
+            }
         }
         self.follow(client, operation, step)
     }
