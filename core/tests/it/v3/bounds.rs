@@ -17,6 +17,8 @@ struct Member {
     updates: Vec<WatchUpdate>,
     events: usize,
     ids: u64,
+    /// Arrives between two steps of the next long entry.
+    interruption: Option<Input>,
 }
 
 impl Member {
@@ -50,6 +52,7 @@ impl Member {
             updates: Vec::new(),
             events: 0,
             ids: 0,
+            interruption: None,
         };
         member.run([Input::SetPolicy(policy), Input::Deadline]);
         member
@@ -84,6 +87,10 @@ impl Member {
                 }
                 Some(_) => {}
                 None if self.replica.has_deferred_work() => {
+                    let is_mid_entry = self.replica.store().is_mid_entry();
+                    if let Some(input) = self.interruption.take_if(|_| is_mid_entry) {
+                        self.replica.handle_input(now, input);
+                    }
                     self.replica.handle_input(now, Input::Deadline);
                 }
                 None => return self.replica.work_done() - before,
@@ -289,12 +296,16 @@ fn costly_transactions_are_refused_before_the_log() {
 fn reads_are_served_between_long_entries() {
     let mut member = Member::new();
     member.put_keys(20_000, 0);
-    let read = Request::Kv(Op::Range(keys("x", "").into()));
-    member.calls(
-        vec![Request::Kv(comparing(1)); 20]
-            .into_iter()
-            .chain([read]),
-    );
+    let read = Range {
+        serializable: true,
+        ..keys("x", "").into()
+    };
+    member.interruption = Some(Input::Call {
+        request: RequestId(0),
+        call: Request::Kv(Op::Range(read)).into(),
+        admitted: None,
+    });
+    member.calls(vec![Request::Kv(comparing(1)); 20]);
     let is_read = |it: &_| matches!(it, Ok(Ok(Reply::Kv(OpResult::Range { .. }))));
     assert!(
         member
