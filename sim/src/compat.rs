@@ -16,7 +16,7 @@ pub use crate::world::event;
 pub use crate::world::heal;
 pub use crate::world::queue;
 
-pub mod bootstrap {
+pub mod birth {
     pub use crate::world::bootstrap::{BootstrapStats as Founded, *};
 }
 

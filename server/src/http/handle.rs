@@ -1,6 +1,7 @@
 //! Lets request handlers account for the memory of their connection, and control its lifetime.
 
 use std::net::SocketAddr;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -20,6 +21,9 @@ pub(super) struct State {
     client: Option<SocketAddr>,
     drain: Notify,
 }
+
+// The released `Connection` is unwind safe. A panic leaves no field half updated.
+impl RefUnwindSafe for State {}
 
 impl Connection {
     pub(super) fn new(client: Option<SocketAddr>) -> Self {

@@ -126,7 +126,7 @@ fn foreign_data_directories_are_left_unchanged() {
     let scratch = Scratch::new();
     let etcd = scratch.join("etcd");
     fs::create_dir_all(etcd.join("member/wal")).expect("a directory");
-    check_refused(&etcd, &[], &["hidden keys", "quoratectl import"]);
+    check_refused(&etcd, &[], &["--import-etcd-data", "quoratectl import"]);
     let foreign = scratch.join("foreign");
     fs::create_dir_all(&foreign).expect("a directory");
     fs::write(foreign.join("history"), "dear").expect("a file");
