@@ -206,7 +206,7 @@ fn live(
         leader: watch::Sender::new(None),
         impairment: watch::Sender::new(None),
         request_timeout: options.request_timeout,
-        auth_edits: tokio::sync::Mutex::new(()),
+        auth_edits: tokio::sync::Mutex::new(tokio::time::Instant::now()),
         transfer_timeout: 2 * options.core.election_timeout,
         format_gate: FormatGate::new((*data_dir).clone()),
         data_dir: options.data_dir.clone(),

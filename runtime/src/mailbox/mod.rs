@@ -53,7 +53,7 @@ pub(crate) struct Shared {
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
     pub(crate) request_timeout: Duration,
     /// See [`Node::auth_turn`](crate::Node::auth_turn).
-    pub(crate) auth_edits: tokio::sync::Mutex<()>,
+    pub(crate) auth_edits: tokio::sync::Mutex<tokio::time::Instant>,
     /// How long a client waits for a leadership transfer.
     pub(crate) transfer_timeout: Duration,
     pub(crate) format_gate: FormatGate,

@@ -1,11 +1,11 @@
 //! The public handle for sending requests to a member.
 
+mod auth_turn;
 mod cluster;
 mod local_state;
 pub(crate) mod v3;
 pub(crate) mod watch_stream;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -14,8 +14,7 @@ use quorate_core::store::{
 };
 use quorate_core::{BootstrapRecord, Duration, Index, NodeId, RequestError, V2Index};
 use tokio::runtime::Handle;
-use tokio::sync::{MutexGuard, oneshot};
-use tokio::time::timeout;
+use tokio::sync::oneshot;
 
 use crate::mailbox::inbox::Refused;
 use crate::mailbox::watcher::{WatchEnd, Watcher};
@@ -252,26 +251,6 @@ impl Node {
     #[must_use]
     pub fn auth_changes(&self) -> tokio::sync::watch::Receiver<()> {
         self.shared.auth_changes.subscribe()
-    }
-
-    /// Waits for the turn to change users or roles, which lasts until the guard is dropped.
-    ///
-    /// Of the changes that are computed from one version, the store accepts only the first. Without
-    /// turns, N concurrent changes would therefore write N²/2 log entries.
-    ///
-    /// # Errors
-    ///
-    /// [`RequestError::Busy`] if no change has succeeded for a whole request timeout.
-    pub async fn auth_turn(&self) -> Result<MutexGuard<'_, ()>, RequestError> {
-        let mut turn = pin!(self.shared.auth_edits.lock());
-        loop {
-            let version = self.auth_version();
-            match timeout(self.shared.request_timeout, &mut turn).await {
-                Ok(guard) => return Ok(guard),
-                Err(_) if version == self.auth_version() => return Err(RequestError::Busy),
-                Err(_) => {}
-            }
-        }
     }
 
     /// This member's metrics. Those that come from core are refreshed by [`Node::view`].

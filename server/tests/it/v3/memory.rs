@@ -354,6 +354,27 @@ async fn concurrent_role_changes_write_one_entry_each() {
 }
 
 #[tokio::test]
+async fn writes_succeed_while_roles_keep_changing() {
+    let server = TestServer::start(&[]).await;
+    let client = connect(server.address);
+    let add = |number| {
+        let request = pb::AuthRoleAddRequest {
+            name: format!("role-{number}"),
+        };
+        client.unary::<_, ()>("/etcdserverpb.Auth/RoleAdd", request)
+    };
+    let puts = async {
+        loop {
+            put(&client, "key", "value").await;
+        }
+    };
+    tokio::select! {
+        added = try_join_all((0..100).map(add)) => assert!(added.is_ok()),
+        () = puts => {}
+    }
+}
+
+#[tokio::test]
 async fn concurrent_contenders_get_the_lock_one_by_one_in_order() {
     let server = TestServer::start(&[]).await;
     let client = connect(server.address);
