@@ -104,6 +104,12 @@ impl<'a> Mirror<'a> {
         self.leases.sync(used.filter(|&id| id != 0).collect()).await
     }
 
+    /// Like [`sync_leases`](Self::sync_leases), but also compares the TTL of each known lease.
+    pub(super) async fn verify_leases(&self) -> Result<()> {
+        self.leases.recheck_all();
+        self.sync_leases().await
+    }
+
     /// Notices other writers, and keys that an expired lease has deleted.
     pub(super) async fn check_target(&mut self) -> Result<()> {
         self.needs_audit |= self.target.header(self.prefix).await?.revision != self.expected;

@@ -330,7 +330,7 @@ impl Follower<'_> {
         }
         self.mirror.check_target().await?;
         self.catch_up().await?;
-        self.mirror.sync_leases().await?;
+        self.mirror.verify_leases().await?;
         self.mirror.check_target().await?;
         let (source, target) = tokio::try_join!(count(self.source, b""), count(self.target, b""))?;
         if source.0 != self.mirror.revision {

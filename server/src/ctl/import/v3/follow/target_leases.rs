@@ -64,6 +64,14 @@ impl<'a> TargetLeases<'a> {
         Ok(())
     }
 
+    /// Makes the next [`sync`](Self::sync) read every TTL. An ID that was revoked and granted again
+    /// between two of them shows in no event and no list.
+    pub(super) fn recheck_all(&self) {
+        for held in self.held.borrow_mut().values_mut() {
+            held.is_current = false;
+        }
+    }
+
     fn set_current(&self, id: i64, is_current: bool) {
         if let Some(held) = self.held.borrow_mut().get_mut(&id) {
             held.is_current = is_current;
