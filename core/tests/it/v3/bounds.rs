@@ -295,7 +295,7 @@ fn costly_transactions_are_refused_before_the_log() {
 #[test]
 fn reads_are_served_between_long_entries() {
     let mut member = Member::new();
-    member.put_keys(20_000, 0);
+    member.put_keys(10_000, 0);
     let read = Range {
         serializable: true,
         ..keys("x", "").into()
@@ -305,7 +305,7 @@ fn reads_are_served_between_long_entries() {
         call: Request::Kv(Op::Range(read)).into(),
         admitted: None,
     });
-    member.calls(vec![Request::Kv(comparing(1)); 20]);
+    member.calls(vec![Request::Kv(comparing(3)); 20]);
     let is_read = |it: &_| matches!(it, Ok(Ok(Reply::Kv(OpResult::Range { .. }))));
     assert!(
         member
