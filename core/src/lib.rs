@@ -18,6 +18,7 @@
 //! | [`codec`] | Encoding of messages, writes and snapshots |
 //! | [`snapshot`] | The resumable snapshot transfer protocol, its sender and its receiver |
 //! | [`space`] | The disk-space policy: eviction, compaction, the reserve and the quota alarm |
+//! | [`hash_check`] | Compares state hashes between members, and raises the `CORRUPT` alarm |
 //! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`] |
 //!
 //! [`Input`] and [`Output`] at the crate's root are the released predecessors of the types in
@@ -111,6 +112,7 @@ pub mod codec;
 mod compat;
 mod config;
 mod encoding;
+pub mod hash_check;
 mod ids;
 pub mod membership;
 pub mod protocol;

@@ -332,6 +332,7 @@ impl Replica {
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
             Input::PeersDown(peers) => self.on_peers_down(now, peers),
+            Input::Corrupt(is_corrupt) => self.on_corrupt(now, is_corrupt),
             Input::DiskFull(full) => {
                 self.raft.disk_full(now, full);
                 // The driver must know the impairment before the first refusal.

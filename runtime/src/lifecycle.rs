@@ -205,6 +205,7 @@ fn live(
         v3: V3Shared::new(data_dir.history()),
         leader: watch::Sender::new(None),
         impairment: watch::Sender::new(None),
+        corruption: watch::Sender::default(),
         request_timeout: options.request_timeout,
         auth_edits: tokio::sync::Mutex::new(tokio::time::Instant::now()),
         transfer_timeout: 2 * options.core.election_timeout,

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use quorate::config::{self, Invocation, Options};
 use quorate::gateway::{self, Gateway, GatewayError};
 use quorate::server::{self, ServeError, Server};
-use quorate::telemetry::logging;
+use quorate::telemetry::logging::{self, LogLevel};
 use quorate::telemetry::systemd::notify;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
@@ -45,8 +45,12 @@ fn fail(error: &dyn Display) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run(mut options: Options) -> Result<(), ServeError> {
-    let (log_level, _written) = logging::start(options.log_level, options.log_format);
+fn run(options: Options) -> Result<(), ServeError> {
+    let (log_level, log) = logging::start_with(&options)?;
+    serve(options, log_level).inspect_err(|error| log.log_exit(error))
+}
+
+fn serve(mut options: Options, log_level: LogLevel) -> Result<(), ServeError> {
     info!(version = env!("CARGO_PKG_VERSION"), "quorate");
     for warning in &options.warnings {
         warn!("{warning}");

@@ -18,7 +18,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
 
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
-use crate::config::{BootstrapMethod, ClientTls, Cluster, Options, UsageError};
+use crate::config::{BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Options, UsageError};
 use crate::etcd_swap::{self, Swap};
 use crate::http::{BindError, Listeners, http3};
 use crate::proxy::{self, Proxy, ProxyError};
@@ -196,7 +196,16 @@ impl Server {
         router.set_starting_member(node.clone());
         let (announced, ready) = oneshot::channel();
         tokio::spawn(crate::peer_probe::run(node.clone()));
-        tokio::spawn(announce(node.clone(), options.clone(), announced));
+        let (checked, first_check) = oneshot::channel();
+        let announcing = announce(node.clone(), options.clone(), announced);
+        let hash_check = options.extended().hash_check;
+        tokio::spawn(check_hashes(node.clone(), announcing, hash_check, checked));
+        let ready = async {
+            let _ = ready.await;
+            if hash_check.at_startup {
+                let _ = first_check.await;
+            }
+        };
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, ready) => {}
@@ -472,6 +481,22 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
         }
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Starts comparing state hashes after `announcing`, and signals `done` after the first check.
+/// Until then, the password hashes of a cluster that was converted from etcd may differ.
+async fn check_hashes(
+    node: Node,
+    announcing: impl Future<Output = ()>,
+    options: HashCheckOptions,
+    done: oneshot::Sender<()>,
+) {
+    announcing.await;
+    node.allow_hash_checks();
+    if options.at_startup || options.interval.is_some() {
+        node.check_hashes(options.interval).await;
+    }
+    let _ = done.send(());
 }
 
 /// The next operation needed to make the replicated state match the flags, if any.

@@ -38,6 +38,8 @@ pub enum Impairment {
     Lagging,
     /// It has no leader, though the other members may have one.
     Isolated,
+    /// Its state differs from the majority's. The server refuses its local reads too.
+    Corrupt,
 }
 
 impl Impairment {
@@ -48,7 +50,7 @@ impl Impairment {
         match self {
             Self::DiskFull => None,
             Self::StalledByFullDisk => Some(RequestError::DiskFull),
-            Self::Lagging => Some(RequestError::Busy),
+            Self::Lagging | Self::Corrupt => Some(RequestError::Busy),
             Self::Isolated => Some(RequestError::NotLeader { leader: None }),
         }
     }
@@ -67,6 +69,7 @@ impl fmt::Display for Impairment {
             Self::StalledByFullDisk => "its disk is full, and it has fallen behind",
             Self::Lagging => "it has fallen behind the leader",
             Self::Isolated => "it cannot reach a leader",
+            Self::Corrupt => "its state differs from the majority's",
         })
     }
 }
@@ -78,6 +81,7 @@ pub(super) struct Fitness {
     /// A commit index that this member has not stored yet, and when it learned of it.
     target: Option<(Index, Instant)>,
     is_behind: bool,
+    is_corrupt: bool,
     /// When the wait for a leader ends.
     leader_expected: Option<Instant>,
     /// Whether that time is still to come.
@@ -131,6 +135,11 @@ impl Replica {
         self.fitness.down = peers;
     }
 
+    pub(super) fn on_corrupt(&mut self, now: Instant, is_corrupt: bool) {
+        self.fitness.is_corrupt = is_corrupt;
+        self.assess_fitness(now);
+    }
+
     fn timeout(&self) -> Duration {
         self.config.election_timeout.max(TIMEOUT_MIN)
     }
@@ -161,6 +170,8 @@ impl Replica {
             Some(_) => self.assess_with_leader(now, unit),
             None => self.assess_without_leader(now, unit),
         };
+        let corrupt = self.fitness.is_corrupt.then_some(Impairment::Corrupt);
+        let impairment = corrupt.or(impairment);
         if core::mem::replace(&mut self.fitness.current, impairment) == impairment {
             return;
         }

@@ -222,6 +222,10 @@ pub enum Input {
     /// leader does not [step aside](super::Impairment) if the remaining peers are no quorum.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     PeersDown(BTreeSet<NodeId>),
+    /// Whether the [hash check](crate::hash_check) has found this member's state to differ from the
+    /// majority's. It then [steps aside](super::Impairment::Corrupt).
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Corrupt(bool),
     /// Takes credit from a v3 watch. Updates that are already queued are still delivered.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     ReclaimCredit {

@@ -8,7 +8,8 @@ use quorate_core::{Instant, MemberIdentity, NodeId};
 use super::Driver;
 use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus};
 
-/// Enough that members queried at about the same time share an index, even under load.
+/// Enough that members queried at about the same time share an index, even under load. The hash
+/// check also relies on that, and on members sampling the same indexes often.
 const RECENT_HASHES: usize = 256;
 
 impl Driver {

@@ -3,6 +3,7 @@
 mod diagnostics;
 mod event_loop;
 mod fitness;
+mod hash_check;
 mod membership;
 mod pending;
 mod store;
@@ -72,6 +73,7 @@ pub(crate) struct Driver {
     membership: MembershipState,
     fitness: fitness::Logged,
     recent_hashes: VecDeque<(Index, u128)>,
+    hashes: hash_check::HashCheckState,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
     /// The known leader, and when it last changed.
@@ -98,6 +100,7 @@ impl Driver {
             membership: MembershipState::new(member_changes),
             fitness: fitness::Logged::default(),
             recent_hashes: VecDeque::new(),
+            hashes: hash_check::HashCheckState::new(shared.id),
             fault_log: LogThrottle::new(1, FAULT_PAUSE),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
             leader: (None, clock.now()),
@@ -136,6 +139,7 @@ impl Driver {
         self.streams.deliver(now);
         self.check_membership();
         self.record_hash();
+        self.step_hash_check(now);
         self.watch_leader(now);
         self.report_rollback();
         self.watch_checkpoint(now);
@@ -163,6 +167,7 @@ impl Driver {
             self.pending.deadline(),
             self.peers.deadline(),
             self.streams.deadline(),
+            self.hashes.check.deadline(),
             checkpoint,
             stop,
         ]
@@ -240,6 +245,10 @@ impl Driver {
                 self.checkpoint = self.checkpoint.filter(|_| !over);
                 input
             }
+            Mail::HashCheck(mail) => {
+                self.take_hash_check(now, mail);
+                return Ok(());
+            }
             Mail::Inspect(read) => {
                 read(&self.replica, now);
                 return Ok(());
@@ -294,6 +303,14 @@ impl Driver {
                     format_max,
                 },
             ),
+            Arrival::Hashes {
+                from,
+                message,
+                permit,
+            } => {
+                self.on_hash_message(now, from, message);
+                drop(permit);
+            }
             Arrival::Removed => self.replica.handle_input(now, Input::Removed),
             Arrival::Join { joiner, reply } => self.on_join(now, joiner, reply),
             // Another member responded first.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_core::hash_check::Alarm;
 use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
@@ -51,6 +52,7 @@ pub(crate) struct Shared {
     pub(crate) v3: v3::V3Shared,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
+    pub(crate) corruption: watch::Sender<Alarm>,
     pub(crate) request_timeout: Duration,
     /// See [`Node::auth_turn`](crate::Node::auth_turn).
     pub(crate) auth_edits: tokio::sync::Mutex<tokio::time::Instant>,
@@ -101,6 +103,8 @@ pub(crate) enum Mail {
     },
     /// From an operator.
     Diagnostics { reply: oneshot::Sender<Diagnostics> },
+    /// Controls the comparison of state hashes.
+    HashCheck(HashCheckMail),
     /// From the transport.
     Arrival(Arrival),
     /// The checkpoint pinned for sending to the member `to`, or why that failed.
@@ -116,6 +120,19 @@ pub(crate) enum Mail {
     Fatal(Fatal),
     /// Shut down gracefully.
     Shutdown,
+}
+
+/// A message to the driver's [`HashCheck`](quorate_core::hash_check::HashCheck).
+pub(crate) enum HashCheckMail {
+    Start,
+    Schedule {
+        interval: Option<Duration>,
+        done: oneshot::Sender<()>,
+    },
+    Disarm {
+        member: Option<NodeId>,
+        done: oneshot::Sender<()>,
+    },
 }
 
 impl Mail {

@@ -4,6 +4,7 @@
 //! at each scrape; the others are updated as events happen.
 
 mod groups;
+mod hashes;
 mod peers;
 mod space;
 mod text;
@@ -19,6 +20,7 @@ use quorate_core::Duration;
 
 pub(crate) use groups::gauge;
 use groups::{CheckpointMetrics, LogMetrics, RaftMetrics, StoreMetrics};
+use hashes::HashMetrics;
 pub(crate) use peers::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
 use space::SpaceMetrics;
 pub use text::{CONTENT_TYPE, encode};
@@ -36,6 +38,7 @@ pub struct Metrics {
     pub(crate) checkpoint: CheckpointMetrics,
     pub(crate) space: SpaceMetrics,
     pub(crate) v3: V3Metrics,
+    pub(crate) hashes: HashMetrics,
     pub(crate) peers: Arc<PeerMetrics>,
     /// The driver's longest time without reading its inbox, in nanoseconds. A request may have been
     /// delayed by that much.
@@ -52,6 +55,7 @@ impl Metrics {
         let checkpoint = CheckpointMetrics::registered(&mut registry);
         let space = SpaceMetrics::registered(&mut registry);
         let v3 = V3Metrics::registered(&mut registry);
+        let hashes = HashMetrics::registered(&mut registry);
         let peers = Arc::new(PeerMetrics::registered(&mut registry));
         let longest_pause_gauge = Gauge::<f64, AtomicU64>::default();
         registry.register(
@@ -67,6 +71,7 @@ impl Metrics {
             checkpoint,
             space,
             v3,
+            hashes,
             peers,
             longest_pause: AtomicU64::new(0),
             longest_pause_gauge,

@@ -2,6 +2,7 @@
 
 mod auth_turn;
 mod cluster;
+mod hash_check;
 mod local_state;
 pub(crate) mod v3;
 pub(crate) mod watch_stream;

@@ -19,10 +19,13 @@ use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
 /// The newest version of what travels between members, streams and hello included.
-const PROTOCOL: u8 = 2;
+const PROTOCOL: u8 = 3;
 
 /// The first version whose members can decode a reminder.
 const PROTOCOL_REMINDERS: u8 = 2;
+
+/// The first version whose members compare state hashes.
+const PROTOCOL_HASHES: u8 = 3;
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -79,6 +82,10 @@ impl Hello {
 
     pub(super) const fn takes_reminders(&self) -> bool {
         self.protocol.highest >= PROTOCOL_REMINDERS
+    }
+
+    pub(super) const fn takes_hashes(&self) -> bool {
+        self.protocol.highest >= PROTOCOL_HASHES
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {

@@ -23,7 +23,7 @@ use quinn::{Connection, RecvStream, SendStream, VarInt};
 use quorate_core::codec::{self, HEADER_BYTES};
 use quorate_core::membership::{ClusterFormat, ClusterSecret, MembershipMessage};
 use quorate_core::protocol::{MessageBody, PeerMessage};
-use quorate_core::{Confirmation, DiskId, NodeId};
+use quorate_core::{Confirmation, DiskId, NodeId, hash_check};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
@@ -124,6 +124,8 @@ pub(super) enum Control {
     },
     /// Lets a member that missed the activation of format 2 verify vouchers.
     Secret(ClusterSecret),
+    /// Only for peers that [take it](Link::takes_hashes).
+    Hashes(hash_check::Message),
 }
 
 /// A frame queued for a [`Channel`].
@@ -152,6 +154,8 @@ pub(super) struct Link {
     /// Whether the peer's hello had the extension.
     is_extended: bool,
     takes_reminders: bool,
+    /// An older peer would close the connection on [`Control::Hashes`].
+    pub(super) takes_hashes: bool,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
@@ -197,6 +201,7 @@ impl Link {
             format_max: ClusterFormat(hello.formats.highest),
             is_extended: hello.extension.is_some(),
             takes_reminders: hello.takes_reminders(),
+            takes_hashes: hello.takes_hashes(),
             priority: channel(),
             raft: channel(),
             forwards: Queue::new(items, bytes),
@@ -267,6 +272,7 @@ impl Link {
                 FIXED_BYTES * (1 + initial_members.sum::<usize>())
             }
             Control::Initialized { .. } | Control::Secret(_) => FIXED_BYTES,
+            Control::Hashes(_) => hash_check::MESSAGE_BYTES_MAX,
         };
         let queue = &self.channel(Kind::Priority).queue;
         if !queue.push(Item::Control(control), bytes) {
@@ -509,6 +515,18 @@ impl Link {
                     confirmation,
                     permit,
                 });
+                Ok(())
+            }
+            Control::Hashes(message) => {
+                if let Some(from) = self.network.member(self) {
+                    let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
+                    let permit = acquire(&self.peer.waiting_controls, bytes, CONTROL_BYTES).await?;
+                    self.network.receiver.receive(Arrival::Hashes {
+                        from,
+                        message,
+                        permit,
+                    });
+                }
                 Ok(())
             }
             Control::Secret(secret) => {

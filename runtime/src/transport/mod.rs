@@ -37,7 +37,7 @@ use std::time::Duration;
 use quinn::{Endpoint, RecvStream, SendStream};
 use quorate_core::membership::{ClusterFormat, PeerDirectory};
 use quorate_core::protocol::PeerMessage;
-use quorate_core::{BootstrapRecord, Confirmation, DiskId, MemberIdentity, NodeId};
+use quorate_core::{BootstrapRecord, Confirmation, DiskId, MemberIdentity, NodeId, hash_check};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
@@ -91,6 +91,13 @@ pub(crate) enum Arrival {
         disk: DiskId,
         confirmation: Confirmation,
         /// Held until the driver has processed the confirmation.
+        permit: Permit,
+    },
+    /// A message from a member's hash check.
+    Hashes {
+        from: NodeId,
+        message: hash_check::Message,
+        /// Held until the driver has processed the message.
         permit: Permit,
     },
     /// A member has opened a stream to send a snapshot.
@@ -202,6 +209,18 @@ impl Transport {
     /// blocking. It may be lost.
     pub(crate) fn confirm(&self, to: String, confirmation: Confirmation) {
         self.network.confirm(&to, &confirmation);
+    }
+
+    /// Whether a member is connected, and of a version that compares state hashes.
+    pub(crate) fn takes_hashes(&self, node: NodeId) -> bool {
+        self.network.link_to(node).is_some_and(|it| it.takes_hashes)
+    }
+
+    /// Queues a message of the hash check, or drops it if the member cannot take it.
+    pub(crate) fn send_hashes(&self, to: NodeId, message: hash_check::Message) {
+        if let Some(link) = self.network.link_to(to).filter(|it| it.takes_hashes) {
+            link.control(link::Control::Hashes(message));
+        }
     }
 
     /// Makes this member `node` of the cluster `bootstrap`, so that it exchanges messages with

@@ -24,11 +24,12 @@ const STUCK: Duration = Duration::from_secs(10);
 const STARTING: &str = "starting, or waiting for the other initial members";
 
 /// etcd's names for the checks, and the checks that they stand for.
-const ALIASES: [(&str, &str); 4] = [
+const ALIASES: [(&str, &str); 5] = [
     ("serializable_read", "member"),
     ("linearizable_read", "leader"),
     ("linearizable_read", "read"),
     ("data_corruption", "log"),
+    ("data_corruption", "state"),
 ];
 
 /// The result of one health check.
@@ -79,12 +80,32 @@ async fn check_health(node: &Node, query: &str) -> Reply {
         let document = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
         return reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document);
     }
+    // A restart repairs nothing, so the liveness form disregards this alarm.
+    if !is_serializable(query)
+        && !has_parameter(query, "exclude", "CORRUPT")
+        && corruption(node).is_some()
+    {
+        let document = "{\"health\":\"false\",\"reason\":\"ALARM CORRUPT\"}\n";
+        return reply::full(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, document);
+    }
     let is_well = if is_serializable(query) {
         !is_stuck(node).await
     } else {
         read(node).await.is_ok()
     };
     if is_well { healthy() } else { unhealthy() }
+}
+
+/// Why this member's state cannot be trusted. A member that agrees with the majority stays healthy.
+fn corruption(node: &Node) -> Option<&'static str> {
+    let alarm = node.corruption();
+    if alarm.corrupt.contains(&node.id()) {
+        Some("alarm CORRUPT: differs from the majority's")
+    } else {
+        alarm
+            .is_unattributed
+            .then_some("alarm CORRUPT: differs from a peer's")
+    }
 }
 
 /// `GET /livez`: whether the member's event loop responds. `which` is the rest of the path: empty,
@@ -143,6 +164,7 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
         Check::new("leader", nobody),
         Check::new("read", unreadable),
         Check::new("log", damage),
+        Check::new("state", corruption(node)),
         Check::new("disk", full),
     ];
     report("readyz", head, which, &checks)
@@ -150,7 +172,15 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
 
 /// Fails `/readyz` and each of its checks, for a member that cannot be examined.
 fn not_ready(head: &Parts, which: &[u8], reason: &str) -> Reply {
-    let names = ["member", "leader", "read", "log", "disk", "non_learner"];
+    let names = [
+        "member",
+        "leader",
+        "read",
+        "log",
+        "state",
+        "disk",
+        "non_learner",
+    ];
     let name = names.into_iter().find(|name| is_selected(name, which));
     let checks = Vec::from_iter(name.map(|name| Check::new(name, Some(reason))));
     report("readyz", head, which, &checks)

@@ -12,7 +12,7 @@ use rustls::SupportedProtocolVersion;
 use super::data_dir::{self, Bypassed, EtcdData};
 use super::flags::Flags;
 use super::v3::{Http2Options, V3Options};
-use super::{UsageError, memory, tls, values};
+use super::{HashCheckOptions, LogOptions, UsageError, memory, tls, values};
 
 /// Further validated settings; see [`Options::extended`](super::Options::extended).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub struct Extended {
     pub http3: bool,
     /// The file that records every write, if any.
     pub audit_log_file: Option<PathBuf>,
+    pub(crate) logs: LogOptions,
+    pub(crate) hash_check: HashCheckOptions,
     pub(crate) http2: Http2Options,
     /// Settings of the v3 API.
     pub v3: V3Options,
@@ -67,6 +69,8 @@ impl Extended {
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),
             audit_log_file: flags.path("audit-log-file"),
+            logs: LogOptions::check(flags, warnings)?,
+            hash_check: HashCheckOptions::check(flags, warnings)?,
             http2: Http2Options::check(flags)?,
             v3: V3Options::check(flags, warnings)?,
         })

@@ -11,6 +11,7 @@ use super::*;
 mod exposure;
 mod files;
 mod mistakes;
+mod monitoring;
 mod reference;
 mod tls;
 mod v3;

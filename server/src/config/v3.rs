@@ -89,7 +89,7 @@ impl Default for Http2Options {
 }
 
 /// A duration. etcd's configuration files give these flags as a number of nanoseconds.
-fn interval(text: &str) -> Result<Duration, String> {
+pub(super) fn interval(text: &str) -> Result<Duration, String> {
     let duration = match text.parse() {
         Ok(nanos @ 1_000_000..) => Duration::from_nanos(nanos),
         _ => values::duration(text)?,

@@ -3,16 +3,18 @@
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal as _};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use std::{fmt, panic, thread};
 
 use tracing::error;
-use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt as lines, registry, reload};
 
-use crate::config::LogFormat;
+use super::log_file::LogFile;
+use super::log_queue::LogQueue;
+use crate::config::{LogFormat, LogOptions, LogOutput, Options, Rotation};
 
 /// A handle for changing the log level at run time.
 #[derive(Clone)]
@@ -38,38 +40,110 @@ impl fmt::Debug for LogLevel {
     }
 }
 
-/// The limit on buffered log lines. Further lines are dropped, so that a suspended terminal or a
-/// hung log collector never blocks the server.
-const LINES_MAX: usize = 10_000;
+/// How long an exiting process waits for its log outputs.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Flushes buffered log lines when dropped, for at most a second. Keep it until the process exits.
 #[derive(Debug)]
 #[must_use]
 pub struct FlushGuard {
-    _guard: WorkerGuard,
+    queues: Vec<LogQueue>,
+    has_stderr: bool,
 }
 
-/// Starts logging to standard error. Must be called only once.
+impl FlushGuard {
+    /// Logs the error that ends the process, unless the log includes standard error, where the
+    /// caller prints it.
+    pub fn log_exit(&self, error: &dyn fmt::Display) {
+        if !self.has_stderr {
+            error!(%error, "exiting");
+        }
+    }
+}
+
+impl Drop for FlushGuard {
+    fn drop(&mut self) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        for flushed in Vec::from_iter(self.queues.iter().map(LogQueue::flushed)) {
+            let _ = flushed.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+    }
+}
+
+/// Starts logging to standard error. Logging must be started only once.
+///
+/// # Panics
+/// The operating system cannot start a thread.
 pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
+    let options = LogOptions {
+        outputs: vec![LogOutput::Stderr],
+        rotation: None,
+    };
+    start_outputs(level, format, &options).expect("the log thread starts")
+}
+
+/// Starts logging as the flags specify. Logging must be started only once.
+///
+/// # Errors
+/// A log file cannot be opened.
+pub fn start_with(options: &Options) -> io::Result<(LogLevel, FlushGuard)> {
+    let outputs = &options.extended().logs;
+    start_outputs(options.log_level, options.log_format, outputs)
+}
+
+/// Starts the queue of an output, and returns whether the output is a terminal.
+fn open(output: &LogOutput, rotation: Option<Rotation>) -> io::Result<(LogQueue, bool)> {
+    Ok(match output {
+        LogOutput::Stderr => (
+            LogQueue::start("stderr".to_owned(), io::stderr())?,
+            io::stderr().is_terminal(),
+        ),
+        LogOutput::Stdout => (
+            LogQueue::start("stdout".to_owned(), io::stdout())?,
+            io::stdout().is_terminal(),
+        ),
+        LogOutput::File(path) => {
+            let name = path.display().to_string();
+            let file = LogFile::open(path, rotation).map_err(|error| {
+                let message = format!(
+                    "cannot open the log file {name}: {error}; make its directory exist and be \
+                     writable, or change --log-outputs"
+                );
+                io::Error::new(error.kind(), message)
+            })?;
+            (LogQueue::start(name, file)?, false)
+        }
+    })
+}
+
+fn start_outputs(
+    level: &str,
+    format: LogFormat,
+    options: &LogOptions,
+) -> io::Result<(LogLevel, FlushGuard)> {
     let level = parse(level).unwrap_or(LevelFilter::INFO);
     let (filter, handle) = reload::Layer::new(targets(level));
-    let terminal = io::stderr().is_terminal();
-    let human = match format {
-        LogFormat::Human => true,
-        LogFormat::Json => false,
-        LogFormat::Auto => terminal,
-    };
-    let writer = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX);
-    let (writer, guard) = writer.thread_name("quorate-logs").finish(io::stderr());
-    let layer = lines::layer().with_writer(writer).with_ansi(terminal);
-    let layer = if human {
-        layer.with_target(false).boxed()
-    } else {
-        layer.json().flatten_event(true).boxed()
-    };
-    registry().with(layer.with_filter(filter)).init();
-    if !human {
-        // The default panic message is several lines of text, which would break the JSON log.
+    let (mut layers, mut queues, mut logs_panics) = (Vec::new(), Vec::new(), false);
+    for output in &options.outputs {
+        let (queue, terminal) = open(output, options.rotation)?;
+        queues.push(queue.clone());
+        let human = match format {
+            LogFormat::Human => true,
+            LogFormat::Json => false,
+            LogFormat::Auto => terminal,
+        };
+        logs_panics |= !human || *output != LogOutput::Stderr;
+        let layer = lines::layer().with_writer(move || queue.clone());
+        let layer = layer.with_ansi(terminal);
+        layers.push(if human {
+            layer.with_target(false).boxed()
+        } else {
+            layer.json().flatten_event(true).boxed()
+        });
+    }
+    registry().with(layers.with_filter(filter)).init();
+    if logs_panics {
+        // The default panic message would miss a log file, and its lines would break a JSON log.
         panic::set_hook(Box::new(|panic| {
             let backtrace = Backtrace::capture();
             let known = backtrace.status() == BacktraceStatus::Captured;
@@ -79,7 +153,8 @@ pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
         }));
     }
     let level = LogLevel(Arc::new(move |level| handle.reload(targets(level)).is_ok()));
-    (level, FlushGuard { _guard: guard })
+    let has_stderr = options.outputs.contains(&LogOutput::Stderr);
+    Ok((level, FlushGuard { queues, has_stderr }))
 }
 
 /// Caps dependencies at the info level, because their debug output would drown quorate's.

@@ -3,6 +3,8 @@
 mod audit_file;
 pub(crate) mod certificates;
 pub mod counters;
+mod log_file;
+mod log_queue;
 pub mod logging;
 pub mod process;
 pub(crate) mod security;
@@ -29,6 +31,11 @@ pub fn register(
 ) -> (Counters, Arc<ProcessMetrics>) {
     node.metrics().register(|registry| {
         register_build_info(registry);
+        registry.register(
+            "quorate_log_lines_dropped",
+            "Log lines dropped because an output was blocked or failed",
+            log_queue::DROPPED.clone(),
+        );
         let counts = Counters::registered(registry, extensive);
         (
             counts,

@@ -54,10 +54,12 @@ where
     reply
 }
 
-/// Names the real cause where a lagging member refuses a request as if it were overloaded.
+/// Names the real cause where an impaired member refuses a request as if it were overloaded.
 fn explain_busy(app: &App, error: Error) -> Error {
     match app.node.impairment() {
-        Some(cause @ Impairment::Lagging) if error == Error::from(RequestError::Busy) => {
+        Some(cause @ (Impairment::Lagging | Impairment::Corrupt))
+            if error == Error::from(RequestError::Busy) =>
+        {
             Error::new(
                 Code::Busy,
                 format!(
@@ -80,6 +82,10 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     let params = read_params(app, head, body).await?;
+    if app.node.impairment() == Some(Impairment::Corrupt) {
+        // Core would still serve a local read.
+        return Err(RequestError::Busy.into());
+    }
     let path = path(key)?;
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
     let access = Access {

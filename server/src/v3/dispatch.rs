@@ -6,6 +6,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode};
+use quorate_core::RequestError;
+use quorate_core::replica::Impairment;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
@@ -282,6 +284,12 @@ async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
     let api = &call.api;
     if call.requires_leader() && !api.has_leader() {
         return Err(error::no_leader());
+    }
+    if call.node().impairment() == Some(Impairment::Corrupt)
+        && method.path.starts_with("/etcdserverpb.KV/")
+    {
+        // Core would still serve a serializable read.
+        return Err(error::from_request(RequestError::Busy));
     }
     if is_v3_active(call.node()) {
         return Ok(());

@@ -8,6 +8,7 @@ use http_body_util::BodyExt as _;
 use quorate_core::session::Need;
 use quorate_core::store::v3::{Reply, Request};
 use quorate_core::{NodeId, RequestError};
+use quorate_runtime::{Diagnostics, Node};
 use tonic::{Code, Status};
 use tracing::warn;
 
@@ -33,8 +34,9 @@ pub(super) async fn status(
     if raft.leader.is_none() {
         errors.push("etcdserver: no leader".to_owned());
     }
-    if is_out_of_space(node, &diagnostics) {
-        errors.push(format!("memberID:{} alarm:NOSPACE ", raft.id.0));
+    for alarm in alarms(node, &diagnostics) {
+        let (member, kind) = (alarm.member_id, alarm.alarm().as_str_name());
+        errors.push(format!("memberID:{member} alarm:{kind} "));
     }
     // Tools compare the size with the quota, and defragment if the size in use is smaller.
     let size = i64::try_from(node.live_bytes()).unwrap_or(i64::MAX);
@@ -52,7 +54,7 @@ pub(super) async fn status(
     })
 }
 
-/// An alarm reports this member's condition. Unlike in etcd, it does not block writes itself.
+/// An alarm reports what this member has observed. Unlike in etcd, it blocks nothing itself.
 pub(super) async fn alarm(
     call: &Call,
     request: pb::AlarmRequest,
@@ -66,13 +68,10 @@ pub(super) async fn alarm(
         call.caller.authorize_root(node).await?;
     }
     let diagnostics = node.diagnostics().await.map_err(from_request)?;
-    let own = pb::AlarmMember {
-        member_id: node.id().0,
-        alarm: pb::AlarmType::Nospace.into(),
-    };
-    let is_raised = is_out_of_space(node, &diagnostics);
-    let is_listed = match action {
-        AlarmAction::Get => is_raised && request.alarm() != pb::AlarmType::Corrupt,
+    let mut listed = alarms(node, &diagnostics);
+    match action {
+        AlarmAction::Get if request.alarm() == pb::AlarmType::None => {}
+        AlarmAction::Get => listed.retain(|it| it.alarm == request.alarm),
         AlarmAction::Activate => {
             return Err(etcd(
                 Code::Unimplemented,
@@ -80,16 +79,40 @@ pub(super) async fn alarm(
             ));
         }
         AlarmAction::Deactivate => {
-            if (request.member_id, request.alarm) == (own.member_id, own.alarm) {
-                node.clear_quota_refusal();
+            let member = NodeId(request.member_id);
+            match request.alarm() {
+                pb::AlarmType::Nospace if member == node.id() => node.clear_quota_refusal(),
+                pb::AlarmType::Corrupt => {
+                    let member = Some(member).filter(|&it| it != NodeId::ZERO);
+                    node.disarm_corruption(member).await;
+                }
+                pb::AlarmType::Nospace | pb::AlarmType::None => {}
             }
-            is_raised && !is_out_of_space(node, &diagnostics)
+            let remaining = alarms(node, &diagnostics);
+            listed.retain(|it| !remaining.contains(it));
         }
-    };
+    }
     Ok(pb::AlarmResponse {
         header: call.local_header(),
-        alarms: Vec::from_iter(is_listed.then_some(own)),
+        alarms: listed,
     })
+}
+
+/// The alarms that this member lists. As in etcd, member ID 0 stands for an unknown corrupt member.
+fn alarms(node: &Node, diagnostics: &Diagnostics) -> Vec<pb::AlarmMember> {
+    let alarm = |kind: pb::AlarmType| {
+        move |member: NodeId| pb::AlarmMember {
+            member_id: member.0,
+            alarm: kind.into(),
+        }
+    };
+    let full = is_out_of_space(node, diagnostics).then(|| node.id());
+    let corruption = node.corruption();
+    let unknown = corruption.is_unattributed.then_some(NodeId::ZERO);
+    let corrupt = corruption.corrupt.into_iter().chain(unknown);
+    let full = full.into_iter().map(alarm(pb::AlarmType::Nospace));
+    full.chain(corrupt.map(alarm(pb::AlarmType::Corrupt)))
+        .collect()
 }
 
 /// Does nothing, because the tables reclaim space in the background.

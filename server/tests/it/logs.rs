@@ -1,5 +1,7 @@
 //! Tests of log output and systemd notifications.
 
+use std::fs;
+use std::io::Write as _;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -7,8 +9,9 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::support::client::Client;
+use crate::support::cluster::{Cluster, write};
 use crate::support::harness::Scratch;
-use crate::support::process::{Process, command};
+use crate::support::process::{Process, check_refused, command};
 
 type Line = Map<String, Value>;
 
@@ -118,8 +121,78 @@ fn errors_of_the_table_store_are_logged() {
     assert!(!startup.contains("fjall"), "{startup}");
     log_of(server);
     // The table store takes this for a marker of its own obsolete format, and logs an error.
-    std::fs::write(data.join("tables.1/keyspaces/1/version"), "").expect("written");
+    fs::write(data.join("tables.1/keyspaces/1/version"), "").expect("written");
     let output = command(&data, &[]).output().expect("the program runs");
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(log.contains("lsm_tree"), "{log}");
+}
+
+#[test]
+fn every_output_gets_the_log_and_a_fatal_error() {
+    let scratch = Scratch::new();
+    let (first, second) = (scratch.join("first"), scratch.join("second"));
+    fs::write(&first, "earlier\n").expect("written");
+    let flag = format!(
+        "--log-outputs={},stdout,{}",
+        first.display(),
+        second.display()
+    );
+    // A file cannot be a data directory.
+    let output = command(&first, &[&flag])
+        .output()
+        .expect("the program runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        stderr.starts_with("quorate: ") && stderr.lines().count() == 1,
+        "{stderr}"
+    );
+    let messages = |log: &str| -> Vec<Value> {
+        let lines = log
+            .lines()
+            .map(|line| serde_json::from_str::<Value>(line).expect(line));
+        lines.map(|line| line["message"].clone()).collect()
+    };
+    let expected = messages(&String::from_utf8_lossy(&output.stdout));
+    assert_eq!(expected.first(), Some(&"quorate".into()));
+    assert_eq!(expected.last(), Some(&"exiting".into()));
+    let [first, second] = [first, second].map(|path| fs::read_to_string(path).expect("a log"));
+    assert_eq!(
+        messages(first.strip_prefix("earlier\n").expect("appended")),
+        expected
+    );
+    assert_eq!(messages(&second), expected);
+}
+
+#[test]
+fn an_unwritable_log_file_is_refused_before_anything_is_created() {
+    let scratch = Scratch::new();
+    let path = scratch.join("missing/log").display().to_string();
+    let flag = format!("--log-outputs=stderr,{path}");
+    check_refused(&scratch.join("data"), &[&flag], &[&path, "--log-outputs"]);
+    assert!(!scratch.join("data").exists());
+}
+
+#[tokio::test]
+async fn a_full_or_blocked_output_stalls_neither_the_member_nor_the_others() {
+    let mut cluster = Cluster::new(1, &[]);
+    let pipe = cluster.path("pipe");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .expect("mkfifo runs")
+            .success()
+    );
+    let mut options = fs::File::options();
+    let mut unread = options.read(true).write(true).open(&pipe).expect("a pipe");
+    rustix::fs::fcntl_setfl(&unread, rustix::fs::OFlags::NONBLOCK).expect("a flag");
+    while unread.write(b"x").is_ok() {}
+    let flag = format!("--log-outputs={},/dev/full,stderr", pipe.display());
+    cluster.set_flags(0, vec![flag]);
+    cluster.run(0);
+    cluster.says(0, "No space left on device").await;
+    write(&cluster, "served").await;
+    assert!(cluster.counts(0, "quorate_log_lines_dropped_total ").await);
+    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.says(0, "stopping").await;
 }

@@ -229,8 +229,8 @@ async fn a_member_lives_without_the_others_and_is_not_ready() {
         let answer = cluster.ask(0, "GET", "/readyz?verbose", "").await;
         (answer.status == 200).then_some(answer.body)
     };
-    let all =
-        "[+]member ok\n[+]leader ok\n[+]read ok\n[+]log ok\n[+]disk ok\nreadyz check passed\n";
+    let all = "[+]member ok\n[+]leader ok\n[+]read ok\n[+]log ok\n[+]state ok\n[+]disk ok\n\
+         readyz check passed\n";
     assert_eq!(cluster.until("a member is ready", ready).await, all);
 
     cluster.kill(1);

@@ -1,6 +1,7 @@
 //! Membership changes, disaster recovery and rolling upgrades on real processes.
 
 mod api;
+mod divergence;
 mod load;
 mod operator;
 mod recovery;

@@ -11,6 +11,7 @@ use std::{env, fs};
 use quorate_core::membership::ClusterFormat;
 
 use super::SHORT_LOG;
+use super::divergence::PERIODIC;
 use super::load::{Load, Target};
 use crate::support::cluster::Cluster;
 
@@ -167,5 +168,24 @@ async fn repairs_an_old_cluster_that_has_lost_a_member() {
     }
     assert_eq!(cluster.active_format(0).await, old_format());
     replace_wiped(&mut cluster, 2).await;
+    load.verify(&cluster, &[0, 1, 2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn upgraded_members_compare_hashes_without_disturbing_an_old_one() {
+    let (mut cluster, load) = old_cluster_under_load().await;
+    for member in 0..2 {
+        assert_eq!(cluster.stop(member).await, Some(0));
+        cluster.set_program(member, None);
+        cluster.set_flags(member, vec![PERIODIC.to_owned()]);
+        cluster.run(member);
+        cluster.wait_for_health(member).await;
+    }
+    cluster.expect_equal_hashes(&[0, 1]).await;
+    let log = cluster.log(2);
+    assert!(!log.contains("invalid frame"), "{log}");
+    restart(&mut cluster, &load, 2, Version::New).await;
+    cluster.expect_equal_hashes(&[2, 1, 0]).await;
     load.verify(&cluster, &[0, 1, 2]).await;
 }

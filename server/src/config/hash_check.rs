@@ -1,0 +1,57 @@
+//! etcd's flags for corruption checks, which all select one comparison of state hashes.
+
+use std::time::Duration;
+
+use super::flags::Flags;
+use super::v3::interval;
+use super::{UsageError, values};
+
+/// The shortest time between checks.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// When a member compares its state hash with its peers'.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HashCheckOptions {
+    /// Whether startup waits for the first comparison.
+    pub(crate) at_startup: bool,
+    pub(crate) interval: Option<Duration>,
+}
+
+impl HashCheckOptions {
+    pub(super) fn check(flags: &Flags, warnings: &mut Vec<String>) -> Result<Self, UsageError> {
+        let mut at_startup = flags.is_on("experimental-initial-corrupt-check");
+        let mut checks_compactions = flags.is_on("experimental-compact-hash-check-enabled");
+        let mut ignored = Vec::new();
+        let gates = flags.text("feature-gates").split(',').map(str::trim);
+        for gate in gates.filter(|gate| !gate.is_empty()) {
+            let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
+            let setting = match name.trim() {
+                "InitialCorruptCheck" => &mut at_startup,
+                "CompactHashCheck" => &mut checks_compactions,
+                other => {
+                    ignored.push(other);
+                    continue;
+                }
+            };
+            *setting = values::boolean(value.trim())
+                .map_err(|why| UsageError::new(format!("--feature-gates: {name}: {why}")))?;
+        }
+        if !ignored.is_empty() {
+            warnings.push(format!(
+                "ignoring --feature-gates that have no effect in quorate: {}",
+                ignored.join(", ")
+            ));
+        }
+        let periodic = flags.read("corrupt-check-time", interval)?;
+        let compaction = flags.read_nonzero("compact-hash-check-time", interval)?;
+        let intervals = [
+            Some(periodic).filter(|it| !it.is_zero()),
+            checks_compactions.then_some(compaction),
+        ];
+        let shortest = intervals.into_iter().flatten().min();
+        Ok(Self {
+            at_startup,
+            interval: shortest.map(|it| it.max(INTERVAL_MIN)),
+        })
+    }
+}

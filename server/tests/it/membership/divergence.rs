@@ -1,0 +1,237 @@
+//! The comparison of state hashes, with and without a member whose state differs.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::SHORT_LOG;
+use super::load::{Load, Target};
+use crate::support::cluster::{Cluster, has, write};
+use crate::support::exposition::Exposition;
+use crate::v3::{b64, post};
+
+pub(super) const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
+
+impl Cluster {
+    async fn comparisons(&self, member: usize, result: &str) -> f64 {
+        let metrics = Exposition::parse(&self.ask(member, "GET", "/metrics", "").await.body);
+        let values = metrics.values("quorate_hash_comparisons_total", &[("result", result)]);
+        values.iter().sum()
+    }
+
+    /// Waits for several more comparisons on `members`, and checks that none has ever differed.
+    pub(super) async fn expect_equal_hashes(&self, members: &[usize]) {
+        for &member in members {
+            let goal = self.comparisons(member, "equal").await + 5.0;
+            let reached =
+                || async { (self.comparisons(member, "equal").await >= goal).then_some(()) };
+            self.until("more comparisons", reached).await;
+            assert!(
+                !self.log(member).contains("differs"),
+                "{}",
+                self.log(member)
+            );
+        }
+    }
+
+    async fn call(&self, member: usize, path: &str, request: Value) -> (u16, Value) {
+        self.client(member).await;
+        post(self.addresses()[member], path, &[], request).await
+    }
+
+    async fn wait_for_alarms(&self, member: usize, expected: &Value) {
+        let listed = || async {
+            let (status, body) = self.call(member, "maintenance/alarm", json!({})).await;
+            (status == 200 && body["alarms"] == *expected).then_some(())
+        };
+        self.until(&format!("the alarms {expected}"), listed).await;
+    }
+
+    async fn status_of(&self, member: usize, path: &str) -> u16 {
+        self.ask(member, "GET", path, "").await.status
+    }
+}
+
+fn copy(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    let copied = Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(copied.expect("cp runs").success());
+}
+
+/// Runs the cluster from its saved directories, writes `value`, and kills it. Returns the term and
+/// index of the last entry.
+async fn run_from_saved(cluster: &mut Cluster, value: &str) -> [Value; 2] {
+    for member in 0..3 {
+        copy(
+            &cluster.path(&format!("saved{member}")),
+            cluster.data_dir(member),
+        );
+        cluster.run(member);
+    }
+    write(cluster, value).await;
+    cluster.agreement().await;
+    let persisted = || async {
+        (cluster.raft(2, "persisted").await == cluster.raft(2, "last").await).then_some(())
+    };
+    cluster.until("the log is durable", persisted).await;
+    let last = [cluster.raft(2, "term").await, cluster.raft(2, "last").await];
+    (0..3).for_each(|member| cluster.kill(member));
+    last
+}
+
+/// A running cluster in which member 2 has another value for the key `/k`, and that member's ID.
+///
+/// Its data directory comes from a second run of the same cluster, as after restoring volume
+/// snapshots twice. The logs differ in entries with equal terms and indexes, so Raft cannot notice.
+async fn diverged() -> (Cluster, String) {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let ready = || async {
+        let (status, body) = cluster.call(2, "kv/put", json!({"key": b64("a")})).await;
+        (status == 200).then(|| {
+            body["header"]["member_id"]
+                .as_str()
+                .expect("an ID")
+                .to_owned()
+        })
+    };
+    let id = cluster.until("v3 is active", ready).await;
+    cluster.agreement().await;
+    (0..3).for_each(|member| cluster.kill(member));
+    for member in 0..3 {
+        copy(
+            cluster.data_dir(member),
+            &cluster.path(&format!("saved{member}")),
+        );
+    }
+    for attempt in 0.. {
+        let last = run_from_saved(&mut cluster, "wrong").await;
+        copy(cluster.data_dir(2), &cluster.path("other"));
+        if run_from_saved(&mut cluster, "right").await == last {
+            break;
+        }
+        assert!(attempt < 20, "the two runs never had the same elections");
+    }
+    copy(&cluster.path("other"), cluster.data_dir(2));
+    (0..3).for_each(|member| cluster.run(member));
+    has(&cluster, 0, "right").await;
+    has(&cluster, 2, "wrong").await;
+    (cluster, id)
+}
+
+fn restart_with(cluster: &mut Cluster, member: usize, flag: &str) {
+    cluster.kill(member);
+    cluster.set_flags(member, vec![flag.to_owned()]);
+    cluster.run(member);
+}
+
+#[tokio::test]
+async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
+    let (mut cluster, id) = diverged().await;
+    let transfer = || async {
+        let (leader, request) = (cluster.leader().await, json!({"targetID": id}));
+        cluster
+            .call(leader, "maintenance/transfer-leadership", request)
+            .await;
+        (cluster.leader().await == 2).then_some(())
+    };
+    cluster.until("member 2 leads", transfer).await;
+    restart_with(&mut cluster, 0, PERIODIC);
+
+    for member in 0..3 {
+        let alarms = json!([{"memberID": id, "alarm": "CORRUPT"}]);
+        cluster.wait_for_alarms(member, &alarms).await;
+        cluster.says(member, "alarm CORRUPT").await;
+        assert!(cluster.counts(member, "quorate_corrupt_alarm ").await);
+        assert_eq!(
+            cluster.counts(member, "quorate_corrupt ").await,
+            member == 2
+        );
+        assert!(cluster.comparisons(member, "different").await > 0.0);
+    }
+    let moved = || async { (cluster.leader().await != 2).then_some(()) };
+    cluster.until("another member leads", moved).await;
+    let health = cluster.ask(2, "GET", "/health", "").await;
+    assert_eq!(health.status, 503);
+    assert!(health.body.contains("ALARM CORRUPT"), "{}", health.body);
+    for (path, status) in [
+        ("/readyz/data_corruption", 503),
+        ("/v2/keys/k?quorum=false", 503),
+        ("/health?serializable=true&exclude=NOSPACE", 200),
+        ("/livez", 200),
+    ] {
+        assert_eq!(cluster.status_of(2, path).await, status, "{path}");
+    }
+    let read = json!({"key": b64("/k"), "serializable": true});
+    let (status, refusal) = cluster.call(2, "kv/range", read).await;
+    assert_eq!(status, 503);
+    assert!(refusal.to_string().contains("state differs"), "{refusal}");
+
+    write(&cluster, "later").await;
+    cluster.wait_for_health(0).await;
+    cluster.remove(0, 2).await;
+    for member in 0..2 {
+        cluster.wait_for_alarms(member, &Value::Null).await;
+    }
+}
+
+#[tokio::test]
+async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
+    let (mut cluster, id) = diverged().await;
+    // The check is bounded by the wait for a leader, which this prolongs.
+    cluster.kill(2);
+    let flags = [
+        "--feature-gates=InitialCorruptCheck=true",
+        "--election-timeout=5000",
+    ];
+    cluster.set_flags(2, flags.map(str::to_owned).into());
+    cluster.run(2);
+    assert_eq!(cluster.status_of(2, "/v2/keys/k?quorum=false").await, 503);
+
+    let alarm = json!({"memberID": id, "alarm": "CORRUPT"});
+    cluster.wait_for_alarms(0, &json!([alarm])).await;
+    cluster.kill(2);
+    let disarmed = || async {
+        let request = json!({"action": "DEACTIVATE", "memberID": id, "alarm": "CORRUPT"});
+        let (_, response) = cluster.call(0, "maintenance/alarm", request).await;
+        (response["alarms"] == json!([alarm])).then_some(())
+    };
+    cluster.until("the alarm is disarmed", disarmed).await;
+    cluster.wait_for_alarms(0, &Value::Null).await;
+}
+
+#[tokio::test]
+async fn without_the_third_member_a_mismatch_names_nobody() {
+    let (mut cluster, id) = diverged().await;
+    cluster.kill(1);
+    restart_with(&mut cluster, 0, PERIODIC);
+    for member in [0, 2] {
+        cluster
+            .wait_for_alarms(member, &json!([{"alarm": "CORRUPT"}]))
+            .await;
+        assert_eq!(cluster.status_of(member, "/health").await, 503);
+    }
+    write(&cluster, "still served").await;
+    cluster.run(1);
+    let named = json!([{"memberID": id, "alarm": "CORRUPT"}]);
+    cluster.wait_for_alarms(0, &named).await;
+    cluster.wait_for_health(0).await;
+}
+
+#[tokio::test]
+async fn writes_outages_snapshots_and_new_members_raise_no_alarm() {
+    let mut cluster = Cluster::start(3, &[SHORT_LOG, &[PERIODIC]].concat()).await;
+    let load = Load::start(&Target::Members(cluster.addresses()));
+    cluster.expect_equal_hashes(&[0, 1, 2]).await;
+    cluster.kill(2);
+    for _ in 0..10 {
+        write(&cluster, &"x".repeat(16 << 10)).await;
+    }
+    cluster.expect_equal_hashes(&[0, 1]).await;
+    cluster.run(2);
+    cluster.wait_for_health(2).await;
+    let added = cluster.grow(0).await;
+    cluster.expect_equal_hashes(&[added, 2, 1, 0]).await;
+    load.verify(&cluster, &[0, 1, 2, added]).await;
+}
