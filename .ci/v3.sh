@@ -133,6 +133,15 @@ gate_kubernetes_migration() {
     timeout 600 "$v3_tests/kubernetes_migration.py" "$quorate" --short
 }
 
+gate_monitoring() {
+    local PATH=$PATH
+    need_etcd_3_5
+    need openssl openssl
+    cached prometheus-2 from_debian trixie prometheus promtool
+    PATH=$tools/prometheus-2/usr/bin:$PATH
+    timeout 600 "$v3_tests/monitoring.py" "$quorate"
+}
+
 gate_certificate_chains() {
     local PATH=$PATH
     # Debian 13's etcd is built with an older Go, which ignores some violated name constraints.

@@ -2,6 +2,37 @@
 groups:
   - name: quorate
     rules:
+      # A member that is down exports nothing. These two rules recognize it by its job's name or by
+      # its earlier metrics. The first also fires for an hour after all targets have disappeared.
+      - alert: QuorateAllMembersDown
+        expr: >-
+          (group by (job, namespace) (up{job=~".*quorate.*"} == 0)
+          or group by (job, namespace)
+          (up and on (job, instance) last_over_time(quorate_build_info[7d]))
+          or group by (job, namespace) (last_over_time(quorate_build_info[1h])))
+          unless on (job, namespace) quorate_build_info
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No member of {{ $labels.job }} responds"
+          description: >-
+            The cluster is down, or Prometheus cannot reach it. No other alert can report on it
+            meanwhile.
+
+      - alert: QuorateMemberDown
+        expr: >-
+          up{job=~".*quorate.*"} == 0
+          or up == 0 and on (job, instance) last_over_time(quorate_build_info[7d])
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} does not respond"
+          description: >-
+            The member is down, or Prometheus cannot reach it. The cluster may tolerate one failure
+            fewer.
+
       - alert: QuorateNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
@@ -44,6 +75,26 @@ groups:
             The follower is down or cannot keep up with writes. The cluster tolerates one failure
             fewer until it catches up.
 
+      - alert: QuorateMemberSteppedAside
+        expr: quorate_stepped_aside == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} sends its clients to other members"
+          description: >-
+            Its log and /readyz?verbose give the reason.
+
+      - alert: QuorateStateCorrupt
+        expr: quorate_corrupt_alarm == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} lists the alarm CORRUPT"
+          description: >-
+            The members hold different data. `etcdctl alarm list` and quorate_corrupt name the
+            member that differs from the majority. Stop it, keep its data directory, and replace it.
+
       - alert: QuorateDiskSlow
         expr: >-
           histogram_quantile(0.99, sum by (instance, le)
@@ -65,6 +116,17 @@ groups:
           summary: "The live data on {{ $labels.instance }} is above 90% of the quota"
           description: >-
             Writes that add data will be refused. Delete keys or raise --quota-backend-bytes.
+
+      - alert: QuorateQuotaReached
+        expr: >-
+          increase(quorate_quota_refusals_total[5m]) > 0
+          or quorate_live_bytes >= (etcd_server_quota_backend_bytes > 0)
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes because of the quota"
+          description: >-
+            Clients get "database space exceeded". Delete keys or raise --quota-backend-bytes.
 
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
@@ -104,9 +166,71 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of requests"
+          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of v2 requests"
           description: >-
             Check for a lost quorum, a full disk or overload.
+
+      # Other programs export these gRPC metrics too.
+      - alert: QuorateV3RequestsFail
+        expr: >-
+          sum by (instance) (rate(grpc_server_handled_total{grpc_type="unary",
+          grpc_code=~"Unavailable|ResourceExhausted|DeadlineExceeded|Internal|DataLoss"}[5m]))
+          / sum by (instance) (rate(grpc_server_handled_total{grpc_type="unary"}[5m])) > 0.05
+          and on (instance) quorate_build_info
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of v3 calls"
+          description: >-
+            Check for a lost quorum, a full disk, the quota or overload.
+
+      - alert: QuorateV3RequestsSlow
+        expr: >-
+          histogram_quantile(0.99, sum by (instance, le)
+          (rate(grpc_server_handling_seconds_bucket{grpc_service="etcdserverpb.KV"}[5m]))) > 0.5
+          and on (instance) quorate_build_info
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "v3 key requests on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          description: >-
+            This is the 99th percentile. Check the fsync latency, and the slow requests in the
+            member's log.
+
+      - alert: QuorateV2RequestsSlow
+        expr: >-
+          histogram_quantile(0.99, sum by (instance, le)
+          (rate(etcd_http_successful_duration_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "v2 key requests on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          description: >-
+            This is the 99th percentile. Check the fsync latency, and the slow requests in the
+            member's log.
+
+      - alert: QuorateCertificateExpiresSoon
+        expr: quorate_certificate_expiry_seconds - time() < 14 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "--{{ $labels.flag }} of {{ $labels.instance }} expires within 14 days"
+          description: >-
+            Replace the file. New connections use it without a restart.
+
+      - alert: QuorateCertificateExpires
+        expr: quorate_certificate_expiry_seconds - time() < 2 * 86400
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "--{{ $labels.flag }} of {{ $labels.instance }} has under 2 days left"
+          description: >-
+            New connections fail once the certificate has expired. Replace the file now.
 
       - alert: QuoratePeerCertificates
         expr: increase(quorate_peer_refused_total{reason=~"tls.*"}[10m]) > 0
@@ -129,6 +253,15 @@ groups:
           description: >-
             Reason: {{ $labels.reason }}. The peer has a wiped disk, belongs to another cluster or
             is unknown. The log names it.
+
+      - alert: QuorateLogLinesDropped
+        expr: increase(quorate_log_lines_dropped_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines"
+          description: >-
+            One of its --log-outputs is blocked or cannot be written. Requests are not affected.
 
       - alert: QuorateFilesRunOut
         expr: process_open_fds / process_max_fds > 0.8 and on (instance) quorate_build_info

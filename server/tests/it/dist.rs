@@ -4,16 +4,18 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::support::authority::Authority;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
+use crate::v3::post;
 
 /// Labels that Prometheus adds to every series.
 const TARGET_LABELS: [&str; 2] = ["instance", "job"];
 
 /// `PromQL` keywords that could be mistaken for metric names.
-const KEYWORDS: [&str; 6] = ["and", "count", "max", "min", "sum", "unless"];
+const KEYWORDS: [&str; 8] = ["and", "count", "group", "max", "min", "or", "sum", "unless"];
 
 fn read(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -86,7 +88,24 @@ fn metrics_are_found_in_expressions() {
 
 #[tokio::test]
 async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
-    let cluster = Cluster::start(3, &["--metrics=extensive"]).await;
+    let mut cluster = Cluster::new(3, &["--metrics=extensive"]).secured();
+    let authority = Authority::new("peers");
+    let (cert, key) = authority.sign("peer", |_| {});
+    let files = [
+        ("cert", cert),
+        ("key", key),
+        ("trusted-ca", authority.pem()),
+    ];
+    let flags = files.map(|(name, pem)| {
+        fs::write(cluster.path(name), pem).expect("written");
+        format!("--peer-{name}-file={}", cluster.path(name).display())
+    });
+    for position in 0..3 {
+        cluster.set_flags(position, flags.to_vec());
+        cluster.run(position);
+    }
+    cluster.leader().await;
+    post(cluster.addresses()[0], "kv/range", &[], json!({})).await;
     let mut members = Vec::new();
     for position in 0..3 {
         cluster.ask(position, "GET", "/v2/keys/missing", "").await;
@@ -116,6 +135,10 @@ async fn alerts_and_dashboard_know_the_metrics_of_a_cluster() {
         let metrics = metrics(expression);
         assert!(!metrics.is_empty(), "{expression}");
         for (name, chosen) in metrics {
+            if name == "up" {
+                // Prometheus generates it.
+                continue;
+            }
             // Some metrics exist only on the leader, others only on followers.
             let known = members.iter().find_map(|member| member.labels(&name));
             let known = known.unwrap_or_else(|| panic!("no member has {name}: {expression}"));
