@@ -1,9 +1,8 @@
 //! The comparison of state hashes, with and without a member whose state differs.
 
-use std::fs;
-use std::path::Path;
-use std::process::Command;
-
+use quorate_core::store::Path;
+use quorate_core::store::backup::{Node, Record};
+use quorate_runtime::{RestoreOptions, restore};
 use serde_json::{Value, json};
 
 use super::SHORT_LOG;
@@ -54,67 +53,32 @@ impl Cluster {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    let _ = fs::remove_dir_all(to);
-    let copied = Command::new("cp").arg("-a").args([from, to]).status();
-    assert!(copied.expect("cp runs").success());
-}
-
-/// Runs the cluster from its saved directories, writes `value`, and kills it. Returns the term and
-/// index of the last entry.
-async fn run_from_saved(cluster: &mut Cluster, value: &str) -> [Value; 2] {
-    for member in 0..3 {
-        copy(
-            &cluster.path(&format!("saved{member}")),
-            cluster.data_dir(member),
-        );
-        cluster.run(member);
-    }
-    write(cluster, value).await;
-    cluster.agreement().await;
-    let persisted = || async {
-        (cluster.raft(2, "persisted").await == cluster.raft(2, "last").await).then_some(())
-    };
-    cluster.until("the log is durable", persisted).await;
-    let last = [cluster.raft(2, "term").await, cluster.raft(2, "last").await];
-    (0..3).for_each(|member| cluster.kill(member));
-    last
-}
-
 /// A running cluster in which member 2 has another value for the key `/k`, and that member's ID.
 ///
-/// Its data directory comes from a second run of the same cluster, as after restoring volume
-/// snapshots twice. The logs differ in entries with equal terms and indexes, so Raft cannot notice.
+/// The members are restored from different data under one checksum, so bootstrap cannot notice.
 async fn diverged() -> (Cluster, String) {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let ready = || async {
-        let (status, body) = cluster.call(2, "kv/put", json!({"key": b64("a")})).await;
-        (status == 200).then(|| {
-            body["header"]["member_id"]
-                .as_str()
-                .expect("an ID")
-                .to_owned()
-        })
+    let mut cluster = Cluster::new(3, &[]);
+    for (member, value) in ["right", "right", "wrong"].into_iter().enumerate() {
+        let key = Record::Key {
+            node: Node {
+                path: Path::new(b"/k").expect("a path"),
+                created: 1,
+                modified: 1,
+                ttl: None,
+            },
+            version: 1,
+            value: value.into(),
+        };
+        let mut options = RestoreOptions::default();
+        (options.index, options.new_index) = (1, 10);
+        restore(cluster.data_dir(member), options, [Ok(key)].into_iter()).expect("restored");
+        cluster.run(member);
+    }
+    let member_id = || async {
+        let (_, body) = cluster.call(2, "kv/put", json!({"key": b64("a")})).await;
+        body["header"]["member_id"].as_str().map(str::to_owned)
     };
-    let id = cluster.until("v3 is active", ready).await;
-    cluster.agreement().await;
-    (0..3).for_each(|member| cluster.kill(member));
-    for member in 0..3 {
-        copy(
-            cluster.data_dir(member),
-            &cluster.path(&format!("saved{member}")),
-        );
-    }
-    for attempt in 0.. {
-        let last = run_from_saved(&mut cluster, "wrong").await;
-        copy(cluster.data_dir(2), &cluster.path("other"));
-        if run_from_saved(&mut cluster, "right").await == last {
-            break;
-        }
-        assert!(attempt < 20, "the two runs never had the same elections");
-    }
-    copy(&cluster.path("other"), cluster.data_dir(2));
-    (0..3).for_each(|member| cluster.run(member));
+    let id = cluster.until("v3 is active", member_id).await;
     has(&cluster, 0, "right").await;
     has(&cluster, 2, "wrong").await;
     (cluster, id)
