@@ -5,6 +5,7 @@ pub(crate) mod download;
 pub(crate) mod input;
 mod restore;
 mod save;
+mod stdin;
 pub(crate) mod summary;
 
 use clap::Subcommand;

@@ -12,6 +12,7 @@ use quorate_runtime::RestoreOptions;
 use serde_json::json;
 
 use super::input::{Input, InputFile};
+use super::stdin;
 use super::summary::Summary;
 use crate::error::{Error, Result};
 use crate::options::Options;
@@ -48,7 +49,7 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    pub(super) fn run(self, options: &Options) -> Result<()> {
+    pub(super) fn run(mut self, options: &Options) -> Result<()> {
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
         restore.token = self.initial_cluster_token.clone();
@@ -60,6 +61,11 @@ impl Restore {
             .clone()
             .unwrap_or_else(|| format!("{}.quorate", self.name).into());
 
+        let is_stdin = self.input.file.as_os_str() == "-";
+        let spooled = is_stdin.then(|| stdin::spool(&data_dir)).transpose()?;
+        if let Some(file) = &spooled {
+            self.input.file = file.path().to_owned();
+        }
         let (contents, checksum) = self.read()?;
         let header = contents.header;
         let index = match self.bump_revision {
